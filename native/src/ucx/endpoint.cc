@@ -209,6 +209,10 @@ bool Worker::put(Link& link, Span span) {
   param.op_attr_mask = UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA;
   param.cb.send = &freeRequest;
   param.user_data = nullptr;
+#if UCP_API_VERSION >= UCP_VERSION(1, 13)
+  param.op_attr_mask |= UCP_OP_ATTR_FIELD_MEMH;
+  param.memh = link.registration->out;
+#endif
   const auto request = ucx.ucp_put_nbx(link.ep, link.out->base + span.at, span.length, link.theirs.address + span.at, link.key, &param);
   if (!pending(request, "writing", &link)) return false;
   const ucs_status_t status = ucx.ucp_worker_fence(link.worker);

@@ -38,6 +38,13 @@ struct Library {
     return "";
   }
 
+  /** Whether a put uses the registration that it is told of: the headers have a place for it from 1.13 on, the library looks there from 1.14 on. */
+  bool takesRegistrations() const {
+    unsigned major = 0, minor = 0, release = 0;
+    ucp_get_version(&major, &minor, &release);
+    return UCP_API_VERSION >= UCP_VERSION(1, 13) && UCP_VERSION(major, minor) >= UCP_VERSION(1, 14);
+  }
+
   std::string why(const char* what, ucs_status_t status) const { return std::string("rdma: ") + what + ": " + ucs_status_string(status); }
 };
 

@@ -53,6 +53,9 @@ ucs_status_t Worker::configure(ucp_config_t* config) const {
   prefer("SOCKADDR_TLS_PRIORITY", settings_.priority);
   // An endpoint is one rail. By itself UCX connects it over all ports of both sides, and before 1.16 writes by one of them.
   prefer("CM_USE_ALL_DEVICES", "n");
+  // UCX has no cache of registrations without its hooks into the allocator (ucx.ts). Left to itself it then registers the bytes of every put anew, or,
+  // from 1.16 on, copies them although they are registered. Where it cannot be told of the ring's registration, copying is the lesser cost.
+  prefer("ZCOPY_THRESH", ucx.takesRegistrations() ? "16k" : "inf");
   // A strong fence, newer ones' own choice, waits for the other side, and this thread, which has to notice that it is gone, with it. Whoever is told
   // of bytes that a weak one let come later looks again.
   ucx.ucp_config_modify(config, "FENCE_MODE", "weak");
