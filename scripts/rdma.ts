@@ -1,8 +1,8 @@
-// `npm run test:rdma [-- --require] [--minutes 12]`: the channel's tests and two trainers over UCX's TCP, then a virtual machine whose kernel has Soft-RoCE, with this
+// `npm run test:rdma [-- --require] [--minutes 12]`: the channel's tests and two trainers over UCX's TCP and shared memory, then a virtual machine whose kernel has Soft-RoCE, with this
 // very tree read-only, which runs test/rdma/inside.ts: over real verbs, in software. Where there is no qemu and no way to install it, it says so, and
 // that nothing is proven; --require makes that exit with 3.
 import { spawnSync } from 'node:child_process'
-import { existsSync, mkdirSync, readdirSync, rmSync } from 'node:fs'
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { findCompiler, flagsOf } from '../native/build.mjs'
@@ -106,14 +106,30 @@ function build(): void {
   }
 }
 
-/** What runs outside the machine too. */
-async function testOverTcp(): Promise<void> {
-  const env = { ...process.env, GRADMESH_TEST_UCX_TLS: 'tcp', TAP_TIMEOUT: '300' }
+/** What runs outside the machine too, over a transport of UCX's that needs no device. */
+async function testOver(transport: string, settings: NodeJS.ProcessEnv): Promise<void> {
+  const env = { ...process.env, UCX_NET_DEVICES: 'lo', TAP_TIMEOUT: '300', ...settings }
   for (const name of ['channel', 'outside']) {
-    console.log(`== ${name === 'channel' ? 'the channel' : 'two trainers'} over UCX's TCP`)
+    console.log(`== ${name === 'channel' ? 'the channel' : 'two trainers'} over UCX's ${transport}`)
     const ended = await runDespiteUcx(process.execPath, [`test/rdma/${name}.ts`], { cwd: root, env })
-    if (ended !== 0) fail(`test/rdma/${name}.ts ended with ${ended} over UCX's TCP`)
+    if (ended !== 0) fail(`test/rdma/${name}.ts ended with ${ended} over UCX's ${transport}`)
   }
+}
+
+/** Ends meet over TCP, and UCX moves them to shared memory where that may report errors. Only its log tells whether it did. */
+async function testOverSharedMemory(): Promise<void> {
+  const logs = join(cache, 'logs')
+  rmSync(logs, { recursive: true, force: true })
+  mkdirSync(logs)
+  await testOver('shared memory', {
+    GRADMESH_TEST_UCX_TLS: 'posix,tcp',
+    UCX_CM_USE_ALL_DEVICES: 'y',
+    UCX_MM_ERROR_HANDLING: 'y',
+    UCX_LOG_LEVEL: 'info',
+    UCX_LOG_FILE: join(logs, '%p')
+  })
+  const stayed = readdirSync(logs).filter(name => !/ am\(posix\/memory/.test(readFileSync(join(logs, name), 'utf8')))
+  if (stayed.length > 0) fail(`UCX did not take shared memory: see ${join(logs, stayed[0]!)}`)
 }
 
 if (process.platform !== 'linux' || process.arch !== 'x64') skip('it needs Linux on x86-64')
@@ -122,7 +138,8 @@ if (run('dpkg-deb', ['--version']) instanceof Error || run('apt-get', ['--versio
 install()
 const linux = kernel()
 build()
-await testOverTcp()
+await testOver('TCP', { GRADMESH_TEST_UCX_TLS: 'tcp' })
+await testOverSharedMemory()
 console.log(`== the virtual machine: Linux ${linux.version} on an emulated processor, at most ${values.minutes} minutes`)
 const problem = await boot(linux, root, join(cache, 'initramfs'), Number(values.minutes) * 60_000)
 if (problem !== undefined) fail(problem)

@@ -1,13 +1,14 @@
 /**
- * The channel's tests over UCX's real transports, between two processes (far.ts is the other): over verbs in the virtual machine, over TCP outside it.
- * `npm run test:rdma` runs both.
+ * The channel's tests over UCX's real transports, between two processes (far.ts is the other): over verbs in the virtual machine, over shared memory
+ * and TCP outside it. `npm run test:rdma` runs all three.
  */
+import { execFileSync } from 'node:child_process'
 import { setFlagsFromString } from 'node:v8'
 import { runInNewContext } from 'node:vm'
 import t from 'tap'
 import { rdmaWay } from '../../mesh/bulk/rdma.ts'
 import { pattern } from '../mesh/bulk/hosts.ts'
-import { generations, settings, transports } from './end.ts'
+import { generations, overVerbs, settings } from './end.ts'
 import { boarded, exchange, far, open, until } from './near.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
@@ -29,7 +30,7 @@ async function time(what: string, runs: number, run: (i: number) => Promise<unkn
   }
   times.sort((a, b) => a - b)
   const [p50, p99] = [0.5, 0.99].map(part => times[Math.floor(part * runs)]!.toFixed(2))
-  const over = transports === 'tcp' ? "UCX's TCP" : 'Soft-RoCE, emulated, which says nothing of a fabric'
+  const over = overVerbs ? 'Soft-RoCE, emulated, which says nothing of a fabric' : `UCX's ${settings.transports}`
   t.comment(`${what}, p50 / p99: ${p50} / ${p99} ms (${over})`)
 }
 
@@ -51,9 +52,28 @@ t.test('messages and transfers come back over RDMA, one after the other', async 
   t.equal(channel.kind, 'rdma')
 })
 
+const deviceless = !overVerbs && 'only a device registers memory'
+
+t.test('transfers register no memory, which takes a device longer than they do', { skip: deviceless }, async t => {
+  const pair = await open(t)
+  await boarded(pair)
+  /** The kernel numbers the memory regions of a device as they come; the rings of a further link are the last. */
+  const registrations = async () => {
+    const link = await pair.near.way.begin('peer', true)
+    const regions: { mrn: number }[] = JSON.parse(execFileSync('rdma', ['-j', 'resource', 'show', 'mr'], { encoding: 'utf8' }))
+    link.abandon()
+    return Math.max(...regions.map(region => region.mrn))
+  }
+  // UCX's own buffers come with their first use
+  await exchange(t, pair, 'first', 3_000_000)
+  const [one, another] = [await registrations(), await registrations()]
+  await exchange(t, pair, 'counted', 8_000_000)
+  t.equal((await registrations()) - another, another - one)
+})
+
 t.test('a peer with a wrong key is refused, and the channel stays on the stream', async t => {
   // Who is turned away without a word finds out by this. It leaves an emulated processor time for a right key.
-  const watchdog = transports === 'tcp' ? 100 : 1000
+  const watchdog = settings.transports === 'tcp' ? 100 : 1000
   // Who connects shows what the other one told it: both tell something wrong, since either may be it.
   for (const lie of ['first half', 'second half'] as const) {
     const pair = await open(t, { watchdog, lie }, { watchdog, lie })
@@ -103,9 +123,9 @@ t.test('a thousand aborted links leave no registration and no memory', async t =
 setFlagsFromString('--expose-gc')
 const collect = runInNewContext('gc') as () => void
 
-// UCX 1.13 emulates puts over TCP; what that answers on a connection that has just broken ends the process ("ucp_request.inl:346 Fatal: unexpected
+// UCX 1.13 emulates puts without a device; what that answers on a connection that has just broken ends the process ("ucp_request.inl:346 Fatal: unexpected
 // error: Endpoint timeout", in one of ten runs). Verbs answer no puts, and fast-ways.test.ts breaks shared memory in the same way.
-const emulated = transports === 'tcp' && 'UCX ends processes whose TCP connection breaks in the middle of a put: over verbs it is done'
+const emulated = !overVerbs && 'UCX ends processes whose connection breaks in the middle of an emulated put: over verbs it is done'
 
 t.test('when the fabric goes in the middle of a transfer, it goes on over the stream', { skip: emulated }, async t => {
   const pair = await open(t)

@@ -6,7 +6,9 @@ import type { BulkChannel } from '../../mesh/bulk/index.ts'
 import { type RdmaOptions, rdmaWay } from '../../mesh/bulk/rdma.ts'
 import { createTrainer, pattern, type Trainer } from '../mesh/bulk/hosts.ts'
 
-export const transports = process.env['GRADMESH_TEST_UCX_TLS'] ?? 'tcp'
+const transports = process.env['GRADMESH_TEST_UCX_TLS'] ?? 'tcp'
+/** Over the virtual machine's device; else UCX plays one, over its shared memory or TCP. */
+export const overVerbs = transports === 'rc_verbs'
 
 const GENERATIONS = 1000
 

@@ -28,6 +28,7 @@ const parameters = [
 
 /** What the kernel runs first: modules, the host's files read-only, Soft-RoCE on an interface of its own, then the tests. */
 function init(root: string, names: string[]): string {
+  const library = process.env['GRADMESH_UCX_LIBRARY']
   return `#!/bin/busybox sh
 /bin/busybox --install -s /bin
 export PATH=/bin
@@ -43,6 +44,7 @@ for d in tmp run dev/shm var/tmp; do mount -t tmpfs tmpfs /host/$d; done
 ulimit -l unlimited
 # a queue pair gives up after seven times this, which an emulated processor may need for an answer; what is lost the watchdog finds
 export UCX_RC_VERBS_TIMEOUT=4s UCX_KEEPALIVE_INTERVAL=inf
+${library === undefined ? '' : `export GRADMESH_UCX_LIBRARY='${library}'`}
 export PATH=${join(root, 'node_modules', '.bin')}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp TMPDIR=/tmp
 chroot /host /bin/sh -c 'ip link set lo up; ip link add dummy0 type dummy 2>/dev/null; ip addr add 10.77.0.1/24 dev dummy0; ip link set dummy0 up mtu 4200; rdma link add rxe0 type rxe netdev dummy0'
 chroot /host /bin/sh -c 'cd ${root} && node build/rdma/programs/test-rdma-inside.js' && echo '${PASSED}' || dmesg | grep -v 'speed is unknown' | tail -n 20

@@ -49,7 +49,7 @@ t.test('when a port goes in the middle of a transfer, nothing is lost, and the c
   await boarded(pair)
   const work = exchange(t, pair, 'cut', 3 * SIZE)
   await until(() => pair.channel.statistics.bytesReceived > SIZE / 4, 'the first bytes')
-  execFileSync('ip', ['address', 'flush', 'dev', 'dummy1'])
+  execFileSync('ip', ['address', 'delete', ports[0]![0]!, 'dev', 'dummy1'])
   await work
   // the first may have been over before the address was gone
   await exchange(t, pair, 'behind the cut', 300_000)

@@ -29,7 +29,7 @@ const say = (told: Told) => process.send?.(told)
 async function open(fabric: Fabric) {
   // an emulated processor makes peers wait: for a device to open, for one another
   const patient = { limit: 300_000 }
-  const found = process.env['GRADMESH_TEST_UCX_TLS'] === 'tcp' ? [rdmaWay(settings)] : await fastWays(['rdma'])
+  const found = 'GRADMESH_TEST_UCX_TLS' in process.env ? [rdmaWay(settings)] : await fastWays(['rdma'])
   if (found.length === 0) throw new Error('there is no RDMA here')
   const ways = fabric === 'stream' ? [] : found.map(way => ({ ...way, ...patient }))
   const onTravel = (_peer: string, kind: string, reason?: Error) =>

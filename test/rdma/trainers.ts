@@ -20,7 +20,7 @@ export function check(holds: boolean, what: string): void {
  * where that has a device, again while this is removed in the middle. Only the time in which they notice that has a limit.
  *
  * @param program - what to start as a trainer
- * @param device - whether there is one; without, UCX plays it over TCP
+ * @param device - whether there is one; without, UCX plays it over shared memory or TCP
  */
 export async function trainers(program: string, device: boolean): Promise<void> {
   const began = performance.now()
