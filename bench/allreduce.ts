@@ -9,7 +9,7 @@
  * the same without, which only a benchmark can have; `cipher` is what encrypting and decrypting a rank's bytes takes alone.
  */
 import { type ChildProcess, fork, spawnSync } from 'node:child_process'
-import { existsSync, mkdtempSync, rmSync } from 'node:fs'
+import { mkdtempSync, rmSync } from 'node:fs'
 import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
@@ -21,6 +21,7 @@ import { createRng, silentLogger, systemClock } from '../common/index.ts'
 import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
 import { CIPHER_KEY_BYTES, type Cipher, createArena, createCipher, MAX_TEXT_BYTES, SEALING_BYTES, sealedBytes } from '../native/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
+import { pythonWithTorch } from '../test/models/pytorch/python.ts'
 
 const { values } = parseArgs({
   options: {
@@ -268,16 +269,15 @@ function mpi(ranks: number, scratch: string): Row[] | string {
   return rows
 }
 
-/** Debian's Python first: its packages have Gloo. */
-const python = existsSync('/usr/bin/python3') ? '/usr/bin/python3' : 'python3'
-
-function gloo(ranks: number): Row[] | string {
+async function gloo(ranks: number): Promise<Row[] | string> {
+  const torch = await pythonWithTorch()
+  if ('reason' in torch) return torch.reason
   const { status, stdout, stderr } = spawnSync(
-    python,
+    torch.python,
     [join(import.meta.dirname, 'allreduce-gloo.py'), `${ranks}`, values.repeats!, ...values.sizes!.split(',')],
     { encoding: 'utf8' }
   )
-  if (status !== 0) return `Gloo does not run (${stderr.trim().split('\n').at(-1)}): apt-get install python3-torch libopenblas0-pthread`
+  if (status !== 0) return `Gloo does not run: ${stderr.trim().split('\n').at(-1)}`
   return parse('gloo tcp', ranks, stdout)
 }
 
@@ -316,7 +316,7 @@ async function main(): Promise<void> {
       for (const over of values.over!.split(',')) show(await own(ranks, over))
       if (values.over!.includes('plain')) show(cipher(ranks))
       if (values.peers!.includes('mpi')) show(mpi(ranks, scratch))
-      if (values.peers!.includes('gloo')) show(gloo(ranks))
+      if (values.peers!.includes('gloo')) show(await gloo(ranks))
     }
   } finally {
     rmSync(scratch, { recursive: true, force: true })

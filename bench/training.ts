@@ -4,12 +4,13 @@
  *   npm run bench -- training [--models mlp,lenet,cifar10-quick] [--trainers 1,2] [--stages 1] [--fabric stream] [--repeats 3] [--batch 64] [--steps 60] [--json]
  *
  * Batch 64 a trainer, one thread a trainer, SGD with momentum. Runs of the two sides alternate; medians are shown. Without PyTorch
- * (Debian: python3-torch with libopenblas0-pthread; without the latter its reference BLAS is many times slower) only gradmesh runs.
+ * (Debian: python3-torch with libopenblas0-pthread; without the latter its reference BLAS is many times slower; GRADMESH_PYTHON names another python) only gradmesh runs.
  */
 import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
 import { type JobSpec, startEmbedded } from '../actors/training/index.ts'
+import { pythonWithTorch } from '../test/models/pytorch/python.ts'
 
 const { values } = parseArgs({
   options: {
@@ -90,21 +91,21 @@ async function ours(model: string, trainers: number, stages: number): Promise<Me
   }
 }
 
-const python = ['/usr/bin/python3', 'python3'].find(p => spawnSync(p, ['-c', 'import torch']).status === 0)
-if (python === undefined)
-  console.error('PyTorch is not installed here: apt-get install python3-torch libopenblas0-pthread; only gradmesh is measured')
+const torch = await pythonWithTorch()
+if ('reason' in torch) console.error(`${torch.reason}; only gradmesh is measured`)
 
 function theirs(model: string, world: number): number | undefined {
-  if (python === undefined) return undefined
+  if ('reason' in torch) return undefined
   const script = new URL('./ddp.py', import.meta.url).pathname
-  const run = spawnSync(python, [script, model, String(world), String(batch), String(steps)], {
+  const run = spawnSync(torch.python, [script, model, String(world), String(batch), String(steps)], {
     encoding: 'utf8',
-    env: { ...process.env, OMP_NUM_THREADS: '1', OPENBLAS_NUM_THREADS: '1' }
+    env: { ...process.env, OMP_NUM_THREADS: '1', OPENBLAS_NUM_THREADS: '1', MKL_NUM_THREADS: '1' }
   })
   if (run.status !== 0) throw new Error(`ddp.py ended with ${run.status}: ${run.stderr.slice(-500)}`)
   return Number(run.stdout.trim().split('\n').at(-1))
 }
 
+if ('version' in torch) console.log(`PyTorch ${torch.version}`)
 console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch ${batch} a trainer, median of ${values.repeats} runs`)
 console.log('| model | trainers | stages | gradmesh samples/s | PyTorch DDP samples/s | ratio | compute ms | exchange ms | update ms |')
 console.log('| --- | --- | --- | --- | --- | --- | --- | --- | --- |')

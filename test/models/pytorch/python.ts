@@ -4,15 +4,16 @@ import { promisify } from 'node:util'
 const run = promisify(execFile)
 
 /** A Python that can import PyTorch, or why there is none: `GRADMESH_PYTHON`, the path's python3, the system's. */
-export async function pythonWithTorch(): Promise<{ python: string } | { reason: string }> {
+export async function pythonWithTorch(): Promise<{ python: string; version: string } | { reason: string }> {
   const candidates = [process.env['GRADMESH_PYTHON'], 'python3', '/usr/bin/python3'].filter(c => c !== undefined && c !== '') as string[]
   for (const python of candidates) {
     try {
-      await run(python, ['-c', 'import torch.onnx'])
-      return { python }
+      const { stdout } = await run(python, ['-c', 'import torch.onnx; print(torch.__version__)'])
+      return { python, version: stdout.trim() }
     } catch {}
   }
-  return { reason: `PyTorch is not installed (tried ${candidates.join(', ')}; GRADMESH_PYTHON names another)` }
+  const mend = 'apt-get install python3-torch libopenblas0-pthread, or name another Python in GRADMESH_PYTHON'
+  return { reason: `PyTorch is not installed (tried ${candidates.join(', ')}): ${mend}` }
 }
 
 /** Runs a script of this project. @returns what it printed */
