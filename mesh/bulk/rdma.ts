@@ -68,8 +68,8 @@ export function rdmaWay(options: RdmaOptions): FastWay & { close(): void; readon
     while (rails > 1 && shortOfLockedMemory(lockedBy(ringBytes, rails)) !== undefined) rails--
     const made = await link.make(ringBytes, rails).catch(error => {
       link.close()
-      // UCX's own errors do not say what they lack.
-      const short = shortOfLockedMemory(lockedBy(ringBytes, rails))
+      // UCX's own errors do not say what they lack. It registers with every adapter, and the kernel counts each.
+      const short = shortOfLockedMemory(ports.length * lockedBy(ringBytes, rails))
       throw short === undefined ? error : new UnreachableError(short, { cause: error })
     })
     const own = { ...made, bytes: ringBytes, address: made.address.toString(16), ports, port: node.port }

@@ -3,6 +3,7 @@
  * and TCP outside it. `npm run test:rdma` runs all three.
  */
 import { execFileSync } from 'node:child_process'
+import { readFileSync } from 'node:fs'
 import { setFlagsFromString } from 'node:v8'
 import { runInNewContext } from 'node:vm'
 import t from 'tap'
@@ -52,9 +53,9 @@ t.test('messages and transfers come back over RDMA, one after the other', async 
   t.equal(channel.kind, 'rdma')
 })
 
-const deviceless = !overVerbs && 'only a device registers memory'
+const deviceless = !overVerbs && 'it asks the kernel about a device'
 
-t.test('transfers register no memory, which takes a device longer than they do', { skip: deviceless }, async t => {
+t.test('a transfer is written by the device, from memory that was registered before', { skip: deviceless }, async t => {
   const pair = await open(t)
   await boarded(pair)
   /** The kernel numbers the memory regions of a device as they come; the rings of a further link are the last. */
@@ -67,8 +68,12 @@ t.test('transfers register no memory, which takes a device longer than they do',
   // UCX's own buffers come with their first use
   await exchange(t, pair, 'first', 3_000_000)
   const [one, another] = [await registrations(), await registrations()]
+  const received = () => Number(readFileSync('/sys/class/infiniband/rxe0/ports/1/hw_counters/rdma_recvs', 'utf8'))
+  const before = received()
   await exchange(t, pair, 'counted', 8_000_000)
-  t.equal((await registrations()) - another, another - one)
+  const messages = received() - before
+  t.ok(messages < 1000, `${messages} messages, where 2,000 of 8 KiB would carry it`)
+  t.equal((await registrations()) - another, another - one, 'no registration')
 })
 
 t.test('a peer with a wrong key is refused, and the channel stays on the stream', async t => {

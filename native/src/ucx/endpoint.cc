@@ -19,6 +19,11 @@ void freeRequest(void* request, ucs_status_t, void* data) {
   ucx.ucp_request_free(request);
 }
 
+void countPut(void* request, ucs_status_t, void* puts) {
+  --*static_cast<int*>(puts);
+  ucx.ucp_request_free(request);
+}
+
 }  // namespace
 
 /** The link that waits for who shows this. Each is shown once: nobody comes by it again, whatever becomes of the first. */
@@ -207,14 +212,15 @@ bool Worker::pending(ucs_status_ptr_t request, const char* what, Link* link) {
 bool Worker::put(Link& link, Span span) {
   ucp_request_param_t param{};
   param.op_attr_mask = UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA;
-  param.cb.send = &freeRequest;
-  param.user_data = nullptr;
+  param.cb.send = &countPut;
+  param.user_data = link.puts.get();
 #if UCP_API_VERSION >= UCP_VERSION(1, 13)
   param.op_attr_mask |= UCP_OP_ATTR_FIELD_MEMH;
   param.memh = link.registration->out;
 #endif
   const auto request = ucx.ucp_put_nbx(link.ep, link.out->base + span.at, span.length, link.theirs.address + span.at, link.key, &param);
   if (!pending(request, "writing", &link)) return false;
+  if (request != nullptr) ++*link.puts;
   const ucs_status_t status = ucx.ucp_worker_fence(link.worker);
   if (status == UCS_OK) return true;
   fail(link, ucx.why("a fence", status));
@@ -270,10 +276,11 @@ void Worker::release(Link& link) {
   param.flags = UCP_EP_CLOSE_FLAG_FORCE;
   const auto request = ucx.ucp_ep_close_nbx(link.ep, &param);
   link.ep = nullptr;
-  closing_.emplace_back(UCS_PTR_IS_PTR(request) ? request : nullptr, [this, after] {
+  const auto closed = [this, after] {
     held_--;
     after();
-  });
+  };
+  closing_.push_back({UCS_PTR_IS_PTR(request) ? request : nullptr, link.puts, closed});
 }
 
 }  // namespace gradmesh

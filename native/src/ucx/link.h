@@ -129,6 +129,8 @@ struct Link {
   /** The other side connected, and it has shown the whole token. */
   bool called = false, greeted = false;
   std::shared_ptr<Registration> registration;
+  /** Puts that UCX is not done with: it may read `out`, and its registration. */
+  const std::shared_ptr<int> puts = std::make_shared<int>(0);
   ucp_rkey_h key = nullptr;
   std::vector<uint8_t> packedKey;
   Meeting theirs;

@@ -7,7 +7,6 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <cstdlib>
 
 namespace gradmesh {
 
@@ -19,6 +18,8 @@ namespace {
 constexpr auto EAGER = std::chrono::microseconds(50);
 /** Rounds of progress before tasks, watchdog and the end have their turn, however much the other sides send. */
 constexpr int ROUNDS = 64;
+/** A task that took longer is followed by progress, before the next. */
+constexpr auto SLOW = std::chrono::milliseconds(1);
 
 }  // namespace
 
@@ -45,28 +46,11 @@ std::string Worker::start() {
   return "";
 }
 
-ucs_status_t Worker::configure(ucp_config_t* config) const {
-  const auto prefer = [config](const char* name, const std::string& value) {
-    // what an older UCX does not know it leaves aside
-    if (std::getenv((std::string("UCX_") + name).c_str()) == nullptr) ucx.ucp_config_modify(config, name, value.c_str());
-  };
-  prefer("SOCKADDR_TLS_PRIORITY", settings_.priority);
-  // An endpoint is one rail. By itself UCX connects it over all ports of both sides, and before 1.16 writes by one of them.
-  prefer("CM_USE_ALL_DEVICES", "n");
-  // UCX has no cache of registrations without its hooks into the allocator (ucx.ts). Left to itself it then registers the bytes of every put anew, or,
-  // from 1.16 on, copies them although they are registered. Where it cannot be told of the ring's registration, copying is the lesser cost.
-  prefer("ZCOPY_THRESH", ucx.takesRegistrations() ? "16k" : "inf");
-  // A strong fence, newer ones' own choice, waits for the other side, and this thread, which has to notice that it is gone, with it. Whoever is told
-  // of bytes that a weak one let come later looks again.
-  ucx.ucp_config_modify(config, "FENCE_MODE", "weak");
-  return ucx.ucp_config_modify(config, "TLS", settings_.transports.c_str());
-}
-
 std::string Worker::open() {
   ucp_config_t* config = nullptr;
   ucs_status_t status = ucx.ucp_config_read(nullptr, nullptr, &config);
   if (status != UCS_OK) return ucx.why("reading UCX's configuration", status);
-  status = configure(config);
+  status = configure(config, settings_);
   if (status != UCS_OK) {
     ucx.ucp_config_release(config);
     return ucx.why("choosing transports", status);
@@ -171,8 +155,20 @@ bool Worker::doTasks() {
     std::lock_guard<std::mutex> lock(mutex_);
     tasks.swap(tasks_);
   }
-  for (auto& task : tasks) task();
+  for (auto& task : tasks) {
+    const auto began = Clock::now();
+    task();
+    // Making a worker or registering memory takes a device long, and the peers of open links wait for confirmations under their watchdog.
+    if (Clock::now() - began > SLOW) advance();
+  }
   return !tasks.empty();
+}
+
+/** Takes what has come. @returns whether something had, or is looked for */
+bool Worker::advance() {
+  bool busy = false;
+  for (int i = 0; i < ROUNDS && progress(); i++) busy = true;
+  return settle() || busy;
 }
 
 void Worker::run() {
@@ -180,8 +176,7 @@ void Worker::run() {
   auto watched = active;
   while (true) {
     bool busy = doTasks();
-    for (int i = 0; i < ROUNDS && progress(); i++) busy = true;
-    busy = settle() || busy;
+    busy = advance() || busy;
     const auto now = Clock::now();
     if (now - watched > std::chrono::milliseconds(20)) {
       watched = now;
@@ -382,13 +377,13 @@ void Worker::watch() {
       fail(*link, "rdma: nothing moved for " + std::to_string(limit.count()) + " ms");
   }
   for (size_t i = 0; i < closing_.size();) {
-    const auto request = closing_[i].first;
-    if (request != nullptr && ucx.ucp_request_check_status(request) == UCS_INPROGRESS) {
+    const auto request = closing_[i].request;
+    if (*closing_[i].puts > 0 || (request != nullptr && ucx.ucp_request_check_status(request) == UCS_INPROGRESS)) {
       i++;
       continue;
     }
     if (request != nullptr) ucx.ucp_request_free(request);
-    const auto after = std::move(closing_[i].second);
+    const auto after = std::move(closing_[i].after);
     closing_.erase(closing_.begin() + static_cast<long>(i));
     after();
   }

@@ -8,6 +8,7 @@
 #include <thread>
 
 #include "link.h"
+#include "settings.h"
 
 namespace gradmesh {
 
@@ -17,17 +18,6 @@ using Tell = std::function<void(uint32_t link, Event event, std::string message)
 
 /** An address as numbers. */
 bool sockaddrOf(const std::string& ip, uint16_t port, sockaddr_storage& into, socklen_t& length);
-
-struct Settings {
-  /** UCX_TLS, whatever the environment says: over a transport without connections anybody on the fabric reaches UCX. */
-  std::string transports;
-  /** UCX_SOCKADDR_TLS_PRIORITY, unless the environment has its own. */
-  std::string priority;
-  /** Address to listen on. */
-  std::string bind;
-  /** A link on which something is owed and nothing moves for so long has failed. */
-  std::chrono::milliseconds watchdog;
-};
 
 class Worker {
  public:
@@ -64,13 +54,20 @@ class Worker {
     int events;
   };
 
+  /** An endpoint that closes, with what must be given back only after it and its puts, which a forced close cancels later. */
+  struct Closing {
+    ucs_status_ptr_t request;
+    std::shared_ptr<const int> puts;
+    std::function<void()> after;
+  };
+
   void run();
   std::string open();
-  ucs_status_t configure(ucp_config_t* config) const;
   std::string enroll(Link& link, size_t bytes);
   ucs_status_t engage(uint64_t pass, ucp_worker_h* worker);
   void retire(ucp_worker_h worker);
   bool progress();
+  bool advance();
   void sleep();
   void shut();
   void giveBack();
@@ -113,8 +110,7 @@ class Worker {
   // the progress thread's own
   std::map<uint32_t, std::shared_ptr<Link>> links_;
   std::vector<Engine> engines_;
-  /** Closing endpoints, with what must be given back only after them. */
-  std::vector<std::pair<ucs_status_ptr_t, std::function<void()>>> closing_;
+  std::vector<Closing> closing_;
 };
 
 }  // namespace gradmesh
