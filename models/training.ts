@@ -15,6 +15,7 @@ import { ownOutput } from './losses/own-output.ts'
 import { lower, SAMPLES, scoring } from './lowering/index.ts'
 import { encodeGraph } from './onnx/encode.ts'
 import { parameterLayout, stateLayout } from './parameters.ts'
+import { keepOnGpu } from './portable.ts'
 import { type TrainingStage, trainingStages } from './stages.ts'
 
 /** A model made ready for training: two ONNX files and what their inputs and outputs are called. */
@@ -172,7 +173,7 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   const evaluate = scorer.graph
   const { counts } = withLoss(scorer, scored, false).outputs
   prune(evaluate)
-  blockConvolutions(evaluate, options.block ?? 1)
+  fitToProvider(evaluate, options)
 
   const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable })
   const train = e.graph
@@ -207,7 +208,7 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
     return output
   })
   prune(train)
-  blockConvolutions(train, options.block ?? 1)
+  fitToProvider(train, options)
   orderOutputs(train)
   return {
     train,
@@ -218,6 +219,11 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
     layout,
     state
   }
+}
+
+function fitToProvider(graph: Graph, { block = 1, portable = false }: TrainingOptions): void {
+  if (portable) keepOnGpu(graph)
+  else blockConvolutions(graph, block)
 }
 
 /** What a graph wants fed as `name`, the batch left out. @throws InvalidParametersError when its size is not known */

@@ -4,8 +4,9 @@ import { blockConvolutions } from '../../../models/blocking.ts'
 import { backward } from '../../../models/gradients/index.ts'
 import { Emitter } from '../../../models/graph/emitter.ts'
 import { prune } from '../../../models/graph/prune.ts'
-import { createGraph, type Dim, type Graph } from '../../../models/graph/types.ts'
+import { copyGraph, createGraph, type Dim, type Graph } from '../../../models/graph/types.ts'
 import { encodeGraph } from '../../../models/onnx/encode.ts'
+import { keepOnGpu } from '../../../models/portable.ts'
 import { evaluate, slopes } from './evaluate.ts'
 import { type Ref, ref } from './tensor.ts'
 
@@ -122,7 +123,7 @@ export interface CheckOptions {
 /**
  * Checks a gradient three ways. The result r (summed with random weights into a scalar) of the graph that `build` makes is
  * differentiated; the graph of the gradients, evaluated in float64, must agree with central finite differences of the forward graph
- * to 1e-6, and in onnxruntime with that to 1e-4, each times max(1, ‖g‖∞).
+ * to 1e-6, and in onnxruntime, also in its form for GPUs, with that to 1e-4, each times max(1, ‖g‖∞).
  */
 export async function checkGradient(seed: number, inputs: Input[], build: Build, options: CheckOptions = {}): Promise<void> {
   const { graph, forward, feeds, scalar, summed, gradients } = differentiated(seed, inputs, build)
@@ -136,6 +137,10 @@ export async function checkGradient(seed: number, inputs: Input[], build: Build,
   // Its terms may cancel; their rounding errors do not.
   const terms = Math.sqrt(summed.reduce((sum, name) => values.get(name)!.data.reduce((sum, v) => sum + v * v, sum), 0))
   assertClose("onnxruntime's scalar", ran.get(scalar)!, reference.get(scalar)!, 1e-4, terms)
+  const portable = copyGraph(graph)
+  keepOnGpu(portable)
+  const asOnGpu = await runOrt(portable, feeds)
+  for (const name of gradients.values()) assertClose(`${name} as for a GPU`, asOnGpu.get(name)!, reference.get(name)!, 1e-4)
   if (options.block === undefined) return
   const blocks = differentiated(seed, inputs, build, options.block)
   const inBlocks = await runOrt(blocks.graph, feeds)

@@ -1,0 +1,32 @@
+// That results stay as they are is checked with every gradient (reference/check.ts).
+import t from 'tap'
+import { createRng } from '../../common/index.ts'
+import { intsAttribute } from '../../models/graph/attributes.ts'
+import { buildModel, modelInput } from '../../models/index.ts'
+import { trainingParts } from '../../models/training.ts'
+import { normal } from './reference/check.ts'
+import { start } from './reference/training.ts'
+
+t.test('graphs for a GPU have the forms that CUDA has kernels for', t => {
+  for (const name of ['cifar10-quick', 'resnet20']) {
+    const [forCpu, forGpu] = [false, true].map(portable => trainingParts(buildModel(name, modelInput(name)), { portable }))
+    const uneven = ({ train }: typeof forCpu) =>
+      train.nodes.filter(node => {
+        const pads = node.op === 'ConvTranspose' ? intsAttribute(node, 'pads', []) : []
+        return pads.some((pad, i) => pad !== pads[(i + pads.length / 2) % pads.length])
+      }).length
+    t.same([uneven(forCpu), uneven(forGpu)], [2, 0], `${name}: transposed convolutions with unequal pads`)
+    t.same([forCpu.train.opset, forGpu.train.opset, forGpu.evaluate.opset], [22, 21, 21])
+  }
+  t.end()
+})
+
+t.test('a pooling that leaves out its last window keeps the operator set that knows of that', t => {
+  const opset = (size: number) => {
+    const { graph, e } = start([1, size], { w: normal(createRng(1), [1, 1, 1]) })
+    graph.outputs = [e.op('MaxPool', [e.op('Conv', ['data', 'w'])], { kernel_shape: [2], strides: [2], pads: [1, 1], ceil_mode: 1 })]
+    return trainingParts(graph, { loss: 'mse', portable: true }).train.opset
+  }
+  t.same([opset(4), opset(5)], [21, 22])
+  t.end()
+})
