@@ -5,7 +5,7 @@ import type { Finding, Machine } from './finding.ts'
 /** What makes each execution provider run where it does not. */
 const mends: Record<string, string> = {
   cpu: 'ONNXRUNTIME_NODE_INSTALL=skip npm install onnxruntime-node',
-  cuda: 'ONNXRUNTIME_NODE_INSTALL=cuda12 node node_modules/onnxruntime-node/script/install.js, with CUDA 12 and cuDNN 9 installed',
+  cuda: 'ONNXRUNTIME_NODE_INSTALL=cuda12 node node_modules/onnxruntime-node/script/install.js, with CUDA 13 (whatever that name says) and cuDNN 9 installed',
   webgpu: "apt-get install libvulkan1 mesa-vulkan-drivers, or the Vulkan 1.3 driver of the GPU's maker"
 }
 

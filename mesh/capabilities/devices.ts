@@ -1,6 +1,6 @@
 import { availableParallelism, cpus, totalmem } from 'node:os'
 import { InvalidParametersError, type Logger, MAX_SLOTS, silentLogger } from '../../common/index.ts'
-import { findGpus } from './nvidia.ts'
+import { findGpus, type GpuQuery } from './nvidia.ts'
 import type { Device } from './types.ts'
 
 /** Settings of {@link findDevices}. */
@@ -14,6 +14,8 @@ export interface FindDevicesOptions {
   probe(device: Device): Promise<string[]>
   /** The vendor's tool. @default nvidia-smi */
   command?: string
+  /** @default CUDA_VISIBLE_DEVICES */
+  visible?: string
   logger?: Logger
 }
 
@@ -24,7 +26,7 @@ export interface FindDevicesOptions {
  */
 export async function findDevices(options: FindDevicesOptions): Promise<Device[]> {
   const log = (options.logger ?? silentLogger).child('devices')
-  const { devices: found, problem } = options.gpus === 0 ? { devices: [] } : await findGpus(options)
+  const { devices: found, problem, hidden = false }: GpuQuery = options.gpus === 0 ? { devices: [] } : await findGpus(options)
   if (problem !== undefined) log.warn(problem)
   const idle: Device[] = []
   const tried = async (device: Device): Promise<Device[]> => {
@@ -43,7 +45,7 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
     const batch = found.slice(next, next + wanted - gpus.length)
     next += batch.length
     const offered = [...gpus, ...(await Promise.all(batch.map(tried))).flat()]
-    gpus = oneByWebGpu(offered, found.length, log)
+    gpus = found.length < 2 && !hidden ? offered : oneByWebGpu(offered, hidden, log)
     idle.push(...offered.filter(gpu => !gpus.some(g => g.id === gpu.id)).map(gpu => ({ ...gpu, providers: [] })))
   }
   if (options.gpus !== undefined && gpus.length < options.gpus) {
@@ -75,11 +77,12 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
 /**
  * WebGPU takes the machine's first GPU, whichever it is meant for, and CUDA the one it is told: of several GPUs one at the most can be
  * offered by WebGPU, and none beside others by CUDA, or two trainers would share one.
+ *
+ * @param hidden - some are not this node's, and the first may be one of those
  */
-function oneByWebGpu(gpus: Device[], there: number, log: Logger): Device[] {
-  if (there < 2) return gpus
+function oneByWebGpu(gpus: Device[], hidden: boolean, log: Logger): Device[] {
   const byCuda = gpus.filter(gpu => gpu.providers.includes('cuda')).map(gpu => ({ ...gpu, providers: ['cuda'] }))
-  const offered = byCuda.length > 0 ? byCuda : gpus.slice(0, 1)
+  const offered = byCuda.length > 0 || hidden ? byCuda : gpus.slice(0, 1)
   for (const { id, name } of gpus.filter(gpu => !offered.some(o => o.id === gpu.id))) {
     log.warn(`${name} (${id}) holds no trainer: WebGPU cannot be told which of several GPUs to use; CUDA can, see mesh doctor`)
   }

@@ -11,6 +11,8 @@ const MAX_GPUS = 256
 /** What the vendor's tool was asked, and how it went. */
 export interface GpuQuery {
   devices: Device[]
+  /** The machine has more than these, which CUDA_VISIBLE_DEVICES keeps from this process. */
+  hidden?: boolean
   /** Why there are none, when the tool is there and failed. */
   problem?: string
 }
@@ -46,11 +48,11 @@ export async function findGpus(
   if (error !== null && (typeof error.code !== 'number' || devices.length === 0))
     return { devices: [], problem: `${command} failed: ${(stdout.trim() || error.message).split('\n')[0]!.slice(0, 200)}` }
   const instances = visible === undefined ? [] : migInstances(visible)
-  if (instances.length > 0) return { devices: instances }
+  if (instances.length > 0) return { devices: instances, hidden: true }
   if (devices.length === 0) return { devices, problem: `${command} lists no GPU` }
   const left = visible === undefined ? devices : visibleGpus(devices, visible)
   return left.length > 0
-    ? { devices: left }
+    ? { devices: left, hidden: left.length < devices.length }
     : { devices: left, problem: `CUDA_VISIBLE_DEVICES=${visible} leaves none of ${devices.length} GPUs` }
 }
 

@@ -59,7 +59,7 @@ export async function startNode(options: StartNodeOptions = {}): Promise<Running
     const devices = await findDevices({
       ...(gpus === undefined ? {} : { gpus }),
       ...(cpus === undefined ? {} : { cpus }),
-      probe: workingProviders,
+      probe: device => workingProviders(device, options.logger),
       ...logged(options)
     })
     return await run(place, devices, options)
@@ -76,7 +76,8 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
   const stateDir = await mkdtemp(join(base, EMBEDDED))
   const state = openState(stateDir)
   try {
-    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, probe: workingProviders, ...logged(options) }))
+    const probe = (device: Device) => workingProviders(device, options.logger)
+    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, probe, ...logged(options) }))
     const node = await run(alone(state), devices, { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '' })
     // Whoever embeds a mesh has taken what it needs out of the folder by the time it closes it.
     // What cannot be removed now is by the next one.

@@ -2,7 +2,7 @@ import { fork } from 'node:child_process'
 import { once } from 'node:events'
 import { text } from 'node:stream/consumers'
 import * as ort from 'onnxruntime-node'
-import { UnreachableError } from '../../../common/index.ts'
+import { type Logger, UnreachableError } from '../../../common/index.ts'
 import type { Device } from '../../../mesh/index.ts'
 import { exportModel, layers, parameterLayout } from '../../../models/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
@@ -14,9 +14,10 @@ const PATIENCE = 60_000
  * Execution providers on which a session really runs on `device`. Listing them is not enough: ONNX Runtime names providers whose
  * libraries or drivers are missing.
  *
+ * @param logger - is told why CUDA does not, where WebGPU does
  * @throws UnreachableError that says why, when none does
  */
-export async function workingProviders(device: Pick<Device, 'kind' | 'uuid'>): Promise<string[]> {
+export async function workingProviders(device: Pick<Device, 'id' | 'kind' | 'uuid'>, logger?: Logger): Promise<string[]> {
   if (device.kind === 'cpu') {
     await runSession('cpu')
     return ['cpu']
@@ -29,6 +30,7 @@ export async function workingProviders(device: Pick<Device, 'kind' | 'uuid'>): P
     else problems.push(`${provider}: ${problem}`)
   }
   if (working.length === 0) throw new UnreachableError(problems.join('; '))
+  if (!working.includes('cuda')) logger?.warn(`${device.id} runs by WebGPU alone, not by ${problems[0]}; see mesh doctor`)
   return working
 }
 
@@ -56,9 +58,12 @@ export async function tryProvider(name: string, env: Record<string, string> = {}
   return (said.trim().split('\n').at(-1) || `it ended with ${signal ?? code}`).slice(0, 500)
 }
 
-/** One small session on an execution provider, in this process. */
+/** One small session on an execution provider, in this process. CUDA's looks for cuDNN only when it convolves. */
 export async function runSession(provider: string): Promise<void> {
-  const graph = layers('probe', [1, 2, 2]).innerProduct('product', { outputs: 2 }).build('logits')
+  const graph = layers('probe', [1, 2, 2])
+    .convolution('window', { outputs: 2, kernel: 2 })
+    .innerProduct('product', { outputs: 2 })
+    .build('logits')
   const layout = parameterLayout(graph)
   const model = exportModel(graph, layout, new Float32Array(layout.total))
   const session = await ort.InferenceSession.create(model, { executionProviders: [provider], logSeverityLevel: 4 })

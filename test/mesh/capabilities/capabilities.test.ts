@@ -155,6 +155,10 @@ t.test('only CUDA tells several GPUs apart', async t => {
   t.same(await offered(['cuda', 'webgpu'], ['cuda', 'webgpu']), ['gpu:0 cuda', 'gpu:1 cuda'])
   t.match(await offered(['webgpu'], ['webgpu']), ['gpu:0 webgpu', /gpu:1\) holds no trainer: WebGPU cannot be told/])
   t.match(await offered(['webgpu'], ['cuda', 'webgpu']), ['gpu:1 cuda', /gpu:0\) holds no trainer/])
+  const second = async (...providers: string[]) =>
+    usable(await findDevices({ command: path, probe: async () => providers, cpus: 0, visible: '1' })).map(d => `${d.id} ${d.providers}`)
+  t.same(await second('cuda', 'webgpu'), ['gpu:1 cuda'])
+  t.same(await second('webgpu'), [], 'WebGPU would take the one that belongs to somebody else')
 })
 
 t.test('CUDA_VISIBLE_DEVICES leaves a node the GPUs that it names', async t => {
