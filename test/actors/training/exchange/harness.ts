@@ -150,7 +150,12 @@ export class World {
   }
 
   at(delay: number, run: () => void): Moment {
-    const moment = { time: this.time + delay, sequence: this.#order++, run }
+    return this.#when(this.time + delay, run)
+  }
+
+  /** Moments of one time keep their order, which two delays to it would lose by rounding. */
+  #when(time: number, run: () => void): Moment {
+    const moment = { time, sequence: this.#order++, run }
     this.#queue.push(moment)
     return moment
   }
@@ -318,7 +323,7 @@ export class World {
         const time = Math.max(this.time + this.#delay(this.init.latency ?? 0.1), this.#lastMessage.get(pair) ?? 0)
         this.#lastMessage.set(pair, time)
         if (this.#lost()) return
-        this.at(time - this.time, () => {
+        this.#when(time, () => {
           if (trainer.epoch === epoch) this.give(effect.to, { type: 'message', from: name, body })
         })
         return

@@ -143,7 +143,7 @@ class World {
           const time = Math.max(this.trainers.get(to)?.awake?.(sent) ?? sent, this.#last.get(pair) ?? 0)
           this.#last.set(pair, time)
           if (this.loss > 0 && this.rng.float() < this.loss) break
-          this.at(time - this.time, () => {
+          this.#when(time, () => {
             if (!trainer.dead && this.linked(name, to) && this.trainers.has(to)) this.give(to, { type: 'message', from: name, body })
           })
           break
@@ -164,7 +164,11 @@ class World {
   }
 
   at(delay: number, run: () => void): void {
-    const happening = { time: this.time + delay, order: this.#order++, run }
+    this.#when(this.time + delay, run)
+  }
+
+  #when(time: number, run: () => void): void {
+    const happening = { time, order: this.#order++, run }
     let low = 0
     let high = this.#queue.length
     while (low < high) {
