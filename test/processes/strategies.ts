@@ -1,8 +1,11 @@
 import type { Test } from 'tap'
 import { Cluster, spec, Watch } from './cluster.ts'
 
-/** What a strategy trains with on three real nodes, and the accuracy on drawn digits that it must reach. */
-export const sweep: { strategy: string; options?: Record<string, string | number | boolean>; lr?: number; accuracy?: number }[] = [
+/** On drawn digits, which every strategy must reach. */
+const ACCURACY = 0.6
+
+/** What a strategy trains with on three real nodes. */
+export const sweep: { strategy: string; options?: Record<string, string | number | boolean>; lr?: number }[] = [
   { strategy: 'allreduce' },
   { strategy: 'allreduce', options: { 'backup-workers': 1 } },
   { strategy: 'local-sgd' },
@@ -19,7 +22,7 @@ export const sweep: { strategy: string; options?: Record<string, string | number
   { strategy: 'noloco', options: { h: 5 } },
   { strategy: 'softsync', options: { momentum: 0.5 }, lr: 0.02 },
   { strategy: 'downpour' },
-  { strategy: 'fasgd', lr: 0.005, accuracy: 0.5 },
+  { strategy: 'fasgd', lr: 0.001 },
   { strategy: 'dc-asgd' },
   { strategy: 'ssp' },
   { strategy: 'easgd' },
@@ -30,7 +33,7 @@ export const sweep: { strategy: string; options?: Record<string, string | number
  * Trains with a strategy on three nodes over the loopback interface; one is killed and another joins in the middle. The job is stopped
  * once the newcomer trains and the model scores well enough, and every epoch that ended until then has committed all samples.
  */
-export async function killAndJoin(t: Test, { strategy, options, lr = 0.005, accuracy = 0.6 }: (typeof sweep)[number]) {
+export async function killAndJoin(t: Test, { strategy, options, lr = 0.005 }: (typeof sweep)[number]) {
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
   await Promise.all([cluster.join('b'), cluster.join('c')])
@@ -45,8 +48,8 @@ export async function killAndJoin(t: Test, { strategy, options, lr = 0.005, accu
   t.ok(first.type === 'metrics' && Number.isFinite(first.loss), `${strategy}: the newcomer trains`)
   const from = watch.events.length
   const good = await watch.event(
-    `an accuracy of ${accuracy}`,
-    e => e.type === 'evaluation' && (e.accuracy ?? 0) >= accuracy && watch.events.indexOf(e) >= from
+    `an accuracy of ${ACCURACY}`,
+    e => e.type === 'evaluation' && (e.accuracy ?? 0) >= ACCURACY && watch.events.indexOf(e) >= from
   )
   t.comment(`${strategy}: test accuracy ${good.type === 'evaluation' && ((good.accuracy ?? 0) * 100).toFixed(1)} %`)
   for (const [epoch, { committed }] of watch.epochs()) t.equal(committed, 2000, `${strategy}: epoch ${epoch} commits every sample`)
