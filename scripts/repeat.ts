@@ -34,6 +34,8 @@ const jobs = count('jobs', 8)
 const FIRST_TOGETHER = 5
 /** Later ones take as many as fit into this time, ms: loading modules takes longer than most files' tests. */
 const PROCESS_TIME = 150_000
+/** tap keeps all assertions of a process, and grows slow with them. */
+const MOST_TOGETHER = 20
 /** Many tests mostly wait for timeouts: where the cores were idle for this share of so many ms, a further file begins. */
 const IDLE = { share: 0.12, over: 4_000 }
 
@@ -71,7 +73,7 @@ async function repeat(): Promise<void> {
     while (runs < next.times && (failed === 0 || values['keep-going'])) {
       const done = runs - next.before
       const fitting = done === 0 ? FIRST_TOGETHER : Math.ceil((done * PROCESS_TIME) / (performance.now() - started))
-      const together = next.alone ? 1 : Math.min(fitting, next.times - runs)
+      const together = next.alone ? 1 : Math.min(fitting, MOST_TOGETHER, next.times - runs)
       runs += together
       const output = await run(next.file, together)
       under.set(next.file, runs)
