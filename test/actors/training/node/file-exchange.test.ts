@@ -122,7 +122,7 @@ t.test('what a killed process wrote in part is removed when its job becomes know
   t.same([...reader.job.files.keys()], [name])
 })
 
-/** Two nodes that know one job; the reader keeps no copies of its own. */
+/** Two nodes that know one job; neither keeps copies of the other's files. */
 async function readerAndHolder(t: Test): Promise<[Party, Party]> {
   const meshes = await Meshes.of(t, ['a', 'b'])
   t.testdir({ a: {}, b: {} })
@@ -134,6 +134,8 @@ async function readerAndHolder(t: Test): Promise<[Party, Party]> {
     t.teardown(async () => await job.journal.flush())
     return { job, mesh, files, folder }
   }) as [Party, Party]
+  // Not among the keepers of copies: one that is under way would be written into a folder that is being removed.
+  holder.mesh.alive = () => ['a']
   holder.files.start()
   t.teardown(() => holder.files.close())
   return [reader, holder]
