@@ -3,9 +3,10 @@ import { promisify } from 'node:util'
 
 const run = promisify(execFile)
 
-/** A Python that can import PyTorch, or why there is none: `GRADMESH_PYTHON`, the path's python3, the system's. */
+/** A Python that can import PyTorch, or why there is none: `GRADMESH_PYTHON` alone where it is set, else the path's python3 or the system's. */
 export async function pythonWithTorch(): Promise<{ python: string; version: string } | { reason: string }> {
-  const candidates = [process.env['GRADMESH_PYTHON'], 'python3', '/usr/bin/python3'].filter(c => c !== undefined && c !== '') as string[]
+  const named = process.env['GRADMESH_PYTHON']
+  const candidates = named ? [named] : ['python3', '/usr/bin/python3']
   for (const python of candidates) {
     try {
       const { stdout } = await run(python, ['-c', 'import torch.onnx; print(torch.__version__)'])
