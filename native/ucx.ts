@@ -81,7 +81,7 @@ export function ucxReport(): { version: string } | { problem: string } {
   process.env['UCX_WARN_UNUSED_ENV_VARS'] ??= 'no'
   // Buffers of 8 KiB, locked, for each link that this side connects. What fits into a ring is announced by far fewer.
   process.env['UCX_RC_RX_QUEUE_LEN'] ??= '1024'
-  // As many for what is sent, of which a queue pair takes 256 at a time.
+  // Likewise for what is sent: a queue pair has no more under way at a time.
   process.env['UCX_RC_TX_BUFS_GROW'] ??= '256'
   // With a second path, as on NDR and on bonded ports, an endpoint's address no longer fits into rdma_cm's request.
   process.env['UCX_IB_NUM_PATHS'] ??= '1'
