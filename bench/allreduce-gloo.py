@@ -24,6 +24,9 @@ def run(rank, ranks, repeats, sizes, store):
                 times.append((time.perf_counter() - begun) * 1000)
         if rank == 0:
             print(size, "%.6f" % sorted(times)[repeats // 2], flush=True)
+    # PyTorch 2 may abort a rank that ends with its group alive.
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
