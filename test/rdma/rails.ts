@@ -19,22 +19,26 @@ async function counted(work: () => Promise<void>): Promise<number[]> {
   return read().map((packets, i) => packets - before[i]!)
 }
 
-t.test('a transfer goes over both ports, half over each', async t => {
-  const pair = await open(t, { ports }, { ports })
-  await boarded(pair)
-  await Promise.all([0, 1, 4096, 262_045].map(size => exchange(t, pair, `${size}`, size)))
-  for (const packets of await counted(() => exchange(t, pair, 'striped', SIZE))) {
-    t.ok(packets > 0.45 * PACKETS && packets < 0.9 * PACKETS, `${packets} packets`)
-  }
-  await pair.channel.close()
-  await until(async () => pair.near.way.held === 0 && (await far('status')).held === 0, 'endpoints and registrations are given back')
-})
+/** Packets that SIZE bytes each way take over one port: twice as many where UCX puts in small pieces. */
+let alone = 0
 
 t.test('where one side has one port, the other keeps to that network', async t => {
   const pair = await open(t, { ports }, { ports: ports.slice(1) })
   await boarded(pair)
   const [idle, used] = await counted(() => exchange(t, pair, 'one', SIZE))
   t.ok(idle! < 0.01 * PACKETS && used! >= PACKETS, `${idle} and ${used} packets`)
+  alone = used!
+})
+
+t.test('a transfer goes over both ports, half over each', async t => {
+  const pair = await open(t, { ports }, { ports })
+  await boarded(pair)
+  await Promise.all([0, 1, 4096, 262_045].map(size => exchange(t, pair, `${size}`, size)))
+  for (const packets of await counted(() => exchange(t, pair, 'striped', SIZE))) {
+    t.ok(packets > 0.4 * alone && packets < 0.7 * alone, `${packets} packets, where one port alone takes ${alone}`)
+  }
+  await pair.channel.close()
+  await until(async () => pair.near.way.held === 0 && (await far('status')).held === 0, 'endpoints and registrations are given back')
 })
 
 t.test('a wrong key on the second rail is refused', async t => {
