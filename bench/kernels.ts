@@ -5,7 +5,8 @@
  *   node bench/kernels.ts [--floats 16777216] [--repeats 9] [--levels avx512,typescript] [--only sgd,adam] [--json]
  *
  * Bytes are those that a kernel must read and write, what the cache fetches before a write not counted. GB are 10⁹ bytes; medians. A kernel's
- * roof is the lower of the bandwidth of the best of the three yardsticks, taken in turns with it, and of what it does in the cache, where only arithmetic limits it; the last
+ * roof is the lower of the bandwidth of a yardstick, taken in turns with it, and of what it does in the cache, where only arithmetic limits it. The
+ * yardstick is the best of the three; for a kernel that only reads it is the C library's reading, since writing has a way of its own to memory. The last
  * column is its roof over its rate: 1.5 and less is what is aimed at where memory is the limit.
  */
 import { cpus } from 'node:os'
@@ -37,6 +38,8 @@ interface Row {
   timesRoof: number
 }
 
+type Yardstick = [bytes: number, run: () => void]
+
 /** Floats of arrays that stay in the caches of a core. */
 const CACHED = 32_768
 
@@ -51,6 +54,9 @@ const scalars = {
 }
 
 type Case = [bytes: number, run: (kernels: Kernels) => void]
+
+/** Kernels that write next to nothing. */
+const READERS = ['sumSquares', 'sumAbs', 'maxAbs', 'dot', 'topK of 0.1 %', 'encodeThreshold', 'checksum']
 
 /** Bytes a float, and the call on arrays of n floats. */
 function casesOf(n: number): Record<string, Case> {
@@ -122,18 +128,20 @@ const best = kernelLevels()[0]![1]
 const cases = casesOf(n)
 const cached = casesOf(CACHED)
 const [from, into] = [new Float32Array(n).fill(1), new Float32Array(n).fill(1)]
-const yardsticks: Record<string, [bytes: number, run: () => void]> = {
+const reading: Yardstick = [4, () => Buffer.from(from.buffer).indexOf(1)]
+const yardsticks: Record<string, Yardstick> = {
   'copy (memcpy)': [8, () => into.set(from)],
-  'read (Σ x²)': [4, () => best.sumSquares(from)],
+  'read (memchr)': reading,
   'add (a += b)': [12, () => best.add(into, from)]
 }
 const bandwidths = Object.fromEntries(Object.entries(yardsticks).map(([name, [bytes, run]]) => [name, rate(bytes, medians([run])[0]!)]))
-const [yardBytes, yardstick] = yardsticks[Object.keys(bandwidths).reduce((a, b) => (bandwidths[a]! > bandwidths[b]! ? a : b))]!
+const fastest = yardsticks[Object.keys(bandwidths).reduce((a, b) => (bandwidths[a]! > bandwidths[b]! ? a : b))]!
 
 const rows: Row[] = []
 for (const [level, kernels] of levels as [Level, Kernels][]) {
   for (const [kernel, [bytes, run]] of Object.entries(cases)) {
     if (only !== undefined && !only.some(name => kernel.startsWith(name))) continue
+    const [yardBytes, yardstick] = READERS.includes(kernel) ? reading : fastest
     // In turns: the bandwidth that neighbours leave to a virtual machine changes by half within a minute.
     const [ms, yardMs] = medians([() => run(kernels), yardstick]) as [number, number]
     const [gigabytesASecond, bandwidth] = [rate(bytes, ms), rate(yardBytes, yardMs)]

@@ -102,6 +102,34 @@ for (const [level, kernels] of others) {
   })
 }
 
+t.test('conversions of more than the caches hold give the bits of those of its pieces, at any address', async t => {
+  const PIECE = 2 ** 20
+  const n = 4 * PIECE + 1 + rng.int(5000)
+  const some = offset(10_007, rng, tameFloat)
+  const floats = new Float32Array(n)
+  for (let at = 0; at < n; at += some.length) floats.set(some.subarray(0, n - at), at)
+  const same = (a: ArrayBufferView, b: ArrayBufferView) => Buffer.from(a.buffer).equals(Buffer.from(b.buffer))
+  for (const [level, kernels] of others) {
+    for (const [form, size] of [
+      ['Half', (n: number) => 2 * n],
+      ['Bfloat', (n: number) => 2 * n],
+      ['Int8', int8Bytes]
+    ] as const) {
+      const lead = rng.int(64)
+      const [packed, packedPieces] = [0, 1].map(() => new Uint8Array(size(n) + 128).fill(77).subarray(lead, lead + size(n)))
+      const [plain, plainPieces] = [0, 1].map(() => new Float32Array(n + 128).fill(7).subarray(lead, lead + n))
+      kernels[`pack${form}`](floats, packed)
+      kernels[`unpack${form}`](packed, plain)
+      for (let at = 0; at < n; at += PIECE) {
+        const piece = packedPieces.subarray(size(at), size(at + PIECE))
+        kernels[`pack${form}`](floats.subarray(at, at + PIECE), piece)
+        kernels[`unpack${form}`](piece, plainPieces.subarray(at, at + PIECE))
+      }
+      t.ok(same(packed, packedPieces) && same(plain, plainPieces), `${level}: ${form} from ${lead} on`)
+    }
+  }
+})
+
 t.test('halves and bfloats of every pattern come back as they were', async t => {
   const patterns = new Uint8Array(Uint16Array.from({ length: 65536 }, (_, i) => i).buffer)
   for (const [level, k] of kernelLevels()) {

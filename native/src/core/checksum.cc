@@ -60,10 +60,16 @@ __attribute__((target("sse4.2"))) uint32_t byInstruction(uint32_t crc, const uin
   uint64_t state = ~crc;
   for (; n >= 3 * STREAM; bytes += 3 * STREAM, n -= 3 * STREAM) {
     uint64_t second = 0, third = 0;
-    for (size_t i = 0; i < STREAM; i += 8) {
-      state = __builtin_ia32_crc32di(state, word(bytes + i));
-      second = __builtin_ia32_crc32di(second, word(bytes + STREAM + i));
-      third = __builtin_ia32_crc32di(third, word(bytes + 2 * STREAM + i));
+    // The processor's own prefetching does not follow streams that end so soon.
+    const uint8_t* next = n >= 6 * STREAM ? bytes + 3 * STREAM : bytes;
+    for (size_t line = 0; line < STREAM; line += 64) {
+      for (size_t k = 0; k < 3; k++) __builtin_prefetch(next + 3 * line + 64 * k);
+#pragma GCC unroll 8
+      for (size_t i = line; i < line + 64; i += 8) {
+        state = __builtin_ia32_crc32di(state, word(bytes + i));
+        second = __builtin_ia32_crc32di(second, word(bytes + STREAM + i));
+        third = __builtin_ia32_crc32di(third, word(bytes + 2 * STREAM + i));
+      }
     }
     state = shift(shift(state) ^ second) ^ third;
   }

@@ -2,6 +2,40 @@
 
 typedef uint16_t U16 __attribute__((aligned(1), may_alias));
 
+/** What is made of more floats than this has left the caches before anybody reads it. */
+constexpr size_t UNCACHED = size_t{1} << 22;
+
+/**
+ * Has `make(start, length, into)` write elements [0, n) of `into`. Where `uncached`, whole lines go past the caches, which would else read each from
+ * memory before it is written; `fence` has to follow.
+ */
+template <typename T, typename Make>
+INLINE void produce(T* into, size_t n, [[maybe_unused]] bool uncached, Make make) {
+  size_t i = 0;
+#if defined(__AVX2__)
+  constexpr size_t LINE = 64, PIECE = 64;
+  const auto address = reinterpret_cast<uintptr_t>(into);
+  if (uncached && n >= 2 * PIECE && address % sizeof(T) == 0) {
+    i = -address % LINE / sizeof(T);
+    make(0, i, into);
+    for (; i + PIECE <= n; i += PIECE) {
+      alignas(LINE) T piece[PIECE];
+      make(i, PIECE, piece);
+      UNROLL for (size_t k = 0; k < sizeof piece / sizeof(__m256i); k++)
+        _mm256_stream_si256(reinterpret_cast<__m256i*>(into + i) + k, reinterpret_cast<const __m256i*>(piece)[k]);
+    }
+  }
+#endif
+  make(i, n - i, into + i);
+}
+
+/** What went past the caches is seen by other threads before whatever is written next. */
+inline void fence([[maybe_unused]] bool uncached) {
+#if defined(__AVX2__)
+  if (uncached) _mm_sfence();
+#endif
+}
+
 inline uint16_t halfOf(float x) {
   const uint32_t bits = bitsOf(x);
   const uint32_t sign = (bits >> 16) & 0x8000;
@@ -22,7 +56,7 @@ inline float fromHalf(uint16_t half) {
   return floatOf(sign | ((static_cast<uint32_t>(half & 0x7fff) << 13) + 0x38000000));
 }
 
-void packHalf(const float* from, uint8_t* into, size_t n) {
+INLINE void toHalves(const float* from, uint8_t* into, size_t n) {
   U16* halves = reinterpret_cast<U16*>(into);
   size_t i = 0;
 #if defined(__F16C__)
@@ -34,7 +68,7 @@ void packHalf(const float* from, uint8_t* into, size_t n) {
   for (; i < n; i++) halves[i] = halfOf(from[i]);
 }
 
-void unpackHalf(const uint8_t* from, float* into, size_t n) {
+INLINE void fromHalves(const uint8_t* from, float* into, size_t n) {
   const U16* halves = reinterpret_cast<const U16*>(from);
   size_t i = 0;
 #if defined(__F16C__)
@@ -56,7 +90,7 @@ inline __m256i bfloatsOf(const float* x) {
 }
 #endif
 
-void packBfloat(const float* from, uint8_t* into, size_t n) {
+INLINE void toBfloats(const float* from, uint8_t* into, size_t n) {
   U16* halves = reinterpret_cast<U16*>(into);
   size_t i = 0;
 #if defined(__AVX2__) && !defined(__AVX512F__)
@@ -75,13 +109,34 @@ void packBfloat(const float* from, uint8_t* into, size_t n) {
   }
 }
 
-void unpackBfloat(const uint8_t* from, float* into, size_t n) {
+INLINE void fromBfloats(const uint8_t* from, float* into, size_t n) {
   const U16* halves = reinterpret_cast<const U16*>(from);
   EACH for (size_t i = 0; i < n; i++) {
     const uint32_t bits = static_cast<uint32_t>(halves[i]) << 16;
     memcpy(into + i, &bits, 4);
   }
 }
+
+/** Two bytes of each float. */
+struct Pair {
+  uint8_t byte[2];
+};
+
+template <void CONVERT(const float*, uint8_t*, size_t)>
+void pack(const float* from, uint8_t* into, size_t n) {
+  produce(reinterpret_cast<Pair*>(into), n, n > UNCACHED,
+          [=](size_t start, size_t length, Pair* out) { CONVERT(from + start, reinterpret_cast<uint8_t*>(out), length); });
+  fence(n > UNCACHED);
+}
+
+template <void CONVERT(const uint8_t*, float*, size_t)>
+void unpack(const uint8_t* from, float* into, size_t n) {
+  produce(into, n, n > UNCACHED, [=](size_t start, size_t length, float* out) { CONVERT(from + 2 * start, out, length); });
+  fence(n > UNCACHED);
+}
+
+constexpr auto packHalf = pack<toHalves>, packBfloat = pack<toBfloats>;
+constexpr auto unpackHalf = unpack<fromHalves>, unpackBfloat = unpack<fromBfloats>;
 
 void packInt8(const float* from, uint8_t* into, size_t n) {
   for (size_t start = 0; start < n; start += INT8_BLOCK) {
@@ -111,7 +166,10 @@ void unpackInt8(const uint8_t* from, float* into, size_t n) {
     float unit;
     memcpy(&unit, from, 4);
     const auto* codes = reinterpret_cast<const int8_t*>(from + 4);
-    EACH for (size_t i = 0; i < length; i++) into[start + i] = unit * static_cast<float>(codes[i]);
+    produce(into + start, length, n > UNCACHED, [=](size_t first, size_t count, float* out) {
+      EACH for (size_t i = 0; i < count; i++) out[i] = unit * static_cast<float>(codes[first + i]);
+    });
     from += 4 + length;
   }
+  fence(n > UNCACHED);
 }

@@ -48,16 +48,23 @@ void average(float* into, const float* const* from, size_t count, size_t n) {
 }
 
 typedef double Doubles __attribute__((vector_size(VECTOR)));
-typedef float Floats __attribute__((vector_size(VECTOR / 2)));
 
 constexpr size_t WIDTH = VECTOR / sizeof(double);
 constexpr size_t PARTS = 16 / WIDTH;
 
 /** As many floats as there are doubles in a vector. */
 inline Doubles wide(const float* x) {
+  // GCC converts a half at a time, and joins them.
+#if defined(__AVX512F__)
+  return _mm512_maskz_cvtps_pd(0xff, _mm256_loadu_ps(x));
+#elif defined(__AVX2__)
+  return _mm256_cvtps_pd(_mm_loadu_ps(x));
+#else
+  typedef float Floats __attribute__((vector_size(VECTOR / 2)));
   Floats v;
   memcpy(&v, x, sizeof v);
   return __builtin_convertvector(v, Doubles);
+#endif
 }
 
 /** The 16 lanes of a reduction: element i goes to lane i mod 16. */

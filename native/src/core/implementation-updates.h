@@ -123,15 +123,23 @@ inline float direction(float w, float m, float v, float meanScale, float rootSca
 void lambMoments(const float* w, const float* g, float* m, float* v, const float* s, double* sums, size_t n) {
   const float scale = s[0], l1 = s[2], epsilon = s[4], beta1 = s[5], rest1 = s[6], beta2 = s[7], rest2 = s[8], rootScale = s[9],
               meanScale = s[10], decoupled = s[11];
-  // A piece at a time: the norms of a piece that is still in the cache cost no second pass over memory. Pieces are multiples of the
+  // A piece at a time, and so short a one that its norms are taken while memory is read for the next. Pieces are multiples of the
   // lanes, so that lanes go on from piece to piece.
-  constexpr size_t PIECE = 2048;
+  constexpr size_t PIECE = 64, AHEAD = 512;
   float u[PIECE];
   Lanes weights, directions;
   double tailW[16], tailU[16];
   size_t rest = 0;
   for (size_t start = 0; start < n; start += PIECE) {
     const size_t length = n - start < PIECE ? n - start : PIECE;
+    if (n - start >= AHEAD + PIECE) {
+      UNROLL for (size_t j = 0; j < PIECE; j += 16) {
+        __builtin_prefetch(w + start + AHEAD + j);
+        __builtin_prefetch(g + start + AHEAD + j);
+        __builtin_prefetch(m + start + AHEAD + j, 1);
+        __builtin_prefetch(v + start + AHEAD + j, 1);
+      }
+    }
     EACH for (size_t j = 0; j < length; j++) {
       const size_t i = start + j;
       const float d = gradient(g[i], w[i], scale, 0.0f, l1);

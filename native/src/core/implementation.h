@@ -33,6 +33,9 @@
 #define UNROLL _Pragma("GCC unroll 8")
 #endif
 
+// For what is fast only with its caller's constants.
+#define INLINE inline __attribute__((always_inline))
+
 namespace gradmesh {
 namespace {
 
