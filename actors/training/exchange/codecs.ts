@@ -1,5 +1,6 @@
 import { createRng, InvalidParametersError } from '../../../common/index.ts'
 import {
+  add,
   addScaled,
   decodeBitmap,
   decodeThreshold,
@@ -50,6 +51,17 @@ export interface Encoding {
 const bytes = (words: Float32Array, length: number) => new Uint8Array(words.buffer, words.byteOffset, length)
 const uints = (words: Float32Array, offset: number, length: number) => new Uint32Array(words.buffer, words.byteOffset + 4 * offset, length)
 
+/** Floats on their way between two kernels: so few that they stay in the cache, and whole blocks of int8. */
+const between = new Float32Array(32_768)
+
+/** @param each - called with the first float of each piece of `floats`, the piece, and as many floats of scratch */
+function byPieces(floats: Float32Array, each: (start: number, piece: Float32Array, scratch: Float32Array) => void): void {
+  for (let start = 0; start < floats.length; start += between.length) {
+    const piece = floats.subarray(start, start + between.length)
+    each(start, piece, between.subarray(0, piece.length))
+  }
+}
+
 function cast(
   name: string,
   bytesOf: (n: number) => number,
@@ -63,9 +75,10 @@ function cast(
     words: n => Math.ceil(bytesOf(n) / 4),
     encode: (from, into) => pack(from, bytes(into, bytesOf(from.length))),
     decode(from, into) {
-      const plain = new Float32Array(into.length)
-      unpack(bytes(from, bytesOf(into.length)), plain)
-      for (let i = 0; i < into.length; i++) into[i] = into[i]! + plain[i]!
+      byPieces(into, (start, piece, plain) => {
+        unpack(bytes(from, bytesOf(start + piece.length)).subarray(bytesOf(start)), plain)
+        add(piece, plain)
+      })
       return true
     }
   }
@@ -83,17 +96,20 @@ const fp16: Codec = {
   encode(from, into) {
     const most = maxAbs(from)
     const power = most > 0 && most < Infinity ? Math.max(-126, Math.floor(Math.log2(most)) - LARGEST) : 0
-    const fitting = from.slice()
-    scale(fitting, 2 ** -power)
     into[0] = 2 ** power
-    packHalf(fitting, bytes(into.subarray(1), 2 * fitting.length))
+    byPieces(from, (start, piece, fitting) => {
+      fitting.set(piece)
+      scale(fitting, 2 ** -power)
+      packHalf(fitting, bytes(into.subarray(1 + start / 2), 2 * piece.length))
+    })
   },
   decode(from, into) {
     const unit = from[0]!
     if (!(unit > 0 && unit < Infinity)) return false
-    const plain = new Float32Array(into.length)
-    unpackHalf(bytes(from.subarray(1), 2 * into.length), plain)
-    addScaled(into, plain, unit)
+    byPieces(into, (start, piece, plain) => {
+      unpackHalf(bytes(from.subarray(1 + start / 2), 2 * piece.length), plain)
+      addScaled(piece, plain, unit)
+    })
     return true
   }
 }
@@ -105,7 +121,7 @@ const none: Codec = {
   words: n => n,
   encode: (from, into) => into.set(from),
   decode(from, into) {
-    for (let i = 0; i < into.length; i++) into[i] = into[i]! + from[i]!
+    add(into, from.subarray(0, into.length))
     return true
   }
 }

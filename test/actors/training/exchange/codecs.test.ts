@@ -38,6 +38,20 @@ t.test('casts lose what their precision says, and 8 bits by blocks are near a qu
   t.ok(10_000 / codecNamed('top-k:0.01').words(10_000) === 50)
 })
 
+t.test('casts of long arrays add every float to its own place', async t => {
+  const rng = createRng(seed)
+  const n = 100_000 + rng.int(5000)
+  // what every cast holds exactly: each block of 8-bit codes has a 127
+  const x = Float32Array.from({ length: n }, (_, i) => (i % 1000 === 0 || i === n - 1 ? 127 : rng.int(255) - 127))
+  for (const name of ['none', 'fp16', 'bf16', 'int8']) {
+    const codec = codecNamed(name)
+    const words = new Float32Array(codec.words(n))
+    const sum = Float32Array.from(x.keys())
+    codec.encode(x, words, { seed: 1 })
+    t.ok(codec.decode(words, sum) && sum.every((v, i) => v === i + x[i]), name)
+  }
+})
+
 t.test('QSGD is right in the mean', async t => {
   const x = Float32Array.of(0.5, -0.1, 0.02, 0)
   const codec = codecNamed('qsgd')
