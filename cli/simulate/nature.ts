@@ -1,4 +1,4 @@
-import { isPower, modelledWorkload, networkPresets, SEGMENT, simulate, strategyNamed } from '../../actors/training/simulation/index.ts'
+import { isPower, modelledWorkload, networkPresets, segmentOf, simulate, strategyNamed } from '../../actors/training/simulation/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { PlannedModel } from './models.ts'
 
@@ -58,7 +58,7 @@ export async function natureOf(strategy: PlannedStrategy, model: PlannedModel, s
   // who does not wait for all takes less time than any formula of sums
   const waits = synchronous && (backups?.(create(options)) ?? 0) === 0
   if (waits && grows(2 * (3 / 4), 2 * (7 / 8))) {
-    const segment = Number(options['segment'] ?? SEGMENT)
+    const segment = Number(options['segment'] ?? segmentOf(floats / sums))
     const direct = options['codec'] !== undefined && !isPower(options['codec'])
     const pieces = (p: number) => (direct ? 1 : Math.ceil(floats / sums / p / segment))
     // as on a ring, whatever the algorithm

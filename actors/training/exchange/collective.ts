@@ -2,8 +2,13 @@ import { type HostSums, hostSums, type PartialSum } from './host-sums.ts'
 import { type Action, type Algorithm, sliceBounds } from './programs.ts'
 import type { Arena, Range, StrategyEffect } from './strategy.ts'
 
-/** Floats of a segment: 1 MiB, four chunks of a bulk channel; smaller ones cost more receipts than they gain by overlapping. */
-export const SEGMENT = 256 * 1024
+/** Floats of 1 MiB, a chunk of a lane. */
+const MEBIBYTE = 256 * 1024
+
+/** Floats of a segment of `length`: a twelfth in whole MiB, from 1 to 4. Smaller ones cost more receipts than they gain by overlapping. */
+export function segmentOf(length: number): number {
+  return MEBIBYTE * Math.min(4, Math.max(1, Math.floor(length / 12 / MEBIBYTE)))
+}
 
 /** What {@link collective} sums, and over whom. */
 export interface CollectiveInit {
@@ -19,8 +24,8 @@ export interface CollectiveInit {
   length: number
   /** First float of arena `landing` that is this collective's; it needs {@link landingOf} from there. */
   landing?: number
-  /** Floats of a segment. @default SEGMENT */
-  segment?: number
+  /** Floats of a segment. @default {@link segmentOf} the length */
+  segment?: number | undefined
   /** Ranks, this one among them, that sum in one another's memory ({@link Group.shared}). @default none */
   shared?: readonly number[] | undefined
   /** First floats of the parts that the local contribution comes in, from its end on ({@link Group.buckets}). @default [0] */
@@ -188,7 +193,7 @@ const MAX_SEGMENTS = 2048
 function segmentsOf(init: CollectiveInit): Segment[] {
   const world = init.trainers.length
   // Every segment that lands is announced at once, and a channel takes a bounded number of them.
-  const size = Math.max(init.segment ?? SEGMENT, Math.ceil(init.length / MAX_SEGMENTS))
+  const size = Math.max(init.segment ?? segmentOf(init.length), Math.ceil(init.length / MAX_SEGMENTS))
   // an index must be the same on every rank, whatever the order in which a rank works
   const first: number[] = []
   let count = 0

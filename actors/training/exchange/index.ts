@@ -17,7 +17,7 @@
  */
 export * from './arithmetic.ts'
 export { isPower } from './coding.ts'
-export { SEGMENT } from './collective.ts'
+export { segmentOf } from './collective.ts'
 export * from './matrices.ts'
 export { integerOption, numberOption, onlyKnown } from './options.ts'
 export * from './registry.ts'

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { aggregationNamed } from './aggregation.ts'
 import { type Coding, codingBy, codingOptions, isPower } from './coding.ts'
-import { collective, collectiveLanded, collectiveSent, contribute, inHand, landingOf, nextRound, roundOver, SEGMENT } from './collective.ts'
+import { collective, collectiveLanded, collectiveSent, contribute, inHand, landingOf, nextRound, roundOver } from './collective.ts'
 import { gather, gatherSizes } from './gather.ts'
 import type { Matrix } from './matrices.ts'
 import { booleanOption, integerOption, numberOption } from './options.ts'
@@ -39,7 +39,8 @@ export const brokenOff = (sum: Summation): number => (sum.ready() && !sum.inHand
 /** How a job wants its sums made. */
 export interface Summing {
   algorithm: string
-  segment: number
+  /** Floats of a transfer, where the job says it. */
+  segment: number | undefined
   /** Updates are encoded. */
   coding: Coding | undefined
   /** A rule in the place of the mean. */
@@ -83,7 +84,7 @@ export function summingBy(strategy: string, options: StrategyOptions): Summing {
   const { algorithm = byGroup, aggregate } = options
   if (typeof algorithm !== 'string') throw new InvalidParametersError(`option 'algorithm' must be one of ${algorithmNames.join(', ')}`)
   algorithmNamed(algorithm, reductionOf([], 0))
-  const segment = integerOption(strategy, options, 'segment', SEGMENT, 1, 2 ** 24)
+  const segment = options['segment'] === undefined ? undefined : integerOption(strategy, options, 'segment', 1, 1, 2 ** 24)
   const power = powerOf(options['codec'])
   const coding = codingBy(strategy, power > 0 ? { ...options, codec: undefined } : options)
   const powerFeedback = booleanOption(strategy, options, 'error-feedback', true)

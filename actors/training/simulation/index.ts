@@ -21,7 +21,7 @@
  * console.log(result.time, result.wire, result.hash)
  */
 
-export { checkBackups, isPower, type Matrix, matricesOf, SEGMENT, strategies, strategyNamed } from '../exchange/index.ts'
+export { checkBackups, isPower, type Matrix, matricesOf, segmentOf, strategies, strategyNamed } from '../exchange/index.ts'
 export { evaluatorOf } from '../job/group.ts'
 export { type Accounts, histogramFigures, MAX_STALENESS } from './accounts.ts'
 export { type ChurnEvent, type ChurnSpec, churnForms, parseChurn, parseChurnTrace, readChurnTrace } from './churn.ts'
