@@ -30,6 +30,8 @@ export interface UcxNode {
   readonly port: number
   /** Registrations, endpoints and their workers that are not given back yet. */
   readonly held: number
+  /** Whether something of a link that has ended is still to be given back. */
+  readonly releasing: boolean
   /**
    * Register two rings, and start UCX with the first of them: then comes `made` or `failed`.
    *

@@ -41,16 +41,21 @@ export type Travels = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
 
+type Leaving = typeof FrameType.left | typeof FrameType.renewed
+
 interface Attempt {
   readonly number: number
   readonly way: FastWay
+  /** It follows a link by the same way that had not failed. */
+  readonly renews: boolean
   readonly details: PromiseWithResolvers<Uint8Array>
   readonly over: AbortController
   carrier: Carrier | undefined
   readySent: boolean
   peerReady: boolean
   boarded: boolean
-  left: boolean
+  /** By which frame this side has said that it is over. */
+  left: Leaving | undefined
   timer: NodeJS.Timeout
 }
 
@@ -65,6 +70,7 @@ export class Boarding {
   readonly #first: boolean
   readonly #ways: readonly FastWay[]
   readonly #travels: Travels
+  /** What is tried at present, and what will be after it; the same on both sides. */
   #shared: FastWay[] | undefined
   #attempt: Attempt | undefined
   #ended = false
@@ -79,6 +85,15 @@ export class Boarding {
     this.#wire.onFit = (type, handle, value, body) => this.#frame(type, handle, value, body)
     // behind what waits already: the acceptance itself may
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode(Object.fromEntries(this.#ways.map(w => [w.kind, w.proposal])))))
+  }
+
+  /**
+   * Take from the peer the memory that it may write to, and make the way anew: its endpoints, registrations, keys and tokens. Frames go over the
+   * stream meanwhile. Nothing happens where this side has not sent by RDMA.
+   */
+  renew(): void {
+    const attempt = this.#attempt
+    if (attempt?.boarded && attempt.way.kind === 'rdma') this.#leave(attempt)
   }
 
   /** The wire ended. */
@@ -119,25 +134,31 @@ export class Boarding {
         if (!attempt.readySent) throw new MalformedError(`bulk: ${this.#peer} sends by a way that this side did not call ready`)
         attempt.carrier!.read()
         break
+      case FrameType.renewed:
+        this.#leave(attempt)
+        this.#onLeft(attempt, value, attempt.left === FrameType.renewed)
+        break
       default:
-        this.#onLeft(attempt, value)
+        this.#leave(attempt, new UnreachableError(`bulk: ${this.#peer} gave ${attempt.way.kind} up`))
+        this.#onLeft(attempt, value, false)
     }
   }
 
-  #next(number: number): void {
-    const way = this.#shared?.[number - 1]
+  #next(number: number, renews = false): void {
+    const way = this.#shared?.[0]
     if (!way || this.#ended) return
     const limit = way.limit ?? FIT_TIMEOUT
     const attempt: Attempt = {
       number,
       way,
+      renews,
       details: Promise.withResolvers(),
       over: new AbortController(),
       carrier: undefined,
       readySent: false,
       peerReady: false,
       boarded: false,
-      left: false,
+      left: undefined,
       timer: setTimeout(() => this.#leave(attempt, new UnreachableError(`bulk: no answer by ${way.kind} within ${limit / 1000} s`)), limit)
     }
     attempt.timer.unref()
@@ -184,26 +205,36 @@ export class Boarding {
     this.#travels(attempt.way.kind)
   }
 
-  /** Give an attempt up, whatever came of it; the peer is told, and how many frames were taken. */
-  #leave(attempt: Attempt, reason: Error): void {
+  /** Give an attempt up, whatever came of it; the peer is told, and how many frames were taken. @param reason - none where it has not failed */
+  #leave(attempt: Attempt, reason?: Error): void {
     if (attempt.left || this.#ended || this.#attempt !== attempt) return
-    attempt.left = true
+    // A renewal has a second try: one mishap is not to cost a way that worked.
+    const again = reason === undefined || (attempt.renews && !attempt.boarded)
+    attempt.left = again ? FrameType.renewed : FrameType.left
     clearTimeout(attempt.timer)
     attempt.over.abort(reason)
     attempt.carrier?.stop()
-    if (attempt.boarded) this.#wire.hold()
-    this.#wire.aside(encodeFrame(FrameType.left, attempt.number, attempt.carrier?.received ?? 0))
-    this.#travels('stream', reason)
+    if (attempt.boarded) {
+      this.#wire.hold()
+      // Until the peer answers nothing leaves, and it keeps its key.
+      const limit = 2 * (attempt.way.limit ?? FIT_TIMEOUT)
+      const silent = `bulk: ${this.#peer} did not leave ${attempt.way.kind} within ${limit / 1000} s; connect again or leave the peer out`
+      attempt.timer = setTimeout(() => this.#wire.fail(new UnreachableError(silent)), limit).unref()
+    }
+    this.#wire.aside(encodeFrame(attempt.left, attempt.number, attempt.carrier?.received ?? 0))
+    this.#travels('stream', again ? undefined : reason)
   }
 
-  #onLeft(attempt: Attempt, received: number): void {
-    this.#leave(attempt, new UnreachableError(`bulk: ${this.#peer} gave ${attempt.way.kind} up`))
+  /** Both have left. @param renewed - both to renew it: each side knows what both said, and so they go on alike */
+  #onLeft(attempt: Attempt, received: number, renewed: boolean): void {
     const { carrier } = attempt
+    clearTimeout(attempt.timer)
+    if (!renewed) this.#shared!.shift()
     if (attempt.boarded) this.#wire.unboard(carrier!.lost(received))
     this.#wire.carry(undefined)
     carrier?.close()
     this.#attempt = undefined
-    this.#next(attempt.number + 1)
+    this.#next(attempt.number + 1, renewed && attempt.boarded)
   }
 }
 

@@ -95,6 +95,11 @@ export interface BulkEndpoint {
   channel(peer: string): BulkChannel | undefined
   /** Who may connect, by peer id; nobody until it is called. Channels to peers it no longer holds for are closed. */
   allow(predicate: (peer: string) => boolean): void
+  /**
+   * For the end of a generation: nothing more is read from the landing regions that peers hold keys to, and they are destroyed with their endpoints and
+   * registrations. Channels by RDMA make new ones, and go over their streams meanwhile: no transfer notices.
+   */
+  renew(): void
   /** Candidates under which others reach this endpoint. */
   endpoints(): string[]
   /** Close every channel and accept none any more. */

@@ -74,6 +74,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #undecided = new Map<Wire, { peer: string; timer: NodeJS.Timeout }>()
   /** Under which connection a wire runs. */
   readonly #connections = new WeakMap<Wire, Connection>()
+  readonly #boardings = new Set<Boarding>()
   #lanes: LaneListener | undefined
   #predicate: (peer: string) => boolean = () => false
   #lastAttempt = 0
@@ -118,6 +119,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     for (const link of [...this.#links.values()]) link.decide()
   }
 
+  renew(): void {
+    for (const boarding of this.#boardings) boarding.renew()
+  }
+
   endpoints(): string[] {
     return this.#host.getMultiaddrs().map(address => address.toString())
   }
@@ -159,7 +164,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     if (lanes) void this.#offerLane(wire)
     const travels: Travels = (kind, reason) => this.#options.onTravel?.(peer, kind, reason)
     const boarding = new Boarding({ wire, peer, first: this.self < peer, ways: this.#options.ways ?? [], travels })
-    wire.onEnd(() => boarding.end())
+    this.#boardings.add(boarding)
+    wire.onEnd(() => {
+      this.#boardings.delete(boarding)
+      boarding.end()
+    })
   }
 
   /** Each side offers a lane to send over, and the other fetches it; a direction in which that fails stays on the stream. */

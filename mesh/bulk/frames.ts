@@ -50,7 +50,9 @@ export const FrameType = {
   /** What follows comes by the way of attempt `handle`. */
   boarded: 18,
   /** Attempt `handle` is over; `value` frames were taken from it, what the sender sent after those it sends again over the stream. */
-  left: 19
+  left: 19,
+  /** As `left`, but the way is to be made anew: where both say this, the next attempt is at the same way. */
+  renewed: 20
 } as const
 
 export const RefuseReason = {
@@ -217,7 +219,7 @@ function largestBody(type: number): number | undefined {
   if (type === FrameType.message) return MAX_MESSAGE_BYTES
   if (type === FrameType.grant || type === FrameType.offer) return MAX_ID_BYTES
   if (type === FrameType.proposal || type === FrameType.fit) return MAX_FIT_BYTES
-  return type >= FrameType.hello && type <= FrameType.left ? 0 : undefined
+  return type >= FrameType.hello && type <= FrameType.renewed ? 0 : undefined
 }
 
 function readUint32(bytes: Uint8Array, at: number): number {

@@ -94,7 +94,7 @@ export class StreamPipe implements Pipe {
   }
 
   write(frame: Uint8Array, body?: Uint8Array): void {
-    if (!this.#ended) this.#stream.send(body ? joined(frame, body) : frame)
+    if (!this.#ended && this.#stream.writeStatus === 'writable') this.#stream.send(body ? joined(frame, body) : frame)
   }
 
   pause(): void {

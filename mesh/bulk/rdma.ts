@@ -1,3 +1,4 @@
+import { setTimeout } from 'node:timers/promises'
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { AbortedError, MalformedError, UnreachableError } from '../../common/index.ts'
@@ -64,6 +65,9 @@ export function rdmaWay(options: RdmaOptions): FastWay & { close(): void; readon
     hub ??= new UcxHub({ ...options, address: options.listen ?? everywhere(ports.flat()) })
     const { node } = hub
     const link = new UcxLink(hub)
+    // The locked memory of links that have ended may be what this one needs.
+    const until = performance.now() + options.watchdog
+    while (node.releasing && performance.now() < until) await setTimeout(1)
     let rails = Math.min(wanted, ports.length, MAX_RAILS)
     while (rails > 1 && shortOfLockedMemory(lockedBy(ringBytes, rails)) !== undefined) rails--
     const made = await link.make(ringBytes, rails).catch(error => {

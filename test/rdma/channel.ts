@@ -53,6 +53,8 @@ t.test('messages and transfers come back over RDMA, one after the other', async 
   t.equal(channel.kind, 'rdma')
 })
 
+const registered = (): { mrn: number }[] => JSON.parse(execFileSync('rdma', ['-j', 'resource', 'show', 'mr'], { encoding: 'utf8' }))
+
 const deviceless = !overVerbs && 'it asks the kernel about a device'
 
 t.test('a transfer is written by the device, from memory that was registered before', { skip: deviceless }, async t => {
@@ -61,7 +63,7 @@ t.test('a transfer is written by the device, from memory that was registered bef
   /** The kernel numbers the memory regions of a device as they come; the rings of a further link are the last. */
   const registrations = async () => {
     const link = await pair.near.way.begin('peer', true)
-    const regions: { mrn: number }[] = JSON.parse(execFileSync('rdma', ['-j', 'resource', 'show', 'mr'], { encoding: 'utf8' }))
+    const regions = registered()
     link.abandon()
     return Math.max(...regions.map(region => region.mrn))
   }
@@ -131,6 +133,35 @@ const collect = runInNewContext('gc') as () => void
 // UCX 1.13 emulates puts without a device; what that answers on a connection that has just broken ends the process ("ucp_request.inl:346 Fatal: unexpected
 // error: Endpoint timeout", in one of ten runs). Verbs answer no puts, and fast-ways.test.ts breaks shared memory in the same way.
 const emulated = !overVerbs && 'UCX ends processes whose connection breaks in the middle of an emulated put: over verbs it is done'
+
+t.test(
+  'when a generation ends in the middle of a transfer its landing regions go, and the next has new ones',
+  { skip: emulated },
+  async t => {
+    const pair = await open(t)
+    await boarded(pair)
+    const held = async () => [pair.near.way.held, (await far('status')).held]
+    const before = await held()
+    const regions = () => (overVerbs ? registered().map(region => region.mrn) : [])
+    await time('a link is made anew', 20, async () => {
+      pair.near.endpoint.renew()
+      await boarded(pair)
+    })
+    for (let generation = 1; generation <= 5; generation++) {
+      const old = regions()
+      const { bytesReceived } = pair.channel.statistics
+      const work = exchange(t, pair, `${generation}`, 8_000_000)
+      await until(() => pair.channel.statistics.bytesReceived > bytesReceived, 'the first bytes')
+      pair.near.endpoint.renew()
+      await work
+      await boarded(pair)
+      await until(async () => (await held()).join() === before.join(), 'giving back the endpoints and registrations from before')
+      const now = regions()
+      const gone = old.filter(region => !now.includes(region))
+      if (overVerbs) t.ok(gone.length >= 2, `the kernel has let go of ${gone.length} registrations`)
+    }
+  }
+)
 
 t.test('when the fabric goes in the middle of a transfer, it goes on over the stream', { skip: emulated }, async t => {
   const pair = await open(t)

@@ -101,7 +101,7 @@ async function serve(steps: number): Promise<void> {
     await peers.connect([{ trainer: other.peer, endpoints: other.endpoints }], never)
     const channel = peers.channel(other.peer)!
     channel.onClose(error => console.log(`   a channel by ${fabric} ended: ${error?.message ?? 'in order'}`))
-    while (generation === 2 && channel.kind !== fabric) await pause(systemClock, 100, never)
+    while (channel.kind !== fabric) await pause(systemClock, 100, never)
     const session = new SynchronousSession(
       {
         ...{ run, self, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },

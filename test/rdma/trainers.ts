@@ -67,6 +67,11 @@ export async function trainers(program: string, device: boolean): Promise<void> 
     }
     for (const told of cut)
       check(losses(told).length === STEPS && kinds(told) === 'rdma, then stream', `the link is removed: ${STEPS} steps by ${kinds(told)}`)
+    const first = (told: Told[]) => told.flatMap(t => ('travels' in t ? [t.travels] : [])).slice(0, 2)
+    check(
+      cut.every(told => first(told).join() === 'exchanges by stream,exchanges by rdma'),
+      'the generation began with a link of its own'
+    )
     check(cut.every(same), 'no step is lost, and the losses are the same')
   }
   for (const child of children) child.disconnect()

@@ -1,5 +1,6 @@
 import { type Logger, pause, systemClock } from '../../../common/index.ts'
 import type { BulkChannel, BulkEndpoint } from '../../../mesh/bulk/index.ts'
+import { transferName } from './exchange-driver.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
 /** How long a channel is tried for in the background, ms. */
@@ -64,6 +65,12 @@ export class Peers {
     const allowed = new Set(peers)
     this.#endpoint.allow(peer => allowed.has(peer))
     for (const peer of this.#problems.keys()) if (!allowed.has(peer)) this.#problems.delete(peer)
+  }
+
+  /** Forgets the transfers of `generation`, and takes back the keys to this trainer's memory that peers had in it. */
+  endGeneration(generation: number): void {
+    for (const peer of this.#open) this.channel(peer)?.cancel(id => id.startsWith(transferName(generation, '')))
+    this.#endpoint.renew()
   }
 
   /** What the last attempt to connect to `peer` ended with. */

@@ -174,12 +174,12 @@ export class SynchronousSession {
 
   /** Ends the generation here: when this returns nothing of it is applied any more. */
   end(): void {
+    const first = !this.over
     this.#driver.freeze()
     this.#sums?.sum.close()
     this.#ended.abort(new AbortedError(`generation ${this.group.generation} has ended`))
     if (this.#committed.rollBack()) this.#init.reporter.epochOver = undefined
-    for (const m of this.group.members)
-      this.#init.peers.channel(m.trainer)?.cancel(id => id.startsWith(transferName(this.group.generation, '')))
+    if (first) this.#init.peers.endGeneration(this.group.generation)
   }
 
   /** Scratch of the strategy, of which it needs less where gradients are summed in memory that ranks share. */

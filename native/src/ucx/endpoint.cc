@@ -252,6 +252,7 @@ void Worker::fail(Link& link, const std::string& message) {
 /** Quarantine: the rings stay as they are until the endpoints of all their rails are closed, then the registrations go, then the memory may. */
 void Worker::release(Link& link) {
   if (link.state == Link::State::closed) return;
+  releasing_++;
   link.state = Link::State::closed;
   link.waiting.clear();
   const auto key = link.key;
@@ -269,6 +270,7 @@ void Worker::release(Link& link) {
       }
     }
     if (worker != nullptr) retire(worker);
+    releasing_--;
   };
   if (link.ep == nullptr) return after();
   ucp_request_param_t param{};

@@ -72,7 +72,8 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
  public:
   static Napi::Function define(Napi::Env env) {
     return DefineClass(env, "UcxNode",
-                       {InstanceAccessor<&UcxNode::port>("port"), InstanceAccessor<&UcxNode::held>("held"), InstanceMethod<&UcxNode::make>("make"),
+                       {InstanceAccessor<&UcxNode::port>("port"), InstanceAccessor<&UcxNode::held>("held"),
+                        InstanceAccessor<&UcxNode::releasing>("releasing"), InstanceMethod<&UcxNode::make>("make"),
                         InstanceMethod<&UcxNode::makeBeside>("makeBeside"), InstanceMethod<&UcxNode::rings>("rings"),
                         InstanceMethod<&UcxNode::meet>("meet"), InstanceMethod<&UcxNode::publish>("publish"),
                         InstanceMethod<&UcxNode::consume>("consume"), InstanceMethod<&UcxNode::peerHead>("peerHead"),
@@ -105,6 +106,7 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
  private:
   Napi::Value port(const Napi::CallbackInfo& info) { return Napi::Number::New(info.Env(), worker_ ? worker_->port() : 0); }
   Napi::Value held(const Napi::CallbackInfo& info) { return Napi::Number::New(info.Env(), worker_ ? worker_->held() : 0); }
+  Napi::Value releasing(const Napi::CallbackInfo& info) { return Napi::Boolean::New(info.Env(), worker_ && worker_->releasing()); }
 
   Link& linkOf(const Napi::CallbackInfo& info) {
     const auto found = links_.find(number(info[0], 4294967295.0, "link"));

@@ -331,11 +331,11 @@ void Worker::consume(uint32_t id, uint32_t position) {
 }
 
 void Worker::close(uint32_t id) {
+  releasing_++;
   post([this, id] {
-    Link* link = find(id);
-    if (link == nullptr) return;
-    release(*link);
+    if (Link* link = find(id)) release(*link);
     links_.erase(id);
+    releasing_--;
   });
 }
 

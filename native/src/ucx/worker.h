@@ -40,6 +40,8 @@ class Worker {
   void close(uint32_t id);
   /** Registrations, endpoints and their workers that are not given back yet. */
   int held() const { return held_.load(); }
+  /** Whether something of a link that has ended is still to be given back. */
+  bool releasing() const { return releasing_.load() > 0; }
   void stop();
 
  protected:
@@ -106,6 +108,7 @@ class Worker {
   std::vector<std::function<void()>> tasks_;
   bool stop_ = false;
   std::atomic<int> held_{0};
+  std::atomic<int> releasing_{0};
 
   // the progress thread's own
   std::map<uint32_t, std::shared_ptr<Link>> links_;

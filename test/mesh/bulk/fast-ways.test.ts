@@ -1,11 +1,12 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import type { FastWay } from '../../../mesh/bulk/boarding.ts'
+import { Boarding, type FastWay } from '../../../mesh/bulk/boarding.ts'
 import { allowedFabrics, type FabricChoice, fastWays } from '../../../mesh/bulk/index.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/ring-link.ts'
 import { shmWay } from '../../../mesh/bulk/shm.ts'
 import type { Fabric } from '../../../mesh/capabilities/index.ts'
 import { boarded, createPair, pattern, until } from './hosts.ts'
+import { channelPair } from './memory-pipe.ts'
 
 const here = shmWay()
 const skip = 'absent' in here && `no shared memory here: ${here.absent}`
@@ -84,6 +85,7 @@ class BrittleLink implements RingLink {
   }
 
   close(): void {
+    this.#broken('close')
     this.#link.close()
   }
 }
@@ -205,6 +207,86 @@ t.test('when one fast way fails the next is taken', { skip }, async t => {
   await exercise(t, pair, [2_000_000, 1_000_000], 1)
   await until(() => pair.left.kind === 'rdma' && pair.right.kind === 'rdma')
   await exercise(t, pair, [2_000_000], 2)
+})
+
+/** A pair whose shared memory plays RDMA, and that counts the links which either side has open, and has made. */
+async function renewable(broken: (made: number) => boolean = () => false) {
+  const links = { open: 0, made: 0 }
+  const fails: string[] = []
+  const way = brittle(shm(), call => {
+    if (call === 'close') links.open--
+    if (call !== 'complete') return false
+    if (broken(++links.made)) return true
+    links.open++
+    return false
+  })
+  const pair = await createPair({
+    ways: [{ ...way, kind: 'rdma' }],
+    onTravel: (_peer, _kind, reason) => reason && fails.push(reason.message)
+  })
+  await boarded(pair, 'rdma', fails)
+  return { pair, links, fails }
+}
+
+t.test('links are made anew by either side or both, at any point of transfers, and nothing is lost', { skip }, async t => {
+  const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+  t.comment('seed', seed)
+  const rng = createRng(seed)
+  const { pair, links, fails } = await renewable()
+  t.teardown(() => pair.stop())
+  for (let round = 1; round <= 9; round++) {
+    const { made } = links
+    const work = exercise(t, pair, [400_000, 2_000_000, 17, 0], round)
+    for (const { endpoint } of [[pair.a], [pair.b], [pair.a, pair.b]][round % 3]!) {
+      for (let turns = rng.int(6); turns > 0; turns--) await new Promise(resolve => setImmediate(resolve))
+      endpoint.renew()
+    }
+    await work
+    await until(() => links.made >= made + 2)
+    await boarded(pair, 'rdma', fails)
+    t.equal(links.open, 2, 'those from before are closed')
+  }
+  t.same(fails, [])
+  t.same([pair.left.statistics.transfersReceived, pair.right.statistics.transfersReceived], [36, 36])
+})
+
+t.test('a link that cannot be made anew has one more try', { skip }, async t => {
+  const [once, never] = await Promise.all([renewable(made => made === 3), renewable(made => made > 2)])
+  t.teardown(() => Promise.all([once.pair.stop(), never.pair.stop()]))
+  for (const { pair } of [once, never]) pair.a.endpoint.renew()
+  await boarded(once.pair, 'rdma', once.fails)
+  t.ok(once.links.made > 3)
+  await until(() => never.fails.length > 0)
+  await exercise(t, never.pair, [100_000], 1)
+  t.same([never.pair.left.kind, never.links.open], ['stream', 0])
+  t.ok(never.links.made <= 6, 'and no third')
+})
+
+t.test('a peer that does not give its link up loses the channel, and the link is closed', { skip }, async t => {
+  const { leftWire: left, rightWire: right } = channelPair()
+  let closed = false
+  const way = { ...brittle(shm(), call => call === 'close' && (closed = true)), kind: 'rdma' as const }
+  const sides = [left, right].map((wire, i) => new Boarding({ wire, peer: 'p', first: i === 0, ways: [way], travels() {} }))
+  for (const [i, wire] of [left, right].entries()) wire.onEnd(() => sides[i]!.end())
+  await until(() => left.carrier === 'rdma' && right.carrier === 'rdma')
+  right.onFit = () => {}
+  Object.assign(way, { limit: 10 })
+  let why: Error | undefined
+  left.onEnd(error => {
+    why = error
+  })
+  sides[0]!.renew()
+  await until(() => left.ended)
+  t.match(why, { name: 'UnreachableError', message: /did not leave rdma within/ })
+  t.ok(closed)
+})
+
+t.test('shared memory, to which no peer writes, is kept', { skip }, async t => {
+  const pair = await createPair({ ways: [shm()] })
+  t.teardown(() => pair.stop())
+  await boarded(pair, 'shm', [])
+  pair.a.endpoint.renew()
+  t.equal(pair.left.kind, 'shm')
 })
 
 t.test('a way that is not allowed is not tried', async t => {

@@ -169,7 +169,7 @@ export function channelPair(rng?: Rng, options?: WireOptions) {
     }
     return { leftOut, rightIn, rightOut, leftIn }
   }
-  return { left, right, leftPipe, rightPipe, move }
+  return { left, right, leftWire, rightWire, leftPipe, rightPipe, move }
 }
 
 /** A channel whose peer is the test itself, which may send anything. */
