@@ -264,8 +264,14 @@ t.test('a link that cannot be made anew has one more try', { skip }, async t => 
 
 t.test('a peer that does not give its link up loses the channel, and the link is closed', { skip }, async t => {
   const { leftWire: left, rightWire: right } = channelPair()
-  let closed = false
-  const way = { ...brittle(shm(), call => call === 'close' && (closed = true)), kind: 'rdma' as const }
+  const calls: string[] = []
+  const way = {
+    ...brittle(shm(), call => {
+      calls.push(call)
+      return false
+    }),
+    kind: 'rdma' as const
+  }
   const sides = [left, right].map((wire, i) => new Boarding({ wire, peer: 'p', first: i === 0, ways: [way], travels() {} }))
   for (const [i, wire] of [left, right].entries()) wire.onEnd(() => sides[i]!.end())
   await until(() => left.carrier === 'rdma' && right.carrier === 'rdma')
@@ -278,7 +284,7 @@ t.test('a peer that does not give its link up loses the channel, and the link is
   sides[0]!.renew()
   await until(() => left.ended)
   t.match(why, { name: 'UnreachableError', message: /did not leave rdma within/ })
-  t.ok(closed)
+  t.ok(calls.includes('close'))
 })
 
 t.test('shared memory, to which no peer writes, is kept', { skip }, async t => {
