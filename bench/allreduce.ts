@@ -6,7 +6,7 @@
  *
  * Sizes are bytes of float32. A time is that from the call on rank 0 to the moment when its sum is whole and its array free again, the median of the
  * repeats. GB/s is bus bandwidth: 2(p−1)/p · bytes / time, GB are 10⁹ bytes. `shm` sums in memory that the ranks share, `stream` is encrypted, `plain` is
- * the same without, which only a benchmark can have; `cipher` is what encrypting and decrypting a rank's bytes takes alone.
+ * the same over lanes without encryption, which only a benchmark can have; `cipher` is what encrypting and decrypting a rank's bytes takes alone.
  */
 import { type ChildProcess, fork, spawnSync } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
@@ -19,9 +19,10 @@ import { ExchangeDriver } from '../actors/training/trainer/exchange-driver.ts'
 import { joinSharedSums } from '../actors/training/trainer/shared-sums.ts'
 import { createRng, silentLogger, systemClock } from '../common/index.ts'
 import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
-import { CIPHER_KEY_BYTES, type Cipher, createArena, createCipher, MAX_TEXT_BYTES, SEALING_BYTES, sealedBytes } from '../native/index.ts'
+import { CIPHER_KEY_BYTES, createArena, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 import { pythonWithTorch } from '../test/models/pytorch/python.ts'
+import { plainEnds } from './plain-lane-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -63,31 +64,6 @@ type Order =
   | { peers: { peer: string; endpoints: string[] }[]; over: string }
   | { bytes: number; rounds: number; warm: number; generation: number }
 
-/** Leaves what it seals as it is: the same messages, with nothing for a proof. */
-const noCipher = (): Cipher => ({
-  seal(text, into, at) {
-    const end = at + sealedBytes(text.length)
-    for (let start = 0, to = at; to < end; start += MAX_TEXT_BYTES) {
-      const length = Math.min(text.length - start, MAX_TEXT_BYTES) + SEALING_BYTES - 2
-      into[to] = length >>> 8
-      into[to + 1] = length
-      Buffer.prototype.copy.call(text, into, to + 2, start, start + MAX_TEXT_BYTES)
-      to += 2 + length
-    }
-    return end
-  },
-  open(data, from, to, into, at) {
-    let textAt = at
-    for (let start = from; start < to; ) {
-      const end = start + 2 + ((data[start]! << 8) | data[start + 1]!)
-      if (into !== data) Buffer.prototype.copy.call(data, into, textAt, start + 2, end - SEALING_BYTES + 2)
-      textAt += end - start - SEALING_BYTES
-      start = end
-    }
-    return true
-  }
-})
-
 /** Time of sealing and opening what a rank sends and receives in an allreduce. */
 function cipher(ranks: number): Row[] {
   const [sender, receiver] = [createCipher(new Uint8Array(CIPHER_KEY_BYTES)), createCipher(new Uint8Array(CIPHER_KEY_BYTES))]
@@ -113,7 +89,7 @@ async function serve(): Promise<void> {
   const over = values.over!
   const endpoint = createBulkEndpoint(host, {
     ways: over === 'stream' || over === 'plain' ? [] : await fastWays([over as FabricChoice]),
-    ...(over === 'plain' ? { cipher: noCipher } : {})
+    ...(over === 'plain' ? { laneEnds: plainEnds } : {})
   })
   const kind = over === 'plain' ? 'stream' : over
   endpoint.allow(() => true)

@@ -10,13 +10,12 @@ import {
   UnreachableError,
   VersionError
 } from '../../common/index.ts'
-import type { Cipher } from '../../native/index.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import { Boarding, type FastWay, type Travels } from './boarding.ts'
 import type { BulkChannel, BulkEndpoint } from './channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './frames.ts'
 import { greetingSink } from './greeting.ts'
-import { connectLane, LaneListener } from './lane.ts'
+import { connectLane, type LaneEnds, LaneListener } from './lane.ts'
 import {
   BULK_PROTOCOL,
   CONNECT_TIMEOUT,
@@ -41,8 +40,8 @@ export interface BulkEndpointOptions extends WireOptions {
   admitted?(connection: Connection): Promise<unknown>
   /** Move channels from their libp2p stream to connections beside it, see `lane.ts`. @default true */
   lanes?: boolean
-  /** What encrypts the lanes, the same at both ends: for benchmarks, to tell what encryption costs. @default AES-256-GCM */
-  cipher?: (key: Uint8Array) => Cipher
+  /** The same on both sides: for benchmarks, to tell what encryption costs. @default encrypted ones */
+  laneEnds?: LaneEnds
   /** Faster ways to try before the stream, see {@link fastWays}. @default none */
   ways?: readonly FastWay[]
   /** Told how the bytes to a peer travel from now on, and why not by a faster way that was tried. */
@@ -156,7 +155,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const ip = ipOf(this.#connections.get(wire)?.remoteAddr)
     wire.onOffer = offer => {
       if (!lanes || !ip) return
-      connectLane(ip, offer, this.#options.cipher).then(wire.receiveOver.bind(wire), error => {
+      connectLane(ip, offer, this.#options.laneEnds).then(wire.receiveOver.bind(wire), error => {
         const { logger = silentLogger } = this.#options
         if (!wire.ended) logger.warn(`gradients from ${peer} come in slower than they could: ${error.message}`)
       })
@@ -176,7 +175,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#lanes ??= new LaneListener({
       host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()),
       ports: this.#options.ports,
-      cipher: this.#options.cipher
+      ends: this.#options.laneEnds
     })
     const offer = await this.#lanes.offer(lane => wire.sendOver(lane))
     // never by a faster way: it holds the lane's keys

@@ -30,13 +30,23 @@ interface Expected {
   taken(pipe: Pipe): void
 }
 
+/** What makes pipes of the two ends of a lane. */
+export interface LaneEnds {
+  /** @param socket - has greeted, and is paused */
+  outgoing(socket: Socket, cipher: Cipher): Pipe
+  /** As {@link IncomingLane.connect}. */
+  incoming(address: { host: string; port: number }, greeting: Uint8Array, cipher: Cipher, signal: AbortSignal): Promise<Pipe>
+}
+
+const encrypted: LaneEnds = { outgoing: (socket, cipher) => new OutgoingLane(socket, cipher), incoming: IncomingLane.connect }
+
 export interface LaneListenerOptions {
   /** Address to listen on; all by default. */
   host?: string
   /** First and last port that may be used, none where the last is below the first; any free one by default. */
   ports?: readonly [number, number]
-  /** Makes the ciphers; both ends must have the same. @default AES-256-GCM */
-  cipher?: ((key: Uint8Array) => Cipher) | undefined
+  /** The same on both sides. @default encrypted ones */
+  ends?: LaneEnds | undefined
 }
 
 /** Takes lanes from peers that were offered one. Listens from the first offer on. */
@@ -72,7 +82,7 @@ export class LaneListener {
     const name = token.toString('hex')
     const timer = setTimeout(() => this.#expected.delete(name), LANE_TIMEOUT)
     timer.unref()
-    this.#expected.set(name, { greeting: greet(token, receiver, this.#options.cipher), key: sender, timer, taken })
+    this.#expected.set(name, { greeting: greet(token, receiver), key: sender, timer, taken })
     return offer
   }
 
@@ -130,8 +140,8 @@ export class LaneListener {
       clearTimeout(expected.timer)
       socket.pause()
       socket.off('error', refuse)
-      const { cipher = createCipher } = this.#options
-      expected.taken(new OutgoingLane(socket, cipher(expected.key)))
+      const { ends = encrypted } = this.#options
+      expected.taken(ends.outgoing(socket, createCipher(expected.key)))
     }
     socket.on('data', read)
     socket.on('error', refuse)
@@ -147,12 +157,12 @@ export class LaneListener {
  *
  * @throws MalformedError when it is no offer, or who answers says something else; UnreachableError when that one does not have the key, or nobody answers
  */
-export async function connectLane(host: string, offer: Uint8Array, cipher: (key: Uint8Array) => Cipher = createCipher): Promise<Pipe> {
+export async function connectLane(host: string, offer: Uint8Array, ends = encrypted): Promise<Pipe> {
   if (offer.length !== OFFER_BYTES) throw new MalformedError(`bulk: an offer of a lane has ${OFFER_BYTES} bytes, not ${offer.length}`)
   const { port, token, sender, receiver } = parse(Buffer.from(offer))
   try {
-    const greeting = greet(token, receiver, cipher)
-    return await IncomingLane.connect({ host, port }, greeting, cipher(sender), AbortSignal.timeout(LANE_TIMEOUT))
+    const greeting = greet(token, receiver)
+    return await ends.incoming({ host, port }, greeting, createCipher(sender), AbortSignal.timeout(LANE_TIMEOUT))
   } catch (error) {
     if (error instanceof GradmeshError) throw error
     const { syscall, code, name } = error as NodeJS.ErrnoException
@@ -175,9 +185,9 @@ function parse(offer: Buffer): { port: number; token: Buffer; sender: Buffer; re
 }
 
 /** The token, and an empty message that only who has the key can write. */
-function greet(token: Buffer, key: Buffer, cipher: (key: Uint8Array) => Cipher = createCipher): Buffer {
+function greet(token: Buffer, key: Buffer): Buffer {
   const greeting = Buffer.alloc(GREETING_BYTES)
   token.copy(greeting)
-  cipher(key).seal(new Uint8Array(0), greeting, TOKEN_BYTES)
+  createCipher(key).seal(new Uint8Array(0), greeting, TOKEN_BYTES)
   return greeting
 }

@@ -5,7 +5,8 @@ import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
 import { onlyIp } from '../../../mesh/bulk/addresses.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import { connectLane, LaneListener, OFFER_BYTES } from '../../../mesh/bulk/lane.ts'
+import { connectLane, type LaneEnds, LaneListener, OFFER_BYTES } from '../../../mesh/bulk/lane.ts'
+import { IncomingLane, OutgoingLane } from '../../../mesh/bulk/lane-pipes.ts'
 import { MAX_UNDECIDED } from '../../../mesh/bulk/limits.ts'
 import type { Pipe } from '../../../mesh/bulk/pipe.ts'
 import { createCipher } from '../../../native/index.ts'
@@ -191,8 +192,12 @@ t.test('a malformed offer, a port where nobody is, one that never answers', asyn
 t.test('a direction that has no lane is told of, where its bytes come in', async t => {
   const warnings: string[] = []
   const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
-  // with another cipher neither greets as the other expects
-  const { a, b, left, stop } = await createPair({ logger, cipher: key => createCipher(key.map(byte => byte ^ 1)) }, { logger })
+  // neither greets as the other expects
+  const laneEnds: LaneEnds = {
+    outgoing: (socket, cipher) => new OutgoingLane(socket, cipher),
+    incoming: (address, greeting, cipher, signal) => IncomingLane.connect(address, new Uint8Array(greeting.length), cipher, signal)
+  }
+  const { a, b, left, stop } = await createPair({ logger, laneEnds })
   t.teardown(stop)
   await until(() => warnings.length === 2)
   for (const { peer } of [a, b])
