@@ -43,7 +43,10 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     if (activation === undefined) throw new Error('called before init')
     const { method, argument, from, deadline, origin } = call
     try {
-      return await (await activation).call({ method, argument, from, signal: () => signal, deadline, reply: 'as-is', ...origin })
+      const active = await activation
+      // A process that was slow to run reads a call together with its cancellation.
+      signal.throwIfAborted()
+      return await active.call({ method, argument, from, signal: () => signal, deadline, reply: 'as-is', ...origin })
     } catch (error) {
       throw error instanceof Moved ? new CrashedError('the actor of this process has ended') : error
     }

@@ -78,6 +78,9 @@ export class SandboxBehaviour implements Behaviour {
   }
 
   async turn(t: TurnInput): Promise<unknown> {
+    const signal = t.signal()
+    // The handler hears only of an abort that follows its turn.
+    signal.throwIfAborted()
     const sandbox = this.#sandbox!
     const turn = ++this.#turns
     const request: TurnRequest = {
@@ -95,7 +98,6 @@ export class SandboxBehaviour implements Behaviour {
     }
     if (t.give !== undefined) this.#gives.set(request.turn, t.give)
     const cancel = () => void sandbox.ask('cancel', request.turn).catch(() => {})
-    const signal = t.signal()
     signal.addEventListener('abort', cancel, { once: true })
     this.#busy++
     try {

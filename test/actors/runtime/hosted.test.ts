@@ -162,6 +162,16 @@ t.test('streams that nobody has read to their end are over with the call that th
   t.pass()
 })
 
+t.test('a call that is given up when it arrives takes no turn: its handler would never be told', async t => {
+  const Counting = actor('counting', { state, calls: { add: context => ++context.state.n } })
+  const { activation, call } = deployed(t, Counting)
+  t.equal(await call('add'), 1)
+  const gone = AbortSignal.abort()
+  const late = activation.call({ method: 'add', argument: null, from: 'a', deadline: 30_000, reply: 'as-is', signal: () => gone })
+  await t.rejects(late, { name: 'AbortedError' })
+  t.equal(await call('add'), 2)
+})
+
 t.test('an actor that is given up while it is made gives back what it took', async t => {
   const asked = Promise.withResolvers<void>()
   const done: string[] = []

@@ -303,6 +303,11 @@ t.test('an actor in a process of its own is called like any other, calls others,
   await t.rejects(remote.call('fail', null), /out of range/)
   await t.rejects(a!.at(Echo, 'e', { node: 'a' }).call('hang', null, { deadline: 20 }), DeadlineError)
   const pid = await remote.call('pid', null)
+  // A process that does not get to run reads a call and its cancellation in one go.
+  process.kill(pid, 'SIGSTOP')
+  await t.rejects(a!.at(Echo, 'e', { node: 'a' }).call('hang', null, { deadline: 20 }), DeadlineError)
+  process.kill(pid, 'SIGCONT')
+  t.equal(await remote.call('pid', null), pid, 'what is given up before it can begin takes no turn')
   const known = watched('a')
   await boss.call('watch')
   await known
