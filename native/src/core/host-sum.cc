@@ -13,11 +13,17 @@ namespace {
 
 /** Floats that pass through the temporaries of a term at a time: they stay in the nearest cache. */
 constexpr uint64_t BLOCK = 4 * 1024;
+/** Chunks that are taken from one rank between two looks at the clock. */
+constexpr uint64_t TAKEN_AT_ONCE = 8;
 constexpr uint32_t NOTHING = 0, WORKING = 1, ENDING = 2;
-/** How long one looks on while nothing moves before it sleeps: longer than others take to arrive that began at the same time. */
-constexpr std::chrono::microseconds PATIENCE{40};
-/** Likewise for the caller's thread once all are there and each has a processor: they are at work, and to wake takes longer than what one waits for. */
-constexpr std::chrono::microseconds PATIENCE_AT_WORK{1000};
+/** Of an array so long, what is taken from others goes past the caches: its lines would first have to be fetched from the cores that have just read them. */
+constexpr uint64_t UNCACHED = 1024 * 1024;
+/** How long one looks on while nothing moves before it sleeps. Who sleeps comes late to the next sum, and makes the others sleep in that one. */
+constexpr std::chrono::microseconds PATIENCE{500};
+/** Likewise where ranks share processors: one that is kept busy takes over no rank that waits for another. */
+constexpr std::chrono::microseconds PATIENCE_IN_CROWD{40};
+/** After so long one lets others go first while it looks on: the system may have put the rank that it waits for on its own processor. */
+constexpr std::chrono::microseconds SPIN{5};
 /** How long the caller's own thread works on a sum at most. */
 constexpr std::chrono::microseconds AT_ONCE{2000};
 /** How long the other thread works before it looks whether it is to end. */
@@ -131,8 +137,9 @@ HostSum::Outcome HostSum::begin(size_t plan) {
   if (small_) std::memcpy(copyIn(board_), own_->address, floats_ * sizeof(float));
   board()->arrived.store(round_);
   tell();
+  moved_ = Clock::now();
   if (plan_->work <= SUM_AT_ONCE) {
-    const Progress progress = advanceUntil(Clock::now() + AT_ONCE);
+    const Progress progress = advanceUntil(moved_ + AT_ONCE);
     if (progress == Progress::whole || progress == Progress::gone) {
       end(progress);
       return progress == Progress::whole ? Outcome::whole : Outcome::gone;
@@ -182,9 +189,9 @@ HostSum::Progress HostSum::advance() {
     ownDone_++;
     board()->reduced.store(ownBefore_ + ownDone_);
     tell();
-    gather();
     return Progress::made;
   }
+  // Not between the own chunks: to write over lines that another core has only just read makes the sum take up to twice as long.
   const Progress progress = gather();
   return progress == Progress::whole ? finish() : progress;
 }
@@ -203,7 +210,7 @@ HostSum::Progress HostSum::addUpAll() {
   return Progress::whole;
 }
 
-/** Takes over what others have added up so far. */
+/** Takes over the next chunks that others have added up, a few of each. */
 HostSum::Progress HostSum::gather() {
   Progress result = Progress::whole;
   bool made = false;
@@ -211,7 +218,7 @@ HostSum::Progress HostSum::gather() {
     Peer& peer = peers_[r];
     if (r == rank_ || peer.taken == plan_->chunks[r]) continue;
     const uint32_t seen = board(r)->word.load();
-    const uint64_t there = std::min(board(r)->reduced.load() - peer.before, plan_->chunks[r]);
+    const uint64_t there = std::min({board(r)->reduced.load() - peer.before, plan_->chunks[r], peer.taken + TAKEN_AT_ONCE});
     for (const Part& part : plan_->parts[r]) {
       const uint64_t end = std::min(there, part.firstChunk + chunksOf(part.end - part.start));
       for (; peer.taken >= part.firstChunk && peer.taken < end; peer.taken++, made = true) take(r, part, peer.taken - part.firstChunk);
@@ -242,16 +249,15 @@ HostSum::Progress HostSum::finish() {
 }
 
 HostSum::Progress HostSum::advanceUntil(Clock::time_point limit) {
-  auto moved = Clock::now();
   for (;;) {
     const Progress progress = advance();
     if (progress == Progress::whole || progress == Progress::gone) return progress;
     const auto now = Clock::now();
-    if (progress == Progress::made) moved = now;
-    else if (now - moved > (arrivedAll_ && !crowded_ ? PATIENCE_AT_WORK : PATIENCE)) return progress;
-    else if (crowded_) sched_yield();
+    if (progress == Progress::made) moved_ = now;
+    else if (now - moved_ > (crowded_ ? PATIENCE_IN_CROWD : PATIENCE)) return Progress::waits;
+    else if (crowded_ || now - moved_ > SPIN) sched_yield();
     else for (int i = 0; i < 8; i++) relax();
-    if (now > limit) return progress;
+    if (now > limit) return Progress::made;
   }
 }
 
@@ -280,7 +286,7 @@ void HostSum::reduce(const Part& part, uint64_t chunk) {
 
 void HostSum::take(uint32_t from, const Part& part, uint64_t chunk) {
   const uint64_t start = part.start + chunk * SUM_CHUNK, end = std::min(start + SUM_CHUNK, part.end);
-  std::memcpy(reinterpret_cast<float*>(own_->address) + start, floatsOf(from) + start, (end - start) * sizeof(float));
+  kernels_.copy(reinterpret_cast<float*>(own_->address) + start, floatsOf(from) + start, end - start, floats_ > UNCACHED);
 }
 
 void HostSum::tell() {
@@ -314,6 +320,7 @@ void HostSum::sleep() {
   board()->sleepsOn.store(napOn(waitsFor_, seen_));
   if (board(waitsFor_)->word.load() == seen_ && duty_.load() == WORKING) sleepOn(&board(waitsFor_)->word, seen_, NAP_MS);
   board()->sleepsOn.store(0);
+  moved_ = Clock::now();
 }
 
 void HostSum::stop() {

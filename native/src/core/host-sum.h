@@ -141,7 +141,7 @@ class HostSum {
   Progress addUpAll();
   Progress gather();
   Progress finish();
-  /** Advances until the sum has ended, nothing moves for a while, or the time is over. */
+  /** Advances until the sum has ended, nothing has moved for a while (`waits`), or the time is over (`made`). */
   Progress advanceUntil(Clock::time_point limit);
   void reduce(const Part& part, uint64_t chunk);
   void take(uint32_t from, const Part& part, uint64_t chunk);
@@ -180,6 +180,8 @@ class HostSum {
   /** What to sleep on: a rank's word, as it was before it was looked at. */
   uint32_t waitsFor_ = 0;
   uint32_t seen_ = 0;
+  /** When the sum last got further, or this rank woke. */
+  Clock::time_point moved_;
 
   const std::function<void(Outcome)> done_;
   /** 0: the thread has nothing to do; 1: it works on a round; 2: it is to end. */

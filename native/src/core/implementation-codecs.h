@@ -36,6 +36,24 @@ inline void fence([[maybe_unused]] bool uncached) {
 #endif
 }
 
+/** By vectors: the string instruction that memcpy takes for such lengths is slower on lines that another core holds. */
+void copy(float* into, const float* from, size_t n, bool uncached) {
+  typedef float Floats __attribute__((vector_size(VECTOR), aligned(4), may_alias));
+  produce(into, n, uncached, [&](size_t start, size_t length, float* to) {
+    size_t i = 0;
+    for (; i + VECTOR / 4 <= length; i += VECTOR / 4) {
+      Floats floats = *reinterpret_cast<const Floats*>(from + start + i);
+#if defined(__AVX2__)
+      // Else the compiler makes a call of memcpy of this loop.
+      asm("" : "+v"(floats));
+#endif
+      *reinterpret_cast<Floats*>(to + i) = floats;
+    }
+    if (i < length) memcpy(to + i, from + start + i, (length - i) * sizeof(float));
+  });
+  fence(uncached);
+}
+
 inline uint16_t halfOf(float x) {
   const uint32_t bits = bitsOf(x);
   const uint32_t sign = (bits >> 16) & 0x8000;

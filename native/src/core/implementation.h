@@ -53,10 +53,10 @@ namespace {
 
 const Kernels TABLE(LEVEL) = {
     NAME(LEVEL),
-    add,         sum,          blend,        combine,      addScaled,    scale,        average,      dot,         sumSquares,
-    sumAbs,      maxAbs,       packHalf,     unpackHalf,   packBfloat,   unpackBfloat, packInt8,    unpackInt8,
-    topK,        scatterAdd,   encodeThreshold, decodeThreshold, encodeBitmap, decodeBitmap, sgd, adagrad,
-    adadelta,    rmsprop,      adam,         lambMoments,  lambApply,
+    add, sum, copy, blend, combine, addScaled, scale, average, dot, sumSquares, sumAbs, maxAbs,
+    packHalf, unpackHalf, packBfloat, unpackBfloat, packInt8, unpackInt8,
+    topK, scatterAdd, encodeThreshold, decodeThreshold, encodeBitmap, decodeBitmap,
+    sgd, adagrad, adadelta, rmsprop, adam, lambMoments, lambApply,
 };
 
 }  // namespace gradmesh

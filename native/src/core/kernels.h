@@ -16,6 +16,8 @@ struct Kernels {
   void (*add)(float* into, const float* from, size_t n);
   /** into ← x + y; `into` may be one of them. */
   void (*sum)(float* into, const float* x, const float* y, size_t n);
+  /** @param uncached - the floats go past the caches, where the processor can do that */
+  void (*copy)(float* into, const float* from, size_t n, bool uncached);
   void (*blend)(float* into, const float* from, float factor, size_t n);
   void (*combine)(float* into, const float* from, float alpha, float beta, size_t n);
   void (*addScaled)(float* into, const float* from, float factor, size_t n);

@@ -112,6 +112,8 @@ void compare(const Kernels& level, size_t n) {
   Memory<float> s(12);
   for (size_t i = 0; i < s.lead + 12; i++) s.all[i] = static_cast<float>(rng() % 1000) / 1000;
   both(level, "add", n, [&](K k, float* a, float* b) { k.add(a, b, n); }, std::tuple{floats(n), floats(n)});
+  for (const bool uncached : {false, true})
+    both(level, "copy", n, [&](K k, float* a, float* b) { k.copy(a, b, n, uncached); }, std::tuple{floats(n), floats(n)});
   both(level, "blend", n, [&](K k, float* a, float* b) { k.blend(a, b, 0.3f, n); }, std::tuple{floats(n), floats(n)});
   both(level, "combine", n, [&](K k, float* a, float* b) { k.combine(a, b, 0.3f, 0.7f, n); }, std::tuple{floats(n), floats(n)});
   both(level, "addScaled", n, [&](K k, float* a, float* b) { k.addScaled(a, b, 0.3f, n); }, std::tuple{floats(n), floats(n)});
