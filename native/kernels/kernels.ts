@@ -83,7 +83,7 @@ export interface Kernels {
   sgd(form: number, w: Float32Array, g: Float32Array, v: Float32Array | undefined, scalars: Float32Array): void
   /** h ← h + g'²; w ← w − α·g' ÷ (√h + ε) */
   adagrad(w: Float32Array, g: Float32Array, h: Float32Array, scalars: Float32Array): void
-  /** h ← ρh + (1−ρ)g'²; s = √(u+ε) ÷ √(h+ε) · g'; u ← ρu + (1−ρ)s²; w ← w − α·s */
+  /** h ← ρh + (1−ρ)g'²; s = √((u+ε) ÷ (h+ε)) · g'; u ← ρu + (1−ρ)s²; w ← w − α·s */
   adadelta(w: Float32Array, g: Float32Array, h: Float32Array, u: Float32Array, scalars: Float32Array): void
   /** h ← ρh + (1−ρ)g'²; without b: w ← w − α·g' ÷ (√h + ε); with: b ← m·b + g' ÷ (√h + ε), w ← w − α·b */
   rmsprop(w: Float32Array, g: Float32Array, h: Float32Array, b: Float32Array | undefined, scalars: Float32Array): void

@@ -60,7 +60,7 @@ export function adadelta(w: Float32Array, g: Float32Array, h: Float32Array, u: F
   for (let i = 0; i < w.length; i++) {
     const d = gradient(g[i]!, w[i]!, scale, decay, l1)
     const next = f(f(rho * h[i]!) + f(rest * f(d * d)))
-    const step = f(f(f(sqrt(f(u[i]! + epsilon))) / f(sqrt(f(next + epsilon)))) * d)
+    const step = f(f(sqrt(f(f(u[i]! + epsilon) / f(next + epsilon)))) * d)
     h[i] = next
     u[i] = f(rho * u[i]!) + f(rest * f(step * step))
     w[i] = w[i]! - f(rate * step)

@@ -130,6 +130,29 @@ t.test('conversions of more than the caches hold give the bits of those of its p
   }
 })
 
+t.test('updates of more than the caches hold give the bits of those of its pieces', async t => {
+  const PIECE = 2 ** 20
+  const n = 4 * PIECE + 1 + rng.int(5000)
+  const some = offset(10_007, rng, r => r.float())
+  const s = scalars(rng)
+  const updates: Record<string, (kernels: Kernels, [w, g, m, v]: Float32Array[]) => void> = {
+    sgd: (kernels, [w, g, m]) => kernels.sgd(SGD_FORMS.indexOf('pytorch'), w, g, m, s),
+    adadelta: (kernels, [w, g, m, v]) => kernels.adadelta(w, g, m, v, s),
+    adam: (kernels, [w, g, m, v]) => kernels.adam(w, g, m, v, s)
+  }
+  const [whole, pieces] = [new Float32Array(4 * n), new Float32Array(4 * n)]
+  for (let at = 0; at < 4 * n; at += some.length) whole.set(some.subarray(0, 4 * n - at), at)
+  pieces.set(whole)
+  const arrays = (all: Float32Array, from: number, to: number) => [0, 1, 2, 3].map(k => all.subarray(k * n + from, k * n + to))
+  for (const [level, kernels] of others) {
+    for (const [name, update] of Object.entries(updates)) {
+      update(kernels, arrays(whole, 0, n))
+      for (let at = 0; at < n; at += PIECE) update(kernels, arrays(pieces, at, Math.min(n, at + PIECE)))
+      t.ok(Buffer.from(whole.buffer).equals(Buffer.from(pieces.buffer)), `${level}: ${name}`)
+    }
+  }
+})
+
 t.test('halves and bfloats of every pattern come back as they were', async t => {
   const patterns = new Uint8Array(Uint16Array.from({ length: 65536 }, (_, i) => i).buffer)
   for (const [level, k] of kernelLevels()) {

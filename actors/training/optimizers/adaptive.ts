@@ -19,7 +19,7 @@ export function adagrad({ epsilon = 1e-10, weightDecay = 0, l1 = 0 }: AdagradSpe
 }
 
 /**
- * AdaDelta: h ← ρh + (1−ρ)g'²; s = √(u+ε) ÷ √(h+ε) · g'; u ← ρu + (1−ρ)s²; w ← w − α·s.
+ * AdaDelta: h ← ρh + (1−ρ)g'²; s = √((u+ε) ÷ (h+ε)) · g'; u ← ρu + (1−ρ)s²; w ← w − α·s.
  *
  * @see Zeiler 2012, 1212.5701
  */

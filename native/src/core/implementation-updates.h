@@ -6,47 +6,68 @@ inline float gradient(float g, float w, float scale, float decay, float l1) {
   return (g * scale + decay * w) + ((w > 0 ? l1 : 0.0f) - (w < 0 ? l1 : 0.0f));
 }
 
+/** Floats of a piece, and how far ahead of it memory is asked for. */
+constexpr size_t UPDATE_PIECE = 64, AHEAD = 512;
+
+/** Asks for a piece of each array. The processor's own prefetching stops at every page, and long arithmetic keeps it from looking ahead. */
+template <typename... Arrays>
+INLINE void prefetch(size_t start, Arrays... arrays) {
+  UNROLL for (size_t j = 0; j < UPDATE_PIECE; j += 16) (__builtin_prefetch(arrays + start + j), ...);
+}
+
+/** Calls `update(i)` for i in [0, n), which reads those arrays there. */
+template <typename Update, typename... Arrays>
+INLINE void each(size_t n, Update update, Arrays... arrays) {
+  size_t start = 0;
+  // What the caches hold comes faster unasked.
+  for (; n > UNCACHED && start + AHEAD + UPDATE_PIECE <= n; start += UPDATE_PIECE) {
+    prefetch(start + AHEAD, arrays...);
+    EACH for (size_t j = 0; j < UPDATE_PIECE; j++) update(start + j);
+  }
+  EACH for (size_t i = start; i < n; i++) update(i);
+}
+
 void sgdPlain(float* w, const float* g, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3];
-  EACH for (size_t i = 0; i < n; i++) w[i] = w[i] - rate * gradient(g[i], w[i], scale, decay, l1);
+  each(n, [=](size_t i) { w[i] = w[i] - rate * gradient(g[i], w[i], scale, decay, l1); }, w, g);
 }
 
 void sgdCaffe(float* w, const float* g, float* v, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], momentum = s[4];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float next = momentum * v[i] + rate * gradient(g[i], w[i], scale, decay, l1);
     v[i] = next;
     w[i] = w[i] - next;
-  }
+  }, v, g, w);
 }
 
 void sgdCaffeNesterov(float* w, const float* g, float* v, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], momentum = s[4], onePlus = s[5];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float back = momentum * v[i];
     const float next = back + rate * gradient(g[i], w[i], scale, decay, l1);
     v[i] = next;
     w[i] = w[i] - (onePlus * next - back);
-  }
+  }, v, g, w);
 }
 
 void sgdPytorch(float* w, const float* g, float* v, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], momentum = s[4];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float next = momentum * v[i] + gradient(g[i], w[i], scale, decay, l1);
     v[i] = next;
     w[i] = w[i] - rate * next;
-  }
+  }, v, g, w);
 }
 
 void sgdPytorchNesterov(float* w, const float* g, float* v, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], momentum = s[4];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float d = gradient(g[i], w[i], scale, decay, l1);
     const float next = momentum * v[i] + d;
     v[i] = next;
     w[i] = w[i] - rate * (d + momentum * next);
-  }
+  }, g, w, v);
 }
 
 void sgd(int form, float* w, const float* g, float* v, const float* scalars, size_t n) {
@@ -61,58 +82,58 @@ void sgd(int form, float* w, const float* g, float* v, const float* scalars, siz
 
 void adagrad(float* w, const float* g, float* h, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], epsilon = s[4];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float d = gradient(g[i], w[i], scale, decay, l1);
     const float next = h[i] + d * d;
     h[i] = next;
     w[i] = w[i] - (rate * d) / (__builtin_sqrtf(next) + epsilon);
-  }
+  }, g, w, h);
 }
 
 void adadelta(float* w, const float* g, float* h, float* u, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], epsilon = s[4], rho = s[5], rest = s[6];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float d = gradient(g[i], w[i], scale, decay, l1);
     const float next = rho * h[i] + rest * (d * d);
-    const float step = (__builtin_sqrtf(u[i] + epsilon) / __builtin_sqrtf(next + epsilon)) * d;
+    const float step = __builtin_sqrtf((u[i] + epsilon) / (next + epsilon)) * d;
     h[i] = next;
     u[i] = rho * u[i] + rest * (step * step);
     w[i] = w[i] - rate * step;
-  }
+  }, g, w, h, u);
 }
 
 void rmsprop(float* w, const float* g, float* h, float* b, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], epsilon = s[4], rho = s[5], rest = s[6], momentum = s[7];
   if (b == nullptr) {
-    EACH for (size_t i = 0; i < n; i++) {
+    each(n, [=](size_t i) {
       const float d = gradient(g[i], w[i], scale, decay, l1);
       const float next = rho * h[i] + rest * (d * d);
       h[i] = next;
       w[i] = w[i] - (rate * d) / (__builtin_sqrtf(next) + epsilon);
-    }
+    }, g, w, h);
     return;
   }
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float d = gradient(g[i], w[i], scale, decay, l1);
     const float next = rho * h[i] + rest * (d * d);
     const float buffer = momentum * b[i] + d / (__builtin_sqrtf(next) + epsilon);
     h[i] = next;
     b[i] = buffer;
     w[i] = w[i] - rate * buffer;
-  }
+  }, g, w, h, b);
 }
 
 void adam(float* w, const float* g, float* m, float* v, const float* s, size_t n) {
   const float scale = s[0], decay = s[1], l1 = s[2], rate = s[3], epsilon = s[4], beta1 = s[5], rest1 = s[6], beta2 = s[7],
               rest2 = s[8], rootScale = s[9], keep = s[10];
-  EACH for (size_t i = 0; i < n; i++) {
+  each(n, [=](size_t i) {
     const float d = gradient(g[i], w[i], scale, decay, l1);
     const float first = beta1 * m[i] + rest1 * d;
     const float second = beta2 * v[i] + rest2 * (d * d);
     m[i] = first;
     v[i] = second;
     w[i] = keep * w[i] - (rate * first) / (__builtin_sqrtf(second) * rootScale + epsilon);
-  }
+  }, g, w, m, v);
 }
 
 /** LAMB's direction, from moments that are already this step's. */
@@ -125,21 +146,13 @@ void lambMoments(const float* w, const float* g, float* m, float* v, const float
               meanScale = s[10], decoupled = s[11];
   // A piece at a time, and so short a one that its norms are taken while memory is read for the next. Pieces are multiples of the
   // lanes, so that lanes go on from piece to piece.
-  constexpr size_t PIECE = 64, AHEAD = 512;
-  float u[PIECE];
+  float u[UPDATE_PIECE];
   Lanes weights, directions;
   double tailW[16], tailU[16];
   size_t rest = 0;
-  for (size_t start = 0; start < n; start += PIECE) {
-    const size_t length = n - start < PIECE ? n - start : PIECE;
-    if (n - start >= AHEAD + PIECE) {
-      UNROLL for (size_t j = 0; j < PIECE; j += 16) {
-        __builtin_prefetch(w + start + AHEAD + j);
-        __builtin_prefetch(g + start + AHEAD + j);
-        __builtin_prefetch(m + start + AHEAD + j, 1);
-        __builtin_prefetch(v + start + AHEAD + j, 1);
-      }
-    }
+  for (size_t start = 0; start < n; start += UPDATE_PIECE) {
+    const size_t length = n - start < UPDATE_PIECE ? n - start : UPDATE_PIECE;
+    if (n - start >= AHEAD + UPDATE_PIECE) prefetch(start + AHEAD, w, g, m, v);
     EACH for (size_t j = 0; j < length; j++) {
       const size_t i = start + j;
       const float d = gradient(g[i], w[i], scale, 0.0f, l1);
@@ -165,5 +178,5 @@ void lambMoments(const float* w, const float* g, float* m, float* v, const float
 
 void lambApply(float* w, const float* m, const float* v, const float* s, size_t n) {
   const float rate = s[3], epsilon = s[4], rootScale = s[9], meanScale = s[10], decoupled = s[11];
-  EACH for (size_t i = 0; i < n; i++) w[i] = w[i] - rate * direction(w[i], m[i], v[i], meanScale, rootScale, epsilon, decoupled);
+  each(n, [=](size_t i) { w[i] = w[i] - rate * direction(w[i], m[i], v[i], meanScale, rootScale, epsilon, decoupled); }, w, m, v);
 }
