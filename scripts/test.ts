@@ -14,6 +14,10 @@ if (!existsSync(built) || readFileSync(built, 'utf8') !== wanted) {
   mkdirSync(dirname(built), { recursive: true })
   writeFileSync(built, wanted)
 }
+// tap notes every file that a process loads, for coverage and `--changed`, and looks for all source maps anew at each: that takes longer than most tests.
+// Its runner overwrites the variable that says which to leave out, so each process sets it for itself.
+const untracked = "--import=data:text/javascript,process.env._TAPJS_PROCESSINFO_EXCLUDE_='/./'"
+process.env['NODE_OPTIONS'] = `${process.env['NODE_OPTIONS'] ?? ''} ${untracked}`.trim()
 const started = Date.now()
 process.on('exit', code => {
   if (code !== 0) repeatFailures()
