@@ -2,11 +2,12 @@
  * Time of an allreduce between processes of this machine: the trainers' own strategy, driver and channels, beside OpenMPI's MPI_Allreduce over
  * shared memory and TCP, and Gloo through PyTorch, in the same run.
  *
- *   npm run bench -- allreduce [--ranks 2,4] [--sizes 4096,1048576,26214400,104857600] [--repeats 9] [--over shm,stream,plain] [--peers mpi,gloo] [--json]
+ *   npm run bench -- allreduce [--ranks 2,4] [--sizes 4096,1048576,26214400,104857600] [--repeats 9] [--over shm,stream,plain,segments] [--peers mpi,gloo] [--json]
  *
  * Sizes are bytes of float32. A time is that from the call on rank 0 to the moment when its sum is whole and its array free again, the median of the
  * repeats. GB/s is bus bandwidth: 2(p−1)/p · bytes / time, GB are 10⁹ bytes. `shm` sums in memory that the ranks share, `stream` is encrypted, `plain` is
- * the same over lanes without encryption, which only a benchmark can have; `cipher` is what encrypting and decrypting a rank's bytes takes alone.
+ * the same with copies in the cipher's place, which only a benchmark can have; `segments` is encrypted and goes over the channels, as it does where there are no lanes for sums;
+ * `cipher` is what encrypting and decrypting a rank's bytes takes alone.
  */
 import { type ChildProcess, fork, spawnSync } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
@@ -16,13 +17,12 @@ import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { parseArgs } from 'node:util'
 import { strategyNamed } from '../actors/training/exchange/index.ts'
 import { ExchangeDriver } from '../actors/training/trainer/exchange-driver.ts'
-import { joinSharedSums } from '../actors/training/trainer/shared-sums.ts'
+import { joinNativeSums } from '../actors/training/trainer/native-sums.ts'
 import { createRng, silentLogger, systemClock } from '../common/index.ts'
 import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
 import { CIPHER_KEY_BYTES, createArena, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 import { pythonWithTorch } from '../test/models/pytorch/python.ts'
-import { plainEnds } from './plain-lane-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -87,11 +87,10 @@ function cipher(ranks: number): Row[] {
 async function serve(): Promise<void> {
   const host = await createTestHost()
   const over = values.over!
+  const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
   const endpoint = createBulkEndpoint(host, {
-    ways: over === 'stream' || over === 'plain' ? [] : await fastWays([over as FabricChoice]),
-    ...(over === 'plain' ? { laneEnds: plainEnds } : {})
+    ways: kind === 'stream' ? [] : await fastWays([over as FabricChoice])
   })
-  const kind = over === 'plain' ? 'stream' : over
   endpoint.allow(() => true)
   const self = host.peerId.toString()
   let members: string[] = []
@@ -114,20 +113,21 @@ async function serve(): Promise<void> {
     const state = strategy.create({})
     const size = order.bytes / 4
     const floats = (length: number) => new Float32Array(new SharedArrayBuffer(length * 4))
-    const gradients = over === 'shm' ? createArena(order.bytes).floats(0, size) : floats(size)
-    const sums = await joinSharedSums({
-      generation: order.generation,
-      members: members.map(trainer => ({ trainer, node: '' })),
-      rank: members.indexOf(self),
+    const gradients = createArena(order.bytes).floats(0, size)
+    const group = { size, tail: 0, optimizer: 0, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self) }
+    const sums = await joinNativeSums({
+      ...{ ...group, generation: order.generation, array: gradients, allowed: over === 'shm', plain: over === 'plain' },
+      ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
       channel: trainer => endpoint.channel(trainer),
-      array: gradients,
-      allowed: over === 'shm',
-      logger: silentLogger,
-      signal: new AbortController().signal
+      lanes: trainer => endpoint.lanes(trainer),
+      partners: shared => (over === 'segments' ? undefined : strategy.partners!(state, { ...group, ...shared })),
+      fault(_, error) {
+        throw error
+      }
     })
-    if (over === 'shm' && sums?.ranks.length !== members.length) throw new Error('these ranks share no memory')
-    const shared = sums && { shared: sums.ranks }
-    const sizes = strategy.arenas(state, { size, tail: 0, optimizer: 0, members: members.map(trainer => ({ trainer })), ...shared })
+    if (over === 'shm' && sums.group.shared?.length !== members.length) throw new Error('these ranks share no memory')
+    if (['stream', 'plain'].includes(over) && !sums.group.lanes) throw new Error('these ranks have no lanes for sums')
+    const sizes = strategy.arenas(state, { ...group, ...sums.group })
     const arenas = {
       gradients: gradients.fill(1),
       parameters: floats(0),
@@ -152,7 +152,7 @@ async function serve(): Promise<void> {
           if (round > order.warm) times.push(performance.now() - begun)
           if (round++ === order.warm + order.rounds) {
             delay.disable()
-            sums?.sum.close()
+            sums.close()
             resolve({ times, delay: delay.percentile(99) / 1e6 })
             return
           }
@@ -161,24 +161,14 @@ async function serve(): Promise<void> {
             driver.event({ type: 'gradients', generation, step, samples: 1, rate: 1 })
           })
         },
-        sum: (_, slices, ended) => sums!.sum.run(slices, ended),
+        sum: sums.sum,
+        allreduce: sums.allreduce,
         apply() {},
         message() {},
         report() {},
         fault: (_trainer, error) => reject(error)
       })
-      const group = {
-        job: 'bench',
-        generation: order.generation,
-        self,
-        members: members.map(trainer => ({ trainer })),
-        rank: members.indexOf(self),
-        size,
-        tail: 0,
-        optimizer: 0,
-        ...shared
-      }
-      driver.start(group, 0)
+      driver.start({ job: 'bench', generation: order.generation, self, ...group, ...sums.group }, 0)
     })
   }
 }

@@ -14,7 +14,7 @@ import { strategyNamed } from '../actors/training/exchange/index.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createArenas, resizeArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { ExchangeDriver } from '../actors/training/trainer/exchange-driver.ts'
-import { joinSharedSums } from '../actors/training/trainer/shared-sums.ts'
+import { joinNativeSums } from '../actors/training/trainer/native-sums.ts'
 import { createRng, silentLogger, systemClock } from '../common/index.ts'
 import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
@@ -57,13 +57,19 @@ async function serve(): Promise<void> {
   const arenas = createArenas({ parameters: size, statistics: 0, optimizer: optimizer.stateFloats })
   const rank = members.findIndex(m => m.trainer === self)
   const channel = (trainer: string) => endpoint.channel(trainer)
-  const sums = await joinSharedSums({
-    ...{ generation: 1, members, rank, channel, array: arenas.gradients, allowed: over === 'shm' },
-    ...{ logger: silentLogger, signal: new AbortController().signal }
-  })
   const strategy = strategyNamed('allreduce')
   const state = strategy.create({})
-  const group = { size, tail: TAIL, optimizer: optimizer.stateFloats, members, ...(sums && { shared: sums.ranks }) }
+  const sizes = { size, tail: TAIL, optimizer: optimizer.stateFloats, members }
+  const sums = await joinNativeSums({
+    ...{ generation: 1, members, rank, channel, array: arenas.gradients, allowed: over === 'shm' },
+    ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
+    lanes: trainer => endpoint.lanes(trainer),
+    partners: shared => strategy.partners!(state, { ...sizes, rank, ...shared }),
+    fault(_, error) {
+      throw error
+    }
+  })
+  const group = { ...sizes, ...sums.group }
   resizeArenas(arenas, strategy.arenas(state, group))
   const { parameters, gradients } = arenas
   const steps = Number(values.steps)
@@ -75,7 +81,8 @@ async function serve(): Promise<void> {
         else setImmediate(() => driver.event({ type: 'gradients', generation, step, samples: 1, rate: 1 }))
       },
       apply: () => optimizer.apply({ parameters, gradients, state: arenas.optimizer, rate: 1e-3, scale: 0.5 }),
-      sum: (_, slices, ended) => sums!.sum.run(slices, ended),
+      sum: sums.sum,
+      allreduce: sums.allreduce,
       message() {},
       report() {},
       fault: (_trainer, error) => reject(error)

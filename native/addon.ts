@@ -7,6 +7,7 @@ import type { Cipher } from './cipher.ts'
 import type { NativeHostSum } from './host-sum.ts'
 import type { Kernels } from './kernels/kernels.ts'
 import { twins } from './kernels/twins.ts'
+import type { NativeLaneSum } from './lane-sum.ts'
 import type { NativeSession } from './session.ts'
 
 /** Which implementation of the kernels: TypeScript, C++ that runs anywhere, or C++ for an instruction set. */
@@ -48,6 +49,13 @@ export interface Core {
     token: Uint8Array,
     onEnd: (outcome: number) => void
   ) => NativeHostSum
+  /** Sums over TCP connections; on Linux only, and where there is a `Cipher`. */
+  LaneSum?: new (
+    arena: object,
+    level: Level,
+    floats: number,
+    onEnd: (sent: number, problem: string, peer: number) => void
+  ) => NativeLaneSum
 }
 
 export interface MappedArena {

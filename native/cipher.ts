@@ -9,7 +9,7 @@ export const SEALING_BYTES = 2 + TAG_BYTES
 /** Text of the longest message of the Noise protocol framework, whose messages have at most 65,535 bytes. */
 export const MAX_TEXT_BYTES = 65_535 - TAG_BYTES
 /** Messages under one key: at their longest 275 GB, less than TLS 1.3 allows AES-GCM (RFC 8446, section 5.5). */
-const REKEY_MESSAGES = 2 ** 22
+export const REKEY_MESSAGES = 2 ** 22
 /** The nonce with which a key encrypts the next one: Noise reserves 2⁶⁴ − 1; a float counts to this one. */
 const REKEY_NONCE = Number.MAX_SAFE_INTEGER
 

@@ -20,6 +20,7 @@ if (sanitizers === undefined || compiler === undefined) {
 const drivers = join(root, 'test', 'native', 'drivers')
 const folder = join(root, 'build', kind as string)
 mkdirSync(folder, { recursive: true })
+const compiled = new Set<string>()
 for (const name of readdirSync(drivers).sort()) {
   const part = name.split('.')[0]!
   const driver = basename(name, '.cc')
@@ -34,7 +35,9 @@ for (const name of readdirSync(drivers).sort()) {
   const sources = sourcesOf(part).filter(file => file.endsWith('.cc') && !/<napi\.h>|"binding\.h"/.test(readFileSync(file, 'utf8')))
   const common = [...compiler.extra, ...sanitizers, '-fno-sanitize-recover=all', '-g', '-O1', `-I${join(root, 'native', 'src')}`]
   const objects = [join(drivers, name), ...sources].map(file => {
-    const object = join(folder, `${driver}-${basename(file, '.cc')}.o`)
+    const object = join(folder, `${part}-${basename(file, '.cc')}.o`)
+    if (compiled.has(object)) return object
+    compiled.add(object)
     run(compiler.command, [...flagsOf(file), ...common, '-c', file, '-o', object])
     return object
   })

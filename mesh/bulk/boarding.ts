@@ -87,6 +87,11 @@ export class Boarding {
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode(Object.fromEntries(this.#ways.map(w => [w.kind, w.proposal])))))
   }
 
+  /** Whether frames will never go by another way than the stream. */
+  get streamAlone(): boolean {
+    return this.#shared?.length === 0
+  }
+
   /**
    * Take from the peer the memory that it may write to, and make the way anew: its endpoints, registrations, keys and tokens. Frames go over the
    * stream meanwhile. Nothing happens where this side has not sent by RDMA.

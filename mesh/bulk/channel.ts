@@ -1,3 +1,5 @@
+import type { Socket } from 'node:net'
+
 /** Figures of one channel since it was opened. */
 export interface BulkStatistics {
   /** Bytes handed to the transport, headers included, encryption excluded. */
@@ -79,6 +81,26 @@ export interface BulkChannel {
   onClose(callback: (error?: Error) => void): () => void
 }
 
+/** A connection to or from a peer that is greeted and paused, and the key of what will go over it. Its taker destroys it. */
+export interface BareLane {
+  socket: Socket
+  key: Uint8Array
+}
+
+/** Makes lanes beside a channel, by the port and under keys like those of its own (`lane.ts`), for another protocol than the channel's. */
+export interface LaneMaker {
+  /**
+   * Expect a lane to send over.
+   *
+   * @returns what the peer must be told over the channel: it holds the key. Undefined where no port is free
+   */
+  offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined>
+  /** Make the lane that the peer offered, to receive over. @throws MalformedError when it is no offer, UnreachableError */
+  connect(offer: Uint8Array, signal: AbortSignal): Promise<BareLane>
+  /** They could not be made: this channel has no maker any more. */
+  giveUp(): void
+}
+
 /** Opens channels: one for a pair of trainers, whoever dials. */
 export interface BulkEndpoint {
   /**
@@ -93,6 +115,11 @@ export interface BulkEndpoint {
   onChannel(callback: (channel: BulkChannel) => void): () => void
   /** The open channel to `peer`. */
   channel(peer: string): BulkChannel | undefined
+  /**
+   * For lanes beside the channel to `peer`, once anything has come over it. Undefined where it has a faster way than its stream or may get one, and where
+   * lanes cannot be made.
+   */
+  lanes(peer: string): LaneMaker | undefined
   /** Who may connect, by peer id; nobody until it is called. Channels to peers it no longer holds for are closed. */
   allow(predicate: (peer: string) => boolean): void
   /**

@@ -12,10 +12,10 @@ import {
 } from '../../common/index.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import { Boarding, type FastWay, type Travels } from './boarding.ts'
-import type { BulkChannel, BulkEndpoint } from './channel.ts'
+import type { BareLane, BulkChannel, BulkEndpoint, LaneMaker } from './channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './frames.ts'
 import { greetingSink } from './greeting.ts'
-import { connectLane, type LaneEnds, LaneListener } from './lane.ts'
+import { connectBareLane, connectLane, LaneListener, outgoingLane } from './lane.ts'
 import {
   BULK_PROTOCOL,
   CONNECT_TIMEOUT,
@@ -40,8 +40,6 @@ export interface BulkEndpointOptions extends WireOptions {
   admitted?(connection: Connection): Promise<unknown>
   /** Move channels from their libp2p stream to connections beside it, see `lane.ts`. @default true */
   lanes?: boolean
-  /** The same on both sides: for benchmarks, to tell what encryption costs. @default encrypted ones */
-  laneEnds?: LaneEnds
   /** Faster ways to try before the stream, see {@link fastWays}. @default none */
   ways?: readonly FastWay[]
   /** Told how the bytes to a peer travel from now on, and why not by a faster way that was tried. */
@@ -74,6 +72,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   /** Under which connection a wire runs. */
   readonly #connections = new WeakMap<Wire, Connection>()
   readonly #boardings = new Set<Boarding>()
+  /** Of the channels that may have lanes beside them, by peer. */
+  readonly #makers = new Map<string, { maker: LaneMaker; boarding: Boarding }>()
   #lanes: LaneListener | undefined
   #predicate: (peer: string) => boolean = () => false
   #lastAttempt = 0
@@ -111,6 +111,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   channel(peer: string): BulkChannel | undefined {
     return this.#links.get(peer)?.channel
+  }
+
+  lanes(peer: string): LaneMaker | undefined {
+    const beside = this.#makers.get(peer)
+    return beside?.boarding.streamAlone ? beside.maker : undefined
   }
 
   allow(predicate: (peer: string) => boolean): void {
@@ -153,9 +158,13 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#forget(wire)
     const lanes = this.#options.lanes !== false
     const ip = ipOf(this.#connections.get(wire)?.remoteAddr)
+    const giveUp = () => {
+      if (this.#makers.get(peer)?.boarding === boarding) this.#makers.delete(peer)
+    }
     wire.onOffer = offer => {
       if (!lanes || !ip) return
-      connectLane(ip, offer, this.#options.laneEnds).then(wire.receiveOver.bind(wire), error => {
+      connectLane(ip, offer).then(wire.receiveOver.bind(wire), error => {
+        giveUp()
         const { logger = silentLogger } = this.#options
         if (!wire.ended) logger.warn(`gradients from ${peer} come in slower than they could: ${error.message}`)
       })
@@ -164,7 +173,16 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const travels: Travels = (kind, reason) => this.#options.onTravel?.(peer, kind, reason)
     const boarding = new Boarding({ wire, peer, first: this.self < peer, ways: this.#options.ways ?? [], travels })
     this.#boardings.add(boarding)
+    if (lanes && ip) {
+      const maker: LaneMaker = {
+        offer: taken => this.#offer(taken),
+        connect: (offer, signal) => connectBareLane(ip, offer, signal),
+        giveUp
+      }
+      this.#makers.set(peer, { maker, boarding })
+    }
     wire.onEnd(() => {
+      giveUp()
       this.#boardings.delete(boarding)
       boarding.end()
     })
@@ -172,14 +190,14 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   /** Each side offers a lane to send over, and the other fetches it; a direction in which that fails stays on the stream. */
   async #offerLane(wire: Wire): Promise<void> {
-    this.#lanes ??= new LaneListener({
-      host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()),
-      ports: this.#options.ports,
-      ends: this.#options.laneEnds
-    })
-    const offer = await this.#lanes.offer(lane => wire.sendOver(lane))
+    const offer = await this.#offer(lane => wire.sendOver(outgoingLane(lane)))
     // never by a faster way: it holds the lane's keys
     if (offer) wire.aside(encodeFrame(FrameType.offer, 0, 0, offer))
+  }
+
+  #offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined> {
+    this.#lanes ??= new LaneListener({ host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()), ports: this.#options.ports })
+    return this.#lanes.offer(taken)
   }
 
   #forget(wire: Wire): void {

@@ -19,7 +19,8 @@
  * ])
  */
 export type { FastWay } from './boarding.ts'
-export type { BulkChannel, BulkEndpoint, BulkStatistics } from './channel.ts'
+export type { BareLane, BulkChannel, BulkEndpoint, BulkStatistics, LaneMaker } from './channel.ts'
 export { type BulkEndpointOptions, createBulkEndpoint } from './endpoint.ts'
 export { allowedFabrics, type FabricChoice, fastWays, rdmaProblem } from './fast-ways.ts'
+export { OFFER_BYTES } from './lane.ts'
 export { BULK_PROTOCOL, MAX_ID_BYTES, MAX_MESSAGE_BYTES, MAX_REGIONS } from './limits.ts'

@@ -1,8 +1,9 @@
 import { randomBytes, timingSafeEqual } from 'node:crypto'
 import { once } from 'node:events'
-import { type AddressInfo, createServer, type Server, type Socket } from 'node:net'
+import { type AddressInfo, connect, createServer, type Server, type Socket } from 'node:net'
 import { GradmeshError, MalformedError, UnreachableError } from '../../common/index.ts'
-import { CIPHER_KEY_BYTES, type Cipher, createCipher, SEALING_BYTES } from '../../native/index.ts'
+import { CIPHER_KEY_BYTES, createCipher, SEALING_BYTES } from '../../native/index.ts'
+import type { BareLane } from './channel.ts'
 import { IncomingLane, OutgoingLane } from './lane-pipes.ts'
 import { LANE_TIMEOUT, MAX_UNDECIDED } from './limits.ts'
 import type { Pipe } from './pipe.ts'
@@ -27,26 +28,14 @@ interface Expected {
   readonly greeting: Buffer
   readonly key: Buffer
   readonly timer: NodeJS.Timeout
-  taken(pipe: Pipe): void
+  taken(lane: BareLane): void
 }
-
-/** What makes pipes of the two ends of a lane. */
-export interface LaneEnds {
-  /** @param socket - has greeted, and is paused */
-  outgoing(socket: Socket, cipher: Cipher): Pipe
-  /** As {@link IncomingLane.connect}. */
-  incoming(address: { host: string; port: number }, greeting: Uint8Array, cipher: Cipher, signal: AbortSignal): Promise<Pipe>
-}
-
-const encrypted: LaneEnds = { outgoing: (socket, cipher) => new OutgoingLane(socket, cipher), incoming: IncomingLane.connect }
 
 export interface LaneListenerOptions {
   /** Address to listen on; all by default. */
   host?: string
   /** First and last port that may be used, none where the last is below the first; any free one by default. */
   ports?: readonly [number, number]
-  /** The same on both sides. @default encrypted ones */
-  ends?: LaneEnds | undefined
 }
 
 /** Takes lanes from peers that were offered one. Listens from the first offer on. */
@@ -68,7 +57,7 @@ export class LaneListener {
    * @param taken - called with the lane, to send over, if the peer makes it within {@link LANE_TIMEOUT}
    * @returns what the peer must be told, over an encrypted stream; undefined when this machine cannot listen
    */
-  async offer(taken: (pipe: Pipe) => void): Promise<Uint8Array | undefined> {
+  async offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined> {
     if (this.#closed || this.#expected.size >= MAX_UNDECIDED) return undefined
     this.#server ??= this.#listen()
     const listening = this.#server
@@ -139,9 +128,7 @@ export class LaneListener {
       this.#expected.delete(name)
       clearTimeout(expected.timer)
       socket.pause()
-      socket.off('error', refuse)
-      const { ends = encrypted } = this.#options
-      expected.taken(ends.outgoing(socket, createCipher(expected.key)))
+      expected.taken({ socket, key: expected.key })
     }
     socket.on('data', read)
     socket.on('error', refuse)
@@ -157,12 +144,42 @@ export class LaneListener {
  *
  * @throws MalformedError when it is no offer, or who answers says something else; UnreachableError when that one does not have the key, or nobody answers
  */
-export async function connectLane(host: string, offer: Uint8Array, ends = encrypted): Promise<Pipe> {
+export function connectLane(host: string, offer: Uint8Array): Promise<Pipe> {
+  return take(host, offer, (address, greeting, key) =>
+    IncomingLane.connect(address, greeting, createCipher(key), AbortSignal.timeout(LANE_TIMEOUT))
+  )
+}
+
+/** As {@link connectLane}, but nothing is read: whether who answered has the key shows with its first message. */
+export function connectBareLane(host: string, offer: Uint8Array, signal: AbortSignal): Promise<BareLane> {
+  return take(host, offer, async (address, greeting, key) => {
+    const socket = connect(address).pause()
+    socket.on('error', () => {})
+    try {
+      await once(socket, 'connect', { signal })
+      await new Promise<void>((resolve, reject) => socket.write(greeting, error => (error ? reject(error) : resolve())))
+      return { socket, key }
+    } catch (error) {
+      socket.destroy()
+      throw error
+    }
+  })
+}
+
+/** The end that sends, of a lane that was taken. */
+export function outgoingLane({ socket, key }: BareLane): Pipe {
+  return new OutgoingLane(socket, createCipher(key))
+}
+
+async function take<T>(
+  host: string,
+  offer: Uint8Array,
+  make: (address: { host: string; port: number }, greeting: Buffer, key: Buffer) => Promise<T>
+): Promise<T> {
   if (offer.length !== OFFER_BYTES) throw new MalformedError(`bulk: an offer of a lane has ${OFFER_BYTES} bytes, not ${offer.length}`)
   const { port, token, sender, receiver } = parse(Buffer.from(offer))
   try {
-    const greeting = greet(token, receiver)
-    return await ends.incoming({ host, port }, greeting, createCipher(sender), AbortSignal.timeout(LANE_TIMEOUT))
+    return await make({ host, port }, greet(token, receiver), sender)
   } catch (error) {
     if (error instanceof GradmeshError) throw error
     const { syscall, code, name } = error as NodeJS.ErrnoException

@@ -1,5 +1,5 @@
 /** Protocol id of the stream implementation. */
-export const BULK_PROTOCOL = '/gradmesh/bulk/1.4.0'
+export const BULK_PROTOCOL = '/gradmesh/bulk/1.5.0'
 
 /** Bytes of the fixed header every frame starts with. */
 export const HEADER_BYTES = 20

@@ -2,6 +2,7 @@
 import t, { type Test } from 'tap'
 import { createLedger, figures, mergeLedger } from '../../actors/training/ledger/index.ts'
 import type { ControlClient } from '../../cli/control/client.ts'
+import { laneSumsAvailable } from '../../native/index.ts'
 import { Cluster, spec, until, Watch } from './cluster.ts'
 
 const all = 1200
@@ -12,21 +13,21 @@ const data = `digits?train=${all}&test=100`
  */
 const inFlight = (strategy: string, watch: Watch) => (strategy === 'gossip' ? watch.generations().length * 3 * 4 * 8 : 0)
 
-for (const strategy of ['allreduce', 'gossip']) {
-  t.test(strategy, async t => {
+for (const [strategy, ...flags] of [['allreduce'], ['allreduce', '--fabric', 'stream'], ['gossip']]) {
+  t.test([strategy, ...flags].join(' '), async t => {
     const cluster = await Cluster.create(t)
-    await cluster.join('a')
-    await Promise.all([cluster.join('b'), cluster.join('c')])
+    await cluster.join('a', flags)
+    await Promise.all([cluster.join('b', flags), cluster.join('c', flags)])
     await cluster.members(3)
     await t.test('the first of three nodes is killed and a fourth joins in the middle: it takes part, and no sample is lost', t =>
-      firstIsKilled(t, cluster, strategy)
+      firstIsKilled(t, cluster, strategy, flags)
     )
     await cluster.members(3)
     await t.test('kill -9 of the last of three nodes, and the job comes to its end without it', t => lastIsKilled(t, cluster, strategy))
   })
 }
 
-async function firstIsKilled(t: Test, cluster: Cluster, strategy: string): Promise<void> {
+async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags: string[]): Promise<void> {
   const [a, b] = cluster.nodes
   // Longer than the test: nothing depends on how fast they train.
   const epochs = 1000
@@ -40,7 +41,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string): Promi
   await a.kill()
   const before = trainers(0)
   const started = performance.now()
-  const d = await cluster.join('d')
+  const d = await cluster.join('d', flags)
   const first = await watch.event('the newcomer to train', e => e.type === 'metrics' && !before.has(e.trainer))
   t.comment(`${strategy}: ${((performance.now() - started) / 1000).toFixed(1)} s from the start of its process to its first step`)
   if (first.type !== 'metrics') return
@@ -56,6 +57,8 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string): Promi
   await b.client.stop(job)
   await watch.over
   t.equal((await d.client.job(job)).state, 'stopped')
+  const overLanes = watch.events.some(e => e.type === 'log' && e.message.includes('natively over encrypted lanes'))
+  t.equal(overLanes, flags.length > 0 && laneSumsAvailable)
 
   const manifest = await lastManifest(b.client, job)
   const told = [...watch.epochs()].filter(([epoch]) => epoch < manifest.epoch)

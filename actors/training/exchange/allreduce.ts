@@ -2,7 +2,17 @@ import { InvalidParametersError, MAX_TRAINERS } from '../../../common/index.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 import { integerOption, onlyKnown } from './options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect } from './strategy.ts'
-import { brokenOff, gathers, type Summation, type Summing, summation, summationSizes, summingBy, summingOptions } from './summation.ts'
+import {
+  brokenOff,
+  gathers,
+  type Summation,
+  type Summing,
+  summation,
+  summationPartners,
+  summationSizes,
+  summingBy,
+  summingOptions
+} from './summation.ts'
 
 export interface AllreduceState {
   summing: Summing
@@ -68,6 +78,7 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   backups: ({ backups }) => backups,
 
   sums: ({ summing, backups }) => !gathers(summing) && summing.power === 0 && backups === 0,
+  partners: ({ summing }, group) => summationPartners(summing, group),
   arenas: ({ summing, backups }, group) =>
     backups > 0 ? backupSizes(backups, { ...group, world: group.members.length }) : summationSizes(summing, { ...group, ...coded(group) }),
 
@@ -139,6 +150,7 @@ function begin(state: AllreduceState, group: Group, step: number, effects: Strat
       state: 0,
       brokenOff: state.brokenOff,
       shared: group.shared,
+      lanes: group.lanes,
       matrices: group.matrices,
       buckets: group.buckets
     },

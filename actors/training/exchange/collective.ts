@@ -1,4 +1,5 @@
 import { type HostSums, hostSums, type PartialSum } from './host-sums.ts'
+import { type LanePart, laneParts } from './lane-sums.ts'
 import { type Action, type Algorithm, sliceBounds } from './programs.ts'
 import type { Arena, Range, StrategyEffect } from './strategy.ts'
 
@@ -28,6 +29,8 @@ export interface CollectiveInit {
   segment?: number | undefined
   /** Ranks, this one among them, that sum in one another's memory ({@link Group.shared}). @default none */
   shared?: readonly number[] | undefined
+  /** The driver runs the programs, a bucket at a time ({@link Group.lanes}). @default false */
+  lanes?: boolean | undefined
   /** First floats of the parts that the local contribution comes in, from its end on ({@link Group.buckets}). @default [0] */
   buckets?: readonly number[] | undefined
 }
@@ -50,7 +53,7 @@ interface Segment {
  * of arrival.
  *
  * Ranks that share memory sum there instead, in the order of the same programs: all of them, or a node's before its first rank goes
- * across. The bits are the same.
+ * across. Where there are lanes for it, the native layer walks the programs in the place of segments. The bits are the same.
  *
  * The local contribution may come in parts, from its end on: each is exchanged while the next is computed, in the same order of additions.
  *
@@ -72,8 +75,12 @@ export interface Collective {
   /** Sums in shared memory that have ended before the segments, and whether one is under way. */
   summed: number
   summing: boolean
+  /** What goes over lanes, how many of these have ended, and whether one is under way. */
+  readonly parts: LanePart[]
+  reduced: number
+  reducing: boolean
   segments: Segment[]
-  /** Segments whose sum is not in hand. */
+  /** Segments and parts whose sum is not in hand. */
   unfinished: number
   /** Transfers given to the driver that peers have not got yet. */
   sending: Map<string, Segment>
@@ -96,6 +103,7 @@ export function landingOf(init: Pick<CollectiveInit, 'algorithm' | 'length' | 'r
 /** A collective before its first round; `effects` receives the naming of the first round's landings. */
 export function collective(init: CollectiveInit, round: number, effects: StrategyEffect[]): Collective {
   const sums = hostSums(init)
+  const { algorithm = init.algorithm } = sums
   const c: Collective = {
     init,
     round,
@@ -106,13 +114,16 @@ export function collective(init: CollectiveInit, round: number, effects: Strateg
     sums,
     summed: 0,
     summing: false,
-    segments: segmentsOf(sums.algorithm === undefined ? init : { ...init, algorithm: sums.algorithm }),
+    parts: init.lanes ? laneParts({ ...init, algorithm, world: init.trainers.length }, init.buckets) : [],
+    reduced: 0,
+    reducing: false,
+    segments: init.lanes ? [] : segmentsOf({ ...init, algorithm }),
     unfinished: 0,
     sending: new Map(),
     expected: new Map(),
     early: new Map()
   }
-  c.unfinished = c.segments.length
+  c.unfinished = c.segments.length + c.parts.length
   for (const segment of c.segments) for (const action of segment.landing.keys()) expectReduce(c, segment, action, round, effects)
   return c
 }
@@ -125,7 +136,7 @@ export function contribute(c: Collective, effects: StrategyEffect[], from = 0): 
   else sumNext(c, effects)
 }
 
-/** A transfer or a sum in shared memory is whole. @returns whether it was one of this collective's */
+/** A transfer, a sum in shared memory or one over lanes is whole. @returns whether it was one of this collective's */
 export function collectiveLanded(c: Collective, id: string, effects: StrategyEffect[]): boolean {
   if (c.summing && id === sumId(c)) {
     c.summing = false
@@ -134,6 +145,13 @@ export function collectiveLanded(c: Collective, id: string, effects: StrategyEff
       open(c, c.sums.before![c.summed++]!.from, effects)
       sumNext(c, effects)
     }
+    return true
+  }
+  if (c.reducing && id === partId(c)) {
+    c.reducing = false
+    c.reduced++
+    c.unfinished--
+    open(c, c.open, effects)
     return true
   }
   const expected = c.expected.get(id)
@@ -178,7 +196,8 @@ export function nextRound(c: Collective): void {
   c.open = c.init.length
   c.stage = 'segments'
   c.summed = 0
-  c.unfinished = c.segments.length
+  c.reduced = 0
+  c.unfinished = c.segments.length + c.parts.length
   for (const segment of c.segments) {
     segment.at = 0
     segment.landed.clear()
@@ -229,11 +248,21 @@ function segmentsOf(init: CollectiveInit): Segment[] {
   return segments
 }
 
-/** Segments from float `from` on may move. */
+/** Segments and parts from float `from` on may move. */
 function open(c: Collective, from: number, effects: StrategyEffect[]): void {
   c.open = from
   for (const segment of c.segments) advance(c, segment, effects)
+  const part = c.parts[c.reduced]
+  if (part !== undefined && !c.reducing && part.from >= from) {
+    c.reducing = true
+    const range = { arena: c.init.arena, offset: part.from, length: part.end - part.from }
+    effects.push({ type: 'allreduce', id: partId(c), range, slices: part.slices })
+  }
   spread(c, effects)
+}
+
+function partId(c: Collective): string {
+  return `${c.init.key}.${c.round}.part${c.reduced}`
 }
 
 /** Begins the next sum in shared memory, one at a time, when what it adds up is there. */

@@ -2,12 +2,10 @@ import { InvalidParametersError } from '../../../common/index.ts'
 
 /**
  * What one rank does with one slice of an allreduce, in order: `reduce` adds a peer's partial sum to the own, `place` overwrites the
- * own with a peer's whole sum, `send` hands on what is there. Peers are ranks.
+ * own with a peer's whole sum, `send` hands on what is there. Peers are ranks. Both ends of a transfer have the same `step`, which rises behind
+ * every receipt and never falls.
  */
-export type Action =
-  | { kind: 'reduce'; peer: number }
-  | { kind: 'place'; peer: number }
-  | { kind: 'send'; peer: number; phase: 'reduce' | 'place' }
+export type Action = { peer: number; step: number } & ({ kind: 'reduce' } | { kind: 'place' } | { kind: 'send'; phase: 'reduce' | 'place' })
 
 /** An algorithm of allreduce, as the program that rank `rank` of `world` runs on slice `slice` of `world`. */
 export interface Algorithm {
@@ -29,6 +27,9 @@ export function sliceBounds(slice: number, world: number, length: number): [numb
   return [Math.floor((slice * length) / world), Math.floor(((slice + 1) * length) / world)]
 }
 
+/** Of a power of two; exact, which Math.log2 need not be. */
+const log2 = (n: number) => 31 - Math.clz32(n)
+
 const mod = (a: number, n: number) => ((a % n) + n) % n
 
 /**
@@ -45,13 +46,13 @@ export const ring: Algorithm = {
     const right = mod(rank + 1, world)
     const hop = mod(rank - slice - 1, world)
     const actions: Action[] = []
-    if (hop > 0) actions.push({ kind: 'reduce', peer: left })
+    if (hop > 0) actions.push({ kind: 'reduce', peer: left, step: hop - 1 })
     if (rank === slice) {
-      actions.push({ kind: 'send', peer: right, phase: 'place' })
+      actions.push({ kind: 'send', peer: right, phase: 'place', step: hop })
       return actions
     }
-    actions.push({ kind: 'send', peer: right, phase: 'reduce' }, { kind: 'place', peer: left })
-    if (right !== slice) actions.push({ kind: 'send', peer: right, phase: 'place' })
+    actions.push({ kind: 'send', peer: right, phase: 'reduce', step: hop }, { kind: 'place', peer: left, step: world - 1 + hop })
+    if (right !== slice) actions.push({ kind: 'send', peer: right, phase: 'place', step: world + hop })
     return actions
   },
   order: (rank, world) => Array.from({ length: world }, (_, hop) => mod(rank - 1 - hop, world))
@@ -70,14 +71,16 @@ export const halvingDoubling: Algorithm = {
   program(slice, rank, world) {
     const differ = rank ^ slice
     const actions: Action[] = []
+    const halving = (bit: number) => ({ peer: rank ^ bit, step: log2(world / bit) - 1 })
+    const doubling = (bit: number) => ({ peer: rank ^ bit, step: log2(world * bit) })
     let bit = world >> 1
-    for (; bit > 0 && (differ & bit) === 0; bit >>= 1) actions.push({ kind: 'reduce', peer: rank ^ bit })
+    for (; bit > 0 && (differ & bit) === 0; bit >>= 1) actions.push({ kind: 'reduce', ...halving(bit) })
     let up = 1
     if (bit > 0) {
-      actions.push({ kind: 'send', peer: rank ^ bit, phase: 'reduce' }, { kind: 'place', peer: rank ^ bit })
+      actions.push({ kind: 'send', phase: 'reduce', ...halving(bit) }, { kind: 'place', ...doubling(bit) })
       up = bit << 1
     }
-    for (; up < world; up <<= 1) actions.push({ kind: 'send', peer: rank ^ up, phase: 'place' })
+    for (; up < world; up <<= 1) actions.push({ kind: 'send', phase: 'place', ...doubling(up) })
     return actions
   },
   order: (rank, world) => Array.from({ length: world }, (_, i) => rank ^ (world - 1 - i))
@@ -94,8 +97,9 @@ export const recursiveDoubling: Algorithm = {
   name: 'recursive-doubling',
   program(_slice, rank, world) {
     const actions: Action[] = []
-    for (let bit = 1; bit < world; bit <<= 1) {
-      actions.push({ kind: 'send', peer: rank ^ bit, phase: 'reduce' }, { kind: 'reduce', peer: rank ^ bit })
+    for (let step = 0; 1 << step < world; step++) {
+      const peer = rank ^ (1 << step)
+      actions.push({ kind: 'send', peer, phase: 'reduce', step }, { kind: 'reduce', peer, step })
     }
     return actions
   },
@@ -112,12 +116,14 @@ export function hierarchical(nodes: readonly string[]): Algorithm {
   const firsts = nodes.flatMap((node, rank) => (nodes.indexOf(node) === rank ? [rank] : []))
   const node = (rank: number) => nodes.flatMap((name, r) => (name === nodes[rank] ? [r] : []))
   const order = (_rank: number, world: number) => Array.from({ length: world }, (_, slice) => slice)
+  const most = Math.max(0, ...firsts.map(first => node(first).length))
+  const last = most + 2 * firsts.length
   const across: Algorithm = {
     name: 'across',
     program(slice, rank) {
       if (!firsts.includes(rank)) return []
       const program = ring.program(slice % firsts.length, firsts.indexOf(rank), firsts.length)
-      return program.map((action): Action => ({ ...action, peer: firsts[action.peer]! }))
+      return program.map((action): Action => ({ ...action, peer: firsts[action.peer]!, step: most + action.step }))
     },
     order
   }
@@ -127,14 +133,14 @@ export function hierarchical(nodes: readonly string[]): Algorithm {
       const [leader, ...others] = node(rank)
       if (leader !== rank) {
         return [
-          { kind: 'send', peer: leader!, phase: 'reduce' },
-          { kind: 'place', peer: leader! }
+          { kind: 'send', peer: leader!, phase: 'reduce', step: others.indexOf(rank) },
+          { kind: 'place', peer: leader!, step: last }
         ]
       }
       return [
-        ...others.map((peer): Action => ({ kind: 'reduce', peer })),
+        ...others.map((peer, step): Action => ({ kind: 'reduce', peer, step })),
         ...across.program(slice, rank, world),
-        ...others.map((peer): Action => ({ kind: 'send', peer, phase: 'place' }))
+        ...others.map((peer): Action => ({ kind: 'send', peer, phase: 'place', step: last }))
       ]
     },
     order,

@@ -1,5 +1,5 @@
 import type { CancelTimer, Env, SetTimer } from '../../../common/index.ts'
-import type { SumSlice } from '../../../native/index.ts'
+import type { LaneSlice, SumSlice } from '../../../native/index.ts'
 import type { Matrix } from './matrices.ts'
 
 /**
@@ -57,6 +57,8 @@ export interface Group {
    * them are told the same. @default none
    */
   shared?: number[]
+  /** What goes from rank to rank of a sum is left to the driver as a whole (effect `allreduce`). Equal on all ranks. @default false */
+  lanes?: boolean
   /**
    * First floats of the buckets that gradients are ready in, that of the last layers first; the last one is 0. The running statistics
    * and the tail come with the first bucket. Equal on all ranks. @default [0]
@@ -117,6 +119,8 @@ export type StrategyEvent =
  * - `sum`: add up the range over the ranks of `shared`, in place, slice by slice in the order that each has (native/host-sum.ts; ranks are
  *   places in `shared`, slices are of the arena). It only begins; `landed` with its id says that it is whole here and no peer reads the range any more. All of
  *   `shared` make the same sums in the same order; there is one at a time
+ * - `allreduce`: take each slice through its actions, in place, over lanes to the ranks that they name (native/lane-sum.ts). It only begins, and
+ *   ends as `sum` does. All that have partners make the same ones in the same order; there is one at a time, and it may be beside a `sum`
  * - `copy`: into[i] = from[i]
  * - `blend`: into[i] += factor · (from[i] − into[i])
  * - `combine`: into[i] = alpha · into[i] + beta · from[i]
@@ -144,6 +148,7 @@ export type StrategyEffect =
   | { type: 'receive'; id: string; from: string; into: Range }
   | { type: 'send'; id: string; to: string; range: Range }
   | { type: 'sum'; id: string; range: Range; slices: SumSlice[] }
+  | { type: 'allreduce'; id: string; range: Range; slices: LaneSlice[] }
   | { type: 'reduce'; into: Range; from: Range }
   | { type: 'copy'; into: Range; from: Range }
   | { type: 'blend'; into: Range; from: Range; factor: number }
@@ -221,9 +226,17 @@ export interface ExchangeStrategy<S = unknown> {
   /** @throws InvalidParametersError that names a wrong option and says what it may be */
   create(options: StrategyOptions): S
   /** What the driver allocates before it gives the `group` event. */
-  arenas(state: S, group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'matrices'>): ArenaSizes
+  arenas(
+    state: S,
+    group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'lanes' | 'matrices'>
+  ): ArenaSizes
   /** Whether it sums arena `gradients` where ranks share memory: then the driver finds out which ones do. @default it does not */
   sums?(state: S): boolean
+  /**
+   * Where it `sums`: the ranks that this one exchanges with, to which the driver tries to make lanes ({@link Group.lanes}); undefined, on all ranks,
+   * where it has no use for them.
+   */
+  partners?(state: S, group: Pick<Group, 'size' | 'tail' | 'members' | 'rank' | 'shared'>): number[] | undefined
   /** In how many stages gradients shall be computed, at the most, so that it may exchange the first while the others are under way. @default 1 */
   stages?(state: S): number
   /**

@@ -3,12 +3,14 @@ import { aggregationNamed } from './aggregation.ts'
 import { type Coding, codingBy, codingOptions, isPower } from './coding.ts'
 import { collective, collectiveLanded, collectiveSent, contribute, inHand, landingOf, nextRound, roundOver } from './collective.ts'
 import { gather, gatherSizes } from './gather.ts'
+import { hostSums } from './host-sums.ts'
+import { partnersOf } from './lane-sums.ts'
 import type { Matrix } from './matrices.ts'
 import { booleanOption, integerOption, numberOption } from './options.ts'
 import { power, powerSizes } from './power.ts'
 import { algorithmNamed, algorithmNames, byGroup, reductionOf } from './programs.ts'
 import { scatter, scattered, scatterSizes } from './scatter.ts'
-import type { Arena, ArenaSizes, Member, StrategyEffect, StrategyOptions } from './strategy.ts'
+import type { Arena, ArenaSizes, Group, Member, StrategyEffect, StrategyOptions } from './strategy.ts'
 
 /**
  * What all ranks make of one array each, round after round: the sum, over whatever algorithm; or what codecs and robust rules make of it. The
@@ -71,6 +73,8 @@ export interface SummationInit {
   brokenOff: number
   /** Ranks that share memory with this one; see {@link Group.shared}. */
   shared?: readonly number[] | undefined
+  /** See {@link Group.lanes}. */
+  lanes?: boolean | undefined
   matrices?: readonly Matrix[] | undefined
   /** See {@link Group.buckets}. */
   buckets?: readonly number[] | undefined
@@ -130,19 +134,32 @@ export function summationSizes(
     tail,
     members,
     shared,
+    lanes,
     matrices = []
-  }: { size: number; tail: number; members: readonly Member[]; shared?: readonly number[]; matrices?: readonly Matrix[] | undefined }
+  }: Pick<Group, 'size' | 'tail' | 'shared' | 'lanes'> & Pick<SummationInit, 'matrices'> & { members: readonly Member[] }
 ): ArenaSizes {
   if (summing.power > 0) return powerSizes({ ...summing, matrices }, { size, tail, members })
   const world = members.length
   const coding = scattered(summing, size, world)
   if (coding !== undefined) return scatterSizes(coding, { size, tail, world })
   if (gathers(summing)) return gatherSizes(summing, { size, tail, world })
-  if (shared?.length === world) return { landing: 0, outgoing: 0, state: 0 }
+  if (shared?.length === world || lanes) return { landing: 0, outgoing: 0, state: 0 }
   const algorithm = algorithmNamed(summing.algorithm, reductionOf(members, size + tail))
   // ranks differ by a float or so where p does not divide n
   const landing = Math.max(...members.map((_, rank) => landingOf({ algorithm, rank, world, length: size + tail })))
   return { landing, outgoing: 0, state: 0 }
+}
+
+/** The ranks that one exchanges with in a plain sum; undefined where the job names a segment, which only transfers over channels have. */
+export function summationPartners(
+  summing: Summing,
+  { size, tail, members, rank, shared = [] }: Pick<Group, 'size' | 'tail' | 'members' | 'rank' | 'shared'>
+): number[] | undefined {
+  if (summing.segment !== undefined) return undefined
+  const length = size + tail
+  const whole = algorithmNamed(summing.algorithm, reductionOf(members, length))
+  const { algorithm = whole } = hostSums({ algorithm: whole, rank, trainers: members.map(m => m.trainer), length, shared })
+  return partnersOf({ algorithm, rank, world: members.length, length })
 }
 
 /** A summation before its first round; `effects` receives the naming of the first landings. */
@@ -154,10 +171,10 @@ export function summation(summing: Summing, init: SummationInit, round: number, 
   const coding = scattered(summing, init.size, init.trainers.length)
   if (coding !== undefined) return scatter(coding, init, round, effects)
   if (gathers(summing)) return gather(summing, init, round, effects)
-  const { key, trainers, rank, arena, nodes, shared, buckets } = init
+  const { key, trainers, rank, arena, nodes, shared, lanes, buckets } = init
   const length = init.size + init.tail
   const algorithm = algorithmNamed(summing.algorithm, reductionOf(nodes, length))
-  const c = collective({ key, trainers, rank, algorithm, arena, length, segment: summing.segment, shared, buckets }, round, effects)
+  const c = collective({ key, trainers, rank, algorithm, arena, length, segment: summing.segment, shared, lanes, buckets }, round, effects)
   return {
     round: () => c.round,
     ready: () => c.ready,

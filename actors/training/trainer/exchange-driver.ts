@@ -1,6 +1,6 @@
 import { type Clock, type Env, FencedError, type Logger, pause, type Rng, Timers } from '../../../common/index.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import type { SumSlice } from '../../../native/index.ts'
+import type { LaneSlice, SumSlice } from '../../../native/index.ts'
 import {
   type Arenas,
   carryOut,
@@ -35,7 +35,9 @@ export interface ExchangePorts {
   commit?(step: number): void
   /** Sums over memory that ranks share, where the group has `shared`; see effect `sum`. @param ended - as in native/host-sum.ts */
   sum?(range: Range, slices: SumSlice[], ended: (error?: Error) => void): void
-  /** A transfer to a peer begins. */
+  /** Sums over lanes, where the group has `lanes`; see effect `allreduce`. */
+  allreduce?(slices: LaneSlice[], ended: (error?: Error) => void): void
+  /** A transfer to a peer begins, or a sum. */
   onSend?(): void
   message(trainer: string, body: Uint8Array): void
   report(name: string, value: number): void
@@ -139,7 +141,12 @@ export class ExchangeDriver {
         this.#transfer('send', effect.id, effect.to, effect.range)
         break
       case 'sum':
-        this.#sum(effect)
+        ports.onSend?.()
+        ports.sum!(effect.range, effect.slices, this.#endOf(effect.id))
+        break
+      case 'allreduce':
+        ports.onSend?.()
+        ports.allreduce!(effect.slices, this.#endOf(effect.id))
         break
       case 'apply':
         ports.apply(effect.step, effect.scale ?? 1, {
@@ -171,11 +178,12 @@ export class ExchangeDriver {
     }
   }
 
-  #sum({ id, range, slices }: Extract<StrategyEffect, { type: 'sum' }>): void {
+  /** What tells the strategy of a sum's end, unless its generation is over. */
+  #endOf(id: string): (error?: Error) => void {
     const transfers = this.#transfers
-    this.#ports.sum!(range, slices, error => {
+    return error => {
       if (transfers === this.#transfers) this.event({ type: error === undefined ? 'landed' : 'failed', id })
-    })
+    }
   }
 
   #cancel(id: string): void {

@@ -1,5 +1,5 @@
 import { type Logger, pause, systemClock } from '../../../common/index.ts'
-import type { BulkChannel, BulkEndpoint } from '../../../mesh/bulk/index.ts'
+import type { BulkChannel, BulkEndpoint, LaneMaker } from '../../../mesh/bulk/index.ts'
 import { transferName } from './exchange-driver.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
@@ -26,6 +26,7 @@ export class Peers {
   readonly #problems = new Map<string, string>()
   readonly #onChange: (peer: string, connected: boolean) => void
   readonly #onAlone: () => void
+  #sentBeside = 0
 
   constructor(init: {
     endpoint: BulkEndpoint
@@ -48,6 +49,20 @@ export class Peers {
 
   channel(peer: string): BulkChannel | undefined {
     return this.#endpoint.channel(peer)
+  }
+
+  lanes(peer: string): LaneMaker | undefined {
+    return this.#endpoint.lanes(peer)
+  }
+
+  /** So many bytes have left over such lanes. */
+  sentBeside(bytes: number): void {
+    this.#sentBeside += bytes
+  }
+
+  /** Over the channels to `peers`, and over all lanes beside channels. */
+  bytesSent(peers: readonly string[]): number {
+    return peers.reduce((sum, peer) => sum + (this.channel(peer)?.statistics.bytesSent ?? 0), this.#sentBeside)
   }
 
   /** How many open channels travel by which way. */

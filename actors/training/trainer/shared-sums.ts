@@ -1,10 +1,9 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { type Logger, MalformedError, UnreachableError } from '../../../common/index.ts'
-import type { BulkChannel } from '../../../mesh/bulk/index.ts'
+import { type Logger, MalformedError } from '../../../common/index.ts'
 import { hostIdentity } from '../../../mesh/index.ts'
 import { createHostSum, type HostSum, hostSumsAvailable, MOST_SUM_RANKS, type SharedSum } from '../../../native/index.ts'
-import { transferName } from './exchange-driver.ts'
+import { type SumsInit, swap } from './swap.ts'
 
 /** What trainers tell one another, padded, since a transfer's length is known beforehand. */
 const IDENTITY_BYTES = 32
@@ -25,17 +24,9 @@ export interface SharedSums {
   sum: HostSum
 }
 
-export interface SharedSumsInit {
-  generation: number
-  members: readonly { trainer: string; node: string }[]
-  rank: number
-  channel(trainer: string): BulkChannel | undefined
-  /** From the beginning of an arena. */
-  array: Float32Array
+export interface SharedSumsInit extends SumsInit {
   /** Whether the user lets this trainer share memory. */
   allowed: boolean
-  logger: Logger
-  signal: AbortSignal
 }
 
 /**
@@ -52,7 +43,7 @@ export async function joinSharedSums(init: SharedSumsInit): Promise<SharedSums |
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
   const able = init.allowed && hostSumsAvailable && init.array.length > 0
   const identity = (able && hostIdentity()) || ''
-  const theirs = await swap(init, 'host', others, Buffer.alloc(IDENTITY_BYTES, identity, 'latin1').subarray(0, IDENTITY_BYTES))
+  const theirs = await swap(init, 'host', others, () => Buffer.alloc(IDENTITY_BYTES, identity, 'latin1'))
   const here = others.filter(r => identity !== '' && theirs.get(r)!.equals(Buffer.alloc(IDENTITY_BYTES, identity, 'latin1')))
   const near = here.length === others.length ? here : here.filter(r => members[r]!.node === members[rank]!.node)
   const ranks = [...near, rank].sort((a, b) => a - b)
@@ -67,9 +58,9 @@ export async function joinSharedSums(init: SharedSumsInit): Promise<SharedSums |
   }
   let shared = false
   try {
-    const told = await swap(init, 'memory', near, pad(encode(details)))
+    const told = await swap(init, 'memory', near, () => pad(encode(details)))
     const opened = sum !== undefined && near.every(r => attach(sum!, ranks.indexOf(r), told.get(r)!, logger))
-    const votes = await swap(init, 'shared', near, Uint8Array.of(opened ? 1 : 0))
+    const votes = await swap(init, 'shared', near, () => Uint8Array.of(opened ? 1 : 0))
     shared = opened && near.every(r => votes.get(r)![0] === 1)
   } finally {
     if (!shared) sum?.close()
@@ -82,24 +73,6 @@ export function toldOfSums(ranks: readonly number[], world: number, algorithm: u
   const others = `memory shared with ${ranks.length - 1} of ${world - 1} others`
   if (ranks.length === world || algorithm === 'hierarchical') return `sums gradients in ${others}`
   return `could sum gradients in ${others}, and send them on once for all: --strategy-option algorithm=hierarchical`
-}
-
-/** Gives `mine` to each of `ranks` and takes as many bytes of each. */
-async function swap(init: SharedSumsInit, what: string, ranks: readonly number[], mine: Uint8Array): Promise<Map<number, Buffer>> {
-  const { signal } = init
-  const id = transferName(init.generation, `sums/${what}`)
-  const got = new Map<number, Buffer>()
-  await Promise.all(
-    ranks.map(async r => {
-      const { trainer } = init.members[r]!
-      const channel = init.channel(trainer)
-      if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} is gone`)
-      const into = Buffer.alloc(mine.length)
-      got.set(r, into)
-      await Promise.all([channel.receive(id, into, { signal }), channel.send(id, mine, { signal })])
-    })
-  )
-  return got
 }
 
 function attach(sum: HostSum, rank: number, details: Uint8Array, logger: Logger): boolean {

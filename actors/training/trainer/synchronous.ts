@@ -8,11 +8,12 @@ import { CommittedState, type StateArenas } from './committed-state.ts'
 import type { Batch, Outcome } from './engine.ts'
 import { ExchangeDriver, transferName } from './exchange-driver.ts'
 import type { TrainerMessage } from './messages.ts'
+import { joinNativeSums, type NativeSums } from './native-sums.ts'
 import type { Peers } from './peers.ts'
 import type { Reporter } from './reporter.ts'
 import type { TrainingRun } from './run.ts'
 import { extraOf } from './saved-run.ts'
-import { joinSharedSums, type SharedSums, toldOfSums } from './shared-sums.ts'
+import { toldOfSums } from './shared-sums.ts'
 import { type Share, Shares } from './shares.ts'
 import { StepTimes } from './step-times.ts'
 
@@ -51,7 +52,7 @@ export class SynchronousSession {
   /** What the strategy knows. */
   readonly exchange: unknown
   readonly #rank: number
-  #sums: SharedSums | undefined
+  #sums: NativeSums | undefined
   readonly #wanting = new Set<string>()
   readonly #given = new Set<string>()
   readonly #evaluates: boolean
@@ -99,10 +100,8 @@ export class SynchronousSession {
       compute: () => void this.#compute().catch(error => this.#failed(error)),
       apply: (_, scale, of) => this.#apply(scale, of),
       commit: () => this.#committed.commit(),
-      sum: (_, slices, ended) => {
-        this.#times.exchanges()
-        this.#sums!.sum.run(slices, ended)
-      },
+      sum: (...what) => this.#sums!.sum(...what),
+      allreduce: (...what) => this.#sums!.allreduce(...what),
       onSend: () => this.#times.exchanges(),
       message: (to, body) => init.peers.send(to, { type: 'strategy', generation: group.generation, body }),
       report: () => {},
@@ -150,7 +149,7 @@ export class SynchronousSession {
         statistics: run.training.state.total,
         matrices: matricesOf(run.training.layout.parameters),
         buckets: run.buckets,
-        ...(this.#sums === undefined ? {} : { shared: this.#sums.ranks })
+        ...this.#sums?.group
       },
       run.progress.step
     )
@@ -176,39 +175,36 @@ export class SynchronousSession {
   end(): void {
     const first = !this.over
     this.#driver.freeze()
-    this.#sums?.sum.close()
+    this.#sums?.close()
     this.#ended.abort(new AbortedError(`generation ${this.group.generation} has ended`))
     if (this.#committed.rollBack()) this.#init.reporter.epochOver = undefined
     if (first) this.#init.peers.endGeneration(this.group.generation)
   }
 
-  /** Scratch of the strategy, of which it needs less where gradients are summed in memory that ranks share. */
+  /** Scratch of the strategy, of which it needs less where the native layer sums gradients. */
   async #prepareArenas(): Promise<void> {
-    const { run, peers, logger } = this.#init
+    const { run, peers, logger, clock, fault } = this.#init
     const { generation, members } = this.group
-    if (this.#strategy.sums?.(this.exchange)) {
-      const { signal } = this.#ended
-      const sums = await joinSharedSums({
-        generation,
-        members,
-        rank: this.#rank,
+    const { parameters, optimizer, gradients } = run.arenas
+    const group = { size: parameters.length, tail: TAIL, optimizer: optimizer.length, members, rank: this.#rank }
+    if (this.#tells) {
+      this.#sums = await joinNativeSums({
+        ...{ generation, members, rank: this.#rank, array: gradients, allowed: this.#init.sharesMemory },
+        ...{ clock, logger, fault, signal: this.#ended.signal },
         channel: trainer => peers.channel(trainer),
-        array: run.arenas.gradients,
-        allowed: this.#init.sharesMemory,
-        logger,
-        signal
+        lanes: trainer => peers.lanes(trainer),
+        partners: shared => this.#strategy.partners?.(this.exchange, { ...group, ...shared }),
+        sent: bytes => peers.sentBeside(bytes)
       })
-      if (signal.aborted) sums?.sum.close()
-      signal.throwIfAborted()
-      if (sums !== undefined) logger.info(toldOfSums(sums.ranks, members.length, run.job.spec.strategyOptions?.['algorithm']))
-      this.#sums = sums
+      if (this.over) this.#sums.close()
+      this.#ended.signal.throwIfAborted()
+      const { shared, lanes } = this.#sums.group
+      if (shared) logger.info(toldOfSums(shared, members.length, run.job.spec.strategyOptions?.['algorithm']))
+      if (lanes) logger.info('sums gradients natively over encrypted lanes')
     }
-    const { parameters, optimizer } = run.arenas
-    const shared = this.#sums && { shared: this.#sums.ranks }
     const statistics = run.training.state.total
     const matrices = matricesOf(run.training.layout.parameters)
-    const group = { size: parameters.length, tail: TAIL, optimizer: optimizer.length, members, statistics, matrices, ...shared }
-    resizeArenas(run.arenas, this.#strategy.arenas(this.exchange, group))
+    resizeArenas(run.arenas, this.#strategy.arenas(this.exchange, { ...group, statistics, matrices, ...this.#sums?.group }))
   }
 
   message(from: string, message: TrainerMessage): void {
@@ -350,7 +346,7 @@ export class SynchronousSession {
       exchangeMs: counts ? exchangeMs : 0,
       updateMs: this.#times.applied(),
       aheadMs: this.#backups > 0 ? 0 : aheadMs,
-      bytesSent: this.group.members.reduce((sum, m) => sum + (peers.channel(m.trainer)?.statistics.bytesSent ?? 0), 0),
+      bytesSent: peers.bytesSent(this.group.members.map(m => m.trainer)),
       last: run.progress.epoch !== epoch || run.finished
     })
     if (run.progress.epoch !== epoch) reporter.epochOver = { first: reporter.epochOver?.first ?? epoch, epoch, committed: counted ?? count }

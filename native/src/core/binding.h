@@ -13,6 +13,7 @@ void exportKernels(Napi::Env env, Napi::Object exports);
 void exportHostSum(Napi::Env env, Napi::Object exports);
 void exportCipher(Napi::Env env, Napi::Object exports);
 /** On Linux only. */
+void exportLaneSum(Napi::Env env, Napi::Object exports);
 void exportSession(Napi::Env env, Napi::Object exports);
 
 }  // namespace gradmesh

@@ -6,29 +6,13 @@
 #include "../calls.h"
 #include "binding.h"
 #include "host-sum.h"
+#include "sum-binding.h"
 
 namespace gradmesh {
 
 namespace {
 
-constexpr double MOST_FLOATS = 1e13;
-
-uint64_t natural(const Napi::Value& value, double most, const char* what) {
-  const double number = value.IsNumber() ? value.As<Napi::Number>().DoubleValue() : -1;
-  if (!(number >= 0 && number <= most)) throw Napi::TypeError::New(value.Env(), std::string("not ") + what);
-  return static_cast<uint64_t>(number);
-}
-
-const uint8_t* tokenOf(const Napi::Value& value) {
-  if (!value.IsTypedArray() || value.As<Napi::TypedArray>().TypedArrayType() != napi_uint8_array ||
-      value.As<Napi::TypedArray>().ByteLength() != SEALED_TOKEN)
-    throw Napi::TypeError::New(value.Env(), "a token has 16 bytes");
-  return value.As<Napi::Uint8Array>().Data();
-}
-
-void require(Napi::Env env, const Problem& problem) {
-  if (!problem.empty()) throw Napi::Error::New(env, problem);
-}
+const uint8_t* tokenOf(const Napi::Value& value) { return bytesOf(value, SEALED_TOKEN, "a token has 16 bytes"); }
 
 class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
  public:
@@ -42,10 +26,7 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
   /** new HostSum(arena, level, floats, rank, world, token, onEnd) */
   explicit HostSumObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<HostSumObject>(info) {
     Napi::Env env = info.Env();
-    const std::string level = info[1].ToString();
-    const Kernels* const* kernels = availableKernels();
-    while (*kernels != nullptr && level != (*kernels)->name) kernels++;
-    if (*kernels == nullptr) throw Napi::TypeError::New(env, "no kernels are called " + level);
+    const Kernels& kernels = kernelsNamed(info[1]);
     const auto rank = static_cast<uint32_t>(natural(info[3], UINT_MAX, "a rank"));
     const auto world = static_cast<uint32_t>(natural(info[4], MOST_RANKS, "a number of ranks"));
     const uint64_t floats = natural(info[2], MOST_FLOATS, "a number of floats");
@@ -56,7 +37,7 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
     auto done = [this](HostSum::Outcome outcome) {
       calls_.call([outcome](Napi::Env env) { return std::vector<napi_value>{Napi::Number::New(env, static_cast<int>(outcome))}; });
     };
-    sum_ = std::make_unique<HostSum>(**kernels, arena, floats, rank, world, done);
+    sum_ = std::make_unique<HostSum>(kernels, arena, floats, rank, world, done);
     const Problem problem = sum_->create(token);
     if (!problem.empty()) {
       end();
@@ -87,22 +68,11 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
 
   /** plan([{ owner, start, end, order }]) → its number */
   Napi::Value plan(const Napi::CallbackInfo& info) {
-    if (!info[0].IsArray()) throw Napi::TypeError::New(info.Env(), "a plan is an array of slices");
-    auto list = info[0].As<Napi::Array>();
     std::vector<SumSlice> slices;
-    for (uint32_t i = 0; i < list.Length(); i++) {
-      Napi::Value item = list[i];
-      if (!item.IsObject()) throw Napi::TypeError::New(info.Env(), "a plan is an array of slices");
-      auto object = item.As<Napi::Object>();
-      Napi::Value order = object["order"];
-      if (!order.IsArray()) throw Napi::TypeError::New(info.Env(), "the order of a sum is an array");
-      SumSlice slice{static_cast<uint32_t>(natural(object["owner"], UINT_MAX, "a rank")), natural(object["start"], MOST_FLOATS, "an offset"),
-                     natural(object["end"], MOST_FLOATS, "an offset"), {}};
-      auto items = order.As<Napi::Array>();
-      if (items.Length() > 2 * MOST_RANKS) throw Napi::TypeError::New(info.Env(), "the order of a sum is too long");
-      for (uint32_t k = 0; k < items.Length(); k++) slice.order.push_back(static_cast<Napi::Value>(items[k]).ToNumber().Int32Value());
-      slices.push_back(std::move(slice));
-    }
+    eachSlice(info[0], "order", [&](const Napi::Object& slice, uint64_t start, uint64_t end, const Napi::Array& order) {
+      slices.push_back({static_cast<uint32_t>(natural(slice["owner"], UINT_MAX, "a rank")), start, end, {}});
+      for (uint32_t k = 0; k < order.Length(); k++) slices.back().order.push_back(order[k].ToNumber().Int32Value());
+    });
     HostSum& own = sum(info.Env());
     require(info.Env(), own.plan(std::move(slices)));
     return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));

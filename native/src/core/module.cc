@@ -6,6 +6,7 @@ static Napi::Object init(Napi::Env env, Napi::Object exports) {
   gradmesh::exportCipher(env, exports);
 #if defined(__linux__)
   gradmesh::exportHostSum(env, exports);
+  gradmesh::exportLaneSum(env, exports);
   gradmesh::exportSession(env, exports);
 #endif
   return exports;

@@ -5,11 +5,10 @@ import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
 import { onlyIp } from '../../../mesh/bulk/addresses.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import { connectLane, type LaneEnds, LaneListener, OFFER_BYTES } from '../../../mesh/bulk/lane.ts'
-import { IncomingLane, OutgoingLane } from '../../../mesh/bulk/lane-pipes.ts'
+import { connectLane, LaneListener, OFFER_BYTES, outgoingLane } from '../../../mesh/bulk/lane.ts'
 import { MAX_UNDECIDED } from '../../../mesh/bulk/limits.ts'
 import type { Pipe } from '../../../mesh/bulk/pipe.ts'
-import { createCipher } from '../../../native/index.ts'
+import { CIPHER_KEY_BYTES, createCipher } from '../../../native/index.ts'
 import { createPair, createTrainer, pattern, until } from './hosts.ts'
 
 /** The end that sends, and the end that receives. */
@@ -17,7 +16,7 @@ async function lane(t: { teardown(callback: () => unknown): void }): Promise<[Pi
   const listener = new LaneListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = await listener.offer(taken.resolve)
+  const offer = await listener.offer(lane => taken.resolve(outgoingLane(lane)))
   return Promise.all([taken.promise, connectLane('127.0.0.1', offer!)])
 }
 
@@ -77,7 +76,7 @@ t.test('what was changed on its way ends a lane before it counts as received', a
   const listener = new LaneListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = Buffer.from((await listener.offer(taken.resolve))!)
+  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingLane(lane))))!)
   const port = offer.readUInt16LE()
   const changed = 200_000
   const between = createTcpServer(receiver => {
@@ -117,7 +116,8 @@ t.test('an offer serves once, with its own key, and nobody else gets in', async 
   const listener = new LaneListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   let taken = 0
-  const offer = (await listener.offer(lane => {
+  const offer = (await listener.offer(bare => {
+    const lane = outgoingLane(bare)
     taken++
     lane.start(quiet)
     lane.resume()
@@ -192,12 +192,12 @@ t.test('a malformed offer, a port where nobody is, one that never answers', asyn
 t.test('a direction that has no lane is told of, where its bytes come in', async t => {
   const warnings: string[] = []
   const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
-  // neither greets as the other expects
-  const laneEnds: LaneEnds = {
-    outgoing: (socket, cipher) => new OutgoingLane(socket, cipher),
-    incoming: (address, greeting, cipher, signal) => IncomingLane.connect(address, new Uint8Array(greeting.length), cipher, signal)
-  }
-  const { a, b, left, stop } = await createPair({ logger, laneEnds })
+  // neither is told the key that the other expects
+  const { offer } = LaneListener.prototype
+  t.capture(LaneListener.prototype, 'offer', async function (this: LaneListener, taken: Parameters<typeof offer>[0]) {
+    return (await offer.call(this, taken))?.fill(0, OFFER_BYTES - CIPHER_KEY_BYTES)
+  })
+  const { a, b, left, stop } = await createPair({ logger })
   t.teardown(stop)
   await until(() => warnings.length === 2)
   for (const { peer } of [a, b])
@@ -240,7 +240,7 @@ t.test('connections that do not greet are bounded, and lanes in use are none of 
   const listener = new LaneListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = (await listener.offer(taken.resolve))!
+  const offer = (await listener.offer(lane => taken.resolve(outgoingLane(lane))))!
   const [lane] = await Promise.all([taken.promise, connectLane('127.0.0.1', offer)])
   const port = Buffer.from(offer).readUInt16LE()
   const most = 4 * MAX_UNDECIDED
@@ -266,7 +266,7 @@ t.test('bytes against the direction of a lane end it', async t => {
   const listener = new LaneListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = Buffer.from((await listener.offer(taken.resolve))!)
+  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingLane(lane))))!)
   const greeting = Buffer.alloc(34)
   offer.copy(greeting, 0, 2, 18)
   createCipher(offer.subarray(-32)).seal(new Uint8Array(0), greeting, 16)

@@ -63,10 +63,10 @@ async function train(t: Test, { stages, sharesMemory, held = false, loses = fals
       const { forwardBackward } = run.engine
       if (held) {
         run.engine.forwardBackward = async (batch, options) => {
-          const channel = endpoint.channel(group.members.find(m => m.trainer !== self)!.trainer)!
-          const before = channel.statistics.bytesSent
+          const sent = () => peers.bytesSent(group.members.map(m => m.trainer))
+          const before = sent()
           const outcome = await forwardBackward(batch, options)
-          await until(() => channel.statistics.bytesSent > before + 4000)
+          await until(() => sent() > before + 4000)
           return outcome
         }
       }

@@ -1,0 +1,108 @@
+// Sums over TCP connections as JavaScript asks for them; native/lane-sum.ts documents each call.
+#if defined(__linux__)
+#include <climits>
+#include <memory>
+
+#include "../calls.h"
+#include "binding.h"
+#include "lane-sum.h"
+#include "sum-binding.h"
+
+namespace gradmesh {
+
+namespace {
+
+LaneAction actionOf(const Napi::Value& value) {
+  if (!value.IsObject()) throw Napi::TypeError::New(value.Env(), "not an action");
+  auto action = value.As<Napi::Object>();
+  const std::string kind = static_cast<Napi::Value>(action["kind"]).ToString();
+  if (kind != "send" && kind != "reduce" && kind != "place") throw Napi::TypeError::New(value.Env(), "not an action");
+  return {kind == "send" ? LaneAction::send : kind == "reduce" ? LaneAction::reduce : LaneAction::place,
+          static_cast<uint32_t>(natural(action["peer"], UINT_MAX, "a rank")), static_cast<uint32_t>(natural(action["step"], UINT_MAX, "a step"))};
+}
+
+class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
+ public:
+  static Napi::Function define(Napi::Env env) {
+    return DefineClass(env, "LaneSum",
+                       {InstanceMethod<&LaneSumObject::attach>("attach"), InstanceMethod<&LaneSumObject::plan>("plan"),
+                        InstanceMethod<&LaneSumObject::begin>("begin"), InstanceMethod<&LaneSumObject::close>("close")});
+  }
+
+  /** new LaneSum(arena, level, floats, onEnd) */
+  explicit LaneSumObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<LaneSumObject>(info) {
+    const Kernels& kernels = kernelsNamed(info[1]);
+    const uint64_t floats = natural(info[2], MOST_FLOATS, "a number of floats");
+    if (!info[3].IsFunction()) throw Napi::TypeError::New(info.Env(), "not a function");
+    GradmeshArena* arena = arenaOf(info[0]);
+    calls_.begin(info.Env(), info[3].As<Napi::Function>(), "gradmesh sum over lanes", [this] { sum_.reset(); });
+    sum_ = std::make_unique<LaneSum>(kernels, arena, floats, [this](LaneSum::Outcome outcome) {
+      calls_.call([outcome](Napi::Env env) {
+        return std::vector<napi_value>{Napi::Number::New(env, static_cast<double>(outcome.sent)), Napi::String::New(env, outcome.problem),
+                                       Napi::Number::New(env, outcome.peer)};
+      });
+    });
+  }
+
+  ~LaneSumObject() override { end(); }
+
+ private:
+  LaneSum& sum(Napi::Env env) const {
+    if (!sum_) throw Napi::Error::New(env, "the sum is closed");
+    return *sum_;
+  }
+
+  /** attach(peer, sends, descriptor, key or null, rekey) */
+  Napi::Value attach(const Napi::CallbackInfo& info) {
+    const auto peer = static_cast<uint32_t>(natural(info[0], UINT_MAX, "a rank"));
+    const auto socket = static_cast<int>(natural(info[2], INT_MAX, "a descriptor"));
+    std::unique_ptr<Aead> cipher;
+    if (!info[3].IsNull()) {
+      const uint64_t rekey = natural(info[4], UINT_MAX, "a number of messages");
+      cipher = std::make_unique<Aead>(bytesOf(info[3], Aead::KEY, "a key has 32 bytes"), std::max<uint64_t>(rekey, 1));
+    }
+    require(info.Env(), sum(info.Env()).attach(peer, info[1].ToBoolean(), socket, std::move(cipher)));
+    return info.Env().Undefined();
+  }
+
+  /** plan([{ start, end, actions }]) → its number */
+  Napi::Value plan(const Napi::CallbackInfo& info) {
+    std::vector<LaneSlice> slices;
+    eachSlice(info[0], "actions", [&](const Napi::Object&, uint64_t start, uint64_t end, const Napi::Array& actions) {
+      slices.push_back({start, end, {}});
+      for (uint32_t k = 0; k < actions.Length(); k++) slices.back().actions.push_back(actionOf(actions[k]));
+    });
+    LaneSum& own = sum(info.Env());
+    require(info.Env(), own.plan(std::move(slices)));
+    return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));
+  }
+
+  /** begin(plan) */
+  Napi::Value begin(const Napi::CallbackInfo& info) {
+    const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
+    require(info.Env(), sum(info.Env()).begin(plan));
+    return info.Env().Undefined();
+  }
+
+  Napi::Value close(const Napi::CallbackInfo& info) {
+    end();
+    return info.Env().Undefined();
+  }
+
+  void end() {
+    sum_.reset();
+    calls_.end();
+  }
+
+  Calls calls_;
+  std::unique_ptr<LaneSum> sum_;
+};
+
+}  // namespace
+
+void exportLaneSum(Napi::Env env, Napi::Object exports) {
+  if (Aead::available()) exports["LaneSum"] = LaneSumObject::define(env);
+}
+
+}  // namespace gradmesh
+#endif

@@ -1,0 +1,148 @@
+// Runs native/src/core/lane-sum.cc without JavaScript, for sanitizers: rings and butterflies of ranks on threads, over sockets that buffer next to nothing,
+// and groups of which a rank gives up at any moment. It stands still where a sum waits for itself. Exits 1 on a difference.
+#include <dlfcn.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include <condition_variable>
+#include <cstdio>
+#include <mutex>
+#include <optional>
+#include <random>
+#include <utility>
+
+#include "core/lane-sum.h"
+
+using namespace gradmesh;
+
+namespace {
+
+std::mt19937 rng;
+std::atomic<int> failures{0};
+
+struct Rank {
+  Mapping* arena = nullptr;
+  std::mutex mutex;
+  std::condition_variable ended;
+  std::optional<bool> whole;
+  std::unique_ptr<LaneSum> sum;
+
+  ~Rank() {
+    sum.reset();
+    closeDescriptor(arena);
+    arena->release(arena);
+  }
+
+  float* floats() { return reinterpret_cast<float*>(arena->address); }
+
+  /** @returns whether the next sum became whole */
+  bool run() {
+    failures += !sum->begin(0).empty();
+    std::unique_lock<std::mutex> lock(mutex);
+    ended.wait(lock, [this] { return whole.has_value(); });
+    return *std::exchange(whole, std::nullopt);
+  }
+};
+using Ranks = std::vector<std::unique_ptr<Rank>>;
+
+/** Of a ring; or, for four ranks, of recursive doubling, where two that swap each wait to add until they have sent. */
+std::vector<LaneAction> programOf(uint32_t slice, uint32_t rank, uint32_t world) {
+  if (world == 4) return {{LaneAction::send, rank ^ 1, 0}, {LaneAction::reduce, rank ^ 1, 0}, {LaneAction::send, rank ^ 2, 1}, {LaneAction::reduce, rank ^ 2, 1}};
+  const uint32_t left = (rank + world - 1) % world, right = (rank + 1) % world, hop = (rank + 2 * world - slice - 1) % world;
+  std::vector<LaneAction> actions;
+  if (hop > 0) actions.push_back({LaneAction::reduce, left, hop - 1});
+  actions.push_back({LaneAction::send, right, hop});
+  if (rank != slice) actions.push_back({LaneAction::place, left, world - 1 + hop});
+  if (rank != slice && right != slice) actions.push_back({LaneAction::send, right, world + hop});
+  return actions;
+}
+
+Ranks group(uint32_t world, uint64_t floats) {
+  Ranks ranks;
+  for (uint32_t r = 0; r < world; r++) {
+    Rank* rank = ranks.emplace_back(std::make_unique<Rank>()).get();
+    failures += !create(floats * sizeof(float), "lanes", false, &rank->arena).empty();
+    rank->sum = std::make_unique<LaneSum>(*availableKernels()[0], rank->arena, floats, [rank](LaneSum::Outcome outcome) {
+      std::lock_guard<std::mutex> lock(rank->mutex);
+      rank->whole = outcome.problem.empty();
+      rank->ended.notify_one();
+    });
+  }
+  const bool encrypted = Aead::available() && rng() % 4 != 0;
+  for (uint32_t from = 0; from < world; from++) {
+    for (uint32_t to = 0; to < world; to++) {
+      if (from == to) continue;
+      int ends[2];
+      const int buffered = 1 + static_cast<int>(rng() % 100'000);
+      failures += socketpair(AF_UNIX, SOCK_STREAM, 0, ends) != 0 || setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &buffered, sizeof buffered) != 0;
+      const uint8_t key[Aead::KEY] = {static_cast<uint8_t>(from), static_cast<uint8_t>(to)};
+      auto cipher = [&] { return encrypted ? std::make_unique<Aead>(key, 5) : nullptr; };
+      failures += !ranks[from]->sum->attach(to, true, ends[0], cipher()).empty() || !ranks[to]->sum->attach(from, false, ends[1], cipher()).empty();
+      for (const int end : ends) close(end);
+    }
+  }
+  for (uint32_t r = 0; r < world; r++) {
+    std::vector<LaneSlice> slices;
+    for (uint32_t s = 0; s < world; s++) slices.push_back({s * floats / world, (s + 1) * floats / world, programOf(s, r, world)});
+    failures += !ranks[r]->sum->plan(slices).empty();
+  }
+  return ranks;
+}
+
+/** Every rank gives a bit of its own, times what tells floats and rounds apart. @returns whether the sum became whole */
+bool round(Rank& rank, uint32_t r, uint32_t world, uint64_t floats, uint32_t number) {
+  auto factor = [&](uint64_t i) { return static_cast<float>((i + number) % 1009); };
+  for (uint64_t i = 0; i < floats; i++) rank.floats()[i] = static_cast<float>(1u << r) * factor(i);
+  if (!rank.run()) return false;
+  int wrong = 0;
+  for (uint64_t i = 0; i < floats; i++) wrong += rank.floats()[i] != static_cast<float>((1u << world) - 1) * factor(i);
+  failures += wrong;
+  return true;
+}
+
+void sums(uint32_t world, uint64_t floats) {
+  Ranks ranks = group(world, floats);
+  std::vector<std::thread> threads;
+  for (uint32_t r = 0; r < world; r++) {
+    threads.emplace_back([&, r] {
+      for (uint32_t number = 0; number < 3; number++) failures += !round(*ranks[r], r, world, floats, number);
+    });
+  }
+  for (auto& thread : threads) thread.join();
+}
+
+/** The first rank stops at any moment and uses its memory otherwise: the others end, with the right sum or with none. */
+void givesUp(uint32_t world, uint64_t floats) {
+  Ranks ranks = group(world, floats);
+  std::vector<std::thread> threads;
+  for (uint32_t r = 1; r < world; r++) {
+    threads.emplace_back([&, r] {
+      round(*ranks[r], r, world, floats, 0);
+      // as the end of their generation would
+      ranks[r]->sum->stop();
+    });
+  }
+  float* own = ranks[0]->floats();
+  for (uint64_t i = 0; i < floats; i++) own[i] = static_cast<float>(i % 1009);
+  if (rng() % 8 != 0) failures += !ranks[0]->sum->begin(0).empty();
+  std::this_thread::sleep_for(std::chrono::microseconds(rng() % 3000));
+  ranks[0]->sum->stop();
+  for (uint64_t i = 0; i < floats; i++) own[i] = -1;
+  for (auto& thread : threads) thread.join();
+  for (uint64_t i = 0; i < floats; i++) failures += own[i] != -1;
+}
+
+}  // namespace
+
+int main(int argc, char** argv) {
+  const uint32_t seed = argc > 1 ? static_cast<uint32_t>(std::stoul(argv[1])) : std::random_device()();
+  rng.seed(seed);
+  dlopen("libcrypto.so.3", RTLD_NOW | RTLD_GLOBAL);
+  std::printf("seed %u; %s\n", seed, Aead::available() ? "encrypted and plain" : "plain alone: libcrypto.so.3 is not here");
+  for (uint32_t world = 2; world <= 5; world++)
+    for (const uint64_t floats : {uint64_t{1}, uint64_t{1000}, LANE_PIECE * 3 + 17, LANE_PIECE * 70 + rng() % LANE_PIECE}) sums(world, floats);
+  std::printf("sums of 2 to 5 ranks, %d wrong\n", failures.load());
+  for (int i = 0; i < 100; i++) givesUp(2 + rng() % 3, 1 + rng() % (LANE_PIECE * 8));
+  std::printf("100 groups given up, %d mappings left\n", liveMappings());
+  return failures + liveMappings() == 0 ? 0 : 1;
+}

@@ -1,0 +1,215 @@
+import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import { readdirSync } from 'node:fs'
+import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
+import t from 'tap'
+import { sumOrder } from '../../actors/training/exchange/host-sums.ts'
+import { laneParts, partnersOf } from '../../actors/training/exchange/lane-sums.ts'
+import { algorithmNamed, ring } from '../../actors/training/exchange/programs.ts'
+import {
+  createArena,
+  createLaneSum,
+  type LaneBreak,
+  type LaneSlice,
+  type LaneSum,
+  laneSumsAvailable,
+  liveMappings
+} from '../../native/index.ts'
+import { addUp } from '../actors/training/exchange/add-up.ts'
+import { seeded } from './cases.ts'
+
+const { seed, rng } = seeded()
+const skip = !laneSumsAvailable && 'no native layer'
+const algorithms = ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical']
+const server = createServer({ pauseOnConnect: true }).listen(0, '127.0.0.1')
+await once(server, 'listening')
+t.teardown(() => void server.close())
+t.comment('seed', seed)
+
+/** Both ends of a connection, paused. */
+async function connection(): Promise<[Socket, Socket]> {
+  const near = connect((server.address() as AddressInfo).port, '127.0.0.1').pause()
+  const [[far]] = await Promise.all([once(server, 'connection'), once(near, 'connect')])
+  return [near.on('error', () => {}), far.on('error', () => {})]
+}
+
+async function link(sums: LaneSum[], from: number, to: number, key: Uint8Array | null = randomBytes(32)): Promise<void> {
+  const [near, far] = await connection()
+  try {
+    sums[from].attach(to, 'send', near, key)
+    sums[to].attach(from, 'receive', far, key)
+  } finally {
+    far.destroy()
+  }
+}
+
+const arrayOf = (floats: number) => createArena(Math.max(1, floats) * 4).floats(0, floats)
+const same = (a: Float32Array, b: Float32Array) => Buffer.from(a.buffer, 0, a.byteLength).equals(Buffer.from(b.buffer, 0, b.byteLength))
+const run = (sum: LaneSum, slices: LaneSlice[]) => new Promise<LaneBreak | undefined>(resolve => sum.run(slices, resolve))
+const ringOf = (rank: number, length: number) => laneParts({ algorithm: ring, rank, world: 2, length })[0].slices
+const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): LaneSlice[] => [
+  { start: 0, end, actions: [{ kind, peer, step: 0 }] }
+]
+
+t.test('both ends of every transfer have the same step, which rises behind a receipt and never falls', async t => {
+  for (const name of algorithms) {
+    for (const world of [2, 3, 4, 5, 8, 13, 16]) {
+      const algorithm = algorithmNamed(name, { nodes: Array.from({ length: world }, () => `n${rng.int(3)}`), length: 10_000 })
+      const wrong: string[] = []
+      for (let slice = 0; slice < world; slice++) {
+        const [sent, received] = [[] as string[], [] as string[]]
+        for (let rank = 0; rank < world; rank++) {
+          let earliest = 0
+          for (const action of algorithm.program(slice, rank, world)) {
+            const { peer, step } = action
+            if (step < earliest) wrong.push(`slice ${slice}, rank ${rank}: step ${step}`)
+            earliest = action.kind === 'send' ? step : step + 1
+            if (action.kind === 'send') sent.push(`${rank}-${peer} ${action.phase} ${step}`)
+            else received.push(`${peer}-${rank} ${action.kind} ${step}`)
+          }
+        }
+        if (sent.sort().join() !== received.sort().join()) wrong.push(`slice ${slice}: sent ${sent}, received ${received}`)
+      }
+      t.same(wrong, [], `${name} of ${world}`)
+    }
+  }
+})
+
+t.test("sums have the bits of their algorithm's order, whole or by buckets, round after round", { skip }, async t => {
+  for (const name of algorithms) {
+    // The longest has more pieces than a step is ahead of the next.
+    for (const [world, length] of [
+      [2, 1],
+      [2, 1_200_000 + rng.int(20_000)],
+      [3, 2],
+      [4, 70_001],
+      [5, 1 + rng.int(200_000)],
+      [8, 1 + rng.int(50_000)]
+    ] as const) {
+      const algorithm = algorithmNamed(name, { nodes: Array.from({ length: world }, (_, rank) => `n${rank % 2}`), length })
+      const arrays = Array.from({ length: world }, () => arrayOf(length))
+      const sums = arrays.map(array => createLaneSum(array))
+      const plain = rng.int(4) === 0
+      for (const rank of sums.keys()) {
+        for (const peer of partnersOf({ algorithm, rank, world, length })) await link(sums, rank, peer, plain ? null : randomBytes(32))
+      }
+      for (const array of arrays) for (let i = 0; i < length; i++) array[i] = (rng.float() - 0.5) * (1 << (i % 20))
+      const given = arrays.map(array => array.slice())
+      const expected = arrays.map(array => array.slice())
+      addUp(sumOrder(algorithm, world, length), expected)
+      const buckets = [rng.int(length), rng.int(length), 0].sort((a, b) => b - a)
+      // Each rank at its own pace: one may be a sum ahead of another.
+      const right = sums.map(async (sum, rank) => {
+        for (const parts of [[0], buckets].map(buckets => laneParts({ algorithm, rank, world, length }, buckets))) {
+          arrays[rank].set(given[rank])
+          for (const { slices } of parts) if ((await run(sum, slices)) !== undefined) return false
+          if (!same(arrays[rank], expected[0])) return false
+        }
+        return true
+      })
+      t.ok((await Promise.all(right)).every(Boolean), `${name} of ${world} ranks and ${length} floats`)
+      for (const sum of sums) sum.close()
+    }
+  }
+})
+
+t.test('what travels is encrypted and counted; a piece that is changed, repeated or cut short is not added', { skip }, async t => {
+  const [PIECE, TAG] = [16_384, 16]
+  const key = randomBytes(32)
+  const sender = createLaneSum(arrayOf(2 * PIECE).fill(1))
+  const [near, far] = await connection()
+  sender.attach(1, 'send', near, key)
+  const [pieces] = await Promise.all([far.toArray(), run(sender, whole('send', 1, 2 * PIECE)).then(() => sender.close())])
+  const sealed = Buffer.concat(pieces)
+  t.same([sealed.length, sender.bytesSent], [2 * (4 * PIECE + TAG), sealed.length])
+  t.notOk(sealed.includes(Buffer.from(new Float32Array(2).fill(1).buffer)))
+
+  const first = sealed.subarray(0, sealed.length / 2)
+  const changed = Buffer.from(sealed)
+  changed[first.length + rng.int(first.length)] ^= 1 << rng.int(8)
+  for (const [what, bytes, problem, added] of [
+    ['genuine', sealed, undefined, 2 * PIECE],
+    ['changed', changed, /not encrypted with the key/, PIECE],
+    ['repeated', Buffer.concat([first, first]), /not encrypted with the key/, PIECE],
+    ['cut short', sealed.subarray(0, -1 - rng.int(first.length)), /has closed/, PIECE],
+    ['noise', randomBytes(sealed.length), /not encrypted with the key/, 0]
+  ] as const) {
+    const array = arrayOf(2 * PIECE + 1)
+    const receiver = createLaneSum(array)
+    const [near, far] = await connection()
+    receiver.attach(7, 'receive', far, key)
+    near.end(bytes)
+    const broken = await run(receiver, whole('reduce', 7, 2 * PIECE))
+    if (problem === undefined) t.equal(broken, undefined)
+    else {
+      t.match(broken, { peer: 7, problem }, what)
+      t.throws(() => receiver.run([], () => {}), /no sum can begin now/)
+    }
+    t.ok(same(array, new Float32Array(array.length).fill(1, 0, added)), `${what}: ${added} floats are added`)
+    receiver.close()
+    near.destroy()
+  }
+})
+
+t.test('bad input is refused with the input named', { skip }, async t => {
+  t.throws(() => createLaneSum(new Float32Array(8)), /beginning of an open arena/)
+  t.throws(() => createLaneSum(arrayOf(8).subarray(1)), /beginning of an open arena/)
+  const sums = [createLaneSum(arrayOf(8)), createLaneSum(arrayOf(8))]
+  const [sum] = sums
+  await link(sums, 0, 1)
+  await t.rejects(link(sums, 0, 1), /such a lane already/)
+  await t.rejects(link(sums, 1, 0, randomBytes(31)), /a key has 32 bytes/)
+  const [near, far] = await connection()
+  t.throws(() => sum.attach(2, 'send', near.destroy(), null), /not a descriptor/)
+  far.destroy()
+  const refused = (slices: unknown, message: RegExp) => t.throws(() => sum.run(slices as LaneSlice[], () => t.fail('ended')), message)
+  const send = (step: number) => ({ kind: 'send', peer: 1, step })
+  refused(whole('send', 1, 9), /outside the array/)
+  refused([...whole('send', 1, 5), { start: 4, end: 8, actions: [] }], /on another one/)
+  refused(whole('reduce', 1, 8), /no such lane with rank 1/)
+  refused([{ start: 0, end: 8, actions: [send(1), send(0)] }], /out of order/)
+  refused([{ start: 0, end: 8, actions: [{ ...send(0), kind: 'drop' }] }], /not an action/)
+  refused([{ start: -1, end: 8, actions: [] }], /not an offset/)
+  refused([null], /an array of slices/)
+  const running = run(sum, whole('send', 1, 8))
+  refused([], /one is under way/)
+  t.equal(await running, undefined)
+  await t.rejects(link(sums, 0, 5), /before the first sum/)
+  for (const sum of sums) sum.close()
+  refused([], /closed/)
+})
+
+t.test('who gives up writes no more, and the other ends without a sum', { skip }, async t => {
+  const length = 3_000_000
+  const arrays = [arrayOf(length).fill(1), arrayOf(length).fill(2)]
+  const sums = arrays.map(array => createLaneSum(array))
+  await link(sums, 0, 1)
+  await link(sums, 1, 0)
+  sums[0].run(ringOf(0, length), () => t.fail('told after its end'))
+  sums[0].close()
+  arrays[0].fill(7)
+  t.match(await run(sums[1], ringOf(1, length)), { peer: 0 })
+  t.ok(same(arrays[0], new Float32Array(length).fill(7)))
+  t.notOk(arrays[1].includes(9), 'nothing of what it holds afterwards gets into a sum')
+  sums[1].close()
+})
+
+t.test('a thousand aborted generations leave no mapping, descriptor or thread', { skip }, async t => {
+  const length = 100_000
+  const arrays = [arrayOf(length), arrayOf(length)]
+  const held = () => ({ descriptors: readdirSync('/proc/self/fd').length, threads: readdirSync('/proc/self/task').length })
+  const generation = async () => {
+    const sums = arrays.map(array => createLaneSum(array))
+    await link(sums, 0, 1)
+    await link(sums, 1, 0)
+    for (const [rank, sum] of sums.slice(0, rng.int(3)).entries()) sum.run(ringOf(rank, length), () => {})
+    for (const sum of rng.int(2) === 0 ? sums : sums.reverse()) sum.close()
+  }
+  await generation()
+  const [before, mappings] = [held(), liveMappings()]
+  for (let i = 0; i < 1000; i++) await generation()
+  // Node starts threads of its own, and arenas of the tests before are collected meanwhile; a leak would be of hundreds.
+  const after = held()
+  t.ok(after.descriptors < before.descriptors + 10 && after.threads < before.threads + 10, JSON.stringify({ before, after }))
+  t.ok(liveMappings() <= mappings)
+})
