@@ -57,8 +57,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   await b.client.stop(job)
   await watch.over
   t.equal((await d.client.job(job)).state, 'stopped')
-  const overLanes = watch.events.some(e => e.type === 'log' && e.message.includes('natively over encrypted lanes'))
-  t.equal(overLanes, flags.length > 0 && laneSumsAvailable)
+  t.equal(d.output().includes('sums gradients natively over encrypted lanes'), flags.length > 0 && laneSumsAvailable)
 
   const manifest = await lastManifest(b.client, job)
   const told = [...watch.epochs()].filter(([epoch]) => epoch < manifest.epoch)

@@ -21,7 +21,7 @@ INLINE void produce(T* into, size_t n, [[maybe_unused]] bool uncached, Make make
     for (; i + PIECE <= n; i += PIECE) {
       alignas(LINE) T piece[PIECE];
       make(i, PIECE, piece);
-      UNROLL for (size_t k = 0; k < sizeof piece / sizeof(__m256i); k++)
+      UNROLL for (size_t k = 0; k < PIECE * sizeof(T) / sizeof(__m256i); k++)
         _mm256_stream_si256(reinterpret_cast<__m256i*>(into + i) + k, reinterpret_cast<const __m256i*>(piece)[k]);
     }
   }
