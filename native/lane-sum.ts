@@ -45,12 +45,14 @@ export interface LaneSum {
    * Begins a sum; the array holds this rank's floats and is not touched until `ended`.
    *
    * @param slices - no float in two of them; the same object again for the same sum
-   * @param ended - called once, later, and not after `close`: the array holds the sum and the system has all that others are owed; or it broke off,
+   * @param ended - called once, later, and not after `stop` or `close`: the array holds the sum and the system has all that others are owed; or it broke off,
    * the array holds nothing of use, and there is no further sum
    * @throws InvalidParametersError when a sum is under way or one broke off, a lane is missing, or the slices do not fit
    */
   run(slices: readonly LaneSlice[], ended: (broken?: LaneBreak) => void): void
-  /** Ends everything: when this returns the array is touched no more. */
+  /** Ends sums for good: when this returns the array is touched no more. Other ranks notice nothing, and wait. */
+  stop(): void
+  /** Stops, and closes the connections; what the system has been handed still leaves. */
   close(): void
 }
 
@@ -59,6 +61,7 @@ export interface NativeLaneSum {
   attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number): void
   plan(slices: readonly LaneSlice[]): number
   begin(plan: number): void
+  stop(): void
   close(): void
 }
 
@@ -110,6 +113,10 @@ export function createLaneSum(array: Float32Array): LaneSum {
         throw new InvalidParametersError(`a sum over lanes: ${(error as Error).message}`)
       }
       waiting = ended
+    },
+    stop() {
+      waiting = undefined
+      native.stop()
     },
     close() {
       waiting = undefined

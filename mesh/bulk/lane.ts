@@ -158,6 +158,7 @@ export function connectBareLane(host: string, offer: Uint8Array, signal: AbortSi
     try {
       await once(socket, 'connect', { signal })
       await new Promise<void>((resolve, reject) => socket.write(greeting, error => (error ? reject(error) : resolve())))
+      signal.throwIfAborted()
       return { socket, key }
     } catch (error) {
       socket.destroy()

@@ -1,5 +1,5 @@
 import { type Clock, orAborted, UnreachableError } from '../../../common/index.ts'
-import { type BareLane, type LaneMaker, OFFER_BYTES } from '../../../mesh/bulk/index.ts'
+import type { BareLane, LaneMaker } from '../../../mesh/bulk/index.ts'
 import { createLaneSum, type LaneSum, laneSumsAvailable, MOST_SUM_RANKS } from '../../../native/index.ts'
 import { type SumsInit, swap } from './swap.ts'
 
@@ -25,72 +25,77 @@ export async function joinLaneSums(init: LaneSumsInit, partners: readonly number
   const { members, rank, logger } = init
   if (members.length < 2 || members.length > MOST_SUM_RANKS) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
-  const makers = new Map(partners.map(r => [r, init.lanes(members[r]!.trainer)]))
-  const able = partners.length === 0 || (laneSumsAvailable && [...makers.values()].every(maker => maker !== undefined))
   const agreed = async (what: string, own: boolean) => {
     const votes = await swap(init, what, others, () => Uint8Array.of(own ? 1 : 0))
     return own && [...votes.values()].every(([vote]) => vote === 1)
   }
-  if (!(await agreed('able', able))) return undefined
-  const sum = partners.length > 0 ? createLaneSum(init.array) : undefined
+  const over = new AbortController()
+  let sum: LaneSum | undefined
   let made = false
   try {
-    const problem = sum && (await makeLanes(init, makers as Map<number, LaneMaker>, sum))
+    const offers = await offer(init, partners, over.signal)
+    if (!(await agreed('able', offers.size === partners.length))) return undefined
+    if (offers.size > 0) sum = createLaneSum(init.array)
+    const problem = sum && (await makeLanes(init, offers, sum))
     if (problem !== undefined) logger.warn(`gradients are summed slower than they could: ${problem.message}`)
     made = await agreed('lanes', problem === undefined)
+    return made ? { ...(sum && { sum }) } : undefined
   } finally {
+    over.abort()
     if (!made) sum?.close()
   }
-  return made ? { ...(sum && { sum }) } : undefined
+}
+
+/** A lane that a partner is to fetch. */
+interface Offer {
+  maker: LaneMaker
+  told: Uint8Array
+  taken: Promise<BareLane>
+}
+
+/** @param over - a lane that has not been handed on by then is closed @returns fewer than `partners` where this rank cannot have lanes to all */
+async function offer(init: LaneSumsInit, partners: readonly number[], over: AbortSignal): Promise<Map<number, Offer>> {
+  const offers = new Map<number, Offer>()
+  for (const rank of laneSumsAvailable ? partners : []) {
+    const maker = init.lanes(init.members[rank]!.trainer)
+    const { promise: taken, resolve } = Promise.withResolvers<BareLane>()
+    const told = await maker?.offer(lane => {
+      if (over.aborted) lane.socket.destroy()
+      else over.addEventListener('abort', () => lane.socket.destroy())
+      resolve(lane)
+    })
+    if (maker === undefined || told === undefined) break
+    offers.set(rank, { maker, told, taken })
+  }
+  return offers
 }
 
 /** @returns why not all of them stand */
-async function makeLanes(init: LaneSumsInit, makers: Map<number, LaneMaker>, sum: LaneSum): Promise<Error | undefined> {
-  const over = new AbortController()
-  const signal = AbortSignal.any([init.signal, over.signal])
-  const attach = (rank: number, role: 'send' | 'receive', { socket, key }: BareLane) => {
-    if (signal.aborted) socket.destroy()
-    else sum.attach(rank, role, socket, init.plain ? null : key)
+async function makeLanes(init: LaneSumsInit, offers: Map<number, Offer>, sum: LaneSum): Promise<Error | undefined> {
+  const theirs = await swap(init, 'offer', [...offers.keys()], rank => offers.get(rank)!.told)
+  const late = new AbortController()
+  const cancel = init.clock.setTimer(PATIENCE, () => late.abort())
+  const signal = AbortSignal.any([init.signal, late.signal])
+  const attach = async (rank: number, role: 'send' | 'receive', lane: Promise<BareLane>) => {
+    const { socket, key } = await orAborted(lane, 'making a lane', signal)
+    sum.attach(rank, role, socket, init.plain ? null : key)
   }
-  const offers = new Map<number, Uint8Array | undefined>()
-  const lanes: Promise<void>[] = []
-  let cancel = () => {}
-  try {
-    for (const [rank, maker] of makers) {
-      const taken = Promise.withResolvers<BareLane>()
-      const lane = taken.promise.then(lane => attach(rank, 'send', lane))
-      // It is waited for only once the offers are out.
-      lane.catch(() => {})
-      lanes.push(lane)
-      offers.set(rank, await maker.offer(taken.resolve))
-    }
-    const theirs = await swap(init, 'offer', [...makers.keys()], rank => offers.get(rank) ?? new Uint8Array(OFFER_BYTES))
-    if ([...offers.values()].includes(undefined)) return new UnreachableError('no port is free for lanes, see --bulk-ports')
-    if ([...theirs.values()].some(offer => offer.every(byte => byte === 0))) return new UnreachableError('a partner has no port for lanes')
-    const late = new UnreachableError(
-      `lanes were not made within ${PATIENCE / 1000} s: a firewall has to let them through, see --bulk-ports`
-    )
-    cancel = init.clock.setTimer(PATIENCE, () => over.abort(late))
-    const connects = [...makers].map(async ([rank, maker]) => {
-      try {
-        attach(rank, 'receive', await orAborted(maker.connect(theirs.get(rank)!, signal), 'making a lane', signal))
-      } catch (error) {
+  const problems: Error[] = []
+  const failed = (error: Error) => {
+    const silent = `lanes were not made within ${PATIENCE / 1000} s: a firewall has to let them through, see --bulk-ports`
+    problems.push(late.signal.aborted ? new UnreachableError(silent) : error)
+  }
+  await Promise.all(
+    [...offers].flatMap(([rank, { maker, taken }]) => [
+      attach(rank, 'send', taken).catch(failed),
+      attach(rank, 'receive', maker.connect(theirs.get(rank)!, signal)).catch(error => {
         // No later generation waits for it again. A lane that a partner does not fetch says less: that one may be held up by a third.
         if (!init.signal.aborted) maker.giveUp()
-        throw error
-      }
-    })
-    await Promise.allSettled(connects)
-    const problem = await Promise.all(connects)
-      .then(() => orAborted(Promise.all(lanes), 'making lanes', signal))
-      .then(
-        () => undefined,
-        (error: Error) => (over.signal.aborted ? late : error)
-      )
-    init.signal.throwIfAborted()
-    return problem
-  } finally {
-    cancel()
-    over.abort()
-  }
+        failed(error)
+      })
+    ])
+  )
+  cancel()
+  init.signal.throwIfAborted()
+  return problems[0]
 }

@@ -4,14 +4,16 @@ import type { ExchangePorts } from './exchange-driver.ts'
 import { joinLaneSums, type LaneSumsInit } from './lane-sums.ts'
 import { joinSharedSums, type SharedSumsInit } from './shared-sums.ts'
 
-/** A lane also ends when the generation does at its other end, or that trainer dies: this one hears of either within so many ms. */
+/** A lane also ends when its other end begins the next generation, or dies: this one hears of either within so many ms. */
 const GRACE = 3_000
 
 /** What the native layer sums of a generation: in memory that ranks share, over lanes, both or nothing. */
 export interface NativeSums extends Required<Pick<ExchangePorts, 'sum' | 'allreduce'>> {
   /** What the strategy is told of it. */
   group: Pick<Group, 'shared' | 'lanes'>
-  /** When this returns, the array is touched no more. */
+  /** When this returns, the array is touched no more. Lanes stay: a rank that is not told of the generation's end would take theirs for a fault. */
+  stop(): void
+  /** Stops, and closes the lanes. */
   close(): void
 }
 
@@ -34,9 +36,13 @@ export async function joinNativeSums(init: NativeSumsInit): Promise<NativeSums> 
   const shared = host && { shared: host.ranks }
   let lanes: Awaited<ReturnType<typeof joinLaneSums>>
   let cancel = () => {}
-  const close = () => {
+  const stop = () => {
     cancel()
     host?.sum.close()
+    lanes?.sum?.stop()
+  }
+  const close = () => {
+    stop()
     lanes?.sum?.close()
   }
   try {
@@ -62,6 +68,7 @@ export async function joinNativeSums(init: NativeSumsInit): Promise<NativeSums> 
         ended(error)
       })
     },
+    stop,
     close
   }
 }

@@ -74,6 +74,7 @@ export class SynchronousSession {
   constructor(init: SessionInit, group: GroupRecord, before?: SynchronousSession) {
     this.#init = init
     this.group = group
+    if (before !== undefined) before.#sums?.close()
     this.#rank = group.members.findIndex(m => m.trainer === init.self)
     this.#evaluates =
       evaluatorOf(
@@ -175,7 +176,7 @@ export class SynchronousSession {
   end(): void {
     const first = !this.over
     this.#driver.freeze()
-    this.#sums?.close()
+    this.#sums?.stop()
     this.#ended.abort(new AbortedError(`generation ${this.group.generation} has ended`))
     if (this.#committed.rollBack()) this.#init.reporter.epochOver = undefined
     if (first) this.#init.peers.endGeneration(this.group.generation)
@@ -196,7 +197,7 @@ export class SynchronousSession {
         partners: shared => this.#strategy.partners?.(this.exchange, { ...group, ...shared }),
         sent: bytes => peers.sentBeside(bytes)
       })
-      if (this.over) this.#sums.close()
+      if (this.over) this.#sums.stop()
       this.#ended.signal.throwIfAborted()
       const { shared, lanes } = this.#sums.group
       if (shared) logger.info(toldOfSums(shared, members.length, run.job.spec.strategyOptions?.['algorithm']))

@@ -26,7 +26,8 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
   static Napi::Function define(Napi::Env env) {
     return DefineClass(env, "LaneSum",
                        {InstanceMethod<&LaneSumObject::attach>("attach"), InstanceMethod<&LaneSumObject::plan>("plan"),
-                        InstanceMethod<&LaneSumObject::begin>("begin"), InstanceMethod<&LaneSumObject::close>("close")});
+                        InstanceMethod<&LaneSumObject::begin>("begin"), InstanceMethod<&LaneSumObject::stop>("stop"),
+                        InstanceMethod<&LaneSumObject::close>("close")});
   }
 
   /** new LaneSum(arena, level, floats, onEnd) */
@@ -81,6 +82,11 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
   Napi::Value begin(const Napi::CallbackInfo& info) {
     const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
     require(info.Env(), sum(info.Env()).begin(plan));
+    return info.Env().Undefined();
+  }
+
+  Napi::Value stop(const Napi::CallbackInfo& info) {
+    if (sum_) sum_->stop();
     return info.Env().Undefined();
   }
 

@@ -57,6 +57,8 @@ LaneSum::LaneSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, st
 
 LaneSum::~LaneSum() {
   stop();
+  for (const Lane& lane : lanes_) ::close(lane.socket);
+  if (call_ >= 0) ::close(call_);
   own_->release(own_);
 }
 
@@ -231,10 +233,6 @@ void LaneSum::stop() {
     eventfd_write(call_, 1);
     thread_.join();
   }
-  for (const Lane& lane : lanes_) ::close(lane.socket);
-  lanes_.clear();
-  if (call_ >= 0) ::close(call_);
-  call_ = -1;
 }
 
 }  // namespace gradmesh

@@ -62,7 +62,7 @@ class LaneSum {
   /** Begins the next sum: the own floats lie in the arena. After one that broke off there is none. */
   Problem begin(size_t plan);
 
-  /** Ends everything, for good: when this returns the arena is neither read nor written any more. What was handed to the system still leaves. */
+  /** Ends sums for good: when this returns the arena is neither read nor written any more. Connections last as long as this object. */
   void stop();
 
  private:

@@ -119,7 +119,7 @@ void givesUp(uint32_t world, uint64_t floats) {
     threads.emplace_back([&, r] {
       round(*ranks[r], r, world, floats, 0);
       // as the end of their generation would
-      ranks[r]->sum->stop();
+      ranks[r]->sum.reset();
     });
   }
   float* own = ranks[0]->floats();
@@ -128,6 +128,7 @@ void givesUp(uint32_t world, uint64_t floats) {
   std::this_thread::sleep_for(std::chrono::microseconds(rng() % 3000));
   ranks[0]->sum->stop();
   for (uint64_t i = 0; i < floats; i++) own[i] = -1;
+  ranks[0]->sum.reset();
   for (auto& thread : threads) thread.join();
   for (uint64_t i = 0; i < floats; i++) failures += own[i] != -1;
 }

@@ -7,7 +7,8 @@ import { createArenas, resizeArenas, TAIL } from '../../../../actors/training/tr
 import { ExchangeDriver } from '../../../../actors/training/trainer/exchange-driver.ts'
 import { joinNativeSums, type NativeSumsInit } from '../../../../actors/training/trainer/native-sums.ts'
 import { type Clock, silentLogger } from '../../../../common/index.ts'
-import { type BulkEndpointOptions, fastWays, type LaneMaker, OFFER_BYTES } from '../../../../mesh/bulk/index.ts'
+import { type BulkEndpointOptions, fastWays, type LaneMaker } from '../../../../mesh/bulk/index.ts'
+import { OFFER_BYTES } from '../../../../mesh/bulk/lane.ts'
 import { laneSumsAvailable } from '../../../../native/index.ts'
 import { createTrainer, type Trainer, until } from '../../../mesh/bulk/hosts.ts'
 import { seeded } from '../../../native/cases.ts'
@@ -135,14 +136,15 @@ t.test('ranks that have nothing but streams sum over lanes, without landing memo
   t.ok(await segments.steps())
 })
 
-t.test('all sum over their channels where two have a faster way, or one has no lanes', { skip }, async t => {
+t.test('all sum over their channels where two have a faster way, or one has no lanes or no port for them', { skip }, async t => {
   const ways = await fastWays(['shm'])
   for (const options of [
     [{ ways }, { ways }, {}],
-    [{}, {}, { lanes: false }]
+    [{}, {}, { lanes: false }],
+    [{ ports: [1, 0] as const }, {}, {}, {}]
   ]) {
     const { steps, lanes, warnings } = await generation(t, await connected(t, options))
-    t.same([lanes, warnings], [[false, false, false], []])
+    t.same([lanes.includes(true), warnings], [false, []])
     t.ok(await steps())
   }
 })
@@ -150,8 +152,7 @@ t.test('all sum over their channels where two have a faster way, or one has no l
 t.test('a lane that cannot be made is told of, and no later generation waits for it', { skip }, async t => {
   const cases: [RegExp, Partial<LaneMaker>][] = [
     [/not made within 5 s: a firewall/, { connect: () => new Promise(() => {}) }],
-    [/port 1 does not answer \(ECONNREFUSED\)/, { offer: async () => Buffer.alloc(OFFER_BYTES, 1).fill(0, 1, 2) }],
-    [/no port/, { offer: async () => undefined }]
+    [/port 1 does not answer \(ECONNREFUSED\)/, { offer: async () => Buffer.alloc(OFFER_BYTES, 1).fill(0, 1, 2) }]
   ]
   for (const [told, fault] of cases) {
     const trainers = await connected(t, [{}, {}, {}])
@@ -169,7 +170,6 @@ t.test('a lane that cannot be made is told of, and no later generation waits for
     t.same(first.lanes, [false, false, false])
     t.match(warnings.join('\n'), told)
     t.ok(await first.steps())
-    if (told.test('no port')) continue
     const second = await generation(t, trainers)
     t.same([second.lanes, second.warnings], [[false, false, false], []])
   }
@@ -184,7 +184,7 @@ t.test('a lane that breaks is a fault, unless the generation ends soon after', {
   t.match(await promise, { name: 'UnreachableError' })
   await new Promise(resolve => ranks[2].sums.allreduce(slices, resolve))
   t.same(faults, [])
-  ranks[2].sums.close()
+  ranks[2].sums.stop()
   for (const timer of timers) timer()
   t.same(faults, ['1 with 0: a lane that gradients are summed over broke: the other end has closed the connection'])
 })
