@@ -19,9 +19,7 @@ constexpr uint32_t NOTHING = 0, WORKING = 1, ENDING = 2;
 /** Of an array so long, what is taken from others goes past the caches: its lines would first have to be fetched from the cores that have just read them. */
 constexpr uint64_t UNCACHED = 1024 * 1024;
 /** How long one looks on while nothing moves before it sleeps. Who sleeps comes late to the next sum, and makes the others sleep in that one. */
-constexpr std::chrono::microseconds PATIENCE{500};
-/** Likewise where ranks share processors: one that is kept busy takes over no rank that waits for another. */
-constexpr std::chrono::microseconds PATIENCE_IN_CROWD{40};
+constexpr std::chrono::microseconds PATIENCE{2000};
 /** After so long one lets others go first while it looks on: the system may have put the rank that it waits for on its own processor. */
 constexpr std::chrono::microseconds SPIN{5};
 /** How long the caller's own thread works on a sum at most. */
@@ -254,7 +252,7 @@ HostSum::Progress HostSum::advanceUntil(Clock::time_point limit) {
     if (progress == Progress::whole || progress == Progress::gone) return progress;
     const auto now = Clock::now();
     if (progress == Progress::made) moved_ = now;
-    else if (now - moved_ > (crowded_ ? PATIENCE_IN_CROWD : PATIENCE)) return Progress::waits;
+    else if (now - moved_ > PATIENCE) return Progress::waits;
     else if (crowded_ || now - moved_ > SPIN) sched_yield();
     else for (int i = 0; i < 8; i++) relax();
     if (now > limit) return Progress::made;
