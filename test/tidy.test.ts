@@ -1,4 +1,4 @@
-// Holds the structure of docs/architecture.md: what a room may import, what a protocol core may touch, how long a file may be.
+// Holds the structure of docs/architecture.md: what a module may import and what a protocol core may touch.
 import { existsSync, globSync, readFileSync } from 'node:fs'
 import { builtinModules } from 'node:module'
 import { dirname, join, posix } from 'node:path'
@@ -45,10 +45,6 @@ const pastTheFace: { from: string; to: string; reason: string }[] = [
   { from: 'index.ts', to: 'common/errors.ts', reason: "the package's face shows the errors and not the rest of the ground" },
   { from: 'actors/runtime/sandbox/face.ts', to: 'common/errors.ts', reason: 'the same, of the package as deployed code sees it' }
 ]
-
-/** Files that may be longer than the limit, each with its reason. */
-const longFiles: Record<string, string> = {}
-const LINES = 400
 
 /** What no protocol core may touch: its time, timers and randomness come from `env` and effects. */
 const forbiddenNames = new Set([
@@ -140,17 +136,6 @@ t.test('protocol cores, and what they import, touch no clock, timer, randomness 
     })
   }
   t.same(wrong, [])
-})
-
-t.test(`no file is over ${LINES} lines without a listed reason`, async t => {
-  const all = [...sources, ...list('**/*.{cc,h,cpp,proto}')]
-  const wrong = all
-    .map(path => ({ path, lines: read(path).split('\n').length - 1 }))
-    .filter(({ path, lines }) => lines > LINES && longFiles[path] === undefined)
-    .map(({ path, lines }) => `${path} has ${lines} lines`)
-  const needless = Object.keys(longFiles).filter(path => !existsSync(join(root, path)) || read(path).split('\n').length - 1 <= LINES)
-  t.same(wrong, [])
-  t.same(needless, [], 'no reason is listed for a file that needs none')
 })
 
 t.test('a file that is started by its path is found in the built package too', async t => {

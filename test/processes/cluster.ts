@@ -19,6 +19,15 @@ interface Joined {
   addresses: string[]
 }
 
+/** A place where a node can run. */
+export interface Machine {
+  /** The IPv4 address that the node listens on. */
+  address: string
+  /** The command prefix that runs a program there. */
+  enter: string[]
+  env?: Record<string, string>
+}
+
 /** A node in a process of its own. */
 export interface ClusterNode {
   name: string
@@ -48,8 +57,12 @@ export class Cluster {
     return cluster
   }
 
-  /** Starts a node with one CPU slot; by the invite of a live one if there is any, else by what its folder remembers. */
-  async join(name: string, flags: string[] = []): Promise<ClusterNode> {
+  /**
+   * Starts a node with one CPU slot. A new node joins with an invite from a running one; a restarted node uses its saved membership.
+   *
+   * @param machine - where the node runs, such as a host of a test network; the default is the loopback interface
+   */
+  async join(name: string, flags: string[] = [], machine: Machine = { address: '127.0.0.1', enter: [] }): Promise<ClusterNode> {
     const stateDir = join(this.folder, name)
     const host = this.nodes.find(n => n.process?.exitCode === null && n.process.signalCode === null)
     const invited =
@@ -58,8 +71,8 @@ export class Cluster {
     const place = before >= 0 ? before : this.nodes.length
     // Keeps its place while others start beside it.
     this.nodes[place] ??= { name } as ClusterNode
-    const own = ['--json', '--state-dir', stateDir, '--cpus', '1', '--listen', '/ip4/127.0.0.1/tcp/0']
-    const { child, output } = this.command(['join', ...own, ...invited, ...flags])
+    const own = ['--json', '--state-dir', stateDir, '--cpus', '1', '--listen', `/ip4/${machine.address}/tcp/0`]
+    const { child, output } = this.command(['join', ...own, ...invited, ...flags], machine.env, machine.enter)
     const joined = await until(`${name} to join`, () => {
       if (child.exitCode !== null) throw new Error(`${name} ended with ${child.exitCode}: ${output()}`)
       return jsonLines(output()).find(e => e.type === 'joined') as Joined | undefined
