@@ -27,6 +27,12 @@ export interface MeshInit {
   /** Look for nodes on the local network. @default true unless every listening address is loopback */
   mdns?: boolean
   labels?: Record<string, string>
+  /** The name of this machine that other nodes show. @default os.hostname() */
+  hostname?: string
+  /** The version of the package, which is published with the node's capabilities. */
+  release?: string
+  /** What this node's software can do: up to 256 strings of up to 64 characters, published with its capabilities. @default none */
+  features?: readonly string[]
   devices?: Device[]
   /** @default TCP only */
   fabrics?: Fabric[]
@@ -78,6 +84,11 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   onMembers(callback: (change: MemberChange) => void): () => void
   /** What `peer` says it has; undefined when that is not known, or no longer. */
   capabilities(peer: string): Capabilities | undefined
+  /**
+   * Names a node for people: `gpu1 (10.0.0.2)`, or `gpu1/node-1 (10.0.0.2)` if several nodes share the host. It also works for nodes
+   * that have died or left. Without a hostname it returns the address, and without that the end of the peer id.
+   */
+  hostName(peer: string): string
   /** Changes what we say of ourselves. */
   publishCapabilities(update: Partial<Omit<Capabilities, 'peer'>>): void
   /** @returns unsubscribes */

@@ -1,11 +1,13 @@
+import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
 import type { Authority } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
-import { createCapabilityBoard } from './capabilities/index.ts'
+import { checkFeatures, createCapabilityBoard } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { checkAddress } from './host.ts'
+import { HostNames } from './host-names.ts'
 import { loadIdentity, verifySignature } from './identity/index.ts'
 import { announced, firstContact, joinByInvite } from './joining.ts'
 import { hostOnLastPort } from './last-port.ts'
@@ -38,6 +40,7 @@ const INVITE_ADDRESSES = 12
 export async function startMesh(init: MeshInit, options: { signal?: AbortSignal } = {}): Promise<Mesh> {
   const { state } = init
   const { signal } = options
+  checkFeatures(init.features ?? [])
   const logger = (init.logger ?? silentLogger).child('mesh')
   const wallClock = init.wallClock ?? Date.now
   const membershipKv = state.kv('membership')
@@ -197,6 +200,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       own: {
         peer: identity.peer,
         node: state.name,
+        hostname: init.hostname ?? hostname(),
+        ...(init.release !== undefined && { release: init.release }),
+        features: [...(init.features ?? [])],
         devices: init.devices ?? [],
         fabrics: init.fabrics ?? [{ kind: 'tcp', device: 'tcp' }],
         labels: init.labels ?? {},
@@ -204,6 +210,17 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }
     })
     undo.push(() => board.stop())
+
+    const names = new HostNames({
+      capabilities: peer => board.get(peer),
+      addresses: address,
+      connectedAt: peer => host.connection(peer)?.remoteAddr.toString()
+    })
+    names.learn(identity.peer)
+    undo.push(
+      board.on(({ peer }) => names.learn(peer)),
+      membership.onChange(({ member }) => names.learn(member.peer))
+    )
 
     const met = (peer: string) => {
       if (host.certificate(peer)?.leaf.role !== 'node') return
@@ -272,6 +289,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       connected: () => host.peers().filter(isNode),
       onMembers: callback => membership.onChange(callback),
       capabilities: peer => board.get(peer),
+      hostName: peer => names.name(peer),
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
       invite: ({ ttl } = {}) => authority.invite(inviteAddresses(), ttl),

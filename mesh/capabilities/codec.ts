@@ -1,14 +1,22 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { MalformedError } from '../../common/index.ts'
+import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Capabilities } from './types.ts'
 
 /** Kinds of actors that one node may name. */
 export const MAX_ACTORS = 256
 
+/** The number of features that one node may publish. */
+export const MAX_FEATURES = 256
+/** The number of characters in the name of a feature. */
+export const MAX_FEATURE_LENGTH = 64
+
 const text = z.string().max(256)
 const schema = z.object({
   node: text.optional(),
+  hostname: text.optional(),
+  release: text.optional(),
+  features: z.array(z.string().max(MAX_FEATURE_LENGTH)).max(MAX_FEATURES).optional(),
   devices: z
     .array(
       z.object({
@@ -36,6 +44,14 @@ const schema = z.object({
   held: z.record(text, text).optional(),
   actors: z.array(text).max(MAX_ACTORS).optional()
 })
+
+/** @throws InvalidParametersError if other nodes would refuse capabilities with these features */
+export function checkFeatures(features: readonly string[]): void {
+  if (features.length > MAX_FEATURES)
+    throw new InvalidParametersError(`a node can publish at most ${MAX_FEATURES} features, but ${features.length} were given`)
+  const long = features.find(feature => feature.length > MAX_FEATURE_LENGTH)
+  if (long !== undefined) throw new InvalidParametersError(`the feature '${long}' is longer than ${MAX_FEATURE_LENGTH} characters`)
+}
 
 export function encodeCapabilities({ peer: _, ...value }: Capabilities): Uint8Array {
   // dag-cbor has no undefined: what is absent is left out.

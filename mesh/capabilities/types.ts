@@ -31,6 +31,12 @@ export interface Capabilities {
   peer: string
   /** The node's name on its machine. */
   node?: string
+  /** The name of the node's machine. Release 0.1.0 does not publish it. */
+  hostname?: string
+  /** The version of the package that the node runs. Release 0.1.0 does not publish it. */
+  release?: string
+  /** What the node's software can do, as strings that the mesh does not interpret. Release 0.1.0 publishes none. */
+  features?: string[]
   devices: Device[]
   fabrics: Fabric[]
   labels: Record<string, string>
