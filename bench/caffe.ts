@@ -2,7 +2,7 @@
 // npm run bench -- caffe [googlenet|alexnet|FILE.prototxt] [--batch N] [--steps N] [--size SIDE] [--threads N] [--rate R]
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
+import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { blockHere } from '../actors/training/trainer/block.ts'
 import { createRng } from '../common/index.ts'

@@ -27,6 +27,8 @@ export interface Core {
   closeArena(handle: object, buffer: ArrayBuffer): void
   /** Mappings of this process that are not unmapped yet. */
   liveMappings(): number
+  /** Sets a variable in the real environment of the process unless it has a non-empty value, and returns the value in effect. */
+  setEnvironmentDefault(name: string, value: string): string
   /** Those that this processor can run, best first. */
   kernels: Partial<Record<Level, Kernels>>
   /** On Linux only. */

@@ -1,7 +1,7 @@
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
 import t, { type Test } from 'tap'
+import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { caffeModel, loadOnnx, parseNet, writeWeights } from '../../models/index.ts'
 import { TestWorld } from './world.ts'

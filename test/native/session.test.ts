@@ -1,5 +1,5 @@
-import * as ort from 'onnxruntime-node'
 import t from 'tap'
+import * as ort from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
 import { createSession, type NativeTensor } from '../../native/index.ts'

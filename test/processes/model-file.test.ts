@@ -2,8 +2,8 @@
 // A model's file belongs to the job: neither the process that submitted it, nor its node, nor the file itself is needed any more.
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import * as ort from 'onnxruntime-node'
 import t from 'tap'
+import * as ort from '../../actors/training/onnx-runtime.ts'
 import { loadOnnx } from '../../models/index.ts'
 import { network } from '../actors/training/model/network.ts'
 import { Cluster, ended, jsonLines, until, Watch } from './cluster.ts'

@@ -1,5 +1,5 @@
-import * as ort from 'onnxruntime-node'
 import { blockProbe } from '../../../models/index.ts'
+import * as ort from '../onnx-runtime.ts'
 
 /**
  * Channels a block of the layout that onnxruntime convolves in on this machine, for a training graph that runs here; 1 where it has none. ONNX

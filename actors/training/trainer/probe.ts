@@ -1,11 +1,11 @@
 import { fork } from 'node:child_process'
 import { once } from 'node:events'
 import { text } from 'node:stream/consumers'
-import * as ort from 'onnxruntime-node'
 import { type Logger, UnreachableError } from '../../../common/index.ts'
 import type { Device } from '../../../mesh/index.ts'
 import { exportModel, layers, parameterLayout } from '../../../models/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
+import * as ort from '../onnx-runtime.ts'
 
 /** Longest that a GPU's first session may take, ms: some compile then. */
 const PATIENCE = 60_000

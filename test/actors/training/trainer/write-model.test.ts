@@ -1,6 +1,6 @@
 import { join } from 'node:path'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
 import t from 'tap'
+import { InferenceSession, Tensor } from '../../../../actors/training/onnx-runtime.ts'
 import { sharedFloats } from '../../../../actors/training/trainer/arenas.ts'
 import { writeModel } from '../../../../actors/training/trainer/write-model.ts'
 import { initialise, modelNamed, parameterLayout } from '../../../../models/index.ts'
