@@ -1,9 +1,9 @@
-import * as ort from 'onnxruntime-node'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type Dataset, openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
 import { initialise, modelNamed, type TrainingGraph, trainingGraph } from '../../../models/index.ts'
 import { type ArenaSizes, type Arenas, matricesOf } from '../exchange/index.ts'
 import { labelsFor } from '../model/index.ts'
+import * as ort from '../onnx-runtime.ts'
 import { createGradientRule, createOptimizer, type OptimizerSpec, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
 import { TAIL } from '../trainer/arenas.ts'
 import { writeSampleNumbers } from '../trainer/sample-numbers.ts'
@@ -71,7 +71,7 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
   const schedule = parseSchedule(init.schedule)
   const samples = Math.min(init.samples ?? dataset.train.count, dataset.train.count)
   const testSamples = Math.min(init.testSamples ?? dataset.test.count, dataset.test.count)
-  const options: ort.InferenceSession.SessionOptions = {
+  const options: ort.SessionOptions = {
     executionProviders: ['cpu'],
     intraOpNumThreads: init.threads ?? 1,
     interOpNumThreads: 1,
