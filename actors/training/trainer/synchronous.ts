@@ -11,6 +11,7 @@ import type { TrainerMessage } from './messages.ts'
 import { joinNativeSums, type NativeSums } from './native-sums.ts'
 import type { Peers } from './peers.ts'
 import type { Reporter } from './reporter.ts'
+import type { RoundCountsProbe } from './round-counts.ts'
 import type { TrainingRun } from './run.ts'
 import { extraOf } from './saved-run.ts'
 import { toldOfSums } from './shared-sums.ts'
@@ -29,6 +30,8 @@ export interface SessionInit {
   logger: Logger
   /** Whether trainers of this host may read its memory. */
   sharesMemory: boolean
+  /** Asks whether the other trainers can send sample counts with each averaging round. If it is omitted, all of them can. */
+  roundCounts?: RoundCountsProbe
   /** A channel to this trainer broke in mid-generation. */
   fault(trainer: string, error: Error): void
   /** For a long time there has been no channel to these trainers of the generation. */
