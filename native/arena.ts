@@ -1,6 +1,7 @@
 import { randomBytes } from 'node:crypto'
 import { GradmeshError, InvalidParametersError, MAX_PARAMETERS, NotFoundError, TooLargeError } from '../common/index.ts'
 import { coreModule, type MappedArena, nativeReport } from './addon.ts'
+import { availableMemory, memoryLimit } from './resource-limits.ts'
 
 /** Largest arena, bytes: a model's parameters with five times as much beside them. */
 const MAX_BYTES = MAX_PARAMETERS * 4 * 6
@@ -55,8 +56,13 @@ export function createArena(bytes: number, options: { hugePages?: boolean } = {}
     throw new InvalidParametersError(`an arena has 1 to ${MAX_BYTES} bytes, not ${bytes}`)
   }
   // The kernel would rather kill a process than refuse it.
-  const available = process.availableMemory()
-  if (bytes > available) throw new TooLargeError(`shared memory of ${bytes} bytes is refused: ${available} bytes of memory are free here`)
+  const available = availableMemory()
+  if (bytes > available) {
+    throw new TooLargeError(
+      `cannot allocate ${bytes} bytes of shared memory: ${available} of the ${memoryLimit()} bytes that this process may use are free; ` +
+        'run fewer trainers on this machine, or give it more memory'
+    )
+  }
   const id = randomBytes(16).toString('hex')
   return wrap(
     id,

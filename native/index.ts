@@ -39,6 +39,7 @@ export {
 export { checked } from './kernels/checked.ts'
 export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'
 export { createLaneSum, type LaneAction, type LaneBreak, type LaneSlice, type LaneSum, laneSumsAvailable } from './lane-sum.ts'
+export { availableCores, availableMemory, type CgroupLimits, cgroupLimits, memoryLimit } from './resource-limits.ts'
 export { createSession, type NativeSession, type NativeTensor } from './session.ts'
 export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export { createUcxNode, MAX_RAILS, type UcxEvent, type UcxNode, type UcxOptions, ucxReport } from './ucx.ts'

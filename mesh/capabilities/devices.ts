@@ -1,5 +1,6 @@
-import { availableParallelism, cpus, totalmem } from 'node:os'
+import { cpus } from 'node:os'
 import { InvalidParametersError, type Logger, MAX_SLOTS, silentLogger } from '../../common/index.ts'
+import { availableCores, memoryLimit } from '../../native/index.ts'
 import { findGpus, type GpuQuery } from './nvidia.ts'
 import type { Device } from './types.ts'
 
@@ -57,17 +58,16 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
     )
   }
   const slots = options.cpus ?? (gpus.length > 0 ? 0 : 1)
+  const cores = availableCores()
   if (!Number.isInteger(slots) || slots < 0 || slots > MAX_SLOTS) {
-    throw new InvalidParametersError(
-      `--cpus ${slots}: give a whole number from 0 to ${MAX_SLOTS}; this machine has ${availableParallelism()} cores`
-    )
+    throw new InvalidParametersError(`--cpus ${slots}: give a whole number from 0 to ${MAX_SLOTS}; this machine has ${cores} cores`)
   }
-  if (slots > availableParallelism()) log.warn(`${slots} CPU slots on ${availableParallelism()} cores: trainers will share them`)
+  if (slots > cores) log.warn(`${slots} CPU slots on ${cores} cores: trainers will share them`)
   if (slots === 0) return [...gpus, ...idle]
   const cpu: Omit<Device, 'id'> = {
     kind: 'cpu',
     name: cpus()[0]?.model.trim().slice(0, 128) || process.arch,
-    memory: totalmem(),
+    memory: memoryLimit(),
     providers: []
   }
   const [first] = await tried({ id: 'cpu:0', ...cpu })

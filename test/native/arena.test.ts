@@ -2,7 +2,7 @@ import { setImmediate } from 'node:timers/promises'
 import { Worker } from 'node:worker_threads'
 import t from 'tap'
 import { InvalidParametersError, NotFoundError, TooLargeError } from '../../common/index.ts'
-import { arenasAvailable, createArena, liveMappings, nativeReport, openArena, sumSquares } from '../../native/index.ts'
+import { arenasAvailable, availableMemory, createArena, liveMappings, nativeReport, openArena, sumSquares } from '../../native/index.ts'
 
 const skip = arenasAvailable ? false : `no arenas here: ${nativeReport().problem}`
 
@@ -66,7 +66,7 @@ t.test('what is not an arena is not opened', { skip }, async t => {
   t.throws(() => arena.floats(0, arena.bytes), InvalidParametersError)
   t.throws(() => arena.floats(-1, 1), InvalidParametersError)
   for (const bytes of [0, -1, 0.5, Number.NaN, 2 ** 60]) t.throws(() => createArena(bytes), InvalidParametersError, String(bytes))
-  if (process.availableMemory() < 2 ** 35) t.throws(() => createArena(2 ** 35), TooLargeError, 'more than there is')
+  if (availableMemory() < 2 ** 35) t.throws(() => createArena(2 ** 35), TooLargeError, 'more than there is')
   arena.close()
   other.close()
 })

@@ -1,5 +1,5 @@
-import { availableParallelism } from 'node:os'
 import { type Device, usable } from '../../../mesh/index.ts'
+import { availableCores } from '../../../native/index.ts'
 import { trainersOf } from '../job/records.ts'
 import type { StartEmbeddedOptions } from '../service-types.ts'
 
@@ -17,5 +17,5 @@ export async function embeddedDevices(
   const gpus = device === 'cpu' ? [] : usable(await find({ cpus: 0 }))
   const enough = gpus.length >= min ? gpus.slice(0, max) : []
   if (device === 'gpu') return enough.length > 0 ? enough : usable(await find({ gpus: min, cpus: 0 }))
-  return [...enough, ...(await find({ gpus: 0, cpus: Math.max(min, Math.min(max, availableParallelism())) }))]
+  return [...enough, ...(await find({ gpus: 0, cpus: Math.max(min, Math.min(max, availableCores())) }))]
 }

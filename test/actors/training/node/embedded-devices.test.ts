@@ -1,8 +1,8 @@
-import { availableParallelism } from 'node:os'
 import t from 'tap'
 import { embeddedDevices } from '../../../../actors/training/node/embedded-devices.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import type { Device } from '../../../../mesh/index.ts'
+import { availableCores } from '../../../../native/index.ts'
 
 const device = (id: string, ...providers: string[]): Device => ({ id, kind: id.slice(0, 3) as 'gpu' | 'cpu', name: id, providers })
 
@@ -15,7 +15,7 @@ async function find({ gpus = 3, cpus }: { gpus?: number; cpus: number }): Promis
 t.test('an embedded mesh has GPUs only where each trainer that is needed gets one that works', async t => {
   const ids = async (trainers: JobSpec['trainers'], kind?: 'gpu' | 'cpu') =>
     (await embeddedDevices({ trainers, ...(kind && { device: kind }) }, find)).map(({ id }) => id)
-  const cores = availableParallelism()
+  const cores = availableCores()
   const slots = Array.from({ length: cores }, (_, i) => `cpu:${i}`)
   t.same(await ids(1), ['gpu:0', 'cpu:0'])
   t.same(await ids(3), ['cpu:0', 'cpu:1', 'cpu:2'])
