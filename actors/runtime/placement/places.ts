@@ -16,6 +16,8 @@ export interface PlacesInit {
   everywhere(actor: string): boolean
   /** Who owns a fenced actor, if that node lives. */
   ownerOf(name: string): string | undefined
+  /** Whether a member may host this actor, for types that only some members can run. */
+  eligible?(target: Address, peer: string): boolean
 }
 
 /** Where actors live, as this node sees the mesh. */
@@ -54,6 +56,7 @@ export class Places {
     const { mesh, ownerOf, everywhere } = this.#init
     const owner = ownerOf(formatAddress(target))
     if (owner === undefined || (owner === mesh.peer && this.draining)) return undefined
+    if (this.#init.eligible?.(target, owner) === false) return undefined
     const capabilities = mesh.capabilities(owner)
     return capabilities === undefined || everywhere(target.actor) || names(capabilities, target.actor) ? owner : undefined
   }
@@ -64,9 +67,15 @@ export class Places {
     let near: string | undefined
     if (typeof placement === 'object') {
       const other = neighbour(placement.near, target.key)
-      near = this.#ownerOf(other) ?? placementOrder(other, this.#init.kind(other.actor)?.definition, this.candidates(other.actor))[0]
+      const hosts = this.#eligible(other, this.candidates(other.actor))
+      near = this.#ownerOf(other) ?? placementOrder(other, this.#init.kind(other.actor)?.definition, hosts)[0]
     }
-    return placementOrder(target, kind?.definition, leaving ? this.#able(target.actor) : this.candidates(target.actor), near)
+    const candidates = leaving ? this.#able(target.actor) : this.candidates(target.actor)
+    return placementOrder(target, kind?.definition, this.#eligible(target, candidates), near)
+  }
+
+  #eligible(target: Address, candidates: Candidate[]): Candidate[] {
+    return candidates.filter(({ peer }) => this.#init.eligible?.(target, peer) !== false)
   }
 
   /** Members that stay. @param actor - only those that can run actors of this name */

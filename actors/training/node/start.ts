@@ -41,6 +41,7 @@ import { NodeAgent } from './agent.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { serveFollow } from './follow.ts'
 import { Service } from './service.ts'
+import { version } from './version.ts'
 
 /** What the folders of embedded meshes begin with, among the state folders of this user's nodes. */
 const EMBEDDED = `embedded-mesh-${hostname()}-`
@@ -146,6 +147,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const mesh = await startMesh(
     {
       state,
+      release: version,
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,
