@@ -1,6 +1,6 @@
 import os from 'node:os'
 import { parentPort, workerData } from 'node:worker_threads'
-import * as ort from 'onnxruntime-node'
+import * as ort from '../onnx-runtime.ts'
 import type { DataType } from '../../../models/index.ts'
 import { fromThread } from './arenas.ts'
 import { type Batch, buffersOf, type EngineReply, type EngineRequest, type EngineWorkerData, type Outcome, type Place } from './engine.ts'

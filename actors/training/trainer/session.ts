@@ -1,4 +1,4 @@
-import * as ort from 'onnxruntime-node'
+import * as ort from '../onnx-runtime.ts'
 import { createSession } from '../../../native/index.ts'
 
 export type Tensors = Record<string, ort.Tensor>

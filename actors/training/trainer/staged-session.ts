@@ -1,4 +1,4 @@
-import * as ort from 'onnxruntime-node'
+import * as ort from '../onnx-runtime.ts'
 import type { TrainingStage } from '../../../models/index.ts'
 import { openSession, type Session, type Tensors } from './session.ts'
 
@@ -9,7 +9,7 @@ import { openSession, type Session, type Tensors } from './session.ts'
 export class StagedSession {
   readonly #stages: { session: Session; from: number }[]
   readonly #shapes = new Map<string, readonly number[]>()
-  readonly #memory = new Map<string, { type: ort.Tensor.Type; data: ort.Tensor.DataType }>()
+  readonly #memory = new Map<string, { type: ort.Tensor['type']; data: ort.Tensor['data'] }>()
 
   private constructor(stages: { session: Session; from: number }[]) {
     this.#stages = stages
