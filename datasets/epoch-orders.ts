@@ -2,57 +2,60 @@ import { createRng, shuffle } from '../common/index.ts'
 import { sampleOrder } from './order.ts'
 import { createPace } from './pace.ts'
 
-/** Samples between two looks at the time. */
-const SLICE = 2 ** 14
-/** Trainers that take epochs asynchronously alternate between two. */
-const KEPT = 2
+/** The number of samples to process between two checks of the clock. */
+const CHUNK_SAMPLES = 2 ** 14
+/** Orders this close to the newest one stay cached, because an asynchronous trainer may alternate between two epochs. */
+const MAX_EPOCH_DISTANCE = 2
 
-/** The orders of the epochs that a trainer is at. That of 100 million samples takes seconds: the next one is made meanwhile, slice by slice. */
+/**
+ * Caches the sample orders of a trainer's current epochs. Shuffling 100 million samples takes seconds, so the order of the next epoch is
+ * computed in the background in small chunks.
+ */
 export class EpochOrders {
-  readonly #of: { count: number; seed: number | string; epochs: number }
-  readonly #made = new Map<number, Uint32Array>()
-  #ahead: Promise<void> | undefined
+  readonly #options: { count: number; seed: number | string; epochs: number }
+  readonly #orders = new Map<number, Uint32Array>()
+  #prefetching: Promise<void> | undefined
 
-  /** @param of.epochs - of the whole job */
-  constructor(of: { count: number; seed: number | string; epochs: number }) {
-    this.#of = of
+  /** @param options.epochs - the total number of epochs in the job */
+  constructor(options: { count: number; seed: number | string; epochs: number }) {
+    this.#options = options
   }
 
   /** See {@link sampleOrder}. */
   get(epoch: number): Uint32Array {
-    const order = this.#made.get(epoch) ?? this.#keep(epoch, sampleOrder(this.#of.count, this.#of.seed, epoch))
+    const order = this.#orders.get(epoch) ?? this.#store(epoch, sampleOrder(this.#options.count, this.#options.seed, epoch))
     const next = epoch + 1
-    if (next < this.#of.epochs && !this.#made.has(next))
-      this.#ahead ??= this.#make(next).finally(() => {
-        this.#ahead = undefined
+    if (next < this.#options.epochs && !this.#orders.has(next))
+      this.#prefetching ??= this.#prefetch(next).finally(() => {
+        this.#prefetching = undefined
       })
     return order
   }
 
-  /** Resolves when no order is being made. */
+  /** Resolves when no order is being computed in the background. */
   async idle(): Promise<void> {
-    await this.#ahead
+    await this.#prefetching
   }
 
-  #keep(epoch: number, order: Uint32Array): Uint32Array {
-    for (const other of this.#made.keys()) if (Math.abs(other - epoch) > KEPT) this.#made.delete(other)
-    this.#made.set(epoch, order)
+  #store(epoch: number, order: Uint32Array): Uint32Array {
+    for (const other of this.#orders.keys()) if (Math.abs(other - epoch) > MAX_EPOCH_DISTANCE) this.#orders.delete(other)
+    this.#orders.set(epoch, order)
     return order
   }
 
-  async #make(epoch: number): Promise<void> {
-    const { count, seed } = this.#of
-    const pace = createPace('the order of an epoch')
+  async #prefetch(epoch: number): Promise<void> {
+    const { count, seed } = this.#options
+    const pace = createPace('shuffling an epoch')
     const order = new Uint32Array(count)
-    for (let from = 0; from < count; from += SLICE) {
-      for (let i = from; i < Math.min(count, from + SLICE); i++) order[i] = i
+    for (let from = 0; from < count; from += CHUNK_SAMPLES) {
+      for (let i = from; i < Math.min(count, from + CHUNK_SAMPLES); i++) order[i] = i
       if (pace.due()) await pace.rest()
     }
     const random = createRng(`${seed}/order/${epoch}`)
-    for (let last = count - 1; last > 0; last -= SLICE) {
-      shuffle(order, random, last, Math.max(0, last - SLICE))
+    for (let last = count - 1; last > 0; last -= CHUNK_SAMPLES) {
+      shuffle(order, random, last, Math.max(0, last - CHUNK_SAMPLES))
       if (pace.due()) await pace.rest()
     }
-    this.#keep(epoch, order)
+    this.#store(epoch, order)
   }
 }

@@ -1,18 +1,18 @@
-import { openCifar } from './cifar.ts'
-import { DIGITS_SHAPE, digitDrawer } from './digits.ts'
-import { type DrawnKind, MAX_SEED, openDrawn } from './drawn.ts'
-import { openFables } from './fables.ts'
-import { openFashionMnist } from './fashion-mnist.ts'
-import { findFolder } from './files.ts'
-import { openIdxFolder } from './idx-folder.ts'
-import { IMAGES, openImages } from './images.ts'
-import { openLmdbFolder } from './lmdb-folder.ts'
-import { openNpyFolder } from './npy-folder.ts'
+import { openCifar } from './formats/cifar.ts'
+import { openFashionMnist } from './formats/fashion-mnist.ts'
+import { openIdxFolder } from './formats/idx-folder.ts'
+import { IMAGE_PARAMETERS, openImages } from './formats/image-folder.ts'
+import { openLmdbFolder } from './formats/lmdb-folder.ts'
+import { openNpyFolder } from './formats/npy-folder.ts'
+import { LENGTHS, openText } from './formats/text.ts'
 import { MAX_SAMPLES } from './order.ts'
 import { throwIfAborted } from './pace.ts'
-import { SHAPES32_SHAPE, shapeDrawer } from './shapes32.ts'
 import { COLOUR_SCALE, GREY_SCALING } from './splits.ts'
-import { LENGTHS, openText } from './text.ts'
+import { findFolder } from './storage/files.ts'
+import { MAX_SEED, openSynthetic, type SyntheticKind } from './synthetic/dataset.ts'
+import { DIGITS_SHAPE, digitGenerator } from './synthetic/digits.ts'
+import { openFables } from './synthetic/fables.ts'
+import { SHAPES32_SHAPE, shapeGenerator } from './synthetic/shapes32.ts'
 import type { Dataset, OpenOptions } from './types.ts'
 import { type DatasetUri, formatUri, parseUri, type UriForm } from './uri.ts'
 import { holdOut, VALIDATION } from './validation.ts'
@@ -21,36 +21,36 @@ interface Kind extends UriForm {
   open(uri: DatasetUri, options: OpenOptions): Promise<Dataset>
 }
 
-const digits: DrawnKind = {
+const digits: SyntheticKind = {
   version: 1,
   shape: DIGITS_SHAPE,
   classes: 10,
   scaling: GREY_SCALING,
   train: 12_000,
   test: 2000,
-  drawer: digitDrawer
+  createGenerator: digitGenerator
 }
 
-const shapes32: DrawnKind = {
+const shapes32: SyntheticKind = {
   version: 1,
   shape: SHAPES32_SHAPE,
   classes: 10,
   scaling: { mean: [96, 96, 96], scale: COLOUR_SCALE },
   train: 10_000,
   test: 2000,
-  drawer: shapeDrawer
+  createGenerator: shapeGenerator
 }
 
-const drawnParameters = {
+const syntheticParameters = {
   train: { min: 1, max: MAX_SAMPLES },
   test: { min: 1, max: MAX_SAMPLES },
   seed: { min: 0, max: MAX_SEED - 1 }
 }
 
 const kinds: ReadonlyMap<string, Kind> = new Map<string, Kind>([
-  ['digits', { parameters: drawnParameters, open: (uri, options) => openDrawn(uri, digits, options) }],
-  ['shapes32', { parameters: drawnParameters, open: (uri, options) => openDrawn(uri, shapes32, options) }],
-  ['fables', { parameters: { ...drawnParameters, length: LENGTHS }, open: openFables }],
+  ['digits', { parameters: syntheticParameters, open: (uri, options) => openSynthetic(uri, digits, options) }],
+  ['shapes32', { parameters: syntheticParameters, open: (uri, options) => openSynthetic(uri, shapes32, options) }],
+  ['fables', { parameters: { ...syntheticParameters, length: LENGTHS }, open: openFables }],
   ['text', { path: 'FILE', parameters: { length: LENGTHS }, open: openText }],
   ['fashion-mnist', { parameters: {}, open: (uri, options) => openFashionMnist(formatUri(uri), options) }],
   [
@@ -70,7 +70,7 @@ const kinds: ReadonlyMap<string, Kind> = new Map<string, Kind>([
       open: async (uri, options) => openCifar(formatUri(uri), await findFolder(uri.path!, options.dataRoots), options)
     }
   ],
-  ['images', { path: 'DIR', parameters: IMAGES, open: openImages }],
+  ['images', { path: 'DIR', parameters: IMAGE_PARAMETERS, open: openImages }],
   [
     'npy',
     {
@@ -89,34 +89,34 @@ const kinds: ReadonlyMap<string, Kind> = new Map<string, Kind>([
   ]
 ])
 
-/** What every data set takes besides. */
+/** The URI forms, extended with the parameters that every dataset accepts. */
 const forms: ReadonlyMap<string, UriForm> = new Map(
   Array.from(kinds, ([name, kind]) => [name, { ...kind, parameters: { ...kind.parameters, validation: VALIDATION } }])
 )
 
-/** What `--data` takes, as help texts show it. */
+/** The values that `--data` accepts, as shown in help text. */
 export const datasetNames: string[] = Array.from(kinds, ([name, kind]) => (kind.path === undefined ? name : `${name}:${kind.path}`))
 
 /**
- * Opens the data set that `uri` names:
+ * Opens the dataset that `uri` specifies:
  *
- * - `digits[?train=N&test=M&seed=S]`: handwritten-like digits drawn from strokes, 28×28 grey
- * - `shapes32[?train=N&test=M&seed=S]`: coloured shapes and textures, 32×32×3
- * - `fables[?train=N&test=M&seed=S&length=L]`: drawn sentences, L characters a sample
- * - `text:FILE[?length=L]`: a text in UTF-8, its last tenth for testing
- * - `fashion-mnist`: where this machine has it
+ * - `digits[?train=N&test=M&seed=S]`: synthetic digits that look handwritten, 28×28 greyscale
+ * - `shapes32[?train=N&test=M&seed=S]`: synthetic coloured shapes and textures, 32×32×3
+ * - `fables[?train=N&test=M&seed=S&length=L]`: synthetic text, with L characters per sample
+ * - `text:FILE[?length=L]`: a UTF-8 text file, whose last tenth is the test split
+ * - `fashion-mnist`: Fashion-MNIST, if it is installed on this machine
  * - `idx:DIR[?classes=N]`: a folder with MNIST's file names, plain or gzip
- * - `cifar:DIR`: a folder of CIFAR-10's binary version
- * - `images:DIR[?height=H&width=W&channels=1]`: images, a folder a class; `images:TRAIN,TEST`: two such folders, or two lists
- * - `npy:DIR`: a folder with NumPy's arrays x_train, y_train, x_test and y_test, whose labels may be numbers
- * - `lmdb:DIR`: a folder with Caffe's databases for training and testing; `lmdb:TRAIN,TEST`: these two
+ * - `cifar:DIR`: a folder with the binary version of CIFAR-10
+ * - `images:DIR[?height=H&width=W&channels=1]`: images in one folder per class; `images:TRAIN,TEST`: two such folders, or two list files
+ * - `npy:DIR`: a folder with the NumPy arrays x_train, y_train, x_test and y_test, whose labels are classes or regression targets
+ * - `lmdb:DIR`: a folder with Caffe's training and test databases; `lmdb:TRAIN,TEST`: the paths of the two databases
  *
- * Each takes `validation=N` as well: one of N training samples is held out, and those are scored in the place of the test samples.
+ * Every dataset also accepts `validation=N`, which holds out one in N training samples and evaluates on those instead of the test split.
  *
- * It does not hold up the event loop for more than some 5 ms at a time.
+ * Opening a dataset blocks the event loop for at most about 5 ms at a time.
  *
- * @throws InvalidParametersError for a URI or path that cannot be right, NotFoundError for absent folders and files, MalformedError and
- * TooLargeError for files that are not what they must be, AbortedError
+ * @throws InvalidParametersError for an invalid URI or path, NotFoundError for a missing folder or file, MalformedError or TooLargeError
+ * for an invalid file, and AbortedError if the signal is aborted
  */
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
   const parsed = parseUri(uri, forms)

@@ -1,23 +1,27 @@
 import { setImmediate } from 'node:timers/promises'
 import { AbortedError } from '../common/index.ts'
 
-/** Longest stretch of work between two turns of the event loop, milliseconds; a node's delay must stay under 20 at p99. */
+/** How long work may run before it yields to the event loop. A node's p99 event loop delay must stay under 20 ms. */
 const SLICE_MS = 4
 
-/** Throws `AbortedError` once `signal` is aborted. */
+/** Throws `AbortedError` if `signal` is aborted. */
 export function throwIfAborted(signal: AbortSignal | undefined, what: string): void {
   if (signal?.aborted) throw new AbortedError(`${what} was aborted`, { cause: signal.reason })
 }
 
-/** Keeps long work from holding up the event loop: ask `due()` between small pieces of it, and `await rest()` when it says so. */
+/** Keeps long work from blocking the event loop. Call `due()` between small pieces of work, and `await rest()` if it returns true. */
 export interface Pace {
-  /** The slice is used up. */
+  /** Returns true if the current time slice is used up. */
   due(): boolean
-  /** Lets the event loop turn once. @throws AbortedError when the signal was aborted meanwhile */
+  /**
+   * Yields to the event loop once.
+   *
+   * @throws AbortedError if the signal has been aborted
+   */
   rest(): Promise<void>
 }
 
-/** @param what - names the work in the error when it is aborted */
+/** @param what - a description of the work, for the error that is thrown if it is aborted */
 export function createPace(what: string, signal?: AbortSignal): Pace {
   let started = performance.now()
   throwIfAborted(signal, what)

@@ -1,25 +1,17 @@
 import { InvalidParametersError } from '../common/index.ts'
-import type { Split } from './types.ts'
+import type { Scaling, Split } from './types.ts'
 
-/**
- * How bytes become floats: value = (byte − mean[channel]) · scale, in float64, rounded once to float32.
- */
-export interface Scaling {
-  /** One a channel, in bytes. */
-  mean: number[]
-  scale: number
-}
-
-/** Caffe's scaling for MNIST, 1/256: grey data sets (`digits`, `fashion-mnist`, `idx:`) give values in [0, 0.996]. */
+/** Caffe's scaling for MNIST, 1/256. The greyscale datasets (`digits`, `fashion-mnist`, `idx:`) have values in [0, 0.996]. */
 export const GREY_SCALING: Scaling = { mean: [0], scale: 1 / 256 }
 
 /**
- * 1/32 brings a colour byte less its channel's mean to about ±4, deviation 2. Caffe's CIFAR-10 quick takes such bytes unscaled, with a rate of
- * 0.001; at unit deviation its small initial weights keep it on a plateau for an epoch. Here it starts at once with 0.01, as the other models do.
+ * Scaling by 1/32 brings a mean-subtracted colour byte to about ±4, with a standard deviation of 2. Caffe's CIFAR-10 quick model uses
+ * unscaled bytes and a learning rate of 0.001. With unit variance, its small initial weights keep it on a plateau for an epoch. With this
+ * scale, it starts learning immediately at a learning rate of 0.01, like the other models.
  */
 export const COLOUR_SCALE = 1 / 32
 
-/** Samples kept as bytes, converted when read. */
+/** Creates a split whose samples are stored as bytes and converted to floats when they are read. */
 export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, shape: number[], scaling: Scaling): Split {
   const size = sampleSize(shape)
   const count = classes.length
@@ -27,7 +19,7 @@ export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, 
   return {
     count,
     read(ids, into, labels) {
-      checkTargets(ids, into, labels, size)
+      checkBuffers(ids, into, labels, size)
       for (let i = 0; i < ids.length; i++) {
         const id = checkId(ids[i]!, count)
         convert(images, id * size, into, i * size)
@@ -37,37 +29,41 @@ export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, 
   }
 }
 
-/** Draws one sample: bytes c·h·w at `offset` of `into`. @returns its class */
-export type Draw = (id: number, into: Uint8Array, offset: number) => number
+/** Writes the c·h·w bytes of sample `id` to `into`, starting at `offset`, and returns its class. */
+export type SampleWriter = (id: number, into: Uint8Array, offset: number) => number
 
-/** Samples drawn anew at each read, for sets too large to keep. */
-export function drawnSplit(count: number, draw: Draw, shape: number[], scaling: Scaling): Split {
+/** Creates a split that generates or loads each sample when it is read, for datasets that are too large to keep in memory. */
+export function lazySplit(count: number, load: SampleWriter, shape: number[], scaling: Scaling): Split {
   const size = sampleSize(shape)
   const convert = converter(shape, scaling)
-  const picture = new Uint8Array(size)
+  const image = new Uint8Array(size)
   return {
     count,
     read(ids, into, labels) {
-      checkTargets(ids, into, labels, size)
+      checkBuffers(ids, into, labels, size)
       for (let i = 0; i < ids.length; i++) {
-        labels[i] = draw(checkId(ids[i]!, count), picture, 0)
-        convert(picture, 0, into, i * size)
+        labels[i] = load(checkId(ids[i]!, count), image, 0)
+        convert(image, 0, into, i * size)
       }
     }
   }
 }
 
-/** Numbers of one sample of `shape`. */
+/** Returns the number of elements in a sample of the given shape. */
 export function sampleSize(shape: number[]): number {
   return shape.reduce((a, b) => a * b, 1)
 }
 
-/** Adds the bytes of each channel to its sum; integers, so exact in any order. @param plane - bytes of a channel of a picture */
-export function addPlanes(pictures: Uint8Array, plane: number, sums: number[]): void {
-  for (let i = 0; i < pictures.length; ) {
+/**
+ * Adds the bytes of each channel to that channel's sum. The sums are integers, so they are exact in any order.
+ *
+ * @param plane - the number of bytes in one channel of one image
+ */
+export function addPlanes(images: Uint8Array, plane: number, sums: number[]): void {
+  for (let i = 0; i < images.length; ) {
     for (let c = 0; c < sums.length; c++) {
       let sum = 0
-      for (const end = i + plane; i < end; i++) sum += pictures[i]!
+      for (const end = i + plane; i < end; i++) sum += images[i]!
       sums[c] = sums[c]! + sum
     }
   }
@@ -87,16 +83,16 @@ function converter(shape: number[], { mean, scale }: Scaling): Convert {
   }
 }
 
-/** @throws InvalidParametersError when an id is not below `count` */
+/** @throws InvalidParametersError if `id` is not an integer from 0 to `count` − 1 */
 export function checkId(id: number, count: number): number {
   if (Number.isInteger(id) && id >= 0 && id < count) return id
-  throw new InvalidParametersError(`there is no sample ${id}: ids go from 0 to ${count - 1}`)
+  throw new InvalidParametersError(`there is no sample ${id}: ids range from 0 to ${count - 1}`)
 }
 
-function checkTargets(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array, size: number): void {
+function checkBuffers(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array, size: number): void {
   const n = ids.length
   if (into.length >= n * size && labels.length >= n) return
   throw new InvalidParametersError(
-    `${n} samples need room for ${n * size} floats and ${n} labels; the targets hold ${into.length} and ${labels.length}`
+    `${n} samples need space for ${n * size} floats and ${n} labels; the buffers hold ${into.length} and ${labels.length}`
   )
 }

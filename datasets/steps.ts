@@ -1,48 +1,48 @@
 import { InvalidParametersError } from '../common/index.ts'
 
-/** Where a synchronous step stands and who asks. */
+/** The position of a synchronous step in its epoch, and the rank whose samples are requested. */
 export interface StepQuery {
-  /** Samples of the epoch. */
+  /** The number of samples in the epoch. */
   count: number
-  /** First position of the epoch's order that no committed step has used, 0 … count. */
+  /** The first position in the epoch's order that no committed step has used, from 0 to `count`. */
   position: number
-  /** Ranks of the generation. */
+  /** The world size: the number of ranks in the generation. */
   world: number
   /** 0 … world − 1 */
   rank: number
-  /** Samples a rank takes in one step. Ignored when `globalBatch` is given. */
+  /** The batch size per rank. It is ignored if `globalBatch` is set. */
   batch: number
-  /** Samples all ranks take together in one step, however many ranks there are. */
+  /** The total batch size across all ranks, independent of the world size. */
   globalBatch?: number
 }
 
-/** A half-open range of positions of an epoch's order. */
+/** A half-open range of positions in an epoch's order. */
 export interface Positions {
   start: number
   end: number
 }
 
-/** One rank's part of a step; `total` positions are used by all ranks together, so the next step starts at `position + total`. */
+/** One rank's slice of a step. All ranks together use `total` positions, so the next step starts at `position + total`. */
 export interface StepSlice extends Positions {
   total: number
 }
 
 /**
- * The positions that `rank` trains in the next synchronous step. The slices of all ranks, in rank order, are the positions that
- * one trainer with the whole batch would take, without gap or overlap. Sizes differ by at most one, the larger ones first; in the
- * last step of an epoch what is left is split in the same way, so a rank may get nothing (`start === end`) and nothing is truncated.
+ * Returns the positions that `rank` trains on in the next synchronous step. In rank order, the slices cover exactly the positions that a
+ * single trainer with the whole batch would use. Slice sizes differ by at most one, with the larger slices first. The last step of an epoch
+ * divides the remaining samples in the same way, so no sample is dropped and a slice may be empty (`start === end`).
  *
  * size_r = ⌊total / world⌋ + (r < total mod world), total = min(globalBatch or world · batch, count − position)
  *
- * @throws InvalidParametersError when an argument is no integer or out of its range
+ * @throws InvalidParametersError if an argument is not an integer or is out of range
  */
 export function stepSlice({ count, position, world, rank, batch, globalBatch }: StepQuery): StepSlice {
-  integer('count', count, 0, Number.MAX_SAFE_INTEGER)
-  integer('position', position, 0, count)
-  integer('world', world, 1, Number.MAX_SAFE_INTEGER)
-  integer('rank', rank, 0, world - 1)
-  if (globalBatch === undefined) integer('batch', batch, 1, Number.MAX_SAFE_INTEGER)
-  else integer('globalBatch', globalBatch, 1, Number.MAX_SAFE_INTEGER)
+  checkInteger('count', count, 0, Number.MAX_SAFE_INTEGER)
+  checkInteger('position', position, 0, count)
+  checkInteger('world', world, 1, Number.MAX_SAFE_INTEGER)
+  checkInteger('rank', rank, 0, world - 1)
+  if (globalBatch === undefined) checkInteger('batch', batch, 1, Number.MAX_SAFE_INTEGER)
+  else checkInteger('globalBatch', globalBatch, 1, Number.MAX_SAFE_INTEGER)
   const total = Math.min(globalBatch ?? world * batch, count - position)
   const larger = total % world
   const size = (total - larger) / world
@@ -50,28 +50,14 @@ export function stepSlice({ count, position, world, rank, batch, globalBatch }: 
   return { start, end: start + size + (rank < larger ? 1 : 0), total }
 }
 
-/** Steps an epoch of `count` samples takes when each uses `total`, the last partial one included. */
+/** Returns the number of steps in an epoch of `count` samples with `total` samples per step, including a final partial step. */
 export function stepsPerEpoch(count: number, total: number): number {
-  integer('count', count, 0, Number.MAX_SAFE_INTEGER)
-  integer('total', total, 1, Number.MAX_SAFE_INTEGER)
+  checkInteger('count', count, 0, Number.MAX_SAFE_INTEGER)
+  checkInteger('total', total, 1, Number.MAX_SAFE_INTEGER)
   return Math.ceil(count / total)
 }
 
-/** Ranges of `rangeSize` positions an epoch is cut into for asynchronous training; the last one may be shorter. */
-export function epochRanges(count: number, rangeSize: number): number {
-  integer('count', count, 0, Number.MAX_SAFE_INTEGER)
-  integer('rangeSize', rangeSize, 1, Number.MAX_SAFE_INTEGER)
-  return Math.ceil(count / rangeSize)
-}
-
-/** The positions of range `index`, 0 ≤ index < `epochRanges(count, rangeSize)`. */
-export function rangePositions(count: number, rangeSize: number, index: number): Positions {
-  integer('range', index, 0, epochRanges(count, rangeSize) - 1)
-  const start = index * rangeSize
-  return { start, end: Math.min(start + rangeSize, count) }
-}
-
-function integer(name: string, value: number, min: number, max: number): void {
+function checkInteger(name: string, value: number, min: number, max: number): void {
   if (Number.isSafeInteger(value) && value >= min && value <= max) return
   throw new InvalidParametersError(`${name} must be an integer from ${min} to ${max}, not ${value}`)
 }

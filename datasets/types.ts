@@ -1,77 +1,83 @@
-import type { Scaling } from './splits.ts'
+/** The conversion from bytes to floats: value = (byte − mean[channel]) · scale, computed in float64 and rounded once to float32. */
+export interface Scaling {
+  /** The mean of each channel, on the byte scale of 0 to 255. */
+  mean: number[]
+  scale: number
+}
 
-/** One half of a data set: samples addressed by id, 0 ≤ id < `count`. */
+/** The training or test split of a dataset. Samples are addressed by id, with 0 ≤ id < `count`. */
 export interface Split {
-  /** Samples there are. */
+  /** The number of samples. */
   readonly count: number
   /**
-   * Writes sample `ids[i]` as float32 c·h·w (channels first, rows, columns) at `i·size` of `into`, and its class at `labels[i]`; of a text
-   * its tokens, and the token that follows each, likewise; of targets the bits of each, as float32.
+   * Writes sample `ids[i]` to `into` at offset `i·size`, as float32 in CHW order, and writes its class to `labels[i]`. For text, a sample
+   * is a sequence of tokens, and its labels are the next token at each position. For regression, `labels` receives the float32 bit patterns
+   * of the targets.
    *
-   * @throws InvalidParametersError when an id is not below `count` or a target is too short; nothing useful is in the targets then
+   * @throws InvalidParametersError if an id is out of range or a buffer is too small; the contents of the buffers are then undefined
    */
   read(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array): void
 }
 
-/** What two nodes compare before they train on the same URI: equal fingerprints mean equal samples. */
+/** Nodes compare fingerprints before they train on the same URI. Equal fingerprints mean equal samples. */
 export interface Fingerprint {
-  /** Training samples. */
+  /** The number of training samples. */
   count: number
-  /** Test samples. */
+  /** The number of test samples. */
   testCount: number
-  /** Of a sample. */
+  /** The shape of one sample. */
   shape: number[]
   classes: number
-  /** Labels of a sample, where it has more than one. */
+  /** The number of labels per sample, if there is more than one. */
   positions?: number
-  /** Whether labels are numbers to come close to, and not classes. */
+  /** Whether the labels are regression targets rather than classes. */
   targets?: boolean
   /**
-   * SHA-256, hex. Of a data set in files: of every image and label byte and of the scaling. Of a drawn one: of its
-   * parameters and the first pictures of each split, which changes as soon as a machine draws differently.
+   * A SHA-256 hash in hexadecimal. For a dataset in files, it covers every image, every label and the scaling. For a synthetic dataset, it
+   * covers the parameters and the first samples of each split, which detects a machine that generates different data.
    */
   digest: string
 }
 
-/** An opened data set. `uri` alone reopens it on any node that can reach the same files. */
+/** An open dataset. Any node that can reach the same files can reopen it from `uri` alone. */
 export interface Dataset {
-  /** In canonical form: every parameter spelled out, paths as the user gave them. */
+  /** The canonical URI, with all parameters spelled out and paths as the user wrote them. */
   readonly uri: string
-  /** `[channels, height, width]`; of a text `[length]`. */
+  /** `[channels, height, width]` for images, and `[length]` for text. */
   readonly shape: number[]
-  /** Classes of a label; of a text its different tokens; where labels are targets, their numbers a sample. */
+  /** The number of classes. For text, this is the vocabulary size. For regression, it is the number of targets per sample. */
   readonly classes: number
-  /** Labels of a sample, where it has more than one: a text has one a position. */
+  /** The number of labels per sample, if there is more than one. Text has one label per position. */
   readonly positions?: number
-  /** Whether labels are numbers to come close to, and not classes. */
+  /** Whether the labels are regression targets rather than classes. */
   readonly targets?: boolean
   readonly train: Split
   readonly test: Split
   readonly fingerprint: Fingerprint
-  /** How the values were made from bytes; absent where they were not. */
+  /** How bytes were converted to floats. It is undefined if the values are not scaled bytes. */
   readonly scaling?: Scaling
-  /** Lets go of the files that samples are read from, where they are; only data sets opened with a `cache` have such. */
+  /** Closes the files that samples are read from. Only a dataset that was opened with a `cache` folder can have open files. */
   close?(): Promise<void>
 }
 
-/** Where a node finds data, and keeps what it makes of it. */
+/** The folders where a node finds data and caches decoded images. */
 export interface DataFolders {
   /**
-   * Folders that paths in a URI may lead into. A relative path is looked for in each, in order. When absent any path is
-   * allowed and a relative one starts at the working directory; when empty none is allowed.
+   * The folders that paths in a URI must be inside. A relative path is tried against each one in order. If this is undefined, any path is
+   * allowed and relative paths start at the working directory. If it is empty, no path is allowed.
    */
   dataRoots?: string[]
-  /** Folder for decoded pictures, too many for memory, that processes share. When absent all are kept in memory, as far as they may be. */
+  /** A folder, shared between processes, for decoded images that are too large for memory. If undefined, images are kept in memory. */
   cache?: string
 }
 
 /** Options of `openDataset`. */
 export interface OpenOptions extends DataFolders {
-  /** Bytes of pictures of a half from which on `cache` is used. @default 512 MiB */
+  /** The size of a split, in bytes of decoded images, at which `cache` starts to be used. @default 512 MiB */
   storedFrom?: number
-  /** Seed of drawn data sets whose URI names none. It belongs to the data, not to the job. @default 0 */
+  /** The seed of a synthetic dataset whose URI does not specify one. It is independent of the job's seed. @default 0 */
   seed?: number
   signal?: AbortSignal
-  /** Called now and then with the samples ready so far and their number. */
+  /** Called periodically with the number of samples that are ready and the total number. */
   onProgress?(done: number, total: number): void
 }

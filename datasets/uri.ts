@@ -1,17 +1,17 @@
 import { InvalidParametersError } from '../common/index.ts'
 
-/** A data set's URI, taken apart. */
+/** A parsed dataset URI. */
 export interface DatasetUri {
   name: string
-  /** What follows `name:`, for data sets in a folder the user names. */
+  /** The path after `name:`, for datasets that are read from a file or folder. */
   path?: string
-  /** Integers after `?`. */
+  /** The integer parameters after `?`. */
   parameters: Map<string, number>
 }
 
-/** Which parameters a data set takes, with their bounds, and whether a path follows its name. */
+/** The syntax of one kind of URI: its parameters with their bounds, and whether a path follows the name. */
 export interface UriForm {
-  /** Placeholder of the path in messages, where one follows. */
+  /** The placeholder for the path in messages. It is undefined if the URI takes no path. */
   path?: string
   parameters: Record<string, { min: number; max: number }>
 }
@@ -19,34 +19,34 @@ export interface UriForm {
 const MAX_URI = 4096
 
 /**
- * Takes `name`, `name?key=integer&…`, `name:PATH` or `name:PATH?key=…` apart and checks it against the form of `name`.
+ * Parses `name`, `name?key=integer&…`, `name:PATH` or `name:PATH?key=…`, and validates it against the form for `name`.
  *
- * @throws InvalidParametersError that names what is wrong and what would be right
+ * @throws InvalidParametersError that describes the problem and the valid choices
  */
 export function parseUri(uri: string, forms: ReadonlyMap<string, UriForm>): DatasetUri {
   if (typeof uri !== 'string' || uri.length > MAX_URI) {
-    throw new InvalidParametersError(`the name of a data set is a text of at most ${MAX_URI} characters`)
+    throw new InvalidParametersError(`a dataset URI must be a string of at most ${MAX_URI} characters`)
   }
   const match = /^([^:?]*)(?::([^?]*))?(?:\?(.*))?$/s.exec(uri)
   const name = match?.[1] ?? ''
   const form = forms.get(name)
   if (form === undefined) {
-    throw new InvalidParametersError(`there is no data set '${printable(uri)}'; choose one of ${listForms(forms)}`)
+    throw new InvalidParametersError(`unknown dataset '${printable(uri)}'; choose one of ${listForms(forms)}`)
   }
   const path = match?.[2]
   if (form.path !== undefined && !path) {
     throw new InvalidParametersError(
-      `'${printable(uri)}' lacks the ${form.path === 'FILE' ? 'file' : 'folder'}: write ${name}:${form.path}`
+      `'${printable(uri)}' is missing the ${form.path === 'FILE' ? 'file' : 'folder'}: write ${name}:${form.path}`
     )
   }
   if (form.path === undefined && path !== undefined) {
     throw new InvalidParametersError(`'${name}' takes no folder, but '${printable(uri)}' gives one`)
   }
-  if (path?.includes('\0')) throw new InvalidParametersError(`the folder in '${printable(uri)}' holds a null character`)
+  if (path?.includes('\0')) throw new InvalidParametersError(`the folder in '${printable(uri)}' contains a null character`)
   return { name, path, parameters: parseParameters(uri, match?.[3], form) }
 }
 
-/** The canonical text of a URI: parameters in the order of `parameters`. */
+/** Formats a URI in canonical form, with the parameters in the insertion order of the map. */
 export function formatUri({ name, path, parameters }: DatasetUri): string {
   const query = Array.from(parameters, ([key, value]) => `${key}=${value}`).join('&')
   return name + (path === undefined ? '' : `:${path}`) + (query === '' ? '' : `?${query}`)
@@ -60,7 +60,7 @@ function parseParameters(uri: string, query: string | undefined, form: UriForm):
     const [key, text] = part.split(/=(.*)/s) as [string, string | undefined]
     const bounds = Object.hasOwn(form.parameters, key) ? form.parameters[key] : undefined
     if (bounds === undefined) {
-      const choice = known.length === 0 ? 'it takes no parameters' : `known are ${known.join(', ')}`
+      const choice = known.length === 0 ? 'it takes no parameters' : `valid parameters are ${known.join(', ')}`
       throw new InvalidParametersError(`unknown parameter '${printable(key)}' in '${printable(uri)}'; ${choice}`)
     }
     if (parameters.has(key)) throw new InvalidParametersError(`'${key}' is given twice in '${printable(uri)}'`)
@@ -77,7 +77,7 @@ function listForms(forms: ReadonlyMap<string, UriForm>): string {
   return Array.from(forms, ([name, form]) => (form.path === undefined ? name : `${name}:${form.path}`)).join(', ')
 }
 
-/** `text` fit for one line of a message. */
+/** Makes `text` safe for a one-line message by replacing control characters and truncating it. */
 export function printable(text: string): string {
   const clean = text.replace(/\p{C}/gu, '\ufffd')
   return clean.length > 200 ? `${clean.slice(0, 200)}…` : clean

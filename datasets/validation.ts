@@ -3,37 +3,37 @@ import { hash32, InvalidParametersError } from '../common/index.ts'
 import { checkId } from './splits.ts'
 import type { Dataset, Split } from './types.ts'
 
-/** Of so many training samples one may be held out. */
+/** The range of N in `validation=N`, which holds out one in N training samples. */
 export const VALIDATION = { min: 2, max: 1000 }
 
 /**
- * The data set without one of every `every` training samples; those take the place of its test samples, so that rates and the like can be
- * chosen without a look at the test samples. One of every few, not the last ones, and not always the same place: files are often sorted by
- * class, or have the classes in turn.
+ * Holds out one in `every` training samples and uses them as the test split, so that hyperparameters can be tuned without looking at the
+ * real test samples. One sample is taken from each block of `every`, at a pseudo-random position, because files are often sorted by class
+ * or cycle through the classes.
  *
- * @throws InvalidParametersError when nothing would be held out
+ * @throws InvalidParametersError if no sample would be held out
  */
 export function holdOut(dataset: Dataset, every: number): Dataset {
   const { uri, train, fingerprint } = dataset
   const held = Math.floor(train.count / every)
   if (held === 0) {
     throw new InvalidParametersError(
-      `${uri} has ${train.count} training samples: validation=${every} holds one of ${every} out, so take a lower number`
+      `${uri} has only ${train.count} training samples, so validation=${every} would hold out none; use a lower number`
     )
   }
   const rest = train.count - held
   const left = every - 1
-  const place = (block: number) => hash32(String(block)) % every
+  const heldOutIndex = (block: number) => hash32(String(block)) % every
   const restId = (i: number) => {
     const block = Math.floor(i / left)
     if (block >= held) return i + held
-    return i + block + (i % left >= place(block) ? 1 : 0)
+    return i + block + (i % left >= heldOutIndex(block) ? 1 : 0)
   }
   return {
     ...dataset,
     uri: `${uri}${uri.includes('?') ? '&' : '?'}validation=${every}`,
-    train: part(train, rest, restId),
-    test: part(train, held, block => block * every + place(block)),
+    train: subset(train, rest, restId),
+    test: subset(train, held, block => block * every + heldOutIndex(block)),
     fingerprint: {
       ...fingerprint,
       count: rest,
@@ -43,7 +43,7 @@ export function holdOut(dataset: Dataset, every: number): Dataset {
   }
 }
 
-function part(split: Split, count: number, idOf: (i: number) => number): Split {
+function subset(split: Split, count: number, idOf: (i: number) => number): Split {
   return {
     count,
     read(ids, into, labels) {

@@ -9,7 +9,7 @@ import { writeCifarFolder } from './fixtures.ts'
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
 
-t.test('every record is read, less the mean of its channel', async t => {
+t.test('every record is read, with the channel means subtracted', async t => {
   const folder = await writeCifarFolder(path.join(t.testdir(), 'set'), 300, seed)
   const dataset = await openDataset(`cifar:${folder}`)
   t.strictSame(dataset.shape, [3, 32, 32])
@@ -43,7 +43,7 @@ t.test('a changed byte changes the digest', async t => {
   t.not((await openDataset(`cifar:${folder}`)).fingerprint.digest, before)
 })
 
-t.test('files that are no whole CIFAR-10 files are refused', async t => {
+t.test('truncated CIFAR-10 files are rejected', async t => {
   const folder = await writeCifarFolder(path.join(t.testdir(), 'set'))
   const name = path.join(folder, 'data_batch_3.bin')
   const good = await readFile(name)
@@ -63,7 +63,7 @@ t.test('files that are no whole CIFAR-10 files are refused', async t => {
   await t.rejects(openDataset(`cifar:${folder}`), { message: /expected 12292 bytes \(records of 3073\), found 10000/ })
 })
 
-t.test('a label over 9 is named with its place', async t => {
+t.test('a label greater than 9 is reported with its index', async t => {
   const folder = await writeCifarFolder(path.join(t.testdir(), 'set'))
   const name = path.join(folder, 'data_batch_2.bin')
   const bytes = await readFile(name)
@@ -71,14 +71,14 @@ t.test('a label over 9 is named with its place', async t => {
   await writeFile(name, bytes)
   await t.rejects(openDataset(`cifar:${folder}`), {
     name: 'MalformedError',
-    message: /data_batch_2\.bin: label 7 is 10, out of the range 0 to 9/
+    message: /data_batch_2\.bin: label 7 is 10, outside the range 0 to 9/
   })
 })
 
-t.test('a file too large to be one is refused by its size alone', async t => {
+t.test('an oversized file is rejected by its size alone', async t => {
   const folder = await writeCifarFolder(path.join(t.testdir(), 'set'), 1)
   await truncate(path.join(folder, 'data_batch_1.bin'), 3073 * 2_000_000)
-  await t.rejects(openDataset(`cifar:${folder}`), { name: 'TooLargeError', message: /2000000 pictures are over the limit/ })
+  await t.rejects(openDataset(`cifar:${folder}`), { name: 'TooLargeError', message: /2000000 images exceed the limit/ })
 })
 
 t.test('reading can be aborted', async t => {

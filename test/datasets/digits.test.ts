@@ -1,9 +1,9 @@
 import { createHash } from 'node:crypto'
 import fc from 'fast-check'
 import t from 'tap'
-import { digitDrawer } from '../../datasets/digits.ts'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
-import type { Draw } from '../../datasets/splits.ts'
+import type { SampleWriter } from '../../datasets/splits.ts'
+import { digitGenerator } from '../../datasets/synthetic/digits.ts'
 import { linearAccuracy } from './linear.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
@@ -11,47 +11,47 @@ t.comment('seed', seed)
 
 const SIZE = 28 * 28
 
-function digest(draw: Draw, count: number): string {
+function digest(draw: SampleWriter, count: number): string {
   const hash = createHash('sha256')
-  const picture = new Uint8Array(SIZE)
-  for (let id = 0; id < count; id++) hash.update(Uint8Array.of(draw(id, picture, 0))).update(picture)
+  const image = new Uint8Array(SIZE)
+  for (let id = 0; id < count; id++) hash.update(Uint8Array.of(draw(id, image, 0))).update(image)
   return hash.digest('hex')
 }
 
-/** The bytes of sample `id`, as its floats tell them. */
-function bytesOf(dataset: Dataset, half: 'train' | 'test', id: number): string {
+/** The label and bytes of sample `id`, recovered from its floats. */
+function bytesOf(dataset: Dataset, split: 'train' | 'test', id: number): string {
   const into = new Float32Array(SIZE)
   const labels = new Int32Array(1)
-  dataset[half].read([id], into, labels)
+  dataset[split].read([id], into, labels)
   return `${labels[0]}:${Array.from(into, x => x * 256).join()}`
 }
 
-t.test('the first hundred digits are these, on every machine and in every release of this version', async t => {
+t.test('the first hundred digits are identical on every machine and in every release of this dataset version', async t => {
   t.equal(
-    digest(digitDrawer(0), 100),
+    digest(digitGenerator(0), 100),
     '87856e4fa8a5d846efe5cf9347b08cda19096741454f0736db513f0a1810fc7a',
-    'if the change is meant, raise the version in datasets/open.ts and write the new digest here'
+    'if the change is intended, increase the version in datasets/open.ts and update this digest'
   )
 })
 
-t.test('a sample depends on its seed and id alone, not on what was drawn before', async t => {
-  const straight = digitDrawer(3)
-  const pictures = Array.from({ length: 200 }, (_, id) => {
-    const picture = new Uint8Array(SIZE)
-    return { label: straight(id, picture, 0), picture }
+t.test('a sample depends only on its seed and id, not on what was generated before', async t => {
+  const straight = digitGenerator(3)
+  const images = Array.from({ length: 200 }, (_, id) => {
+    const image = new Uint8Array(SIZE)
+    return { label: straight(id, image, 0), image }
   })
-  const jumping = digitDrawer(3)
+  const jumping = digitGenerator(3)
   fc.assert(
     fc.property(fc.nat(199), fc.nat(50), (id, offset) => {
       const into = new Uint8Array(SIZE + offset)
-      return jumping(id, into, offset) === pictures[id]!.label && Buffer.compare(into.subarray(offset), pictures[id]!.picture) === 0
+      return jumping(id, into, offset) === images[id]!.label && Buffer.compare(into.subarray(offset), images[id]!.image) === 0
     }),
     { seed, numRuns: 300 }
   )
-  t.not(digest(digitDrawer(4), 20), digest(digitDrawer(3), 20))
+  t.not(digest(digitGenerator(4), 20), digest(digitGenerator(3), 20))
 })
 
-t.test('the number of samples changes none of them, and the halves share none', async t => {
+t.test('the dataset size does not change any sample, and the splits share no sample', async t => {
   const few = await openDataset('digits?train=50&test=20')
   const many = await openDataset('digits?train=300&test=60')
   for (const id of [0, 1, 49]) t.equal(bytesOf(few, 'train', id), bytesOf(many, 'train', id))
@@ -61,12 +61,12 @@ t.test('the number of samples changes none of them, and the halves share none', 
   for (let id = 0; id < 60; id++) t.notOk(train.has(bytesOf(many, 'test', id)))
 })
 
-t.test('every digit comes once in ten', async t => {
-  const draw = digitDrawer(seed)
-  const picture = new Uint8Array(SIZE)
+t.test('every digit appears once in each block of ten', async t => {
+  const draw = digitGenerator(seed)
+  const image = new Uint8Array(SIZE)
   const orders = new Set<string>()
   for (let block = 0; block < 20; block++) {
-    const labels = Array.from({ length: 10 }, (_, i) => draw(10 * block + i, picture, 0))
+    const labels = Array.from({ length: 10 }, (_, i) => draw(10 * block + i, image, 0))
     t.strictSame(new Set(labels).size, 10)
     orders.add(labels.join())
   }
@@ -77,5 +77,5 @@ t.test('a linear model stays under 90 %', async t => {
   const { train, test } = await linearAccuracy(await openDataset('digits?train=5000&test=1000'), { epochs: 12, rate: 0.03 })
   t.comment(`linear model: ${(100 * train).toFixed(1)} % of the training samples, ${(100 * test).toFixed(1)} % of the others`)
   t.ok(test < 0.9)
-  t.ok(test > 0.6, 'and yet it learns')
+  t.ok(test > 0.6, 'the model still learns')
 })

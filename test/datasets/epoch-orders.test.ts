@@ -1,7 +1,7 @@
 import t from 'tap'
 import { EpochOrders, sampleOrder } from '../../datasets/index.ts'
 
-t.test('the next order is made ahead of time, bit for bit the same, and those that trainers alternate between are kept', async t => {
+t.test('the prefetched order is identical to the computed one, and adjacent epochs stay cached', async t => {
   for (const count of [0, 1, 2, 16_384, 16_385, 100_000]) {
     const orders = new EpochOrders({ count, seed: 7, epochs: 3 })
     const first = orders.get(0)

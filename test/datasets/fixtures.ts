@@ -23,7 +23,7 @@ export function npy(shape: number[], data: Float32Array | Float64Array | Int32Ar
   return Buffer.concat([header, new Uint8Array(data.buffer, data.byteOffset, data.byteLength)])
 }
 
-/** What `writeIdxFolder` writes. */
+/** The options of `writeIdxFolder`. */
 export interface IdxFixture {
   /** @default 60 */
   train?: number
@@ -35,14 +35,15 @@ export interface IdxFixture {
   classes?: number
   /** @default false */
   gzip?: boolean
-  /** Between `images` and `idx3`. @default '-' */
+  /** The separator between `images` and `idx3`. @default '-' */
   separator?: '-' | '.'
   /** @default 1 */
   seed?: number | string
 }
 
 /**
- * Writes a folder in MNIST's naming. The pictures are easy to learn: noise with a bright bar whose place tells the class (sample i has class i mod classes).
+ * Writes a folder with MNIST's file names. The images are easy to learn: each is noise with a bright bar whose position depends on the
+ * class. Sample i has class i mod `classes`.
  *
  * @returns the folder
  */
@@ -51,7 +52,7 @@ export async function writeIdxFolder(folder: string, fixture: IdxFixture = {}): 
   const rng = createRng(seed)
   const [height, width] = size
   await mkdir(folder, { recursive: true })
-  for (const [half, count] of [
+  for (const [split, count] of [
     ['train', train],
     ['t10k', test]
   ] as const) {
@@ -65,13 +66,13 @@ export async function writeIdxFolder(folder: string, fixture: IdxFixture = {}): 
     }
     const save = (name: string, bytes: Buffer): Promise<void> =>
       writeFile(path.join(folder, gzip ? `${name}.gz` : name), gzip ? gzipSync(bytes) : bytes)
-    await save(`${half}-images${separator}idx3-ubyte`, idxBytes([count, height, width], images))
-    await save(`${half}-labels${separator}idx1-ubyte`, idxBytes([count], labels))
+    await save(`${split}-images${separator}idx3-ubyte`, idxBytes([count, height, width], images))
+    await save(`${split}-labels${separator}idx1-ubyte`, idxBytes([count], labels))
   }
   return folder
 }
 
-/** Writes a folder in the form of CIFAR-10's binary version, `perFile` random pictures a file. @returns the folder */
+/** Writes a folder in the binary CIFAR-10 format, with `perFile` random images per file, and returns the folder. */
 export async function writeCifarFolder(folder: string, perFile = 12, seed: number | string = 1): Promise<string> {
   const rng = createRng(seed)
   await mkdir(folder, { recursive: true })

@@ -4,11 +4,11 @@ import { mkdir, symlink } from 'node:fs/promises'
 import path from 'node:path'
 import t from 'tap'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { FASHION_MNIST_DEBIAN, findFashionMnist } from '../../datasets/fashion-mnist.ts'
+import { FASHION_MNIST_DEBIAN, findFashionMnist } from '../../datasets/formats/fashion-mnist.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { writeIdxFolder } from './fixtures.ts'
 
-const outside = /lies outside this node's data roots/
+const outside = /is outside this node's data roots/
 
 t.test('a folder under a data root opens, by absolute and by relative path', async t => {
   const root = t.testdir()
@@ -20,7 +20,7 @@ t.test('a folder under a data root opens, by absolute and by relative path', asy
   }
 })
 
-t.test('a path that leads out of the data roots is refused, however it does so', async t => {
+t.test('a path that leads outside the data roots is rejected in every form', async t => {
   const base = t.testdir({ root: { inner: {} }, 'root-2': {} })
   const root = path.join(base, 'root')
   await writeIdxFolder(path.join(base, 'secret'))
@@ -65,11 +65,11 @@ t.test('links that stay inside the data roots are followed, and a root may itsel
   }
 })
 
-t.test('an absent folder, file or root says what was looked for and what to do', async t => {
+t.test('a missing folder, file or root is reported with the path and a fix', async t => {
   const base = t.testdir({ empty: {}, file: 'text' })
   await t.rejects(openDataset(`idx:${base}/none`), NotFoundError)
-  await t.rejects(openDataset(`idx:${base}/none`), { message: /there is no folder '.*none': it would be .*; check the path/ })
-  await t.rejects(openDataset('idx:none', { dataRoots: [base] }), { message: /looked for in the data roots/ })
+  await t.rejects(openDataset(`idx:${base}/none`), { message: /there is no folder '.*none': the path resolves to .*; check the path/ })
+  await t.rejects(openDataset('idx:none', { dataRoots: [base] }), { message: /searched the data roots/ })
   await t.rejects(openDataset(`idx:${base}/file/x`), NotFoundError)
   await t.rejects(openDataset(`idx:${base}/file`), { name: 'InvalidParametersError', message: /'.*file' is not a folder/ })
   await t.rejects(openDataset(`idx:${base}/empty`), {
@@ -80,14 +80,14 @@ t.test('an absent folder, file or root says what was looked for and what to do',
   await t.rejects(openDataset('idx:none', { dataRoots: [path.join(base, 'absent-root')] }), NotFoundError)
 })
 
-t.test('what is no regular file is refused and never waited for', async t => {
+t.test('anything but a regular file is rejected without blocking', async t => {
   const base = t.testdir({ folder: { 'train-images-idx3-ubyte': {} }, pipe: {} })
   await t.rejects(openDataset(`idx:${base}/folder`), { name: 'InvalidParametersError', message: /is not a regular file/ })
   execFileSync('mkfifo', [path.join(base, 'pipe/train-images-idx3-ubyte')])
   await t.rejects(openDataset(`idx:${base}/pipe`), { name: 'InvalidParametersError', message: /is not a regular file/ })
 })
 
-t.test('a folder given with odd characters is shown on one line', async t => {
+t.test('a folder name with control characters is shown on one line', async t => {
   await t.rejects(openDataset('idx:/no\nsuch\u001b[31m'), { message: /^there is no folder '\/no\ufffdsuch\ufffd\[31m'\P{C}*$/u })
 })
 
@@ -98,7 +98,7 @@ t.test('fashion-mnist', async t => {
     else process.env['GRADMESH_FASHION_MNIST'] = saved
   })
 
-  t.test('is found where the environment says', async t => {
+  t.test('is found through the environment variable', async t => {
     const folder = await writeIdxFolder(path.join(t.testdir(), 'fashion'), { gzip: true })
     process.env['GRADMESH_FASHION_MNIST'] = folder
     const dataset = await openDataset('fashion-mnist', { dataRoots: [] })

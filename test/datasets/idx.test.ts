@@ -5,7 +5,7 @@ import { gzipSync } from 'node:zlib'
 import fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
-import { readIdx } from '../../datasets/idx.ts'
+import { readIdx } from '../../datasets/formats/idx.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { idxBytes, writeIdxFolder } from './fixtures.ts'
 
@@ -21,7 +21,7 @@ async function read(bytes: Uint8Array, rank: number, signal?: AbortSignal) {
   await writeFile(name, bytes)
   const handle = await open(name)
   try {
-    return await readIdx({ handle, size: bytes.length, shown: 'FILE' }, rank, createHash('sha256'), signal)
+    return await readIdx({ handle, size: bytes.length, displayName: 'FILE' }, rank, createHash('sha256'), signal)
   } finally {
     await handle.close()
   }
@@ -32,7 +32,7 @@ const array = fc.tuple(fc.integer({ min: 1, max: 20 }), fc.integer({ min: 1, max
   return fc.record({ dims: fc.constant(dims), data: fc.uint8Array({ minLength: size, maxLength: size }), zip: fc.boolean() })
 })
 
-t.test('what is written is read, plain and gzip', async () => {
+t.test('written arrays are read back, plain and gzip', async () => {
   await fc.assert(
     fc.asyncProperty(array, async ({ dims, data, zip }) => {
       const bytes = idxBytes(dims, data)
@@ -43,7 +43,7 @@ t.test('what is written is read, plain and gzip', async () => {
   )
 })
 
-t.test('a file cut anywhere is refused with one line, plain and gzip', async t => {
+t.test('a file truncated at any point is rejected with a one-line error, plain and gzip', async t => {
   await fc.assert(
     fc.asyncProperty(array, fc.double({ min: 0, max: 0.999, noNaN: true }), async ({ dims, data, zip }, part) => {
       const bytes = zip ? gzipSync(idxBytes(dims, data)) : idxBytes(dims, data)
@@ -55,7 +55,7 @@ t.test('a file cut anywhere is refused with one line, plain and gzip', async t =
   )
 })
 
-t.test('any bytes are read or refused with an error of the closed set', async t => {
+t.test('arbitrary bytes are either read or rejected with a GradmeshError', async t => {
   const header = fc.tuple(
     fc.constantFrom(0, 0, 0, 31),
     fc.constantFrom(0, 0, 0, 139),
@@ -75,7 +75,7 @@ t.test('any bytes are read or refused with an error of the closed set', async t 
   )
 })
 
-t.test('a byte flipped in a gzip file is noticed, or means nothing', async t => {
+t.test('a flipped byte in a gzip file is detected or has no effect', async t => {
   const bytes = idxBytes(
     [50, 10, 10],
     Uint8Array.from({ length: 5000 }, (_, i) => (i * i) >> 3)
@@ -83,11 +83,11 @@ t.test('a byte flipped in a gzip file is noticed, or means nothing', async t => 
   await fc.assert(
     fc.asyncProperty(fc.nat(), fc.integer({ min: 1, max: 255 }), async (at, flip) => {
       const zipped = gzipSync(bytes)
-      // the ten bytes of gzip's own header hold a time and flags that need not matter
+      // Skip the ten-byte gzip header, whose timestamp and flags may not affect the result.
       const i = 10 + (at % (zipped.length - 10))
       zipped[i] = zipped[i]! ^ flip
       const found = await read(zipped, 3).catch(error => error)
-      // the last byte of a deflate stream may have bits to spare
+      // The last byte of a deflate stream may have unused bits.
       if (found instanceof Error) t.ok(found instanceof GradmeshError, String(found))
       else t.equal(Buffer.compare(found.data, bytes.subarray(16)), 0, String(i))
     }),
@@ -95,7 +95,7 @@ t.test('a byte flipped in a gzip file is noticed, or means nothing', async t => 
   )
 })
 
-t.test('each kind of damage is named, with the figures', async t => {
+t.test('each kind of damage has its own message, with the sizes involved', async t => {
   const good = idxBytes([4, 3, 3], new Uint8Array(36))
   const with_ = (at: number, value: number): Buffer => {
     const bytes = Buffer.from(good)
@@ -103,23 +103,23 @@ t.test('each kind of damage is named, with the figures', async t => {
     return bytes
   }
   const cases: [Uint8Array, RegExp][] = [
-    [Buffer.from('this is no IDX file'), /^FILE: is no IDX file: it starts with 0x74686973/],
-    [new Uint8Array(0), /^FILE: is no IDX file, it has 0 bytes/],
+    [Buffer.from('this is no IDX file'), /^FILE: is not an IDX file: it starts with 0x74686973/],
+    [new Uint8Array(0), /^FILE: is not an IDX file: it has only 0 bytes/],
     [with_(2, 13), /holds values of IDX type 0x0d; only 0x08/],
-    [with_(3, 1), /has 1 dimensions where 3 are expected; it looks like a file of labels/],
+    [with_(3, 1), /has 1 dimensions where 3 are expected; it looks like a label file/],
     [with_(3, 4), /has 4 dimensions where 3 are expected/],
-    [with_(7, 0), /is empty, its header says 0 × 3 × 3/],
+    [with_(7, 0), /is empty: its header declares 0 × 3 × 3/],
     [good.subarray(0, 9), /is truncated: expected 16 bytes of header, found 9/],
     [good.subarray(0, 50), /is truncated: expected 52 bytes, found 50/],
-    [Buffer.concat([good, Buffer.alloc(1)]), /holds more than the 52 bytes its header claims/],
+    [Buffer.concat([good, Buffer.alloc(1)]), /contains more than the 52 bytes its header declares/],
     [gzipSync(good).subarray(0, 25), /is truncated/],
-    [gzipSync(good).subarray(0, -3), /is truncated: its gzip data lacks its end; copy it again/],
+    [gzipSync(good).subarray(0, -3), /is truncated: its gzip data ends unexpectedly; copy it again/],
     [gzipSync(good.subarray(0, 50)), /is truncated: expected 52 bytes, found 50/],
-    [gzipSync(Buffer.concat([good, Buffer.alloc(1)])), /holds more than the 52 bytes its header claims/],
+    [gzipSync(Buffer.concat([good, Buffer.alloc(1)])), /contains more than the 52 bytes its header declares/],
     [Buffer.from([0x1f, 0x8b, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]), /its gzip data is damaged/]
   ]
   for (const [bytes, message] of cases) await t.rejects(read(bytes, 3), { name: 'MalformedError', message }, String(message))
-  await t.rejects(read(good, 1), { message: /it looks like a file of images in the place of labels/ })
+  await t.rejects(read(good, 1), { message: /it looks like an image file, not a label file/ })
 })
 
 t.test('a header that claims more than the file can hold allocates nothing', async t => {
@@ -142,19 +142,19 @@ t.test('a header that claims more than the file can hold allocates nothing', asy
   t.ok(process.memoryUsage().arrayBuffers - before < 256 * 1024 * 1024, 'each claims 1.5 GB or more')
 })
 
-t.test('a gzip bomb is left where its header’s claim ends', async t => {
+t.test('decompression of a gzip bomb stops at the size that its header declares', async t => {
   // 64 MiB of zeros behind a header that claims 9 bytes
   const bomb = gzipSync(idxBytes([1, 3, 3], new Uint8Array(64 * 1024 * 1024)))
-  await t.rejects(read(bomb, 3), { name: 'MalformedError', message: /holds more than the 25 bytes its header claims/ })
+  await t.rejects(read(bomb, 3), { name: 'MalformedError', message: /contains more than the 25 bytes its header declares/ })
 })
 
-t.test('a file that is as large as it claims, but too large to keep, is refused', async t => {
+t.test('a valid file that is too large for memory is rejected', async t => {
   const name = path.join(folder, 'sparse')
   await writeFile(name, idxBytes([2 ** 24 - 1, 28, 28], new Uint8Array(0)))
   const size = 16 + (2 ** 24 - 1) * 784
   await truncate(name, size)
   const handle = await open(name)
-  await t.rejects(readIdx({ handle, size, shown: 'FILE' }, 3, createHash('sha256')), TooLargeError)
+  await t.rejects(readIdx({ handle, size, displayName: 'FILE' }, 3, createHash('sha256')), TooLargeError)
   await handle.close()
 })
 
@@ -163,7 +163,7 @@ t.test('reading can be aborted', async t => {
   await t.rejects(openDataset('idx:anything', { signal: AbortSignal.abort() }), AbortedError)
 })
 
-t.test('a folder is read in each of its spellings to the same samples', async t => {
+t.test('all file name variants give the same samples', async t => {
   const fingerprints = new Set<string>()
   for (const gzip of [false, true]) {
     for (const separator of ['-', '.'] as const) {
@@ -197,20 +197,20 @@ t.test('samples are scaled by 1/256 and carry their labels', async t => {
     [255, 128, 64, 32, 0, 1, 2, 3]
   )
   t.strictSame([...labels], [9, 7])
-  t.throws(() => train.read([3], into, labels), { name: 'InvalidParametersError', message: /no sample 3: ids go from 0 to 2/ })
+  t.throws(() => train.read([3], into, labels), { name: 'InvalidParametersError', message: /no sample 3: ids range from 0 to 2/ })
   for (const id of [-1, 0.5, Number.NaN]) t.throws(() => train.read([id], into, labels), { name: 'InvalidParametersError' })
   t.throws(() => train.read([0, 1, 2], into, labels), {
-    message: /3 samples need room for 12 floats and 3 labels; the targets hold 8 and 2/
+    message: /3 samples need space for 12 floats and 3 labels; the buffers hold 8 and 2/
   })
 })
 
-t.test('files of a folder that do not go together are refused', async t => {
+t.test('inconsistent files in a folder are rejected', async t => {
   const at = await writeIdxFolder(path.join(folder, 'mixed'))
   const labels = path.join(at, 'train-labels-idx1-ubyte')
   await writeFile(labels, idxBytes([59], new Uint8Array(59)))
   await t.rejects(openDataset(`idx:${at}`), {
     name: 'MalformedError',
-    message: /train-labels-idx1-ubyte: has 59 labels for the 60 pictures of/
+    message: /train-labels-idx1-ubyte: has 59 labels for the 60 images of/
   })
 
   const wrong = new Uint8Array(60)
@@ -218,7 +218,7 @@ t.test('files of a folder that do not go together are refused', async t => {
   await writeFile(labels, idxBytes([60], wrong))
   await t.rejects(openDataset(`idx:${at}`), {
     name: 'MalformedError',
-    message: /train-labels-idx1-ubyte: label 41 is 10, out of the range 0 to 9/
+    message: /train-labels-idx1-ubyte: label 41 is 10, outside the range 0 to 9/
   })
   t.equal((await openDataset(`idx:${at}?classes=11`)).classes, 11)
 
@@ -226,6 +226,6 @@ t.test('files of a folder that do not go together are refused', async t => {
   await writeFile(path.join(at, 't10k-images-idx3-ubyte'), idxBytes([20, 27, 28], new Uint8Array(20 * 27 * 28)))
   await t.rejects(openDataset(`idx:${at}`), {
     name: 'MalformedError',
-    message: /t10k-images-idx3-ubyte: its pictures are 27 × 28, those of .* 28 × 28/
+    message: /t10k-images-idx3-ubyte: its images are 27 × 28, but those of .* are 28 × 28/
   })
 })

@@ -4,7 +4,7 @@ import sharp from 'sharp'
 import t from 'tap'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 
-/** An image of one colour. */
+/** A single-colour image. */
 const image = (r: number, g: number, b: number, width = 3) =>
   sharp({ create: { width, height: 2, channels: 3, background: { r, g, b } } })
     .png()
@@ -12,7 +12,7 @@ const image = (r: number, g: number, b: number, width = 3) =>
 
 const range = (n: number) => Array.from({ length: n }, (_, i) => i)
 
-/** First byte of each channel, and the class, of a sample. */
+/** The first byte of each channel of a sample, followed by its class. */
 function first({ shape, scaling, train }: Dataset, id: number): number[] {
   const plane = shape[1]! * shape[2]!
   const [into, labels] = [new Float32Array(shape[0]! * plane), new Int32Array(1)]
@@ -21,23 +21,23 @@ function first({ shape, scaling, train }: Dataset, id: number): number[] {
   return [...bytes, labels[0]!]
 }
 
-t.test('a folder a class, split for testing or not', async t => {
+t.test('one folder per class is read, with or without a test split', async t => {
   const [red, blue] = [await image(200, 10, 20), await image(5, 6, 250, 6)]
   const many = Object.fromEntries(range(10).map(i => [`${i}.png`, red]))
   const whole = await openDataset(`images:${t.testdir({ ant: many, bee: { 'x.png': blue, 'notes.md': '' } })}?height=4&width=5`)
   t.match(whole, { shape: [3, 4, 5], classes: 2, train: { count: 10 }, test: { count: 1 } })
   const samples = range(10).map(id => first(whole, id).join())
   t.strictSame(samples.sort(), [...new Array(9).fill('200,10,20,0'), '5,6,250,1'])
-  const half = () => ({ ant: { 'a.png': red }, bee: { 'b.png': red } })
-  const apart = t.testdir({ train: half(), val: half(), other: { ant: { 'a.png': red } } })
+  const split = () => ({ ant: { 'a.png': red }, bee: { 'b.png': red } })
+  const apart = t.testdir({ train: split(), val: split(), other: { ant: { 'a.png': red } } })
   t.match(await openDataset(`images:${apart}`), { shape: [3, 2, 3], train: { count: 2 }, test: { count: 2 } })
-  await t.rejects(openDataset(`images:${apart}/train,${apart}/other`), { message: /other' has other classes.*: 'bee' is in one of them/ })
+  await t.rejects(openDataset(`images:${apart}/train,${apart}/other`), { message: /other' and .* have different classes.*: 'bee' is in only one of them/ })
 })
 
-t.test('folders that are no classes are refused or passed over', async t => {
+t.test('folders that are not classes are rejected or ignored', async t => {
   const grey = await image(9, 9, 9)
-  const half = () => ({ ant: { 'a.png': grey, '.ipynb_checkpoints': { 'a.png': 'no image' } }, bee: { 'b.png': grey }, '.cache': {} })
-  const parts = t.testdir({ testing: half(), training: half() })
+  const split = () => ({ ant: { 'a.png': grey, '.ipynb_checkpoints': { 'a.png': 'no image' } }, bee: { 'b.png': grey }, '.cache': {} })
+  const parts = t.testdir({ testing: split(), training: split() })
   await t.rejects(openDataset(`images:${parts}`), {
     exitCode: 2,
     message: `write images:${join(parts, 'training')},${join(parts, 'testing')}`
@@ -48,10 +48,10 @@ t.test('folders that are no classes are refused or passed over', async t => {
   await t.rejects(openDataset(`images:${parts}/training,${parts}/testing`), { exitCode: 2, message: /bee' has no image to train on/ })
 })
 
-t.test('the first samples of folders are of all classes, held out or not', async t => {
+t.test('the first samples of a class folder dataset cover all classes, with or without validation', async t => {
   const grey = await image(9, 9, 9)
-  const half = () => Object.fromEntries(['ant', 'bee'].map(name => [name, Object.fromEntries(range(8).map(i => [`${i}.png`, grey]))]))
-  const folder = t.testdir({ train: half(), val: half() })
+  const split = () => Object.fromEntries(['ant', 'bee'].map(name => [name, Object.fromEntries(range(8).map(i => [`${i}.png`, grey]))]))
+  const folder = t.testdir({ train: split(), val: split() })
   for (const uri of [`images:${folder}?channels=1`, `images:${folder}?channels=1&validation=2`]) {
     const { test } = await openDataset(uri)
     const labels = new Int32Array(6)
@@ -60,7 +60,7 @@ t.test('the first samples of folders are of all classes, held out or not', async
   }
 })
 
-t.test('a digest says where training ends', async t => {
+t.test('the digest depends on where the training split ends', async t => {
   const folder = t.testdir({ 'one.txt': 'a.png 0', 'two.txt': 'a.png 0\na.png 0' })
   writeFileSync(join(folder, 'a.png'), await image(9, 9, 9))
   const digest = async (train: string, test: string) =>
@@ -68,10 +68,10 @@ t.test('a digest says where training ends', async t => {
   t.not(await digest('one', 'two'), await digest('two', 'one'))
 })
 
-t.test('lists as Caffe has them, blue first or grey', async t => {
+t.test("list files in Caffe's format are read, in BGR order or as greyscale", async t => {
   const folder = t.testdir({
     list: { 'train.txt': 'pictures/a b.png 7\n\npictures/c.png 0\n', 'test.txt': 'pictures/c.png 1' },
-    pictures: {}
+    images: {}
   })
   writeFileSync(join(folder, 'pictures', 'a b.png'), await image(200, 10, 20))
   writeFileSync(join(folder, 'pictures', 'c.png'), await image(90, 90, 90))
@@ -95,11 +95,11 @@ t.test('lists as Caffe has them, blue first or grey', async t => {
   )
   await t.rejects(openDataset(lists, { dataRoots: [join(folder, 'list')] }), { message: /'pictures\/a b\.png', the first image/ })
   writeFileSync(join(folder, 'pictures', 'c.png'), await image(90, 90, 90, 9))
-  await t.rejects(openDataset(lists), { message: /c\.png: is 3×2×9 and the first image 3×2×3; give \?height=H&width=W/ })
+  await t.rejects(openDataset(lists), { message: /c\.png: is 3×2×9, but the first image is 3×2×3; add \?height=H&width=W/ })
   writeFileSync(join(folder, 'pictures', 'c.png'), 'no image')
-  await t.rejects(openDataset(lists), { exitCode: 2, message: /c\.png: is no image that can be read/ })
+  await t.rejects(openDataset(lists), { exitCode: 2, message: /c\.png: cannot be decoded as an image/ })
   for (const line of ['pictures/c.png', '7', 'pictures/c.png 1234567890', `a${' '.repeat(1e6)}x`]) {
     writeFileSync(join(folder, 'list', 'test.txt'), `${line}\n`)
-    await t.rejects(openDataset(lists), { exitCode: 2, message: /test\.txt:1: a line is the path of an image and its class/ })
+    await t.rejects(openDataset(lists), { exitCode: 2, message: /test\.txt:1: expected an image path followed by a class number/ })
   }
 })

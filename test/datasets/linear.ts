@@ -1,9 +1,9 @@
 import { type Dataset, type Split, sampleOrder } from '../../datasets/index.ts'
 
-/** How long and how fast to train. */
+/** The training schedule. */
 export interface LinearTraining {
   epochs: number
-  /** Falls to a tenth over the epochs. */
+  /** The initial learning rate, which decays to one tenth over the epochs. */
   rate: number
 }
 
@@ -11,9 +11,9 @@ const BATCH = 32
 const MOMENTUM = 0.9
 
 /**
- * Trains softmax regression by SGD with momentum, from zero weights, to near convergence.
+ * Trains softmax regression almost to convergence, using SGD with momentum from zero weights.
  *
- * @returns the shares of training and of test samples it gets right
+ * @returns the accuracy on the training split and on the test split
  */
 export async function linearAccuracy(dataset: Dataset, { epochs, rate }: LinearTraining): Promise<{ train: number; test: number }> {
   const model = new Linear(

@@ -1,4 +1,4 @@
-// The databases were written by liblmdb 0.9.24 (mdb_load), in two transactions: sample i holds the bytes i, i + 1, … and the label i mod 3.
+// The databases were written by liblmdb 0.9.24 (mdb_load) in two transactions. Sample i has the bytes i, i + 1, … and the label i mod 3.
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -6,7 +6,7 @@ import { gunzipSync } from 'node:zlib'
 import sharp from 'sharp'
 import t, { type Test } from 'tap'
 import { createRng, GradmeshError } from '../../common/index.ts'
-import { readDatum } from '../../datasets/datum.ts'
+import { readDatum } from '../../datasets/formats/datum.ts'
 import { openDataset } from '../../datasets/index.ts'
 
 const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
@@ -28,7 +28,7 @@ async function folder(t: Test, train: Uint8Array, test: Uint8Array): Promise<str
   return made
 }
 
-t.test("Caffe's databases are read in the order of their keys, small samples and large ones", async t => {
+t.test('Caffe databases are read in key order, with small and large samples', async t => {
   for (const [name, count, shape] of [
     ['grey', 200, [1, 4, 4]],
     ['colour', 9, [3, 32, 32]]
@@ -59,14 +59,14 @@ t.test("Caffe's databases are read in the order of their keys, small samples and
   }
 })
 
-t.test('what is damaged is named, and never holds anyone up', async t => {
+t.test('a damaged database is reported by name and never hangs', async t => {
   const sound = await database('grey')
   const good = await database('colour')
   const refused = async (train: Uint8Array, message: RegExp) =>
     await t.rejects(openDataset(`lmdb:${await folder(t, train, sound)}`), { exitCode: 2, message })
-  await refused(good, /x_test_lmdb.*samples are 1×4×4, those of .*x_train_lmdb.* 3×32×32/)
+  await refused(good, /x_test_lmdb.*samples are 1×4×4, but those of .*x_train_lmdb.* 3×32×32/)
   await refused(sound.subarray(0, 9000), /x_train_lmdb.data\.mdb: is truncated/)
-  await refused(Buffer.alloc(10_000), /is no LMDB database/)
+  await refused(Buffer.alloc(10_000), /is not a 64-bit LMDB database/)
   const rng = createRng(seed)
   const made = await folder(t, sound, sound)
   for (let i = 0; i < 60; i++) {
@@ -81,16 +81,16 @@ t.test('what is damaged is named, and never holds anyone up', async t => {
   }
 })
 
-t.test('a folder that lacks a half, and samples that are not bytes, are refused with what to do', async t => {
+t.test('a folder with a missing split, and samples that are not bytes, are rejected with a clear message', async t => {
   const made = await folder(t, await database('grey'), await database('grey'))
   await rm(join(made, 'x_test_lmdb'), { recursive: true })
   await t.rejects(openDataset(`lmdb:${made}`), { exitCode: 2, message: /no folder with test or val in its name; .*mnist_train_lmdb/ })
   const datum = (...bytes: number[]) => readDatum(Uint8Array.from([8, 1, 16, 1, 24, 2, 34, 2, 7, 9, ...bytes]), 'it')
   t.match(datum(40, 5), { shape: [1, 1, 2], data: Uint8Array.of(7, 9), label: 5, encoded: false })
   t.match(datum(56, 1), { encoded: true })
-  t.throws(() => datum(53, 0, 0, 0, 0), { message: /made of floats/ })
-  t.throws(() => datum(16, 3), { message: /2 bytes for 1×3×2/ })
-  t.throws(() => datum(42, 200), { message: /cut off/ })
+  t.throws(() => datum(53, 0, 0, 0, 0), { message: /contains float data/ })
+  t.throws(() => datum(16, 3), { message: /2 bytes, which does not match its shape 1×3×2/ })
+  t.throws(() => datum(42, 200), { message: /truncated/ })
 })
 
 /** A database of one leaf, whose values are Datums. */
@@ -118,7 +118,7 @@ function leaf(datums: Uint8Array[]): Uint8Array {
   return bytes
 }
 
-/** As `convert_imageset --encoded` writes it: no size, the picture's file, its class. */
+/** A Datum as `convert_imageset --encoded` writes it, with the image file and the class but no size. */
 async function encoded(pixels: number[], channels: 1 | 3, label: number): Promise<Uint8Array> {
   const raw = { width: 2, height: pixels.length / 2 / channels, channels }
   const image = sharp(Uint8Array.from(pixels), { raw })
@@ -126,7 +126,7 @@ async function encoded(pixels: number[], channels: 1 | 3, label: number): Promis
   return Uint8Array.from([34, (png.length & 127) | 128, png.length >> 7, ...png, 40, label, 56, 1])
 }
 
-t.test('compressed pictures are decoded, blue first and grey where they are, in memory and on the disk', async t => {
+t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', async t => {
   const colours = [
     [1, 2, 3, 4, 5, 6],
     [7, 8, 9, 10, 11, 12]
@@ -157,7 +157,7 @@ t.test('compressed pictures are decoded, blue first and grey where they are, in 
     await data.close?.()
   }
   const grey = leaf([await encoded([5, 6, 7, 8], 1, 0)])
-  // One that is not compressed beside it: 1×2×2, the same bytes.
+  // The other split has the same 1×2×2 pixels, but is not encoded.
   const plain = leaf([Uint8Array.of(8, 1, 16, 2, 24, 2, 34, 4, 5, 6, 7, 8, 40, 0)])
   const mixed = await openDataset(`lmdb:${await folder(t, plain, grey)}`, { cache, storedFrom: 0 })
   const [a, b] = [mixed.train, mixed.test].map(split => {
@@ -176,6 +176,6 @@ t.test('compressed pictures are decoded, blue first and grey where they are, in 
   await mixed.close?.()
   await t.rejects(openDataset(`lmdb:${await folder(t, leaf([Uint8Array.of(34, 1, 7, 40, 0, 56, 1)]), grey)}`), {
     name: 'MalformedError',
-    message: /x_train_lmdb.data\.mdb: sample 0: is no image that can be read/
+    message: /x_train_lmdb.data\.mdb: sample 0: cannot be decoded as an image/
   })
 })

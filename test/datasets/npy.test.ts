@@ -7,7 +7,7 @@ type Files = Record<string, Buffer>
 const open = (t: Test, files: Files) => openDataset(`npy:${t.testdir(files)}`)
 const both = (x: Buffer, y: Buffer): Files => ({ 'x_train.npy': x, 'y_train.npy': y, 'x_test.npy': x, 'y_test.npy': y })
 
-t.test('arrays of NumPy with classes, of whatever type', async t => {
+t.test('NumPy arrays with class labels are read, whatever their dtype', async t => {
   const x = [1.5, 2, 3, 4, 5, 6]
   for (const made of [Float32Array.from(x), Float64Array.from(x)]) {
     const { shape, classes, positions, targets, train } = await open(t, both(npy([3, 2], made), npy([3], BigInt64Array.of(0n, 4n, -1n))))
@@ -20,7 +20,7 @@ t.test('arrays of NumPy with classes, of whatever type', async t => {
   t.match(bytes, { shape: [1, 1, 2], classes: 2 })
 })
 
-t.test('labels of floats are targets, bit by bit', async t => {
+t.test('float labels are regression targets and keep their exact bits', async t => {
   const y = Float32Array.of(0.1, -2.5, 1e-9, 3)
   const data = await open(t, both(npy([2], Int32Array.of(1, 2)), npy([2, 2], y)))
   t.match(data, { shape: [1], classes: 2, positions: 2, targets: true, fingerprint: { targets: true, positions: 2 } })
@@ -29,18 +29,18 @@ t.test('labels of floats are targets, bit by bit', async t => {
   t.strictSame(new Float32Array(labels.buffer), y)
 })
 
-t.test('what is no such array is refused by its file', async t => {
+t.test('an invalid array is rejected with its file name', async t => {
   const good = npy([2], Int32Array.of(1, 2))
   const wrong: [Files, RegExp][] = [
     [{ 'x_train.npy': good }, /has no y_train\.npy; an npy: folder holds/],
-    [both(good.subarray(0, -1), good), /x_train\.npy: is truncated or damaged: \[2\] takes 136 bytes, and it has 135/],
-    [both(Buffer.from('PK'), good), /x_train\.npy: is no \.npy file/],
+    [both(good.subarray(0, -1), good), /x_train\.npy: is truncated or damaged: shape \[2\] needs 136 bytes, but the file has 135/],
+    [both(Buffer.from('PK'), good), /x_train\.npy: is not a \.npy file/],
     [
       both(Buffer.from(good.toString('latin1').replace('<i4', '>i4'), 'latin1'), good),
-      /x_train\.npy: holds no plain numbers.*'int64' for classes/
+      /x_train\.npy: has an unsupported dtype.*'int64'\) for class labels/
     ],
-    [both(Buffer.from(good.toString('latin1').replace('False', 'True '), 'latin1'), good), /x_train\.npy: lies column by column/],
-    [both(good, npy([1], Int32Array.of(1))), /y_train\.npy: \[1\] has no label for each of the 2 samples/]
+    [both(Buffer.from(good.toString('latin1').replace('False', 'True '), 'latin1'), good), /x_train\.npy: is in column-major/],
+    [both(good, npy([1], Int32Array.of(1))), /y_train\.npy: \[1\] does not have a label for each of the 2 samples/]
   ]
   for (const [files, message] of wrong) await t.rejects(open(t, files), { exitCode: 2, message })
 })

@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import fc from 'fast-check'
 import t from 'tap'
 import { InvalidParametersError } from '../../common/index.ts'
-import { epochRanges, rangePositions, sampleOrder, stepSlice, stepsPerEpoch } from '../../datasets/index.ts'
+import { sampleOrder, stepSlice, stepsPerEpoch } from '../../datasets/index.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
@@ -30,7 +30,7 @@ t.test('an order is the same on every machine', async t => {
   )
 })
 
-t.test('an order over nonsense is refused', async t => {
+t.test('an invalid count or epoch is rejected', async t => {
   for (const count of [-1, 1.5, Number.NaN, 2 ** 31]) t.throws(() => sampleOrder(count, 1, 0), InvalidParametersError)
   for (const epoch of [-1, 0.5, Number.NaN]) t.throws(() => sampleOrder(10, 1, epoch), InvalidParametersError)
 })
@@ -42,7 +42,7 @@ const step = fc.record({
   globalBatch: fc.option(fc.integer({ min: 1, max: 300 }), { nil: undefined })
 })
 
-t.test('the slices of all ranks are what one trainer with the whole batch takes', async () => {
+t.test('the slices of all ranks together equal the batch of a single trainer', async () => {
   fc.assert(
     fc.property(step, ({ count, world, batch, globalBatch }) => {
       let position = 0
@@ -67,7 +67,7 @@ t.test('the slices of all ranks are what one trainer with the whole batch takes'
   )
 })
 
-t.test('a whole step gives each rank its batch; a last one is split evenly and nothing is dropped', async t => {
+t.test('a full step gives each rank its batch, and a final partial step is divided evenly without dropping samples', async t => {
   const of = (rank: number, position: number) => stepSlice({ count: 130, position, world: 4, rank, batch: 32 })
   t.strictSame(of(0, 0), { start: 0, end: 32, total: 128 })
   t.strictSame(of(3, 0), { start: 96, end: 128, total: 128 })
@@ -78,7 +78,7 @@ t.test('a whole step gives each rank its batch; a last one is split evenly and n
   t.strictSame(of(3, 130), { start: 130, end: 130, total: 0 }, 'at the end there is nothing left')
 })
 
-t.test('a step that cannot be is refused', async t => {
+t.test('invalid step arguments are rejected', async t => {
   const good = { count: 100, position: 0, world: 2, rank: 0, batch: 10 }
   for (const bad of [
     { count: -1 },
@@ -94,23 +94,6 @@ t.test('a step that cannot be is refused', async t => {
   ]) {
     t.throws(() => stepSlice({ ...good, ...bad }), InvalidParametersError, JSON.stringify(bad))
   }
-  t.doesNotThrow(() => stepSlice({ ...good, batch: 0, globalBatch: 8 }), 'with a global batch the one of a rank is not looked at')
+  t.doesNotThrow(() => stepSlice({ ...good, batch: 0, globalBatch: 8 }), 'the batch size per rank is ignored if a global batch size is set')
 })
 
-t.test('ranges cover an epoch once', async t => {
-  fc.assert(
-    fc.property(fc.nat(5000), fc.integer({ min: 1, max: 700 }), (count, size) => {
-      let at = 0
-      for (let i = 0; i < epochRanges(count, size); i++) {
-        const { start, end } = rangePositions(count, size, i)
-        if (start !== at || end <= start || end - start > size) return false
-        at = end
-      }
-      return at === count
-    }),
-    { seed }
-  )
-  t.throws(() => epochRanges(10, 0), InvalidParametersError)
-  t.throws(() => rangePositions(10, 5, 2), InvalidParametersError)
-  t.throws(() => rangePositions(10, 5, -1), InvalidParametersError)
-})

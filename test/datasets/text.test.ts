@@ -3,8 +3,8 @@ import { tmpdir } from 'node:os'
 import path from 'node:path'
 import fc from 'fast-check'
 import t from 'tap'
-import { FABLES_ALPHABET, fable } from '../../datasets/fables.ts'
-import { createBatchReader, openDataset } from '../../datasets/index.ts'
+import { openDataset } from '../../datasets/index.ts'
+import { FABLES_ALPHABET, fable } from '../../datasets/synthetic/fables.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
@@ -18,7 +18,7 @@ function file(name: string, content: string | Uint8Array): string {
   return at
 }
 
-t.test('a text becomes windows without gap or overlap, each label the character after its own', async t => {
+t.test('a text is cut into consecutive windows, and each label is the next character', async t => {
   await fc.assert(
     fc.asyncProperty(fc.string({ unit: 'binary', minLength: 60, maxLength: 300 }), fc.integer({ min: 2, max: 9 }), async (text, length) => {
       const characters = [...text.replace(/\p{Cs}|^\ufeff/gu, 'x')]
@@ -49,7 +49,7 @@ t.test('a text becomes windows without gap or overlap, each label the character 
   )
 })
 
-t.test('a fingerprint tells texts and lengths apart', async t => {
+t.test('the fingerprint depends on the text and the sample length', async t => {
   const text = 'the quick brown fox jumps over the lazy dog. '.repeat(20)
   const digest = async (content: string, length = 16) =>
     (await openDataset(`text:${file('a.txt', content)}?length=${length}`)).fingerprint.digest
@@ -63,12 +63,12 @@ t.test('a fingerprint tells texts and lengths apart', async t => {
   await t.rejects(openDataset('text:b.txt', { dataRoots }), { message: /there is no file 'b\.txt'/ })
 })
 
-t.test('texts that cannot be read are refused by name', async t => {
+t.test('invalid text files are rejected with their name', async t => {
   const wrong = (uri: string, message: RegExp, options = {}) => t.rejects(openDataset(uri, options), { message, exitCode: 2 }, uri)
-  await wrong('text', /lacks the file: write text:FILE/)
+  await wrong('text', /is missing the file: write text:FILE/)
   await wrong(`text:${base}/none.txt`, /there is no file 'none\.txt'/)
   await wrong(`text:${file('short.txt', 'abc')}`, /short\.txt has 3 characters, too few for samples of 64/)
-  await wrong(`text:${file('same.txt', 'a'.repeat(500))}`, /one character over and over/)
+  await wrong(`text:${file('same.txt', 'a'.repeat(500))}`, /only one distinct character/)
   await wrong(`text:${file('latin.txt', Uint8Array.of(0x61, 0xe4, 0x62))}`, /latin\.txt: not UTF-8/)
   await wrong(`text:${file('cut.txt', Uint8Array.of(0x61, 0xe2, 0x82))}`, /cut\.txt: not UTF-8/)
   await wrong(`text:${base}`, /not a regular file/)
@@ -77,7 +77,7 @@ t.test('texts that cannot be read are refused by name', async t => {
   await wrong(`text:${base}/a.txt`, /outside this node's data roots/, { dataRoots: [path.join(base, 'root')] })
 })
 
-t.test('fables depend on their seed and number alone, and stay within their alphabet', async t => {
+t.test('fables depend only on their seed and id, and use only their alphabet', async t => {
   for (let id = 0; id < 200; id++) {
     const text = fable(seed, id, 400)
     t.equal(fable(seed, id, 400), text)
@@ -87,8 +87,9 @@ t.test('fables depend on their seed and number alone, and stay within their alph
   const set = await openDataset('fables?train=50&test=10&length=32')
   t.strictSame(set.shape, [32])
   t.equal(set.classes, FABLES_ALPHABET.length)
-  const { data, labels } = createBatchReader(set.train, set.shape, set.positions).read(Uint32Array.from([3, 7]), 0, 2)
-  t.equal(labels.length, 64)
+  const [data, labels] = [new Float32Array(64), new Int32Array(64)]
+  set.train.read([3, 7], data, labels)
+  t.equal(set.positions, 32)
   t.strictSame([...data.slice(1, 32)], [...labels.slice(0, 31)])
   t.ok(data.every(token => token < set.classes))
 })

@@ -8,13 +8,13 @@ const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
 
 const forms = new Map<string, UriForm>([
-  ['drawn', { parameters: { train: { min: 1, max: 100 }, test: { min: 0, max: 9 } } }],
+  ['synthetic', { parameters: { train: { min: 1, max: 100 }, test: { min: 0, max: 9 } } }],
   ['folder', { path: 'DIR', parameters: { classes: { min: 1, max: 256 } } }]
 ])
 
-t.test('a URI is taken apart and put together again', async t => {
-  t.strictSame(parseUri('drawn', forms), { name: 'drawn', path: undefined, parameters: new Map() })
-  t.strictSame(parseUri('drawn?test=3&train=7', forms).parameters, new Map(Object.entries({ test: 3, train: 7 })))
+t.test('a URI can be parsed and formatted again', async t => {
+  t.strictSame(parseUri('synthetic', forms), { name: 'synthetic', path: undefined, parameters: new Map() })
+  t.strictSame(parseUri('synthetic?test=3&train=7', forms).parameters, new Map(Object.entries({ test: 3, train: 7 })))
   t.strictSame(parseUri('folder:/a b/c:d', forms).path, '/a b/c:d', 'a path may hold colons and spaces')
   t.strictSame(parseUri('folder:x?classes=26', forms), { name: 'folder', path: 'x', parameters: new Map([['classes', 26]]) })
   fc.assert(
@@ -26,24 +26,24 @@ t.test('a URI is taken apart and put together again', async t => {
   )
 })
 
-t.test('a wrong URI gets one line that says what would be right', async t => {
+t.test('an invalid URI gets a one-line error with the valid choices', async t => {
   const cases: [string, RegExp][] = [
-    ['nothing', /there is no data set 'nothing'; choose one of drawn, folder:DIR/],
-    ['', /there is no data set/],
-    ['__proto__', /there is no data set/],
-    ['drawn?size=3', /unknown parameter 'size'.*known are train, test/],
-    ['drawn?toString=3', /unknown parameter/],
-    ['drawn?train=0', /'train'.*integer from 1 to 100/],
-    ['drawn?train=101', /'train'.*integer from 1 to 100/],
-    ['drawn?train=-5', /'train'/],
-    ['drawn?train=1e1', /'train'/],
-    ['drawn?train=', /'train'/],
-    ['drawn?train', /'train'/],
-    ['drawn?', /unknown parameter/],
-    ['drawn?train=1&train=2', /'train' is given twice/],
-    ['drawn:/tmp', /'drawn' takes no folder/],
-    ['folder', /lacks the folder: write folder:DIR/],
-    ['folder:', /lacks the folder/],
+    ['nothing', /unknown dataset 'nothing'; choose one of synthetic, folder:DIR/],
+    ['', /unknown dataset/],
+    ['__proto__', /unknown dataset/],
+    ['synthetic?size=3', /unknown parameter 'size'.*valid parameters are train, test/],
+    ['synthetic?toString=3', /unknown parameter/],
+    ['synthetic?train=0', /'train'.*integer from 1 to 100/],
+    ['synthetic?train=101', /'train'.*integer from 1 to 100/],
+    ['synthetic?train=-5', /'train'/],
+    ['synthetic?train=1e1', /'train'/],
+    ['synthetic?train=', /'train'/],
+    ['synthetic?train', /'train'/],
+    ['synthetic?', /unknown parameter/],
+    ['synthetic?train=1&train=2', /'train' is given twice/],
+    ['synthetic:/tmp', /'synthetic' takes no folder/],
+    ['folder', /is missing the folder: write folder:DIR/],
+    ['folder:', /is missing the folder/],
     ['folder:a\0b', /null character/],
     ['x'.repeat(5000), /at most 4096 characters/]
   ]
@@ -53,7 +53,7 @@ t.test('a wrong URI gets one line that says what would be right', async t => {
   }
 })
 
-t.test('any text opens a data set or throws an error of the closed set with one line', async t => {
+t.test('an arbitrary string is rejected with a one-line GradmeshError', async t => {
   const names = datasetNames
     .map(name => name.split(':')[0]!)
     .filter(name => name !== 'digits' && name !== 'shapes32' && name !== 'fashion-mnist')

@@ -1,27 +1,24 @@
 import { createHash } from 'node:crypto'
 import path from 'node:path'
-import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../common/index.ts'
-import { findFolder, openFirst, type SourceFile } from './files.ts'
-import { createPace, type Pace } from './pace.ts'
-import { checkId } from './splits.ts'
-import type { Dataset, OpenOptions, Split } from './types.ts'
-import { type DatasetUri, formatUri } from './uri.ts'
+import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
+import { createPace, type Pace } from '../pace.ts'
+import { checkId } from '../splits.ts'
+import { findFolder, openFirst, type SourceFile } from '../storage/files.ts'
+import type { Dataset, OpenOptions, Split } from '../types.ts'
+import { type DatasetUri, formatUri } from '../uri.ts'
 
-/** Characters of a sample when the URI names no number. */
+/** The number of characters per sample if the URI does not specify it. */
 export const DEFAULT_LENGTH = 64
 export const LENGTHS = { min: 2, max: 4096 }
-/** Largest text, bytes. */
+/** The size limit for a text file. */
 const MAX_BYTES = 256 * 1024 * 1024
-/** Different characters that a text may have. */
+/** The maximum number of distinct characters in a text. */
 const MAX_VOCABULARY = 65_535
 const CHUNK = 256 * 1024
-/** The last of so many parts of a text is for testing. */
+/** The last 1 / TEST_PART of a text is the test split. */
 const TEST_PART = 10
 
-/**
- * Windows of a sequence of tokens: a sample is `length` tokens, one after another without gap or overlap, and its labels are the token
- * that follows each.
- */
+/** Cuts a token sequence into consecutive, non-overlapping samples of `length` tokens. The label of each token is the next token. */
 export function windows(tokens: Uint16Array, length: number): Split {
   const count = Math.max(0, Math.floor((tokens.length - 1) / length))
   return tokenSplit(count, length, (id, into) => {
@@ -29,7 +26,11 @@ export function windows(tokens: Uint16Array, length: number): Split {
   })
 }
 
-/** Samples of tokens. @param write - the `length` + 1 tokens of a sample, of which the last one is a label only */
+/**
+ * Creates a split of token sequences.
+ *
+ * @param write - writes the `length` + 1 tokens of a sample; the last token is used only as a label
+ */
 export function tokenSplit(count: number, length: number, write: (id: number, into: Uint16Array) => void): Split {
   const sample = new Uint16Array(length + 1)
   return {
@@ -38,7 +39,8 @@ export function tokenSplit(count: number, length: number, write: (id: number, in
       const n = ids.length * length
       if (into.length < n || labels.length < n) {
         throw new InvalidParametersError(
-          `${ids.length} samples of ${length} tokens need room for ${n} floats and labels; the targets hold ${into.length} and ${labels.length}`
+          `${ids.length} samples of ${length} tokens need space for ${n} floats and labels; ` +
+            `the buffers hold ${into.length} and ${labels.length}`
         )
       }
       for (let i = 0; i < ids.length; i++) {
@@ -53,10 +55,10 @@ export function tokenSplit(count: number, length: number, write: (id: number, in
 }
 
 /**
- * A text file in UTF-8 as samples for a model of the next character. Its characters, in the order of their code points, are the classes; the
- * last tenth is for testing.
+ * Opens a UTF-8 text file for next-character prediction. The classes are its distinct characters in code point order, and the last tenth of
+ * the text is the test split.
  *
- * @throws NotFoundError, InvalidParametersError, MalformedError, TooLargeError naming the file
+ * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the file name
  */
 export async function openText(uri: DatasetUri, options: OpenOptions): Promise<Dataset> {
   const given = uri.path!
@@ -64,16 +66,18 @@ export async function openText(uri: DatasetUri, options: OpenOptions): Promise<D
   const name = path.basename(given)
   const folder = await findFolder(path.dirname(given), options.dataRoots, name)
   const file = await openFirst(folder, [name])
-  if (file === undefined) throw new NotFoundError(`there is no file '${name}' in '${folder.shown}'; check the path`)
+  if (file === undefined) throw new NotFoundError(`there is no file '${name}' in '${folder.displayName}'; check the path`)
   try {
     const { tokens, vocabulary, digest } = await readText(file, length, options)
     const cut = tokens.length - Math.max(Math.floor(tokens.length / TEST_PART), Math.min(length + 1, tokens.length))
     const train = windows(tokens.subarray(0, cut), length)
     const test = windows(tokens.subarray(cut), length)
     if (train.count === 0 || test.count === 0) {
-      throw new MalformedError(`${file.shown} has ${tokens.length} characters, too few for samples of ${length}; make ?length= smaller`)
+      throw new MalformedError(
+        `${file.displayName} has ${tokens.length} characters, too few for samples of ${length}; make ?length= smaller`
+      )
     }
-    if (vocabulary < 2) throw new MalformedError(`${file.shown} holds one character over and over; there is nothing to learn`)
+    if (vocabulary < 2) throw new MalformedError(`${file.displayName} contains only one distinct character; there is nothing to learn`)
     const shape = [length]
     return {
       uri: formatUri({ ...uri, parameters: new Map([['length', length]]) }),
@@ -94,8 +98,9 @@ async function readText(
   length: number,
   { signal, onProgress }: OpenOptions
 ): Promise<{ tokens: Uint16Array; vocabulary: number; digest: string }> {
-  if (file.size > MAX_BYTES) throw new TooLargeError(`${file.shown} has ${file.size} bytes; a text has at most ${MAX_BYTES}`)
-  const pace = createPace(`reading ${file.shown}`, signal)
+  if (file.size > MAX_BYTES)
+    throw new TooLargeError(`${file.displayName} has ${file.size} bytes; the limit for a text file is ${MAX_BYTES}`)
+  const pace = createPace(`reading ${file.displayName}`, signal)
   const hash = createHash('sha256').update(`text 1 ${length};`)
   const decoder = new TextDecoder('utf-8', { fatal: true })
   const tokens = new Uint16Array(file.size)
@@ -107,7 +112,7 @@ async function readText(
       let token = seen.get(character)
       if (token === undefined) {
         token = seen.size
-        if (token === MAX_VOCABULARY) throw new TooLargeError(`${file.shown} has more than ${MAX_VOCABULARY} different characters`)
+        if (token === MAX_VOCABULARY) throw new TooLargeError(`${file.displayName} has more than ${MAX_VOCABULARY} different characters`)
         seen.set(character, token)
       }
       tokens[count++] = token
@@ -116,7 +121,7 @@ async function readText(
   const buffer = new Uint8Array(CHUNK)
   while (read < file.size) {
     const { bytesRead } = await file.handle.read(buffer, 0, Math.min(CHUNK, file.size - read), read)
-    if (bytesRead === 0) throw new MalformedError(`${file.shown} ended while it was read, after ${read} bytes`)
+    if (bytesRead === 0) throw new MalformedError(`${file.displayName} ended while it was read, after ${read} bytes`)
     const chunk = buffer.subarray(0, bytesRead)
     hash.update(chunk)
     take(decode(decoder, chunk, true, file, read))
@@ -140,11 +145,11 @@ function decode(
   try {
     return decoder.decode(chunk, { stream })
   } catch (error) {
-    throw new MalformedError(`${file.shown}: not UTF-8 at or after byte ${at}; convert it`, { cause: error })
+    throw new MalformedError(`${file.displayName}: not UTF-8 at or after byte ${at}; convert it`, { cause: error })
   }
 }
 
-/** Numbers the characters anew, by code point. */
+/** Renumbers the tokens in code point order. */
 async function sortVocabulary(tokens: Uint16Array, seen: Map<string, number>, pace: Pace): Promise<void> {
   const order = [...seen.keys()].sort((a, b) => a.codePointAt(0)! - b.codePointAt(0)!)
   const rank = new Uint16Array(order.length)

@@ -1,20 +1,20 @@
 import { createHash } from 'node:crypto'
-import { createRng, type Rng } from '../common/index.ts'
-import { createPace } from './pace.ts'
-import { DEFAULT_LENGTH, tokenSplit } from './text.ts'
-import type { Dataset, OpenOptions, Split } from './types.ts'
-import { type DatasetUri, formatUri } from './uri.ts'
+import { createRng, type Rng } from '../../common/index.ts'
+import { DEFAULT_LENGTH, tokenSplit } from '../formats/text.ts'
+import { createPace } from '../pace.ts'
+import type { Dataset, OpenOptions, Split } from '../types.ts'
+import { type DatasetUri, formatUri } from '../uri.ts'
 
-/** The characters of fables; a token is a place in this list. */
+/** The vocabulary of the `fables` dataset. A token is an index into this string. */
 export const FABLES_ALPHABET = '\n !",-.?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz'
-/** Changes with every change of the text. */
+/** Increase this whenever the generated text changes. */
 const VERSION = 1
-/** A sample begins so many characters into its fable, at most. */
-const LEAD = 160
-/** Samples of each split that enter the digest. */
-const DIGESTED = 64
-/** First id of the test split: the two share no fable. */
-const TEST_IDS = 2 ** 32
+/** The upper bound for the random offset at which a sample starts in its fable, in characters. */
+const MAX_START_OFFSET = 160
+/** The number of samples from each split that are included in the digest. */
+const DIGEST_SAMPLES = 64
+/** The first id of the test split. It ensures that the splits never share a fable. */
+const FIRST_TEST_ID = 2 ** 32
 
 const names = [
   ['Anna', 'she', 'her'],
@@ -45,8 +45,8 @@ function pick<T>(rng: Rng, list: readonly T[]): T {
 }
 
 /**
- * A fable that depends on (seed, id) alone: short sentences whose words agree over some distance, so that a model of characters has spelling,
- * grammar, quotation marks and a hero's name and pronoun to learn, one after the other.
+ * Generates a fable that depends only on (seed, id). Its short sentences have long-range dependencies, so a character-level model can learn
+ * spelling, grammar, quotation marks, and the hero's name and pronoun, in that order.
  */
 export function fable(seed: number, id: number, characters: number): string {
   const rng = createRng(`fables/${seed}/${id}`)
@@ -76,7 +76,7 @@ export function fable(seed: number, id: number, characters: number): string {
 const codes = new Uint16Array(128)
 for (const [i, character] of [...FABLES_ALPHABET].entries()) codes[character.charCodeAt(0)] = i
 
-/** Opens drawn fables, samples of `length` characters each. */
+/** Opens the synthetic text dataset `fables`. Each sample has `length` characters. */
 export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signal }: OpenOptions): Promise<Dataset> {
   const train = uri.parameters.get('train') ?? 8000
   const test = uri.parameters.get('test') ?? 500
@@ -85,15 +85,15 @@ export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signa
   const parameters = new Map(Object.entries({ train, test, seed, length }))
   const canonical = formatUri({ name: uri.name, parameters })
   const hash = createHash('sha256').update(`${canonical} version ${VERSION};`)
-  const pace = createPace('drawing fables', signal)
+  const pace = createPace('generating fables', signal)
   const write = (id: number, into: Uint16Array) => {
-    const start = createRng(`fables/${seed}/${id}/start`).int(LEAD)
+    const start = createRng(`fables/${seed}/${id}/start`).int(MAX_START_OFFSET)
     const text = fable(seed, id, start + length + 1)
     for (let i = 0; i <= length; i++) into[i] = codes[text.charCodeAt(start + i)]!
   }
   const open = async (count: number, first: number): Promise<Split> => {
     const sample = new Uint16Array(length + 1)
-    for (let id = 0; id < Math.min(count, DIGESTED); id++) {
+    for (let id = 0; id < Math.min(count, DIGEST_SAMPLES); id++) {
       write(first + id, sample)
       hash.update(sample)
       if (pace.due()) await pace.rest()
@@ -108,7 +108,7 @@ export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signa
     classes,
     positions: length,
     train: await open(train, 0),
-    test: await open(test, TEST_IDS),
+    test: await open(test, FIRST_TEST_ID),
     fingerprint: { count: train, testCount: test, shape, classes, positions: length, digest: hash.digest('hex') }
   }
 }

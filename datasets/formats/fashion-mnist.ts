@@ -1,26 +1,30 @@
-import { NotFoundError } from '../common/index.ts'
-import { type Folder, findFolder, openFirst } from './files.ts'
+import { NotFoundError } from '../../common/index.ts'
+import { type Folder, findFolder, openFirst } from '../storage/files.ts'
+import type { Dataset, OpenOptions } from '../types.ts'
+import { printable } from '../uri.ts'
 import { openIdxFolder } from './idx-folder.ts'
-import type { Dataset, OpenOptions } from './types.ts'
-import { printable } from './uri.ts'
 
-/** Names the folder of Fashion-MNIST's four files. */
+/** The environment variable that specifies the folder with the four Fashion-MNIST files. */
 export const FASHION_MNIST_VARIABLE = 'GRADMESH_FASHION_MNIST'
-/** Where Debian's package puts them. */
+/** The folder where the Debian package installs the files. */
 export const FASHION_MNIST_DEBIAN = '/usr/share/datasets/fashion-mnist'
 
 /**
- * Fashion-MNIST (Xiao 2017, 1708.07747): 60,000 + 10,000 pictures of clothing, 28×28 grey, 10 classes. It is looked for in the folder that
- * GRADMESH_FASHION_MNIST names, in `fashion-mnist` under each data root, then where Debian's package puts it. The first and the last are
- * places of the machine's own, which no URI chooses, so they need not lie under a data root.
+ * Opens Fashion-MNIST (Xiao 2017, arXiv:1708.07747): 60,000 training and 10,000 test images of clothing, 28×28 greyscale, in 10 classes. If
+ * GRADMESH_FASHION_MNIST is set, that folder is used. Otherwise the search covers `fashion-mnist` under each data root, then the folder of
+ * the Debian package. A URI cannot choose the variable or the package folder, so those two may be outside the data roots.
  *
- * @throws NotFoundError that names the package to install
+ * @throws NotFoundError with the name of the package to install
  */
 export async function openFashionMnist(uri: string, options: OpenOptions): Promise<Dataset> {
   return openIdxFolder(uri, await findFashionMnist(options.dataRoots), 10, options)
 }
 
-/** The folder of its files. @param packaged - where the system's package would put them */
+/**
+ * Finds the folder that contains the Fashion-MNIST files.
+ *
+ * @param packaged - the folder where the system package would install them
+ */
 export async function findFashionMnist(dataRoots: string[] | undefined, packaged = FASHION_MNIST_DEBIAN): Promise<Folder> {
   const named = process.env[FASHION_MNIST_VARIABLE]
   if (named) return findNamed(named)
@@ -28,10 +32,11 @@ export async function findFashionMnist(dataRoots: string[] | undefined, packaged
   if (dataRoots !== undefined && dataRoots.length > 0) places.unshift(['fashion-mnist', dataRoots])
   for (const [place, roots] of places) {
     const folder = await findFolder(place, roots).catch(ignoreMissing)
-    if (folder !== undefined && (await holdsIt(folder))) return folder
+    if (folder !== undefined && (await hasTrainingImages(folder))) return folder
   }
   throw new NotFoundError(
-    `Fashion-MNIST is not on this machine: install it with 'apt-get install dataset-fashion-mnist', or set ${FASHION_MNIST_VARIABLE} to the folder of its IDX files`
+    "Fashion-MNIST is not on this machine: install it with 'apt-get install dataset-fashion-mnist', or set " +
+      `${FASHION_MNIST_VARIABLE} to the folder of its IDX files`
   )
 }
 
@@ -40,13 +45,13 @@ async function findNamed(named: string): Promise<Folder> {
     return await findFolder(named, undefined)
   } catch (error) {
     if (!(error instanceof NotFoundError)) throw error
-    throw new NotFoundError(`${FASHION_MNIST_VARIABLE} names '${printable(named)}', which does not exist; correct it or unset it`, {
+    throw new NotFoundError(`${FASHION_MNIST_VARIABLE} is set to '${printable(named)}', which does not exist; correct it or unset it`, {
       cause: error
     })
   }
 }
 
-async function holdsIt(folder: Folder): Promise<boolean> {
+async function hasTrainingImages(folder: Folder): Promise<boolean> {
   const file = await openFirst(
     folder,
     ['-', '.'].flatMap(s => [`train-images${s}idx3-ubyte`, `train-images${s}idx3-ubyte.gz`])

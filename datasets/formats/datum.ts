@@ -1,22 +1,22 @@
 import { BinaryReader } from '@bufbuild/protobuf/wire'
-import { MalformedError } from '../common/index.ts'
+import { MalformedError } from '../../common/index.ts'
 
-/** A sample as Caffe keeps it in a database. */
+/** A sample as Caffe stores it in a database. */
 export interface Datum {
-  /** [channels, height, width]; 0 where a compressed picture does not say it. */
+  /** `[channels, height, width]`. A dimension is 0 if an encoded image does not specify it. */
   shape: number[]
-  /** Channel by channel, row by row; of a compressed picture its file. */
+  /** The pixels in CHW order, or the file contents of an encoded image. */
   data: Uint8Array
-  /** Whether it is compressed, as `convert_imageset --encoded` writes it. */
+  /** Whether the image is compressed, as written by `convert_imageset --encoded`. */
   encoded: boolean
   label: number
 }
 
 /**
- * Reads Caffe's message Datum: channels 1, height 2, width 3, data 4, label 5, float_data 6, encoded 7.
+ * Parses Caffe's Datum message. Its field numbers are: channels 1, height 2, width 3, data 4, label 5, float_data 6, encoded 7.
  *
- * @param where - what messages call it
- * @throws MalformedError for what is none, or is made of floats
+ * @param where - the name of the sample in error messages
+ * @throws MalformedError if the bytes are not a Datum, or if it contains float data
  */
 export function readDatum(bytes: Uint8Array, where: string): Datum {
   const fail = (why: string): never => {
@@ -43,12 +43,13 @@ export function readDatum(bytes: Uint8Array, where: string): Datum {
       }
     }
   } catch {
-    fail('is no Datum of Caffe’s, or is cut off')
+    fail('is truncated or not a Caffe Datum')
   }
   const { data, label, encoded, floats } = found
-  if (floats) fail('is made of floats; only bytes are read')
+  if (floats) fail('contains float data; only byte data is supported')
   if (encoded !== 0) return { shape, data, label, encoded: true }
   const size = shape.reduce((a, b) => a * b, 1)
-  if (size === 0 || shape.some(n => n < 0) || data.length !== size) fail(`has ${data.length} bytes for ${shape.join('×')}`)
+  if (size === 0 || shape.some(n => n < 0) || data.length !== size)
+    fail(`has ${data.length} bytes, which does not match its shape ${shape.join('×')}`)
   return { shape, data, label, encoded: false }
 }

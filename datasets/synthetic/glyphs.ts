@@ -1,12 +1,10 @@
-/**
- * A stroke: points `x, y` in the unit square, y down, joined by a smooth curve. A point given twice is a corner.
- */
+/** A list of `x, y` points in the unit square, with y pointing down, joined by a smooth curve. A repeated point marks a corner. */
 export type Stroke = readonly number[]
 
 /** One way of writing a digit. */
 export type Glyph = readonly Stroke[]
 
-/** The ways of writing each digit that `digits` chooses from; the digit is the index. */
+/** The glyphs that the `digits` dataset chooses from, indexed by digit. */
 export const digitGlyphs: readonly (readonly Glyph[])[] = [
   [
     [[0.52, 0.1, 0.3, 0.22, 0.21, 0.5, 0.3, 0.8, 0.5, 0.9, 0.71, 0.79, 0.79, 0.5, 0.7, 0.2, 0.5, 0.1]],

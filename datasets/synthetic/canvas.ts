@@ -1,6 +1,4 @@
-/**
- * A map of the plane: x' = xx·x + xy·y + x0, y' = yx·x + yy·y + y0.
- */
+/** An affine transform of the plane: x' = xx·x + xy·y + x0, y' = yx·x + yy·y + y0. */
 export interface Affine {
   xx: number
   xy: number
@@ -10,25 +8,28 @@ export interface Affine {
   y0: number
 }
 
-/** Ink on a square sheet, 0 none … 1 full. */
-export interface Sheet {
+/** A square canvas. Each pixel's ink coverage is between 0 and 1. */
+export interface Canvas {
   side: number
   ink: Float32Array
 }
 
-/** Turning by 2·atan(t) as `[cosine, sine]`: for small t an angle of 2t radians, and only + − × ÷, so the same bits everywhere. */
-export function turn(t: number): [number, number] {
+/**
+ * Returns `[cosine, sine]` for a rotation by 2·atan(t), which is about 2t radians for small t. It uses only + − × ÷, so the result is
+ * bit-identical on every platform.
+ */
+export function rotation(t: number): [number, number] {
   const n = 1 + t * t
   return [(1 - t * t) / n, (2 * t) / n]
 }
 
 /**
- * Draws a smooth curve through `points` (x, y pairs in pixels; a point given twice is a corner) with a round pen. Its width goes linearly from `width0` to
- * `width1` pixels; overlapping ink does not add up.
+ * Draws a smooth curve through `points` with a round pen. The points are x, y pairs in pixels, and a repeated point marks a corner. The pen
+ * width changes linearly from `width0` to `width1` pixels. Overlapping ink does not accumulate.
  *
  * @see Catmull & Rom 1974 for the curve
  */
-export function drawStroke(sheet: Sheet, points: Float64Array, length: number, width0: number, width1: number): void {
+export function drawStroke(canvas: Canvas, points: Float64Array, length: number, width0: number, width1: number): void {
   const n = length / 2
   for (let i = 0; i + 1 < n; i++) {
     const x1 = points[2 * i]!
@@ -36,7 +37,7 @@ export function drawStroke(sheet: Sheet, points: Float64Array, length: number, w
     const x2 = points[2 * i + 2]!
     const y2 = points[2 * i + 3]!
     if (x1 === x2 && y1 === y2) continue
-    // beyond an end or a corner the curve goes on as it came
+    // At an end point or a corner, the tangent is the direction of the segment itself.
     const before = i > 0 && !(points[2 * i - 2] === x1 && points[2 * i - 1] === y1)
     const after = i + 2 < n && !(points[2 * i + 4] === x2 && points[2 * i + 5] === y2)
     const tx1 = before ? (x2 - points[2 * i - 2]!) / 2 : x2 - x1
@@ -56,15 +57,15 @@ export function drawStroke(sheet: Sheet, points: Float64Array, length: number, w
       const g2 = t * t * u
       const x = h1 * x1 + h2 * x2 + g1 * tx1 - g2 * tx2
       const y = h1 * y1 + h2 * y2 + g1 * ty1 - g2 * ty2
-      drawSegment(sheet, px, py, x, y, width0 + ((width1 - width0) * (i + t)) / (n - 1))
+      drawSegment(canvas, px, py, x, y, width0 + ((width1 - width0) * (i + t)) / (n - 1))
       px = x
       py = y
     }
   }
 }
 
-/** Draws a straight line with round ends, its border softened over one pixel. */
-export function drawSegment({ side, ink }: Sheet, x1: number, y1: number, x2: number, y2: number, width: number): void {
+/** Draws a straight line with round ends, antialiased over one pixel. */
+export function drawSegment({ side, ink }: Canvas, x1: number, y1: number, x2: number, y2: number, width: number): void {
   const radius = width / 2 + 0.5
   const dx = x2 - x1
   const dy = y2 - y1
@@ -82,9 +83,9 @@ export function drawSegment({ side, ink }: Sheet, x1: number, y1: number, x2: nu
       else if (t > 1) t = 1
       const ex = x - x1 - t * dx
       const ey = y - y1 - t * dy
-      const far = ex * ex + ey * ey
-      if (far >= reach) continue
-      const cover = radius - Math.sqrt(far)
+      const distanceSquared = ex * ex + ey * ey
+      if (distanceSquared >= reach) continue
+      const cover = radius - Math.sqrt(distanceSquared)
       const at = y * side + x
       if (cover > ink[at]!) ink[at] = cover > 1 ? 1 : cover
     }

@@ -1,6 +1,6 @@
-import { createRng, type Rng, shuffle } from '../common/index.ts'
-import { drawSegment, type Sheet, turn } from './pen.ts'
-import type { Draw } from './splits.ts'
+import { createRng, type Rng, shuffle } from '../../common/index.ts'
+import type { SampleWriter } from '../splits.ts'
+import { type Canvas, drawSegment, rotation } from './canvas.ts'
 
 /** `[channels, height, width]` of `shapes32`. */
 export const SHAPES32_SHAPE = [3, 32, 32]
@@ -8,11 +8,12 @@ const SIDE = 32
 const PLANE = SIDE * SIDE
 
 /**
- * How far inside a figure of size `r` the point (u, v) lies, pixels; negative outside. The class of a picture is the index in {@link figures}.
+ * A signed distance function: how many pixels the point (u, v) is inside a shape of size `r`, or a negative value if it is outside. The
+ * class of an image is the index of its shape in {@link shapes}.
  */
-type Figure = (u: number, v: number, r: number) => number
+type Shape = (u: number, v: number, r: number) => number
 
-const figures: Figure[] = [
+const shapes: Shape[] = [
   // disc
   (u, v, r) => r - Math.sqrt(u * u + v * v),
   // ring
@@ -42,31 +43,33 @@ const figures: Figure[] = [
   }
 ]
 
-/** Figures from here on are textures: they fill a patch of the picture instead of standing in it. */
+/** Shapes from this index onwards are textures, which fill a patch of the image instead of forming a single object. */
 const FIRST_TEXTURE = 7
 
-/** What the classes of `shapes32` show, in order. */
+/** The class names of `shapes32`, in label order. */
 export const shapes32Classes = ['disc', 'ring', 'square', 'triangle', 'cross', 'star', 'crescent', 'stripes', 'checks', 'dots']
 
 /**
- * Draws coloured shapes and textures. Sample `id` depends on (seed, id) alone; in each block of ten ids every class comes once.
+ * Returns a generator of coloured shapes and textures. Sample `id` depends only on (seed, id). Each block of ten ids contains every class
+ * once.
  *
- * Colours say nothing about the class: the figure takes any that is brighter than the ground, which shades from one colour to another. The figure
- * is turned by up to 33° and may be mirrored, its size and place vary, strokes in another colour may cross it, and noise lies over all.
+ * Colour is independent of the class: the shape has any colour brighter than the background, which is a gradient between two colours. The
+ * shape is rotated by up to 33° and may be mirrored, and its size and position vary. Strokes of another colour may cross it, and noise is
+ * added to the whole image.
  */
-export function shapeDrawer(seed: number): Draw {
-  const clutter: Sheet = { side: SIDE, ink: new Float32Array(PLANE) }
-  const classes = new Uint8Array(figures.length)
+export function shapeGenerator(seed: number): SampleWriter {
+  const clutter: Canvas = { side: SIDE, ink: new Float32Array(PLANE) }
+  const classes = new Uint8Array(shapes.length)
   const colours = new Float64Array(12)
   let block = -1
   return (id, into, offset) => {
-    const at = Math.floor(id / figures.length)
+    const at = Math.floor(id / shapes.length)
     if (at !== block) {
       for (let i = 0; i < classes.length; i++) classes[i] = i
       shuffle(classes, createRng(`shapes32/${seed}/classes/${at}`))
       block = at
     }
-    const label = classes[id % figures.length]!
+    const label = classes[id % shapes.length]!
     const rng = createRng(`shapes32/${seed}/${id}`)
     pickColours(rng, colours)
     drawClutter(clutter, rng)
@@ -76,23 +79,23 @@ export function shapeDrawer(seed: number): Draw {
 }
 
 function paint(label: number, colours: Float64Array, clutter: Float32Array, rng: Rng, into: Uint8Array, offset: number): void {
-  const figure = figures[label]!
+  const shape = shapes[label]!
   const texture = label >= FIRST_TEXTURE
-  const [cos, sin] = turn(0.3 * (2 * rng.float() - 1))
+  const [cos, sin] = rotation(0.3 * (2 * rng.float() - 1))
   const flip = rng.float() < 0.5 ? -1 : 1
   const size = 7 + 5.5 * rng.float()
   const cx = (SIDE - 1) / 2 + (2 * rng.float() - 1) * 3.5
   const cy = (SIDE - 1) / 2 + (2 * rng.float() - 1) * 3.5
   const patch = 10 + 10 * rng.float()
   const noise = 10 + 40 * rng.float()
-  // the ground's shade along a direction, 0 … 1 over the picture
+  // The direction of the background gradient, which ranges from 0 to 1 across the image.
   const gx = (2 * rng.float() - 1) / SIDE
   const gy = (2 * rng.float() - 1) / SIDE
   for (let y = 0, i = 0; y < SIDE; y++) {
     for (let x = 0; x < SIDE; x++, i++) {
       const px = x - cx
       const py = y - cy
-      let inside = figure(flip * (cos * px + sin * py), cos * py - sin * px, size)
+      let inside = shape(flip * (cos * px + sin * py), cos * py - sin * px, size)
       if (texture) inside = Math.min(inside, patch - Math.sqrt(px * px + py * py))
       const cover = clamp(inside + 0.5, 1)
       const line = clutter[i]!
@@ -108,44 +111,42 @@ function paint(label: number, colours: Float64Array, clutter: Float32Array, rng:
   }
 }
 
-/**
- * Two colours of the ground, any one of the figure that is brighter than both by at least 120 in the sum over the channels, any one of the clutter.
- */
+/** Picks two background colours, a shape colour whose channel sum exceeds both of theirs by at least 120, and a colour for the clutter. */
 function pickColours(rng: Rng, colours: Float64Array): void {
-  let ground = 0
+  let background = 0
   let shaded = 0
-  let figure = 0
-  while (figure - Math.max(ground, shaded) < 120) {
-    ground = 0
+  let shape = 0
+  while (shape - Math.max(background, shaded) < 120) {
+    background = 0
     shaded = 0
-    figure = 0
+    shape = 0
     for (let c = 0; c < 3; c++) {
       colours[c] = 200 * rng.float()
       colours[3 + c] = clamp(colours[c]! + 120 * (rng.float() - 0.5), 255)
       colours[6 + c] = 255 * rng.float()
       colours[9 + c] = 255 * rng.float()
-      ground += colours[c]!
+      background += colours[c]!
       shaded += colours[3 + c]!
-      figure += colours[6 + c]!
+      shape += colours[6 + c]!
     }
   }
 }
 
-/** Up to two strokes across the picture. */
-function drawClutter(sheet: Sheet, rng: Rng): void {
-  sheet.ink.fill(0)
+/** Draws up to two strokes across the image. */
+function drawClutter(canvas: Canvas, rng: Rng): void {
+  canvas.ink.fill(0)
   for (let n = rng.int(3); n > 0; n--) {
     const x = rng.float() * SIDE
     const y = rng.float() * SIDE
-    drawSegment(sheet, x, y, x + 24 * (rng.float() - 0.5), y + 24 * (rng.float() - 0.5), 0.8 + 1.4 * rng.float())
+    drawSegment(canvas, x, y, x + 24 * (rng.float() - 0.5), y + 24 * (rng.float() - 0.5), 0.8 + 1.4 * rng.float())
   }
 }
 
-/** A star of five points: folded into one half of one point, whose border is a line from the tip (0, r) to the notch between points. */
+/** A five-pointed star. The plane is folded onto one half of one point, whose edge runs from the tip (0, r) to the notch. */
 function star(u: number, v: number, r: number): number {
   let x = Math.abs(u)
   let y = v
-  // mirror at the lines 36° and 72° from the tip's axis
+  // Reflect across the lines at 36° and 72° from the axis of the tip.
   const d1 = x * 0.8090169943749475 - y * 0.5877852522924731
   if (d1 > 0) {
     x -= 2 * d1 * 0.8090169943749475
@@ -157,7 +158,7 @@ function star(u: number, v: number, r: number): number {
     y += 2 * d2 * 0.5877852522924731
   }
   x = Math.abs(x)
-  // the notch lies at 36°, 0.42 of the way out
+  // The notch is at 36°, at 0.42 of the tip's radius.
   const tip = 1.1 * r
   const nx = 0.42 * tip * 0.5877852522924731
   const ny = 0.42 * tip * 0.8090169943749475
@@ -166,12 +167,12 @@ function star(u: number, v: number, r: number): number {
   return (ex * (y - tip) - ey * x < 0 ? 1 : -1) * (Math.abs(ex * (y - tip) - ey * x) / Math.sqrt(ex * ex + ey * ey))
 }
 
-/** Distance into the nearest band of a row of bands, one a `period`, half of it wide; negative between them. */
+/** Returns the signed distance into the nearest stripe. Stripes repeat every `period` and are half a period wide. */
 function band(u: number, period: number): number {
   return 0.25 * period - Math.abs(cell(u, period))
 }
 
-/** Distance from the middle of the cell of a grid. */
+/** Returns the signed distance from the centre of the nearest grid cell. */
 function cell(u: number, period: number): number {
   const at = u / period
   return (at - Math.floor(at) - 0.5) * period

@@ -1,45 +1,46 @@
-import { AbortedError, MalformedError } from '../common/index.ts'
-import type { SourceFile } from './files.ts'
+import { AbortedError, MalformedError } from '../../common/index.ts'
+import type { SourceFile } from '../storage/files.ts'
 
-/*
- * LMDB's file, read only, as its 64-bit versions write it on little-endian machines (mdb.c of liblmdb 0.9): two meta pages, of which the newer
- * one names the root of a B+tree; branch pages, leaf pages, and runs of overflow pages for values that do not fit a leaf.
+/**
+ * A read-only parser for LMDB files written on 64-bit little-endian machines (see mdb.c in liblmdb 0.9). A file starts with two meta pages,
+ * and the newer one points to the root of a B+tree. The tree consists of branch pages, leaf pages, and runs of overflow pages for values
+ * that do not fit in a leaf.
  */
 
 const MAGIC = 0xbeefc0de
 const VERSION = 1
-/** Bytes of a page's header. */
+/** The size of a page header in bytes. */
 const HEADER = 16
-/** Bytes read at once: values lie one behind the other where they were written in order. */
+/** The number of bytes per read. Reading ahead helps because values that were written in key order are adjacent. */
 const WINDOW = 1 << 16
 const MAX_DEPTH = 32
-/** Largest value, bytes: far more than a sample takes. */
+/** The size limit for a value in bytes, which is far more than a sample needs. */
 const MAX_VALUE = 64 * 1024 * 1024
 const BRANCH = 0x01
 const LEAF = 0x02
 const OVERFLOW = 0x04
 const META = 0x08
-/** Flag of a node whose value lies on overflow pages. */
+/** The flag of a node whose value is stored in overflow pages. */
 const BIG = 0x01
 
-/** A database in a file. */
+/** An open LMDB database. */
 export interface Lmdb {
-  /** Values there are. */
+  /** The number of values. */
   entries: number
-  /** All values, in the order of their keys; each is good until the next one is asked for. */
+  /** Yields all values in key order. Each value is valid only until the next one is requested. */
   values(): AsyncGenerator<LmdbValue>
 }
 
 export interface LmdbValue {
   bytes: Uint8Array
-  /** Where they lie in the file, one behind the other. */
+  /** The position of the value in the file, where its bytes are contiguous. */
   at: number
 }
 
 /**
- * Opens the main database of a `data.mdb`.
+ * Opens the main database of a `data.mdb` file.
  *
- * @throws MalformedError naming the file, here or while the values are read
+ * @throws MalformedError with the file name, either from this call or while the values are read
  */
 export async function openLmdb(file: SourceFile, signal?: AbortSignal): Promise<Lmdb> {
   const pages = new Pages(file, signal)
@@ -58,7 +59,7 @@ interface Meta {
 }
 
 class Pages {
-  /** Bytes a page. */
+  /** The page size in bytes. */
   size = 4096
   readonly #file: SourceFile
   readonly #signal: AbortSignal | undefined
@@ -72,12 +73,12 @@ class Pages {
 
   async meta(at: number): Promise<Meta> {
     const v = viewOf(await this.#bytes(at, 152))
-    if (v.getUint32(16, true) !== MAGIC || (v.getUint16(10, true) & META) === 0) this.#fail('is no LMDB database of a 64-bit machine')
+    if (v.getUint32(16, true) !== MAGIC || (v.getUint16(10, true) & META) === 0) this.#fail('is not a 64-bit LMDB database')
     const version = v.getUint32(20, true)
-    if (version !== VERSION) this.#fail(`has LMDB's format ${version}; only ${VERSION} is known`)
+    if (version !== VERSION) this.#fail(`has LMDB format version ${version}; only version ${VERSION} is supported`)
     const pageSize = v.getUint32(40, true)
-    if (pageSize < 256 || pageSize > 65536 || (pageSize & (pageSize - 1)) !== 0) this.#fail(`has pages of ${pageSize} bytes`)
-    if ((v.getUint16(92, true) & 0x04) !== 0) this.#fail('has several values a key, which no set of samples has')
+    if (pageSize < 256 || pageSize > 65536 || (pageSize & (pageSize - 1)) !== 0) this.#fail(`has an invalid page size of ${pageSize} bytes`)
+    if ((v.getUint16(92, true) & 0x04) !== 0) this.#fail('has several values per key (MDB_DUPSORT), which is not supported')
     const root = v.getBigUint64(128, true)
     const entries = Number(v.getBigUint64(120, true))
     return { pageSize, transaction: Number(v.getBigUint64(144, true)), root: root === 2n ** 64n - 1n ? undefined : Number(root), entries }
@@ -85,12 +86,12 @@ class Pages {
 
   async *values(root: number | undefined, entries: number): AsyncGenerator<LmdbValue> {
     let found = 0
-    // No page has two parents: a tree that visits more than there are goes in a circle.
+    // Each page has at most one parent, so visiting more pages than the file contains means that the tree has a cycle.
     let left = Math.ceil(this.#file.size / this.size)
     const open: { page: number; depth: number }[] = root === undefined ? [] : [{ page: root, depth: 1 }]
     while (open.length > 0) {
       const { page, depth } = open.pop()!
-      if (depth > MAX_DEPTH || left-- <= 0) this.#fail('goes in a circle')
+      if (depth > MAX_DEPTH || left-- <= 0) this.#fail('has a cycle in its page tree')
       const bytes = (await this.#bytes(page * this.size, this.size)).slice()
       const v = viewOf(bytes)
       const flags = v.getUint16(10, true)
@@ -102,16 +103,16 @@ class Pages {
         }
         continue
       }
-      if ((flags & LEAF) === 0) this.#fail(`has something else than a node of its tree on page ${page}`)
+      if ((flags & LEAF) === 0) this.#fail(`has neither a branch nor a leaf at page ${page}`)
       for (const at of nodes) {
-        if (++found > entries) this.#fail(`has more than the ${entries} values that it announces`)
+        if (++found > entries) this.#fail(`has more than the ${entries} values that its header declares`)
         yield await this.#value(bytes, v, at, page * this.size)
       }
     }
-    if (found !== entries) this.#fail(`has ${found} values and announces ${entries}`)
+    if (found !== entries) this.#fail(`has ${found} values, but its header declares ${entries}`)
   }
 
-  /** Places of the nodes of a page. */
+  /** Returns the offsets of the nodes in a page. */
   #nodes(v: DataView, page: number): number[] {
     const lower = v.getUint16(12, true)
     if (lower < HEADER || lower > this.size) this.#fail(`has a damaged page ${page}`)
@@ -120,30 +121,31 @@ class Pages {
     return places
   }
 
-  /** @param page - where the page of the node begins */
+  /** @param page - the position in the file of the page that contains the node */
   async #value(bytes: Uint8Array, v: DataView, at: number, page: number): Promise<LmdbValue> {
     const length = v.getUint16(at, true) + v.getUint16(at + 2, true) * 2 ** 16
     const start = at + 8 + v.getUint16(at + 6, true)
     if ((v.getUint16(at + 4, true) & BIG) === 0) {
-      if (start + length > this.size) this.#fail('has a value that leaves its page')
+      if (start + length > this.size) this.#fail('has a value that extends past the end of its page')
       return { bytes: bytes.subarray(start, start + length), at: page + start }
     }
-    if (start + 8 > this.size) this.#fail('has a value that leaves its page')
+    if (start + 8 > this.size) this.#fail('has a value that extends past the end of its page')
     const place = Number(v.getBigUint64(start, true)) * this.size
-    if (length > MAX_VALUE) this.#fail(`has a value of ${length} bytes; at most ${MAX_VALUE} are read`)
+    if (length > MAX_VALUE) this.#fail(`has a value of ${length} bytes; at most ${MAX_VALUE} are supported`)
     const value = await this.#bytes(place, HEADER + length)
-    if ((viewOf(value).getUint16(10, true) & OVERFLOW) === 0) this.#fail(`has no value where one is said to be, at byte ${place}`)
+    if ((viewOf(value).getUint16(10, true) & OVERFLOW) === 0)
+      this.#fail(`refers to a value at byte ${place}, but there is no overflow page there`)
     return { bytes: value.subarray(HEADER), at: place + HEADER }
   }
 
-  /** `length` bytes from `at`, good until the next call. */
+  /** Returns `length` bytes starting at `at`. They are valid only until the next call. */
   async #bytes(at: number, length: number): Promise<Uint8Array> {
-    const { handle, size, shown } = this.#file
+    const { handle, size, displayName } = this.#file
     if (!(at >= 0 && at + length <= size)) this.#fail(`is truncated: it has ${size} bytes and refers to byte ${at + length}`)
     if (at < this.#start || at + length > this.#start + this.#window.length) {
       const window = new Uint8Array(Math.min(size - at, Math.max(length, WINDOW)))
       for (let got = 0; got < window.length; ) {
-        if (this.#signal?.aborted) throw new AbortedError(`reading ${shown} was aborted`, { cause: this.#signal.reason })
+        if (this.#signal?.aborted) throw new AbortedError(`reading ${displayName} was aborted`, { cause: this.#signal.reason })
         const { bytesRead } = await handle.read(window, got, window.length - got, at + got)
         if (bytesRead === 0) this.#fail('became shorter while it was read')
         got += bytesRead
@@ -155,7 +157,7 @@ class Pages {
   }
 
   #fail(why: string): never {
-    throw new MalformedError(`${this.#file.shown}: ${why}`)
+    throw new MalformedError(`${this.#file.displayName}: ${why}`)
   }
 }
 

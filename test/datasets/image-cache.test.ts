@@ -10,16 +10,16 @@ const WRITTEN = new Date(1e12)
 
 const range = (n: number) => Array.from({ length: n }, (_, i) => i)
 
-/** All samples of both halves. */
+/** All samples of both splits. */
 function samples({ shape, train, test }: Dataset) {
-  return [train, test].map(half => {
-    const [into, labels] = [new Float32Array(half.count * shape.reduce((a, b) => a * b)), new Int32Array(half.count)]
-    half.read(range(half.count), into, labels)
+  return [train, test].map(split => {
+    const [into, labels] = [new Float32Array(split.count * shape.reduce((a, b) => a * b)), new Int32Array(split.count)]
+    split.read(range(split.count), into, labels)
     return { into, labels }
   })
 }
 
-/** Images and databases, and a folder for what is made of them. */
+/** Creates an image folder, two LMDB databases and a cache path. */
 async function sources(t: Test) {
   const folder = t.testdir({ images: { ant: {}, bee: {} }, databases: { train_lmdb: {}, test_lmdb: {} } })
   for (const i of range(24)) {
@@ -34,19 +34,19 @@ async function sources(t: Test) {
     utimesSync(file, WRITTEN, WRITTEN)
   }
   const bytes = gunzipSync(readFileSync(new URL('lmdb/colour.mdb.gz', import.meta.url)))
-  for (const half of ['train', 'test']) writeFileSync(join(folder, 'databases', `${half}_lmdb`, 'data.mdb'), bytes)
+  for (const split of ['train', 'test']) writeFileSync(join(folder, 'databases', `${split}_lmdb`, 'data.mdb'), bytes)
   const image = join(folder, 'images', 'bee', '1.png')
   return { images: `images:${folder}/images?height=3&width=5`, image, databases: `lmdb:${folder}/databases`, cache: join(folder, 'cache') }
 }
 
-/** Opens a data set for the time of a test, from the disk however small it is. */
+/** Opens a dataset for the duration of a test, and forces it to be read from disk. */
 async function stored(t: Test, uri: string, cache: string, options: OpenOptions = {}): Promise<Dataset> {
   const dataset = await openDataset(uri, { cache, storedFrom: 0, ...options })
   t.teardown(() => dataset.close?.())
   return dataset
 }
 
-t.test('pictures on the disk are those in memory', async t => {
+t.test('images read from disk equal those kept in memory', async t => {
   const { images, databases, cache } = await sources(t)
   for (const uri of [images, `${images}&validation=3`, databases, `${databases}?validation=3`]) {
     const memory = await openDataset(uri)
@@ -55,27 +55,27 @@ t.test('pictures on the disk are those in memory', async t => {
     t.strictSame(disk.fingerprint, memory.fingerprint)
     t.strictSame(disk.scaling, memory.scaling)
     t.strictSame(samples(disk), samples(memory))
-    t.equal((await openDataset(uri, { cache })).close, undefined, 'few pictures stay in memory')
+    t.equal((await openDataset(uri, { cache })).close, undefined, 'a small dataset stays in memory')
   }
   t.equal(readdirSync(cache).length, 2, 'one for the images, one for the databases')
 })
 
-t.test('pictures are read once, whoever wants them, until their files change', async t => {
+t.test('images are decoded once for all readers, until their files change', async t => {
   const { images, image, cache } = await sources(t)
   let readers = 0
   const onProgress = (done: number) => void (done === 1 && readers++)
   const [one, ...others] = await Promise.all(range(4).map(() => stored(t, images, cache, { onProgress })))
-  t.equal(readers, 2, 'each half by one')
+  t.equal(readers, 2, 'each split is decoded by one reader')
   for (const other of others) t.strictSame(samples(other), samples(one!))
   writeFileSync(image, Buffer.alloc(statSync(image).size))
   utimesSync(image, WRITTEN, WRITTEN)
-  t.strictSame((await stored(t, images, cache)).fingerprint, one!.fingerprint, 'later ones look at no picture')
+  t.strictSame((await stored(t, images, cache)).fingerprint, one!.fingerprint, 'later readers decode no image')
   utimesSync(image, WRITTEN, new Date(0))
-  await t.rejects(stored(t, images, cache), { message: /1\.png: is no image/ })
-  t.equal(readdirSync(cache).length, 1, 'what fails leaves nothing')
+  await t.rejects(stored(t, images, cache), { message: /1\.png: cannot be decoded as an image/ })
+  t.equal(readdirSync(cache).length, 1, 'a failed attempt leaves no file')
 })
 
-t.test('a file that is cut off or damaged is made anew', async t => {
+t.test('a truncated or damaged cache file is created again', async t => {
   const { images, databases } = await sources(t)
   for (const [i, uri] of [images, databases].entries()) {
     const cache = join(t.testdirName, `cache-${i}`)
@@ -93,11 +93,11 @@ t.test('a file that is cut off or damaged is made anew', async t => {
   }
 })
 
-t.test('who gives up leaves nothing, and another takes over', async t => {
+t.test('an aborted writer leaves no file, and another reader takes over', async t => {
   const { images, cache } = await sources(t)
   const abort = new AbortController()
   let second: Promise<Dataset> | undefined
-  // Whoever comes first makes the file: the other one starts once that is sure.
+  // The first reader creates the file, so start the second one only after the first has begun.
   const onProgress = () => {
     second ??= stored(t, images, cache)
     abort.abort()

@@ -1,31 +1,31 @@
 import type { Hash } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { createGunzip } from 'node:zlib'
-import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../common/index.ts'
-import type { SourceFile } from './files.ts'
+import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
+import type { SourceFile } from '../storage/files.ts'
 
-/** Bytes of one array that are read into memory at most. */
+/** The size limit for an array that is read into memory. */
 export const MAX_ARRAY_BYTES = 2 ** 32
-/** Bytes of one sample at most. */
+/** The size limit for one sample. */
 export const MAX_SAMPLE_BYTES = 2 ** 24
-/** No deflate stream expands more than this (zlib's own figure is 1032), so a header can be refused before anything is allocated. */
+/** The maximum expansion of a deflate stream, according to zlib. It lets us reject an impossible header before allocating memory. */
 const MAX_DEFLATE_RATIO = 1032
 const CHUNK = 128 * 1024
 
 /** An array of unsigned bytes as the IDX format stores it. */
 export interface IdxArray {
-  /** Samples first. */
+  /** The dimensions. The first one is the number of samples. */
   dims: number[]
   data: Uint8Array
 }
 
-/** Reads the header of an IDX file. @returns its dimensions, or undefined while `bytes` is still too short */
+/** Parses the header of an IDX file and returns its dimensions, or undefined if `bytes` does not contain the whole header yet. */
 export function parseIdxHeader(bytes: Uint8Array, rank: number, name: string): number[] | undefined {
   if (bytes.length >= 2 && (bytes[0] !== 0 || bytes[1] !== 0)) throw notIdx(name, bytes)
   if (bytes.length < 4) return undefined
   if (bytes[2] !== 8) {
     throw new MalformedError(
-      `${name}: holds values of IDX type 0x${bytes[2]!.toString(16).padStart(2, '0')}; only 0x08, unsigned bytes, is read`
+      `${name}: holds values of IDX type 0x${bytes[2]!.toString(16).padStart(2, '0')}; only 0x08, unsigned bytes, is supported`
     )
   }
   if (bytes[3] !== rank)
@@ -33,19 +33,19 @@ export function parseIdxHeader(bytes: Uint8Array, rank: number, name: string): n
   if (bytes.length < headerBytes(rank)) return undefined
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
   const dims = Array.from({ length: rank }, (_, i) => view.getUint32(4 + 4 * i))
-  if (dims.includes(0)) throw new MalformedError(`${name}: is empty, its header says ${dims.join(' × ')}`)
+  if (dims.includes(0)) throw new MalformedError(`${name}: is empty: its header declares ${dims.join(' × ')}`)
   const sample = dims.slice(1).reduce((a, b) => a * b, 1)
-  if (sample > MAX_SAMPLE_BYTES) throw new TooLargeError(`${name}: a sample of ${sample} bytes is over the limit of ${MAX_SAMPLE_BYTES}`)
+  if (sample > MAX_SAMPLE_BYTES) throw new TooLargeError(`${name}: a sample of ${sample} bytes exceeds the limit of ${MAX_SAMPLE_BYTES}`)
   return dims
 }
 
 /**
- * Reads an IDX array of unsigned bytes, plain or gzip (told apart by their first bytes). Nothing is allocated before the header's claim was
- * compared with what the file can hold, and nothing is decompressed beyond that claim.
+ * Reads an IDX array of unsigned bytes. Gzip compression is detected from the first bytes. The size declared in the header is checked
+ * against the file size before any memory is allocated, and decompression stops at the declared size.
  *
- * @param rank - dimensions it must have
- * @param hash - fed with the array's dimensions and bytes
- * @throws MalformedError that names the file and what is wrong with it
+ * @param rank - the required number of dimensions
+ * @param hash - updated with the array's dimensions and bytes
+ * @throws MalformedError with the file name and the problem
  */
 export async function readIdx(file: SourceFile, rank: number, hash: Hash, signal?: AbortSignal): Promise<IdxArray> {
   const start = new Uint8Array(2)
@@ -60,7 +60,7 @@ export async function readIdx(file: SourceFile, rank: number, hash: Hash, signal
     if (zipped) await pipeline(source, createGunzip({ chunkSize: CHUNK }), consume, { signal })
     else await pipeline(source, consume, { signal })
   } catch (error) {
-    if (signal?.aborted) throw new AbortedError(`reading ${file.shown} was aborted`, { cause: error })
+    if (signal?.aborted) throw new AbortedError(`reading ${file.displayName} was aborted`, { cause: error })
     throw error instanceof GradmeshError ? error : reader.explain(error)
   }
   return reader.finish()
@@ -73,7 +73,7 @@ class IdxReader {
   readonly #hash: Hash
   #header = new Uint8Array(0)
   #array: IdxArray | undefined
-  /** Bytes after the header. */
+  /** The number of bytes received after the header. */
   #filled = 0
 
   constructor(file: SourceFile, rank: number, zipped: boolean, hash: Hash) {
@@ -87,7 +87,7 @@ class IdxReader {
     if (this.#array === undefined) {
       const missing = headerBytes(this.#rank) - this.#header.length
       this.#header = Buffer.concat([this.#header, chunk.subarray(0, missing)])
-      const dims = parseIdxHeader(this.#header, this.#rank, this.#file.shown)
+      const dims = parseIdxHeader(this.#header, this.#rank, this.#file.displayName)
       if (dims === undefined) return
       this.#array = { dims, data: this.#allocate(dims) }
       this.#hash.update(`${dims.join('x')};`)
@@ -96,7 +96,7 @@ class IdxReader {
     const { data } = this.#array
     if (this.#filled + chunk.length > data.length) {
       throw new MalformedError(
-        `${this.#file.shown}: holds more than the ${this.#expected()} bytes its header claims; it is damaged or no IDX file`
+        `${this.#file.displayName}: contains more than the ${this.#expected()} bytes its header declares; it is damaged or not an IDX file`
       )
     }
     data.set(chunk, this.#filled)
@@ -105,39 +105,41 @@ class IdxReader {
   }
 
   finish(): IdxArray {
-    const { shown } = this.#file
+    const { displayName } = this.#file
     if (this.#array === undefined) {
-      if (this.#header.length < 2) throw new MalformedError(`${shown}: is no IDX file, it has ${this.#header.length} bytes`)
-      throw new MalformedError(`${shown}: is truncated: expected ${headerBytes(this.#rank)} bytes of header, found ${this.#header.length}`)
+      if (this.#header.length < 2) throw new MalformedError(`${displayName}: is not an IDX file: it has only ${this.#header.length} bytes`)
+      throw new MalformedError(
+        `${displayName}: is truncated: expected ${headerBytes(this.#rank)} bytes of header, found ${this.#header.length}`
+      )
     }
     if (this.#filled < this.#array.data.length) throw this.#truncated(headerBytes(this.#rank) + this.#filled)
     return this.#array
   }
 
-  /** What an error of zlib or of the disk means. */
+  /** Converts a zlib or disk error into an error that names the file. */
   explain(error: unknown): Error {
     const code = (error as NodeJS.ErrnoException).code ?? String(error)
     if (code === 'Z_BUF_ERROR') {
       const inside = this.#array !== undefined && this.#filled < this.#array.data.length
       if (inside) return this.#truncated(headerBytes(this.#rank) + this.#filled, error)
-      return new MalformedError(`${this.#file.shown}: is truncated: its gzip data lacks its end; copy it again`, { cause: error })
+      return new MalformedError(`${this.#file.displayName}: is truncated: its gzip data ends unexpectedly; copy it again`, { cause: error })
     }
     const what = code.startsWith('Z_') ? `its gzip data is damaged (${code})` : `reading failed (${code})`
-    return new MalformedError(`${this.#file.shown}: ${what} after ${this.#filled} bytes; copy it again`, { cause: error })
+    return new MalformedError(`${this.#file.displayName}: ${what} after ${this.#filled} bytes; copy it again`, { cause: error })
   }
 
   #allocate(dims: number[]): Uint8Array {
-    const claim = dims.reduce((a, b) => a * b, 1)
+    const declared = dims.reduce((a, b) => a * b, 1)
     const header = headerBytes(this.#rank)
-    const { size, shown } = this.#file
-    if (!this.#zipped && header + claim > size) throw this.#truncated(size, undefined, header + claim)
-    if (this.#zipped && header + claim > size * MAX_DEFLATE_RATIO) {
+    const { size, displayName } = this.#file
+    if (!this.#zipped && header + declared > size) throw this.#truncated(size, undefined, header + declared)
+    if (this.#zipped && header + declared > size * MAX_DEFLATE_RATIO) {
       throw new MalformedError(
-        `${shown}: is truncated or damaged: expected ${header + claim} bytes, which ${size} compressed bytes cannot hold`
+        `${displayName}: is truncated or damaged: expected ${header + declared} bytes, which ${size} compressed bytes cannot hold`
       )
     }
-    if (claim > MAX_ARRAY_BYTES) throw new TooLargeError(`${shown}: ${claim} bytes are over the limit of ${MAX_ARRAY_BYTES}`)
-    return new Uint8Array(claim)
+    if (declared > MAX_ARRAY_BYTES) throw new TooLargeError(`${displayName}: ${declared} bytes exceed the limit of ${MAX_ARRAY_BYTES}`)
+    return new Uint8Array(declared)
   }
 
   #expected(): number {
@@ -145,7 +147,9 @@ class IdxReader {
   }
 
   #truncated(found: number, cause?: unknown, expected = this.#expected()): Error {
-    return new MalformedError(`${this.#file.shown}: is truncated: expected ${expected} bytes, found ${found}; copy it again`, { cause })
+    return new MalformedError(`${this.#file.displayName}: is truncated: expected ${expected} bytes, found ${found}; copy it again`, {
+      cause
+    })
   }
 }
 
@@ -155,11 +159,11 @@ function headerBytes(rank: number): number {
 
 function notIdx(name: string, bytes: Uint8Array): Error {
   const start = Buffer.from(bytes.subarray(0, 4)).toString('hex')
-  return new MalformedError(`${name}: is no IDX file: it starts with 0x${start} and not with 0x0000`)
+  return new MalformedError(`${name}: is not an IDX file: it starts with 0x${start} instead of 0x0000`)
 }
 
 function swapped(found: number, expected: number): string {
-  if (found === 1 && expected === 3) return '; it looks like a file of labels in the place of images'
-  if (found === 3 && expected === 1) return '; it looks like a file of images in the place of labels'
+  if (found === 1 && expected === 3) return '; it looks like a label file, not an image file'
+  if (found === 3 && expected === 1) return '; it looks like an image file, not a label file'
   return ''
 }

@@ -1,10 +1,10 @@
 import { createServer, type Server } from 'node:net'
 
 /**
- * Holds a name for this process among all of its host. A name in the kernel's abstract namespace does it, which is free again however the
- * process ends; where there is none (not on Linux) nothing is held.
+ * Acquires a named lock that is exclusive among the processes of this host. The lock is a socket in the kernel's abstract namespace, so it
+ * is released however the process exits. Only Linux has that namespace; on other systems the call succeeds without locking.
  *
- * @returns gives it back; undefined when somebody has it
+ * @returns a function that releases the lock, or undefined if the lock is already held
  */
 export async function holdName(name: string): Promise<(() => void) | undefined> {
   if (process.platform !== 'linux') return () => {}
@@ -14,16 +14,16 @@ export async function holdName(name: string): Promise<(() => void) | undefined> 
   return await promise
 }
 
-/** The same at once; undefined also when the system gives no names now. */
+/** The synchronous version of {@link holdName}. It also returns undefined if the system cannot create the socket. */
 export function holdNameNow(name: string): (() => void) | undefined {
   if (process.platform !== 'linux') return () => {}
   const server = listen(name, () => {})
   return server.listening ? () => void server.close() : undefined
 }
 
-/** Whether it has the name is known when this returns; why not is told later. */
+/** `server.listening` shows at once whether the lock was acquired. The reason for a failure is passed to `failed` later. */
 function listen(name: string, failed: (error: NodeJS.ErrnoException) => void): Server {
   const server = createServer(socket => socket.destroy()).once('error', failed)
-  // Exclusive: what a cluster's worker holds is its own.
+  // `exclusive` stops the workers of a Node.js cluster from sharing the socket.
   return server.listen({ path: `\0gradmesh/${name}`, exclusive: true }).unref()
 }

@@ -1,9 +1,9 @@
 import t from 'tap'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
-import { drawnSplit } from '../../datasets/splits.ts'
+import { lazySplit } from '../../datasets/splits.ts'
 
-t.test('a URI reopens the same data set', async t => {
+t.test('a URI reopens the same dataset', async t => {
   const first = await openDataset('digits?test=10&train=40', { seed: 9 })
   t.equal(first.uri, 'digits?train=40&test=10&seed=9')
   const again = await openDataset(first.uri, { seed: 1 })
@@ -15,7 +15,7 @@ t.test('a URI reopens the same data set', async t => {
   }
 })
 
-t.test('the defaults are written out', async t => {
+t.test('the canonical URI includes the defaults', async t => {
   t.equal((await openDataset('shapes32?train=5&test=5')).uri, 'shapes32?train=5&test=5&seed=0')
   const digits = await openDataset('digits')
   t.equal(digits.uri, 'digits?train=12000&test=2000&seed=0')
@@ -23,7 +23,7 @@ t.test('the defaults are written out', async t => {
   t.equal(digits.test.count, 2000)
 })
 
-t.test('the event loop turns while a set is drawn, and progress is told', async t => {
+t.test('the event loop keeps running while a dataset is generated, and progress is reported', async t => {
   let turns = 0
   let open = true
   const count = (): void => {
@@ -31,34 +31,34 @@ t.test('the event loop turns while a set is drawn, and progress is told', async 
     if (open) setImmediate(count)
   }
   setImmediate(count)
-  const told: number[] = []
+  const reported: number[] = []
   await openDataset('digits?train=6000&test=100', {
     onProgress: (done, total) => {
       t.equal(total, 6100)
-      told.push(done)
+      reported.push(done)
     }
   })
   open = false
-  // 6,000 digits take some 100 ms and a slice is 4 ms, so even a machine ten times as fast must turn twice
+  // 6,000 digits take about 100 ms and a time slice is 4 ms, so even a machine ten times as fast must yield twice.
   t.ok(turns >= 2, `${turns} turns`)
   t.strictSame(
-    told.toSorted((a, b) => a - b),
-    told
+    reported.toSorted((a, b) => a - b),
+    reported
   )
-  t.equal(told.at(-1), 6100)
+  t.equal(reported.at(-1), 6100)
 })
 
-t.test('drawing can be aborted', async t => {
+t.test('generation can be aborted', async t => {
   const abort = new AbortController()
   await t.rejects(openDataset('digits?train=100000&test=10', { signal: abort.signal, onProgress: () => abort.abort() }), AbortedError)
   await t.rejects(openDataset('digits', { signal: AbortSignal.abort() }), AbortedError)
 })
 
-t.test('a seed that cannot be is refused', async t => {
+t.test('an invalid seed is rejected', async t => {
   for (const seed of [-1, 0.5, 2 ** 32, Number.NaN]) await t.rejects(openDataset('digits', { seed }), InvalidParametersError)
 })
 
-t.test('a set too large to keep is drawn when read, to the same samples', async t => {
+t.test('a dataset that is too large for memory generates the same samples on demand', async t => {
   const few = await openDataset('digits?train=20&test=1')
   const many = await openDataset('digits?train=2000000000&test=1')
   t.equal(many.train.count, 2_000_000_000)
@@ -81,9 +81,9 @@ t.test('a set too large to keep is drawn when read, to the same samples', async 
   t.throws(() => read(many, [2_000_000_000]), InvalidParametersError)
 })
 
-t.test('a drawn split checks its targets before it draws', async t => {
+t.test('a lazy split checks its arguments before it generates a sample', async t => {
   const draw = (): number => t.fail('drawn') as never
-  const split = drawnSplit(5, draw, [1, 2, 2], { mean: [0], scale: 1 })
+  const split = lazySplit(5, draw, [1, 2, 2], { mean: [0], scale: 1 })
   t.throws(() => split.read([1], new Float32Array(3), new Int32Array(1)), InvalidParametersError)
   t.throws(() => split.read([5], new Float32Array(4), new Int32Array(1)), InvalidParametersError)
 })
