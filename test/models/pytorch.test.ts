@@ -3,8 +3,8 @@
 import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
 import t from 'tap'
+import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { initialise, openOnnx, type TrainingGraph, trainingGraph } from '../../models/index.ts'
 import { pythonWithTorch, runPython } from './pytorch/python.ts'
 

@@ -1,6 +1,7 @@
 // A training graph cut into stages between gradients: the same numbers, the last layers' first.
-import { InferenceSession, Tensor } from 'onnxruntime-node'
+
 import t from 'tap'
+import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { blockHere } from '../../actors/training/trainer/block.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { createGraph, type Graph } from '../../models/graph/types.ts'

@@ -1,7 +1,7 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
 import t from 'tap'
+import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { copyGraph, createGraph, type Graph } from '../../models/graph/types.ts'

@@ -1,6 +1,6 @@
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import { InferenceSession, Tensor } from 'onnxruntime-node'
 import t, { type Test } from 'tap'
+import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { floats } from '../../models/graph/tensors.ts'

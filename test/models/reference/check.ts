@@ -1,4 +1,4 @@
-import { InferenceSession, Tensor as OrtTensor } from 'onnxruntime-node'
+import { InferenceSession, Tensor as OrtTensor } from '../../../actors/training/onnx-runtime.ts'
 import { createRng, type Rng } from '../../../common/index.ts'
 import { blockConvolutions } from '../../../models/blocking.ts'
 import { backward } from '../../../models/gradients/index.ts'
