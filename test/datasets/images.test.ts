@@ -31,7 +31,9 @@ t.test('one folder per class is read, with or without a test split', async t => 
   const split = () => ({ ant: { 'a.png': red }, bee: { 'b.png': red } })
   const apart = t.testdir({ train: split(), val: split(), other: { ant: { 'a.png': red } } })
   t.match(await openDataset(`images:${apart}`), { shape: [3, 2, 3], train: { count: 2 }, test: { count: 2 } })
-  await t.rejects(openDataset(`images:${apart}/train,${apart}/other`), { message: /other' and .* have different classes.*: 'bee' is in only one of them/ })
+  await t.rejects(openDataset(`images:${apart}/train,${apart}/other`), {
+    message: /other' and .* have different classes.*: 'bee' is in only one of them/
+  })
 })
 
 t.test('folders that are not classes are rejected or ignored', async t => {
@@ -70,11 +72,11 @@ t.test('the digest depends on where the training split ends', async t => {
 
 t.test("list files in Caffe's format are read, in BGR order or as greyscale", async t => {
   const folder = t.testdir({
-    list: { 'train.txt': 'pictures/a b.png 7\n\npictures/c.png 0\n', 'test.txt': 'pictures/c.png 1' },
+    list: { 'train.txt': 'images/a b.png 7\n\npictures/c.png 0\n', 'test.txt': 'images/c.png 1' },
     images: {}
   })
-  writeFileSync(join(folder, 'pictures', 'a b.png'), await image(200, 10, 20))
-  writeFileSync(join(folder, 'pictures', 'c.png'), await image(90, 90, 90))
+  writeFileSync(join(folder, 'images', 'a b.png'), await image(200, 10, 20))
+  writeFileSync(join(folder, 'images', 'c.png'), await image(90, 90, 90))
   const lists = `images:${folder}/list/train.txt,${folder}/list/test.txt`
   const data = await openDataset(`${lists}?bgr=1`)
   t.equal(data.classes, 8)
@@ -83,7 +85,7 @@ t.test("list files in Caffe's format are read, in BGR order or as greyscale", as
   writeFileSync(join(folder, 'list', 'primary.txt'), 'red.png 0\nblue.png 1')
   writeFileSync(join(folder, 'list', 'red.png'), await image(255, 0, 0))
   writeFileSync(join(folder, 'list', 'blue.png'), await image(0, 0, 255))
-  const dataRoots = [join(folder, 'pictures'), join(folder, 'list')]
+  const dataRoots = [join(folder, 'images'), join(folder, 'list')]
   const primary = await openDataset('images:primary.txt,primary.txt?channels=1', { dataRoots })
   t.strictSame(
     [first(primary, 0), first(primary, 1)],
@@ -93,12 +95,12 @@ t.test("list files in Caffe's format are read, in BGR order or as greyscale", as
     ],
     "OpenCV's grey; a list of the second data root is found"
   )
-  await t.rejects(openDataset(lists, { dataRoots: [join(folder, 'list')] }), { message: /'pictures\/a b\.png', the first image/ })
-  writeFileSync(join(folder, 'pictures', 'c.png'), await image(90, 90, 90, 9))
+  await t.rejects(openDataset(lists, { dataRoots: [join(folder, 'list')] }), { message: /'images\/a b\.png', the first image/ })
+  writeFileSync(join(folder, 'images', 'c.png'), await image(90, 90, 90, 9))
   await t.rejects(openDataset(lists), { message: /c\.png: is 3×2×9, but the first image is 3×2×3; add \?height=H&width=W/ })
-  writeFileSync(join(folder, 'pictures', 'c.png'), 'no image')
+  writeFileSync(join(folder, 'images', 'c.png'), 'no image')
   await t.rejects(openDataset(lists), { exitCode: 2, message: /c\.png: cannot be decoded as an image/ })
-  for (const line of ['pictures/c.png', '7', 'pictures/c.png 1234567890', `a${' '.repeat(1e6)}x`]) {
+  for (const line of ['images/c.png', '7', 'images/c.png 1234567890', `a${' '.repeat(1e6)}x`]) {
     writeFileSync(join(folder, 'list', 'test.txt'), `${line}\n`)
     await t.rejects(openDataset(lists), { exitCode: 2, message: /test\.txt:1: expected an image path followed by a class number/ })
   }

@@ -96,4 +96,3 @@ t.test('invalid step arguments are rejected', async t => {
   }
   t.doesNotThrow(() => stepSlice({ ...good, batch: 0, globalBatch: 8 }), 'the batch size per rank is ignored if a global batch size is set')
 })
-
