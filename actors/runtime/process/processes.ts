@@ -80,6 +80,14 @@ export class Processes {
     if (down.linked) this.#hosts.get(name)?.crash(`${formatAddress(down)}, which it is linked to, ended: ${down.reason}`)
   }
 
+  /** Kills the actor's process as a crash would, so its restart policy applies. Returns false if it has no process on this node. */
+  kill(name: string, reason: string): boolean {
+    const host = this.#hosts.get(name)
+    if (host?.pid === undefined) return false
+    host.crash(reason)
+    return true
+  }
+
   async stop(name: string): Promise<void> {
     const host = this.#hosts.get(name)
     if (host === undefined) return
