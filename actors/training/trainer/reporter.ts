@@ -106,7 +106,7 @@ export class Reporter {
       step: step.step,
       epoch: step.epoch,
       ...work,
-      staleness: step.staleness ?? 0,
+      ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
       bytesSent: step.bytesSent,
       channels: this.#channels(),
       computeMs: w.computeMs / w.steps,
