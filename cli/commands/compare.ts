@@ -1,5 +1,4 @@
 import { readFileSync } from 'node:fs'
-import { availableParallelism } from 'node:os'
 import { join, relative, resolve } from 'node:path'
 import { type Command, Option } from 'commander'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
@@ -97,6 +96,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
       const { checkInputs } = await import('../compare/inputs.ts')
       const { machineHere, versionsHere } = await import('../compare/versions.ts')
       const { deviceFor, realRun } = await import('../compare/real-run.ts')
+      const { availableCores } = await import('../../native/index.ts')
       const versions = { ...versionsHere(), data: await checkInputs(experiment, signal) }
       const start = (options: { trainers: number; device?: 'gpu' | 'cpu'; signal: AbortSignal }) =>
         context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') })
@@ -106,7 +106,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
       const result = await compare({
         experiment,
         out,
-        threads: flags.jobs ?? availableParallelism(),
+        threads: flags.jobs ?? availableCores(),
         versions,
         machine,
         real: (spec, runSignal) => realRun({ spec, versions, machine, start: options => start({ ...options, device }), signal: runSignal }),
