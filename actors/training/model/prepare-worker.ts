@@ -1,19 +1,20 @@
+/** The process that collects the files of a model, opens them as every trainer will, and runs the trial batches. See `prepareModel`. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parentPort, workerData } from 'node:worker_threads'
-import { fromWireError, GradmeshError, toWireError } from '../../../common/index.ts'
+import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../common/index.ts'
 import { weightsOf } from './check.ts'
 import { modelFileName } from './file-name.ts'
 import { checkCheckpoint } from './fit.ts'
 import { openModel, sourceOf } from './open.ts'
 import type { PrepareData, PrepareReply } from './prepare.ts'
 import { writeRestored } from './restore.ts'
+import type { OpenedModel } from './source.ts'
+import { runTrial } from './trial.ts'
 
-/** A thread that collects the files of a model and opens what it collected, as every trainer will. */
+/** A larger model is not tried, because the trial holds several copies of its parameters on a node that may only submit jobs. */
+const MAX_TRIAL_PARAMETERS = 2 ** 27
 
-const { context, folder, snapshot, checkpoint } = workerData as PrepareData
-
-async function prepare(): Promise<string[]> {
+async function prepare({ context, folder, snapshot, checkpoint }: PrepareData): Promise<OpenedModel> {
   const { model } = context.spec
   const name = modelFileName(model)
   const files = (await sourceOf(model)?.collect(model, name, weightsOf(context.spec))) ?? []
@@ -23,19 +24,42 @@ async function prepare(): Promise<string[]> {
     const opened = await openModel(context, folder)
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
+    await send({ names: files.map(file => file.name) })
+    return opened
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)
       throw fromWireError({ ...toWireError(error), message: error.message.replaceAll(join(folder, name), model) })
     throw error
   }
-  return files.map(f => f.name)
 }
 
-let reply: PrepareReply
-try {
-  reply = { names: await prepare() }
-} catch (error) {
-  reply = { error: toWireError(error) }
+async function tryModel({ context, trial }: PrepareData, { graph, training }: OpenedModel): Promise<void> {
+  const { model } = context.spec
+  // A model of the zoo is built for the shape of the data, so only the values that it looks up in a table can be wrong.
+  const canFail = sourceOf(model) !== undefined || graph.nodes.some(node => node.op === 'Gather')
+  if (trial === undefined || !canFail || training.layout.total > MAX_TRIAL_PARAMETERS) return
+  try {
+    await runTrial(trial, training, context.data)
+  } catch (error) {
+    // Other errors, such as too little memory, are this machine's. The trainers may run elsewhere, and they report their own errors.
+    if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${model}: ${error.message}`)
+  }
 }
-parentPort!.postMessage(reply)
+
+function send(reply: PrepareReply): Promise<void> {
+  return new Promise(resolve => process.send!(reply, () => resolve()))
+}
+
+// SIGKILL is used because process.exit() waits for the engine's thread.
+process.on('disconnect', () => process.kill(process.pid, 'SIGKILL'))
+// A terminal sends these signals to the whole process group. The parent decides what they mean.
+for (const signal of ['SIGINT', 'SIGHUP', 'SIGTERM'] as const) process.on(signal, () => {})
+process.once('message', async (request: PrepareData) => {
+  try {
+    await tryModel(request, await prepare(request))
+    await send({ done: true })
+  } catch (error) {
+    await send({ error: toWireError(error) })
+  }
+})

@@ -1,55 +1,80 @@
-import { Worker } from 'node:worker_threads'
-import { AbortedError, CrashedError, fromWireError, type WireError } from '../../../common/index.ts'
+import { fork } from 'node:child_process'
+import { AbortedError, CrashedError, fromWireError, InvalidParametersError, type WireError } from '../../../common/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
 import type { CheckpointRequest } from './fit.ts'
 import type { SnapshotRequest } from './restore.ts'
 import type { ModelContext } from './source.ts'
+import type { Trial } from './trial.ts'
 
-/** What the thread that reads a model is started with. */
-export interface PrepareData {
+/** Signals that end a process whose native code has crashed. */
+const CRASH_SIGNALS: readonly string[] = ['SIGFPE', 'SIGSEGV']
+
+export interface PrepareOptions {
+  /** A snapshot to convert to a checkpoint. */
+  snapshot?: SnapshotRequest
+  /** A checkpoint that has to fit the model. */
+  checkpoint?: CheckpointRequest
+  /** Batches that the model has to process. */
+  trial?: Trial
+  signal?: AbortSignal
+}
+
+/** The request to the process that reads a model. */
+export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
   /** Its model is a path on this machine, or a name. */
   context: ModelContext
   /** Where the files are written that travel with the job. */
   folder: string
-  snapshot?: SnapshotRequest
-  checkpoint?: CheckpointRequest
 }
 
-export interface PrepareOptions {
-  snapshot?: SnapshotRequest
-  checkpoint?: CheckpointRequest
-  signal?: AbortSignal
-}
-
-export type PrepareReply = { names: string[] } | { error: WireError }
+/** The process sends the names of the files when they are written, and then either `done` or an error. */
+export type PrepareReply = { names: string[] } | { done: true } | { error: WireError }
 
 /**
- * Reads and checks the model of a job that is about to be submitted, in a thread of its own, because a large one takes seconds.
+ * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
+ * seconds, and because a model that crashes ONNX Runtime or exhausts the memory must not end the node.
  *
  * @param folder - where the files are written that the job carries
- * @param options.snapshot - what a checkpoint is to be made of
- * @param options.checkpoint - one that has to fit the model
  * @returns their names; none for a model of the zoo
  * @throws InvalidParametersError, MalformedError, TooLargeError naming the file and what is wrong
  */
 export async function prepareModel(context: ModelContext, folder: string, options: PrepareOptions = {}): Promise<string[]> {
-  const { signal, snapshot, checkpoint } = options
+  const { signal, snapshot, checkpoint, trial } = options
   signal?.throwIfAborted()
-  const data: PrepareData = { context, folder, ...(snapshot && { snapshot }), ...(checkpoint && { checkpoint }) }
   const execArgv = childArgs()
-  const worker = new Worker(startOf(moduleUrl(import.meta.url, './prepare-worker')), { workerData: data, ...(execArgv && { execArgv }) })
-  const done = Promise.withResolvers<PrepareReply>()
+  // The output is ignored because ONNX Runtime prints every error that it also throws, with C++ source locations.
+  const child = fork(startOf(moduleUrl(import.meta.url, './prepare-worker')), [], {
+    ...(execArgv && { execArgv }),
+    serialization: 'advanced',
+    stdio: ['ignore', 'ignore', 'ignore', 'ipc']
+  })
+  const done = Promise.withResolvers<string[]>()
+  const closed = Promise.withResolvers<void>()
+  let names: string[] | undefined
+  child.on('message', (reply: PrepareReply) => {
+    if ('error' in reply) done.reject(fromWireError(reply.error))
+    else if ('names' in reply) names = reply.names
+    else done.resolve(names!)
+  })
+  child.on('error', error => done.reject(new CrashedError(`the process that reads the model failed: ${error.message}`)))
+  child.on('close', (code, killedBy) => {
+    closed.resolve()
+    if (names === undefined) done.reject(new CrashedError(`the process that reads the model ended (${killedBy ?? `exit code ${code}`})`))
+    else if (killedBy !== null && CRASH_SIGNALS.includes(killedBy)) {
+      const problem = `ONNX Runtime crashed (${killedBy}) on a trial batch; check the model for an integer division by zero or an invalid index`
+      done.reject(new InvalidParametersError(`${context.spec.model}: ${problem}`))
+    }
+    // The trial was too large for this machine. The trainers may run on larger ones, and they report any error themselves.
+    else done.resolve(names)
+  })
   const abort = () => done.reject(new AbortedError('reading the model was aborted'))
-  worker.on('message', (reply: PrepareReply) => done.resolve(reply))
-  worker.on('error', error => done.reject(new CrashedError(`the model cannot be read: ${error instanceof Error ? error.message : error}`)))
-  worker.on('exit', code => done.reject(new CrashedError(`the thread that reads the model ended with code ${code}`)))
   signal?.addEventListener('abort', abort, { once: true })
   try {
-    const reply = await done.promise
-    if ('error' in reply) throw fromWireError(reply.error)
-    return reply.names
+    child.send({ context, folder, snapshot, checkpoint, trial } satisfies PrepareData)
+    return await done.promise
   } finally {
     signal?.removeEventListener('abort', abort)
-    await worker.terminate()
+    // The caller may remove the folder next, so the process must have stopped writing.
+    if (child.kill('SIGKILL')) await closed.promise
   }
 }

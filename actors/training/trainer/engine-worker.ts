@@ -1,7 +1,7 @@
 import os from 'node:os'
 import { parentPort, workerData } from 'node:worker_threads'
-import * as ort from '../onnx-runtime.ts'
 import type { DataType } from '../../../models/index.ts'
+import * as ort from '../onnx-runtime.ts'
 import { fromThread } from './arenas.ts'
 import { type Batch, buffersOf, type EngineReply, type EngineRequest, type EngineWorkerData, type Outcome, type Place } from './engine.ts'
 import { openSession, type Session } from './session.ts'

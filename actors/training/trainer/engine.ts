@@ -4,6 +4,7 @@ import type { ParameterLayout, TrainingGraph, TrainingStage } from '../../../mod
 import { moduleUrl, startOf } from '../../runtime/index.ts'
 import type { GraphLabels } from '../model/index.ts'
 import { type FloatsForThread, forThread } from './arenas.ts'
+import { engineError, withoutInternals } from './engine-error.ts'
 
 /** One batch; the buffers are given away and come back with the result. */
 export interface Batch {
@@ -28,7 +29,11 @@ export interface Outcome {
   batch: Batch
 }
 
-/** Computes losses and gradients. Gradients are of the summed loss and end in the `gradients` arena. */
+/**
+ * Computes losses and gradients. Gradients are of the summed loss and end in the `gradients` arena.
+ *
+ * A computation rejects with `InvalidParametersError` when the same batch would always fail, and with `CrashedError` when a retry may help.
+ */
 export interface Engine {
   readonly provider: string
   /**
@@ -112,7 +117,7 @@ export async function createEngine(init: EngineInit): Promise<Engine> {
     snapshot: init.snapshot ?? false
   }
   const worker = new Worker(startOf(moduleUrl(import.meta.url, './engine-worker')), { workerData: data })
-  const pending = new Map<number, PromiseWithResolvers<Outcome> & { onReady?: ((from: number) => void) | undefined }>()
+  const pending = new Map<number, PromiseWithResolvers<Outcome> & { batch: string; onReady?: ((from: number) => void) | undefined }>()
   const ready = Promise.withResolvers<void>()
   let failure: CrashedError | undefined
   let sequence = 0
@@ -129,16 +134,20 @@ export async function createEngine(init: EngineInit): Promise<Engine> {
     if (reply.type === 'ready') return waiting?.onReady?.(reply.from)
     pending.delete(reply.id)
     if (reply.type === 'done') waiting?.resolve(reply.outcome)
-    else waiting?.reject(new CrashedError(`the engine failed: ${reply.message}`))
+    else waiting?.reject(engineError(reply.message, waiting.batch))
   })
-  worker.on('error', error => fail(new CrashedError(`the engine's thread failed: ${error instanceof Error ? error.message : error}`)))
+  worker.on('error', error => {
+    fail(new CrashedError(`the engine's thread failed: ${withoutInternals(error instanceof Error ? error.message : String(error))}`))
+  })
   worker.on('exit', code => fail(new CrashedError(`the engine's thread ended with code ${code}`)))
   await ready.promise
 
   const ask = (request: EngineRequest, onReady?: (from: number) => void): Promise<Outcome> => {
     if (failure !== undefined) return Promise.reject(failure)
     const waiting = Promise.withResolvers<Outcome>()
-    pending.set(request.id, { ...waiting, onReady })
+    const { count } = request.batch
+    const batch = `${request.type === 'train' ? 'a training' : 'an evaluation'} batch of ${count} sample${count === 1 ? '' : 's'}`
+    pending.set(request.id, { ...waiting, batch, onReady })
     worker.postMessage(request, buffersOf(request.batch))
     return waiting.promise
   }

@@ -1,5 +1,5 @@
-import * as ort from '../onnx-runtime.ts'
 import { createSession } from '../../../native/index.ts'
+import * as ort from '../onnx-runtime.ts'
 
 export type Tensors = Record<string, ort.Tensor>
 

@@ -1,5 +1,5 @@
-import * as ort from '../onnx-runtime.ts'
 import type { TrainingStage } from '../../../models/index.ts'
+import * as ort from '../onnx-runtime.ts'
 import { openSession, type Session, type Tensors } from './session.ts'
 
 /**

@@ -1,0 +1,46 @@
+import { strategyNamed } from '../exchange/index.ts'
+import { rangeSizeOf, samplesAStep } from '../job/records.ts'
+import type { JobSpec } from '../service-types.ts'
+
+/** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
+const MAX_EVALUATION_BATCH = 256
+/** An evaluation batch holds at most this many training batches, so that a large model does not run out of memory. */
+const TRAINING_BATCHES_PER_EVALUATION_BATCH = 4
+
+/** The number of samples that a trainer evaluates at once. */
+export function evaluationBatchSize({ batch, globalBatch }: Pick<JobSpec, 'batch' | 'globalBatch'>): number {
+  return Math.min(MAX_EVALUATION_BATCH, TRAINING_BATCHES_PER_EVALUATION_BATCH * (globalBatch ?? batch!))
+}
+
+/** The distinct sizes of the batches that evaluate a test set of `count` samples. */
+export function evaluationBatchSizes(spec: JobSpec, count: number): number[] {
+  return chunkSizes(Math.min(count, spec.evaluateSamples ?? count), evaluationBatchSize(spec))
+}
+
+/** The distinct sizes of the batches that reach the model when `trainers` trainers train on `count` samples, the full batch first. */
+export function trainingBatchSizes(spec: JobSpec, trainers: number, count: number): number[] {
+  const steps = samplesPerStep(spec, trainers, count)
+  return [...new Set(steps.flatMap(samples => shareSizes(samples, spec.accumulate ?? 1)))]
+}
+
+/** The distinct numbers of samples that one trainer has in a step. */
+function samplesPerStep(spec: JobSpec, trainers: number, count: number): number[] {
+  const strategy = strategyNamed(spec.strategy)
+  const own = samplesAStep(spec) ?? Math.ceil(spec.globalBatch! / trainers)
+  if (!strategy.synchronous) return chunkSizes(count, rangeSizeOf(spec)).flatMap(range => chunkSizes(range, own))
+  const total = spec.globalBatch ?? own * trainers
+  // A job that ends within its first epoch never reaches the short last batch.
+  const reached = spec.resume === undefined ? Math.min(count, (spec.steps ?? count) * total) : count
+  if ((strategy.backups?.(strategy.create(spec.strategyOptions ?? {})) ?? 0) > 0) return chunkSizes(reached, own)
+  return chunkSizes(reached, total).flatMap(step => shareSizes(step, trainers))
+}
+
+/** The distinct sizes that result from cutting `count` samples into chunks of `size`. */
+function chunkSizes(count: number, size: number): number[] {
+  return [count >= size ? size : 0, count % size].filter(samples => samples > 0)
+}
+
+/** The sizes that result from sharing `count` samples evenly among `parts`. */
+function shareSizes(count: number, parts: number): number[] {
+  return [Math.ceil(count / parts), Math.floor(count / parts)].filter(samples => samples > 0)
+}
