@@ -150,6 +150,7 @@ export class Peers {
     })
     this.#open.add(channel.peer)
     channel.onClose(() => {
+      this.#sentBeside += channel.statistics.bytesSent
       if (this.channel(channel.peer) === undefined) this.#open.delete(channel.peer)
       this.#onChange(channel.peer, false)
     })

@@ -29,6 +29,7 @@ import { evaluatorOn } from './evaluator.ts'
 import { Peers } from './peers.ts'
 import { processLogger } from './process-logger.ts'
 import { Reporter } from './reporter.ts'
+import { offerRoundCounts, type RoundCountsProbe } from './round-counts.ts'
 import { TrainingRun } from './run.ts'
 import { extraOf, readSavedRun, type SavedRun } from './saved-run.ts'
 import { type SessionInit, SynchronousSession } from './synchronous.ts'
@@ -59,6 +60,7 @@ export class Trainer {
   #run: TrainingRun | undefined
   #reporter: Reporter | undefined
   #peers: Peers | undefined
+  #roundCounts: RoundCountsProbe | undefined
   #session: SynchronousSession | undefined
   #asynchronous: AsynchronousSession | undefined
   #group: { record: GroupRecord } | undefined
@@ -129,6 +131,7 @@ export class Trainer {
       }),
       ways.some(way => way.kind === 'shm')
     )
+    trainer.#roundCounts = await offerRoundCounts(host)
     void trainer.#work().catch(error => trainer.#fail(error, trainer.#run === undefined ? 'elsewhere' : 'restart'))
     return trainer
   }
@@ -303,6 +306,7 @@ export class Trainer {
       random: createRng(`${this.#record.spec.seed}/${this.#self}`),
       logger: this.#logger,
       sharesMemory: this.#sharesMemory,
+      roundCounts: this.#roundCounts!,
       fault: (trainer, error) => this.#complain(trainer, error),
       unreachable: trainers => {
         const problem = trainers.map(trainer => this.#peers?.problem(trainer)).find(problem => problem !== undefined)
