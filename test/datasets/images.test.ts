@@ -72,7 +72,7 @@ t.test('the digest depends on where the training split ends', async t => {
 
 t.test("list files in Caffe's format are read, in BGR order or as greyscale", async t => {
   const folder = t.testdir({
-    list: { 'train.txt': 'images/a b.png 7\n\npictures/c.png 0\n', 'test.txt': 'images/c.png 1' },
+    list: { 'train.txt': 'images/a b.png 7\n\nimages/c.png 0\n', 'test.txt': 'images/c.png 1' },
     images: {}
   })
   writeFileSync(join(folder, 'images', 'a b.png'), await image(200, 10, 20))
