@@ -1,6 +1,6 @@
-import { freemem } from 'node:os'
 import { NotFoundError, OverloadedError } from '../../../common/index.ts'
 import type { Device } from '../../../mesh/index.ts'
+import { availableMemory } from '../../../native/index.ts'
 import type { Needs } from '../definition.ts'
 
 /** What a node has given to somebody until it is given back. */
@@ -37,7 +37,7 @@ export class Ledger {
 
   constructor(init: LedgerInit) {
     this.#init = init
-    this.memory = init.memory ?? freemem()
+    this.memory = init.memory ?? availableMemory()
   }
 
   /** Devices that nobody holds. */

@@ -348,13 +348,13 @@ export class NodeAgent {
         })
         break
       case 'failed': {
+        if (notice.mends === 'nothing') {
+          this.#endings.fail(job, notice.message)
+          break
+        }
         job.add({ type: 'log', level: 'error', message: notice.message, node: this.#init.mesh.peer })
         if (notice.mends === 'restart') {
           job.trainers.get(slot)?.host.crash(notice.message)
-          break
-        }
-        if (notice.mends === 'nothing') {
-          this.#endings.fail(job, notice.message)
           break
         }
         await this.#trainers.dismiss(job, slot)
