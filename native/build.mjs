@@ -13,6 +13,7 @@ import { artifactOf, root, sourcesOf } from './artifact.mjs'
  */
 export const parts = {
   core: { needs: () => undefined, flags: [] },
+  cuda: { needs: () => (process.platform === 'linux' ? undefined : 'CUDA needs Linux'), flags: ['-ldl'] },
   shm: { needs: () => (process.platform === 'linux' ? undefined : 'shared memory between processes needs Linux'), flags: [] },
   ucx: {
     needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : "UCX's headers are absent (Debian: apt-get install libucx-dev)"),

@@ -1,40 +1,78 @@
-import { availableParallelism, cpus } from 'node:os'
+import { cpus } from 'node:os'
+import type { Device, GpuQuery } from '../../mesh/index.ts'
 import { bytes } from '../terminal/format.ts'
 import type { Finding, Machine } from './finding.ts'
 
-/** What makes each execution provider run where it does not. */
-const mends: Record<string, string> = {
+/** ONNX Runtime's CUDA provider is built for CUDA 13, which needs this driver and dropped the GPUs before Turing. */
+const MIN_DRIVER = 580
+const MIN_COMPUTE_CAPABILITY = 7.5
+
+/** How to make each execution provider work. */
+const fixes: Record<string, string> = {
   cpu: 'ONNXRUNTIME_NODE_INSTALL=skip npm install onnxruntime-node',
-  cuda: 'ONNXRUNTIME_NODE_INSTALL=cuda12 node node_modules/onnxruntime-node/script/install.js, with CUDA 13 (whatever that name says) and cuDNN 9 installed',
+  cuda:
+    'ONNXRUNTIME_NODE_INSTALL=cuda12 node node_modules/onnxruntime-node/script/install.js; despite that name it needs CUDA 13, cuDNN 9, ' +
+    `driver ${MIN_DRIVER} or newer, and a Turing or newer GPU (not Pascal or Volta)`,
   webgpu: "apt-get install libvulkan1 mesa-vulkan-drivers, or the Vulkan 1.3 driver of the GPU's maker"
 }
 
-/** Devices, and the execution providers of ONNX Runtime on them: each is believed only when a session has run on it. */
+/** Checks the GPUs and ONNX Runtime's execution providers. A provider counts as working only after a session has run on it. */
 export async function checkEngine(machine: Machine): Promise<Finding[]> {
-  const { devices, problem } = await machine.gpus()
-  const findings: Finding[] = devices.map(({ id, name, memory }) => ({
-    check: `device ${id}`,
-    standing: 'ok',
-    message: memory === undefined ? name : `${name}, ${bytes(memory)}`
-  }))
-  if (devices.length === 0) {
-    const message = `no NVIDIA GPU: ${problem ?? 'nvidia-smi is not installed'}; trainers run on CPUs`
+  const gpus = await machine.gpus()
+  const findings = [...gpus.devices.map(device => checkGpu(device, gpus)), ...checkDiscovery(gpus), ...checkDriver(gpus)]
+  // WebGPU is tried without an NVIDIA GPU too, because it runs on GPUs of other makers.
+  for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await checkProvider(machine, name))
+  if (gpus.devices.length > 0) {
+    const message = "with CUDA's defaults, two runs with the same seed do not repeat bit for bit"
     findings.push({
-      check: 'device gpu',
+      check: 'gpu repeatability',
       standing: 'lacks',
       message,
-      mend: "where there is a GPU: install its maker's driver (Debian: apt-get install nvidia-driver)"
+      mend: 'train on CPUs (--device cpu) if you need identical bits'
     })
   }
-  // WebGPU runs on GPUs of other makers, too.
-  for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await provider(machine, name, name === 'cpu' ? 'broken' : 'lacks'))
   return findings
 }
 
-async function provider(machine: Machine, name: string, otherwise: Finding['standing']): Promise<Finding> {
+function checkGpu({ id, uuid = '', name, memory }: Device, { computeCapabilities }: GpuQuery): Finding {
+  const check = `device ${id}`
+  const description = memory === undefined ? `${name}, memory not reported` : `${name}, ${bytes(memory)}`
+  const capability = computeCapabilities?.[uuid]
+  if (capability === undefined || capability >= MIN_COMPUTE_CAPABILITY) return { check, standing: 'ok', message: description }
+  return {
+    check,
+    standing: 'lacks',
+    message: `${description}: CUDA 13 does not support compute capability ${capability.toFixed(1)}; it dropped Maxwell, Pascal and Volta`,
+    mend: `use a GPU of compute capability ${MIN_COMPUTE_CAPABILITY} (Turing) or newer, or train on the CPU with --cpus N`
+  }
+}
+
+function checkDiscovery({ devices, problem }: GpuQuery): Finding[] {
+  const check = 'device gpu'
+  if (devices.length > 0) return problem === undefined ? [] : [{ check, standing: 'lacks', message: problem }]
+  const message = `no NVIDIA GPU: ${problem ?? 'nvidia-smi is not installed'}; trainers run on CPUs`
+  const mend = `if this machine has one, install NVIDIA's driver ${MIN_DRIVER} or newer; start a container with access to it (docker run --gpus all)`
+  return [{ check, standing: 'lacks', message, mend }]
+}
+
+function checkDriver({ driver }: GpuQuery): Finding[] {
+  if (driver === undefined) return []
+  const check = 'gpu driver'
+  if (Number.parseInt(driver, 10) >= MIN_DRIVER) return [{ check, standing: 'ok', message: `NVIDIA ${driver}` }]
+  const message = `NVIDIA ${driver} is too old for CUDA 13, which needs driver ${MIN_DRIVER} or newer`
+  return [{ check, standing: 'lacks', message, mend: `install NVIDIA's driver ${MIN_DRIVER} or newer` }]
+}
+
+async function checkProvider(machine: Machine, name: string): Promise<Finding> {
   const check = `provider ${name}`
   const why = await machine.tryProvider(name)
-  const processor = name === 'cpu' ? `: ${availableParallelism()} × ${cpus()[0]?.model.trim() ?? 'an unnamed processor'}` : ''
-  if (why === undefined) return { check, standing: 'ok', message: `a session ran on it${processor}` }
-  return { check, standing: otherwise, message: `no session runs on it: ${why}`, mend: mends[name] }
+  if (why === undefined) {
+    const processor = name === 'cpu' ? `: ${cpus()[0]?.model.trim() ?? 'an unnamed processor'}` : ''
+    return { check, standing: 'ok', message: `a session ran on it${processor}` }
+  }
+  if (name === 'cuda' && (machine.arch ?? process.arch) === 'arm64') {
+    const message = 'onnxruntime-node has no CUDA provider for arm64, which includes Jetson and Grace machines'
+    return { check, standing: 'lacks', message, mend: 'train on the CPU with --cpus N, or use an x64 machine' }
+  }
+  return { check, standing: name === 'cpu' ? 'broken' : 'lacks', message: `no session runs on it: ${why}`, mend: fixes[name] }
 }

@@ -18,6 +18,8 @@ export interface Finding {
 export interface Machine {
   /** Of the running Node, without the `v`. */
   nodeVersion: string
+  /** The processor architecture. @default process.arch */
+  arch?: string
   stateBase: string
   gpus(): Promise<GpuQuery>
   fabrics(): Promise<Fabric[]>

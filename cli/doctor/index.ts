@@ -14,6 +14,7 @@ import { checkData } from './data.ts'
 import { checkEngine } from './engine.ts'
 import { checkFabrics } from './fabrics.ts'
 import type { Finding, Machine } from './finding.ts'
+import { checkLimits } from './limits.ts'
 import { checkNode } from './node.ts'
 import { checkPorts } from './ports.ts'
 import { checkState } from './state.ts'
@@ -24,6 +25,7 @@ export type { Finding, Machine } from './finding.ts'
 export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
   checkNode,
   checkState,
+  checkLimits,
   checkEngine,
   checkFabrics,
   checkAddon,
@@ -34,7 +36,8 @@ export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
 /** This machine. @param stateBase - where the state folders of this user's nodes are */
 export async function thisMachine(stateBase: string): Promise<Machine> {
   const { findFabrics, findGpus, rdmaProblem } = await import('../../mesh/index.ts')
-  return { nodeVersion: process.versions.node, stateBase, gpus: findGpus, fabrics: findFabrics, rdmaProblem, native, tryProvider }
+  const gpus = () => findGpus({ versions: true })
+  return { nodeVersion: process.versions.node, stateBase, gpus, fabrics: findFabrics, rdmaProblem, native, tryProvider }
 }
 
 async function native(): Promise<NativeReport> {

@@ -1,96 +1,121 @@
 import { type ExecFileException, execFile } from 'node:child_process'
 import { AbortedError } from '../../common/index.ts'
 import type { Device } from './types.ts'
+import { type Gpu, MAX_GPUS, visibleGpus } from './visible-gpus.ts'
 
-const QUERY = ['--query-gpu=index,uuid,name,memory.total', '--format=csv,noheader,nounits']
-/** Without persistence mode the driver starts each GPU anew for it, which takes seconds a GPU, ms. */
-const TIMEOUT = 60_000
-const MAX_OUTPUT = 1024 * 1024
-const MAX_GPUS = 256
+const CSV = '--format=csv,noheader,nounits'
+/** Without persistence mode the driver initializes each GPU for every query, which takes seconds per GPU. */
+const TIMEOUT_MS = 60_000
+const MAX_OUTPUT_BYTES = 1024 * 1024
 
-/** What the vendor's tool was asked, and how it went. */
+/** The result of {@link findGpus}. */
 export interface GpuQuery {
   devices: Device[]
-  /** The machine has more than these, which CUDA_VISIBLE_DEVICES keeps from this process. */
+  /** True if this process may use only a part of the machine's GPUs, because of CUDA_VISIBLE_DEVICES or MIG. */
   hidden?: boolean
-  /** Why there are none, when the tool is there and failed. */
+  /** Why the list is empty or may be wrong, if `nvidia-smi` is installed. */
   problem?: string
+  /** The driver's version, such as `580.65.06`. Only `versions: true` reports it. */
+  driver?: string
+  /** Compute capabilities, such as 8.6, by device UUID. Only `versions: true` reports them, and old drivers do not. */
+  computeCapabilities?: Record<string, number>
 }
 
+/** Settings of {@link findGpus}. */
+export interface FindGpusOptions {
+  signal?: AbortSignal
+  /** The name or path of `nvidia-smi`. */
+  command?: string
+  /** The time limit of each query, in milliseconds. */
+  timeout?: number
+  /** @default CUDA_VISIBLE_DEVICES, which `nvidia-smi` ignores */
+  visible?: string
+  /** Whether to also report the driver's version and the compute capabilities. */
+  versions?: boolean
+}
+
+/** Runs `nvidia-smi` with these arguments. */
+type Smi = (...args: string[]) => Promise<{ error: ExecFileException | null; stdout: string }>
+
 /**
- * The NVIDIA GPUs of this machine, through `nvidia-smi` when it is installed, within a minute.
+ * Lists the NVIDIA GPUs that this process may use. A GPU that is partitioned with MIG is listed as its instances.
  *
- * @param command - the tool's name or path
- * @param visible - what CUDA_VISIBLE_DEVICES leaves to this process; the tool takes no notice of it
  * @throws AbortedError
  */
-export async function findGpus(
-  options: { signal?: AbortSignal; command?: string; timeout?: number; visible?: string } = {}
-): Promise<GpuQuery> {
-  const { signal, command = 'nvidia-smi', timeout = TIMEOUT, visible = process.env['CUDA_VISIBLE_DEVICES'] } = options
-  const { promise, resolve } = Promise.withResolvers<{ error: ExecFileException | null; stdout: string }>()
-  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT, signal, env: { ...process.env, LC_ALL: 'C' } }
-  try {
-    execFile(command, QUERY, settings, (error, stdout) => resolve({ error, stdout }))
-  } catch (error) {
-    // Some ways of not being there are thrown at once.
-    resolve({ error: error as ExecFileException, stdout: '' })
+export async function findGpus(options: FindGpusOptions = {}): Promise<GpuQuery> {
+  const { signal, command = 'nvidia-smi', timeout = TIMEOUT_MS, visible = process.env['CUDA_VISIBLE_DEVICES'] } = options
+  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env: { ...process.env, LC_ALL: 'C' } }
+  const smi: Smi = async (...args) => {
+    const { promise, resolve } = Promise.withResolvers<Awaited<ReturnType<Smi>>>()
+    try {
+      execFile(command, args, settings, (error, stdout) => resolve({ error, stdout }))
+    } catch (error) {
+      // Some errors, such as ENOTDIR, are thrown instead of being passed to the callback.
+      resolve({ error: error as ExecFileException, stdout: '' })
+    }
+    const result = await promise
+    if (signal?.aborted) throw new AbortedError('looking for GPUs was aborted')
+    return result
   }
-  const { error, stdout } = await promise
-  if (signal?.aborted) throw new AbortedError('looking for GPUs was aborted')
+  // Only the listing shows MIG instances. If it fails, whole GPUs are offered, and CUDA uses the first instance of each.
+  const [{ error, stdout }, listing] = await Promise.all([smi('--query-gpu=index,uuid,name,memory.total', CSV), smi('-L')])
   if (error?.code === 'ENOENT') return { devices: [] }
   if (error?.killed && typeof error.code !== 'string') {
-    const mend = 'where persistence mode is off it starts every GPU first: nvidia-smi -pm 1, as root, turns it on'
-    return { devices: [], problem: `${command} failed: no answer within ${timeout / 1000} s; ${mend}` }
+    const fix = 'without persistence mode it initializes every GPU first; run nvidia-smi -pm 1 as root'
+    return { devices: [], problem: `${command} failed: no answer within ${timeout / 1000} s; ${fix}` }
   }
-  const devices = parseNvidiaSmi(stdout)
-  // With some warnings, as of a damaged infoROM, it lists all and ends with another code than 0.
-  if (error !== null && (typeof error.code !== 'number' || devices.length === 0))
+  const gpus = parseNvidiaSmi(stdout).map((device): Gpu => ({ device, instances: migInstancesOf(device, listing.stdout) }))
+  // After some warnings, such as one about a damaged infoROM, the list is complete although the exit code is not 0.
+  if (error !== null && (typeof error.code !== 'number' || gpus.length === 0))
     return { devices: [], problem: `${command} failed: ${(stdout.trim() || error.message).split('\n')[0]!.slice(0, 200)}` }
-  const instances = visible === undefined ? [] : migInstances(visible)
-  if (instances.length > 0) return { devices: instances, hidden: true }
-  if (devices.length === 0) return { devices, problem: `${command} lists no GPU` }
-  const left = visible === undefined ? devices : visibleGpus(devices, visible)
-  return left.length > 0
-    ? { devices: left, hidden: left.length < devices.length }
-    : { devices: left, problem: `CUDA_VISIBLE_DEVICES=${visible} leaves none of ${devices.length} GPUs` }
+  const found: GpuQuery = await visibleGpus(gpus, visible, { signal, timeout })
+  if (gpus.length === 0 && found.devices.length === 0) return { devices: [], problem: `${command} lists no GPU` }
+  return options.versions ? { ...found, ...(await versionsOf(gpus, smi)) } : found
 }
 
-/** Reads CUDA_VISIBLE_DEVICES as CUDA does: indices, or beginnings of UUIDs, up to the first that names no GPU. */
-function visibleGpus(devices: Device[], list: string): Device[] {
-  const left: Device[] = []
-  for (const word of list.split(',').map(w => w.trim())) {
-    const device = devices.find(d => (/^\d+$/.test(word) ? d.id === `gpu:${Number(word)}` : word !== '' && d.uuid?.startsWith(word)))
-    if (device === undefined || left.includes(device)) break
-    left.push(device)
+async function versionsOf(gpus: Gpu[], smi: Smi): Promise<Pick<GpuQuery, 'driver' | 'computeCapabilities'>> {
+  // These are two queries because an old driver rejects a whole query that names compute_cap.
+  const [drivers, capabilities] = await Promise.all([smi('--query-gpu=driver_version', CSV), smi('--query-gpu=uuid,compute_cap', CSV)])
+  const driver = /^\d+(?:\.\d+)+/m.exec(drivers.stdout)?.[0]
+  const computeCapabilities: Record<string, number> = {}
+  for (const [, uuid, capability] of capabilities.stdout.matchAll(/^(GPU-[\w-]+), *(\d+\.\d+)/gm)) {
+    const gpu = gpus.find(({ device }) => device.uuid === uuid)
+    for (const device of gpu === undefined ? [] : [gpu.device, ...gpu.instances]) computeCapabilities[device.uuid!] = Number(capability)
   }
-  return left
+  return { ...(driver === undefined ? {} : { driver }), computeCapabilities }
 }
 
-/** The parts of GPUs (MIG) that CUDA_VISIBLE_DEVICES names, each a device of its own: queries list only whole GPUs, and not all where parts are lent. */
-function migInstances(list: string): Device[] {
-  const uuids = new Set(list.split(',').map(word => word.trim()))
-  const instances = [...uuids].filter(uuid => /^MIG-[\w/-]{1,128}$/.test(uuid)).slice(0, MAX_GPUS)
-  return instances.map((uuid, i) => ({ id: `gpu:${i}`, uuid, kind: 'gpu', name: 'NVIDIA MIG instance', providers: [] }))
+/** Finds the MIG instances of one GPU in the output of `nvidia-smi -L`, where they are indented below the GPU's own line. */
+function migInstancesOf(gpu: Device, listing: string): Device[] {
+  const section = listing.split(/^(?=GPU )/m).find(text => text.includes(`(UUID: ${gpu.uuid})`)) ?? ''
+  const instances = section.matchAll(/^ +MIG (\S{1,32}) +Device +\d+: \(UUID: (MIG-[\w/-]{1,120})\)/gm)
+  // The memory is left out: the profile's name only approximates it.
+  return Array.from(instances, ([, profile, uuid]) => ({
+    id: gpu.id,
+    uuid: uuid!,
+    kind: 'gpu',
+    name: `${gpu.name.slice(0, 90)} MIG ${profile}`,
+    providers: []
+  }))
 }
 
 /**
- * The GPUs in the output of `nvidia-smi --query-gpu=index,uuid,name,memory.total --format=csv,noheader,nounits`. Lines of another
- * form (errors, notices, `[N/A]` fields of a lost GPU) are passed over.
+ * Parses the output of `nvidia-smi --query-gpu=index,uuid,name,memory.total --format=csv,noheader,nounits`, and skips its errors and
+ * notices. A GPU has no `memory` if that field is `[N/A]` (unified memory) or `[Insufficient Permissions]` (a container with MIG).
  */
 export function parseNvidiaSmi(text: string): Device[] {
   const devices: Device[] = []
   for (const line of text.split('\n', MAX_GPUS)) {
-    // A name may hold commas; the other fields never do.
-    const match = /^\s*(\d{1,4})\s*,\s*((?:GPU|MIG)-[\w-]{1,64})\s*,\s*([^\s,].*?)\s*,\s*(\d{1,9})\s*$/.exec(line)
+    // A name may contain commas; the other fields never do.
+    const match = /^\s*(\d{1,4})\s*,\s*((?:GPU|MIG)-[\w-]{1,64})\s*,\s*([^\s,].*?)\s*,\s*(?:(\d{1,9})|\[[^\],]+\]|N\/A)\s*$/.exec(line)
     if (match === null || devices.some(d => d.uuid === match[2])) continue
-    const [, index, uuid, name, mebibytes] = match as unknown as [string, string, string, string, string]
+    const [, index, uuid, name, mebibytes] = match as unknown as [string, string, string, string, string?]
     devices.push({
       id: `gpu:${Number(index)}`,
       uuid,
       kind: 'gpu',
       name: name.slice(0, 128),
-      memory: Number(mebibytes) * 2 ** 20,
+      ...(mebibytes === undefined ? {} : { memory: Number(mebibytes) * 2 ** 20 }),
       providers: []
     })
   }

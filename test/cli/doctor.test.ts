@@ -12,6 +12,7 @@ import { checkState } from '../../cli/doctor/state.ts'
 /** A machine on which everything runs. */
 const good: Machine = {
   nodeVersion: '26.1.0',
+  arch: 'x64',
   stateBase: '',
   gpus: async () => ({ devices: [{ id: 'gpu:0', kind: 'gpu', name: 'Accelerator 9', memory: 24e9, providers: [] }] }),
   fabrics: async () => [
@@ -46,6 +47,27 @@ t.test('a GPU whose provider fails is a lack with its cause and the command that
     message: /libcudnn.so.9/,
     mend: /onnxruntime-node\/script\/install.js/
   })
+})
+
+t.test('a driver or a GPU that CUDA 13 does not support is named', async t => {
+  const devices = ['Tesla V100', 'Tesla T4'].map((name, i) => ({ id: `gpu:${i}`, uuid: `GPU-${i}`, kind: 'gpu', name, providers: [] }))
+  const withDriver = (driver: string) =>
+    checkEngine({ ...good, gpus: async () => ({ devices, driver, computeCapabilities: { 'GPU-0': 7, 'GPU-1': 7.5 } }) })
+  t.match(await withDriver('575.57.08'), [
+    { check: 'device gpu:0', standing: 'lacks', message: /Tesla V100.*CUDA 13.*compute capability 7\.0.*Pascal and Volta/ },
+    { check: 'device gpu:1', standing: 'ok', message: 'Tesla T4, memory not reported' },
+    { check: 'gpu driver', standing: 'lacks', message: /575\.57\.08 is too old for CUDA 13.*580/ }
+  ])
+  t.match((await withDriver('580.65.06'))[2], { check: 'gpu driver', standing: 'ok' })
+})
+
+t.test('arm64 is not advised to install a CUDA provider that does not exist', async t => {
+  const findings = await checkEngine({ ...good, arch: 'arm64', tryProvider: async name => (name === 'cuda' ? 'not found' : undefined) })
+  t.match(findings[2], { check: 'provider cuda', standing: 'lacks', message: /no CUDA provider for arm64/, mend: /--cpus/ })
+})
+
+t.test('a GPU comes with a note that runs do not repeat exactly', async t => {
+  t.match((await checkEngine(good)).at(-1), { check: 'gpu repeatability', message: /do not repeat bit for bit/ })
 })
 
 t.test('no GPU is a lack, no engine a failure', async t => {

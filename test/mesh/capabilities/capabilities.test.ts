@@ -13,6 +13,9 @@ import {
 } from '../../../mesh/capabilities/index.ts'
 import { folder, recorder } from '../fixtures.ts'
 
+// The stand-in cards are numbered as nvidia-smi lists them. nvidia.test.ts covers CUDA's own order.
+process.env.CUDA_DEVICE_ORDER = 'PCI_BUS_ID'
+
 const H100 = '0, GPU-8f6e1c1a-3c52-7c1f-9a53-0c6c5b2f7a11, NVIDIA H100 80GB HBM3, 81559'
 const A100 = '1, GPU-11111111-2222-3333-4444-555555555555, NVIDIA A100-SXM4-40GB, 40960'
 
@@ -44,7 +47,7 @@ t.test('lines of another form are passed over', async t => {
     'No devices were found',
     'NVIDIA-SMI has failed because it couldn’t communicate with the NVIDIA driver.',
     'index, uuid, name, memory.total [MiB]',
-    '2, GPU-lost, NVIDIA A100, [N/A]',
+    '2, [GPU is lost], [GPU is lost], [GPU is lost]',
     '[Unknown Error], GPU-x, NVIDIA A100, 40960',
     '-1, GPU-x, NVIDIA A100, 40960',
     '99999, GPU-x, NVIDIA A100, 40960',
