@@ -14,8 +14,13 @@ import { type IpcMessage, IpcPeer, type IpcPort, type Origin } from './ipc.ts'
 
 /** A line that the process's own logger wrote. */
 const LEVELLED = /^(debug|info|warn|error) (.+)/
-/** ONNX Runtime's own mark, as of operators that fall back to the CPU. What it says of many machines, and of every model on a GPU, is no news. */
-const MARKED = /\[([WEF]):onnxruntime:(?!.* (?:device_discovery|session_state)\.cc)[^\]]*\] (.+)/
+/**
+ * A log line of ONNX Runtime. Lines about device discovery and session state appear on healthy machines, and the executor's lines repeat
+ * an error that is also thrown, so these are left to the debug log.
+ */
+const MARKED = /\[([WEF]):onnxruntime:(?!.* (?:device_discovery|session_state|sequential_executor)\.cc)[^\]]*\] (.+)/
+/** Output with which Node.js or the C++ runtime explains why it aborts. */
+const FATAL = /FATAL ERROR|what\(\):|Assertion.*failed/
 
 /** A process that has just been started, its output piped, and the way to speak with it. */
 export interface StartedProcess {
@@ -111,7 +116,7 @@ export class ProcessHost {
   }
 
   /** Kills the process as a crash would: its supervision decides what follows. @param why - what its callers are told */
-  crash(why?: string): void {
+  crash(why: string): void {
     this.#why ??= why
     this.#child?.kill('SIGKILL')
   }
@@ -149,9 +154,7 @@ export class ProcessHost {
     child.stderr?.on('data', log)
     child.on('error', error => logger.error(`cannot start a process: ${error.message}`))
     child.once('close', (code, signal) => {
-      // What an uncaught error says, before the trailer that Node prints after it.
-      const last = tail.findLast(line => /error/i.test(line)) ?? tail.at(-1)
-      const said = this.#why ?? last?.slice(0, 500)
+      const said = this.#why ?? causeOfExit(signal, tail)
       const reason = `the process of ${actor}/${key} ended (${signal ?? `exit code ${code}`})${said === undefined ? '' : `: ${said}`}`
       this.#child = undefined
       this.#up = false
@@ -191,7 +194,7 @@ export class ProcessHost {
         }
         break
       case 'kill':
-        this.#child?.kill('SIGKILL')
+        this.crash('it was stopped')
         break
       case 'giveUp':
         this.#init.logger.error(effect.reason)
@@ -204,4 +207,17 @@ export class ProcessHost {
         break
     }
   }
+}
+
+/** Why a process ended that its host did not kill. Ordinary log lines are never the cause, however recent they are. */
+function causeOfExit(signal: NodeJS.Signals | null, output: readonly string[]): string | undefined {
+  if (signal === 'SIGKILL') return 'it was killed from outside, for example by the kernel because memory ran out'
+  if (signal !== null)
+    return output
+      .findLast(line => FATAL.test(line))
+      ?.trim()
+      .slice(0, 500)
+  const lines = output.filter(line => (LEVELLED.exec(line)?.[1] ?? 'error') === 'error')
+  // Node.js prints a stack and its version after an uncaught error.
+  return (lines.findLast(line => /error/i.test(line) && !/^\s+at /.test(line)) ?? lines.at(-1))?.slice(0, 500)
 }

@@ -1,4 +1,4 @@
-import { NotFoundError } from '../../../common/index.ts'
+import { DeadlineError, NotFoundError } from '../../../common/index.ts'
 import type { DataFolders } from '../../../datasets/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Lease, Runtime } from '../../runtime/index.ts'
@@ -110,12 +110,15 @@ export class LocalTrainers {
     const reports = await Promise.all(
       [...job.trainers.values()].map(async ({ host }) => {
         if (!host.ready) return undefined
+        const { pid } = host
         try {
           await host.call('freeze', generation, this.#init.mesh.peer, { deadline: FREEZE_DEADLINE })
           // It stands still by now: how long it takes to tell with what depends on the model.
           return (await host.call('frozen', null, this.#init.mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as FrozenState
-        } catch {
-          host.crash()
+        } catch (error) {
+          const hung = `it hung and was killed: it did not answer within ${FREEZE_DEADLINE / 1000} s when its group changed`
+          // A process that has ended by itself has a better reason, and its successor must not be killed in its place.
+          if (host.pid === pid) host.crash(error instanceof DeadlineError ? hung : `it could not pause: ${(error as Error).message}`)
           return undefined
         }
       })
