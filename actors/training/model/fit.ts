@@ -2,7 +2,8 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Graph, TrainingGraph } from '../../../models/index.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { safetensorsShapes } from '../trainer/safetensors.ts'
+import { firstNonFinite } from '../trainer/divergence.ts'
+import { readSafetensors } from '../trainer/safetensors.ts'
 import { readSavedRun } from '../trainer/saved-run.ts'
 import type { OpenedModel } from './source.ts'
 
@@ -46,6 +47,17 @@ function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Gra
   )
 }
 
+/** Release 0.1.0 kept writing checkpoints after a run had diverged. */
+function checkFinite(path: string, tensors: ReadonlyMap<string, { data: Float32Array }>): void {
+  for (const [name, { data }] of tensors) {
+    const at = firstNonFinite(data)
+    if (at < 0) continue
+    throw new InvalidParametersError(
+      `${path} was written after its run had diverged: tensor '${name}' holds ${data[at]}; give --resume an earlier folder under checkpoints/`
+    )
+  }
+}
+
 function sizeOf(tensors: Tensors, name: string): number | undefined {
   return tensors.get(name)?.shape.reduce((a, b) => a * b, 1)
 }
@@ -57,7 +69,8 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
  */
 export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointRequest, { graph, training }: OpenedModel): Promise<void> {
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
-  const tensors = await safetensorsShapes(saved.state)
+  const { tensors } = await readSafetensors(saved.state)
+  checkFinite(folder, tensors)
   checkFrozen(folder, tensors, graph)
   checkParameters(folder, tensors, training)
   const optimizer = createOptimizer(spec, training.layout)

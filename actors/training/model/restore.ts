@@ -5,6 +5,7 @@ import { stepsPerEpoch } from '../../../datasets/index.ts'
 import { initialise } from '../../../models/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import { writeSafetensors } from '../trainer/safetensors.ts'
+import { CHECKPOINT_FORMAT } from '../trainer/saved-run.ts'
 import type { OpenedModel } from './source.ts'
 
 /** A snapshot of another program's that a checkpoint is to be made of. */
@@ -66,6 +67,6 @@ export async function writeRestored(request: SnapshotRequest, { training, restor
   await writeSafetensors(join(folder, 'state.safetensors'), [...tensors, { name: '@optimizer', shape: [arena.length], data: arena }])
   const perEpoch = stepsPerEpoch(count, samples)
   const progress = { step: state.step, epoch: Math.floor(state.step / perEpoch), position: (state.step % perEpoch) * samples }
-  const manifest = { format: 'gradmesh-checkpoint/1', ...progress, parameters: layout.total }
+  const manifest = { format: CHECKPOINT_FORMAT, ...progress, parameters: layout.total }
   await writeFile(join(folder, 'manifest.json'), `${JSON.stringify(manifest, null, 2)}\n`)
 }

@@ -3,10 +3,12 @@ import type { Logger } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
 import { Crew, Job, Node } from '../actors.ts'
+import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { evaluatorsOf } from '../job/group.ts'
 import { type GroupMember, type JobResult, RECORD_TTL, samplesOf } from '../job/records.ts'
 import type { LastCheckpoint } from '../trainer/definition.ts'
 import type { LocalJob } from './local-job.ts'
+import { offersOf, wholeCheckpoints } from './offers.ts'
 
 /** How long a job's actor is waited for when its job ends: its voters may be gone, ms. */
 const JOB_PATIENCE = 4000
@@ -15,6 +17,8 @@ const CREW_PATIENCE = 1500
 /** A trainer has this long to write a checkpoint, and all that are asked for one, ms: states are large and disks slow. One that dies is known at once. */
 export const CHECKPOINT_DEADLINE = 300_000
 const CHECKPOINT_PATIENCE = 600_000
+/** The cause of a failure is cut to this length, so that the advice after it fits into the job's result. */
+const MAX_CAUSE_LENGTH = 1700
 
 export interface EndingsInit {
   mesh: Mesh
@@ -56,8 +60,17 @@ export class Endings {
     this.#endOnce(job, async () => ended('skipped', reason))
   }
 
-  fail(job: LocalJob, message: string): void {
-    this.#endOnce(job, async () => ({ ...ended('failed', message), ...(await this.#reached(job)) }))
+  /** Ends a job that cannot continue. Its message names the newest checkpoint, if there is one, and the command that resumes from it. */
+  fail(job: LocalJob, cause: string): void {
+    this.#endOnce(job, async () => {
+      const reached = await this.#reached(job)
+      const { job: id, spec } = job.record
+      const offered = offersOf(this.#init.mesh, id).flatMap(offer => offer.blocks.map(block => block.name))
+      const [checkpoint] = wholeCheckpoints([...job.files.keys(), ...offered])
+      if (checkpoint === undefined) return { ...ended('failed', cause), ...reached }
+      const command = `mesh fetch ${id} --out runs/${id} && mesh train --resume runs/${id}${resumeFlags(cause, spec.lr)}`
+      return { ...ended('failed', withResumeAdvice(cause.slice(0, MAX_CAUSE_LENGTH), checkpoint, command)), ...reached, checkpoint }
+    })
   }
 
   /** How far a job has come, by its crew; where none answers, by what was decided last. */
@@ -110,7 +123,7 @@ export class Endings {
   /** The job is over. Its actor keeps the first word of that, and all nodes are told it. */
   async conclude(job: LocalJob, found: JobResult): Promise<void> {
     if (job.result !== undefined) return
-    // A run that diverged ends too: with no figures instead of none that can travel.
+    // A job's result cannot hold NaN, which is the last loss of a run that diverged.
     const { accuracy, loss, ...rest } = { ...found, message: found.message.slice(0, 2000) }
     const word: JobResult = {
       ...rest,

@@ -28,6 +28,7 @@ export class CommittedState {
   commit(): void {
     const { arenas, progress } = this.#run
     const { parameters, optimizer, state } = arenas
+    if (this.#copy !== undefined) this.#run.divergence.checkRound(progress.step, parameters, this.#copy.parameters)
     this.#copy ??= {
       progress,
       parameters: new Float32Array(parameters.length),

@@ -1,4 +1,4 @@
-import type { Logger } from '../../../common/index.ts'
+import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import type { Handle } from '../../runtime/index.ts'
 import type { Score, Work } from '../job/records.ts'
 import type { JobEvent } from '../service-types.ts'
@@ -46,6 +46,7 @@ export class Reporter {
   readonly #logger: Logger
   #waiting: JobEvent[] = []
   #flushing: Promise<void> | undefined
+  #failedForGood = false
   readonly #writing = new OneAtATime()
   #window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
   /** What the job's crew is told with each sign of life, once there is any. */
@@ -74,6 +75,8 @@ export class Reporter {
     this.#send = init.send
     this.#initial = init.initial
     this.#logger = init.logger
+    init.run.divergence.onDiverged = error => this.failed(error)
+    init.run.divergence.onSkipped = message => this.warn(message)
   }
 
   /** @param checkpoint - one of this very job; else where the job began */
@@ -149,11 +152,13 @@ export class Reporter {
   }
 
   /** Writes a checkpoint and announces it; one after the other, since two of one step are the same files. */
-  async checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
-    const { name, step, files } = await this.#writing.do(() => this.#run.checkpoint(extra))
-    await this.#send({ type: 'files', names: files })
-    this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
-    return { name, step }
+  checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
+    return this.#writing.do(async () => {
+      const { name, step, files } = await this.#run.checkpoint(extra)
+      await this.#send({ type: 'files', names: files })
+      this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
+      return { name, step }
+    })
   }
 
   /** Writes the trained model and tells the node that the run is over. */
@@ -165,9 +170,21 @@ export class Reporter {
     await this.#send({ type: 'finished', ...evaluation, samples, step })
   }
 
+  /** Reports that the trainer cannot continue. An error that every trainer would run into fails the job; any other restarts this trainer. */
   failed(error: Error): void {
-    this.#logger.error(error.message)
-    void this.#send({ type: 'failed', message: error.message, mends: 'restart' }).catch(() => {})
+    if (this.#failedForGood) return
+    const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
+    this.#failedForGood = permanent !== undefined
+    const sending =
+      permanent === undefined ? this.#send({ type: 'failed', message: error.message, mends: 'restart' }) : this.#failJob(permanent)
+    sending.catch(cause => this.#logger.error(`the node could not be told that this trainer failed (${cause.message}): ${error.message}`))
+  }
+
+  async #failJob({ message }: Error): Promise<void> {
+    // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
+    await this.#writing.do(async () => {})
+    await this.#flushing
+    await this.#send({ type: 'failed', message, mends: 'nothing' })
   }
 
   async #flush(): Promise<void> {

@@ -1,6 +1,6 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { MalformedError } from '../../../common/index.ts'
+import { GradmeshError, MalformedError } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, EpochOrders, openDataset, type Split } from '../../../datasets/index.ts'
 import { initialise, type ParameterInfo, type TrainingGraph } from '../../../models/index.ts'
 import { strategyNamed } from '../exchange/index.ts'
@@ -9,19 +9,21 @@ import { checkShapes, labelsFor, type OpenedModel, openModel, type WriteLabels }
 import { createGradientRule, createOptimizer, type Optimizer, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
 import { accumulate } from './accumulate.ts'
 import { createArenas, sharedFloats, stateHash, TAIL, type TrainerArenas } from './arenas.ts'
+import { evaluationBatchSize } from './batches.ts'
 import { blockHere } from './block.ts'
 import type { Evaluation } from './definition.ts'
+import { DivergenceDetector } from './divergence.ts'
 import { type Batch, createEngine, type Engine, type Outcome } from './engine.ts'
 import { OneAtATime } from './one-at-a-time.ts'
 import { readSafetensors, writeSafetensors } from './safetensors.ts'
 import { writeSampleNumbers } from './sample-numbers.ts'
+import { CHECKPOINT_FORMAT } from './saved-run.ts'
 import { trainedState } from './trained-state.ts'
 import { writeAtomically } from './write-file.ts'
 import { writeModel } from './write-model.ts'
 
-/** Samples of one evaluation request; more would hold up a training step that waits behind it. Of a large model as many times its own batch. */
-const EVALUATION_BATCH = 256
-const OWN_BATCHES = 4
+/** Before a checkpoint is written, its loss is checked on this many samples. */
+const PROBE_SAMPLES = 16
 
 export interface RunInit extends DataFolders {
   job: JobRecord
@@ -40,6 +42,7 @@ export class TrainingRun {
   readonly training: TrainingGraph
   readonly arenas: TrainerArenas
   readonly engine: Engine
+  readonly divergence: DivergenceDetector
   readonly #optimizer: Optimizer
   /** Where the strategy has rules of its own. */
   readonly #shape: ReturnType<typeof createGradientRule> | undefined
@@ -58,6 +61,10 @@ export class TrainingRun {
   #spare: Batch[] = []
   #sums: Float32Array | undefined
   readonly #computing = new OneAtATime()
+  /** The sample ids of the training batches that were read. */
+  readonly #idsOf = new WeakMap<Batch, Uint32Array>()
+  /** The sample ids of the last batch whose loss was finite. */
+  #probeIds: Uint32Array | undefined
 
   private constructor(init: RunInit, dataset: Dataset, model: OpenedModel, arenas: TrainerArenas, engine: Engine, optimizer: Optimizer) {
     this.job = init.job
@@ -71,7 +78,10 @@ export class TrainingRun {
     this.arenas = arenas
     this.engine = engine
     this.#optimizer = optimizer
-    if (strategyNamed(init.job.spec.strategy).ownRules) this.#shape = createGradientRule(init.job.spec.optimizer, model.training.layout)
+    const strategy = strategyNamed(init.job.spec.strategy)
+    const outvoted = strategy.rounds === true && init.job.spec.strategyOptions?.['aggregate'] !== undefined
+    this.divergence = new DivergenceDetector(this.#tensors(), outvoted)
+    if (strategy.ownRules) this.#shape = createGradientRule(init.job.spec.optimizer, model.training.layout)
   }
 
   /**
@@ -157,7 +167,10 @@ export class TrainingRun {
 
   /** Positions of an epoch's order as a batch. */
   read(epoch: number, start: number, end: number): Batch {
-    return this.#fill(this.dataset.train, this.#orders.get(epoch).subarray(start, end), epoch)
+    const ids = this.#orders.get(epoch).subarray(start, end)
+    const batch = this.#fill(this.dataset.train, ids, epoch)
+    this.#idsOf.set(batch, ids.slice(0, PROBE_SAMPLES))
+    return batch
   }
 
   /** See {@link Group.buckets}. */
@@ -177,6 +190,7 @@ export class TrainingRun {
   }
 
   async #compute(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal): Promise<Outcome> {
+    this.divergence.throwIfDiverged()
     if (batch.count === 0) {
       this.arenas.gradients.fill(0)
       return { lossSum: 0, denominator: 0, correct: 0, computeMs: 0, batch }
@@ -185,6 +199,7 @@ export class TrainingRun {
     const outcome =
       pieces === 1 ? await this.engine.forwardBackward(batch, { onReady }) : await this.#accumulate(batch, pieces, onReady, signal)
     this.#spare.push(outcome.batch)
+    if (Number.isFinite(outcome.lossSum)) this.#probeIds = this.#idsOf.get(batch)
     this.#shape?.(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
     return outcome
   }
@@ -226,16 +241,17 @@ export class TrainingRun {
   }
 
   /**
-   * One optimizer step with gradients, divided by their tail's denominator.
+   * Takes one optimizer step with the gradients, divided by their tail's denominator. A step whose loss is not finite changes nothing and
+   * is reported through {@link TrainingRun.divergence}.
    *
    * @param scale - of the rate; 0: the weights stay, the running statistics take the step all the same
    * @param gradients - as long as the arena that stands for them
    */
   apply(scale: number, gradients = this.arenas.gradients): void {
-    const { denominator } = this.tail(gradients)
+    const { lossSum, denominator } = this.tail(gradients)
     const rate = this.rate() * scale
     this.progress = { ...this.progress, step: this.progress.step + 1 }
-    if (denominator === 0) return
+    if (denominator === 0 || !this.divergence.checkLoss(this.progress.step, lossSum, denominator)) return
     if (scale !== 0) {
       this.#rate = rate
       this.#optimizer.apply({
@@ -249,17 +265,22 @@ export class TrainingRun {
     const { total } = this.training.layout
     const statistics = this.#statistics(this.arenas.parameters)
     for (let i = 0; i < statistics.length; i++) statistics[i]! += gradients[total + i]! / denominator
+    this.divergence.checkSlice(this.progress.step, this.arenas)
   }
 
-  /** Scores parameters on the test split, or what the job takes of it. They are copied first: training may go on meanwhile. */
+  /**
+   * Evaluates parameters on the test set, or on the part of it that the job uses. They are copied first, so training may continue meanwhile.
+   *
+   * @throws GradmeshError if the run has diverged, which a test loss that is not finite also shows
+   */
   async evaluate(parameters: Float32Array = this.arenas.parameters, signal?: AbortSignal): Promise<Evaluation> {
-    const copy = sharedFloats(parameters.length)
-    copy.set(parameters)
+    const { step } = this.progress
+    const copy = sharedCopy(parameters)
+    this.divergence.checkState(step, { parameters: copy })
     const { test } = this.dataset
     const count = Math.min(test.count, this.job.spec.evaluateSamples ?? test.count)
     let [lossSum, denominator, correct] = [0, 0, 0]
-    const { batch, globalBatch = batch } = this.job.spec
-    const most = Math.min(EVALUATION_BATCH, OWN_BATCHES * globalBatch!)
+    const most = evaluationBatchSize(this.job.spec)
     for (let start = 0; start < count; start += most) {
       signal?.throwIfAborted()
       const ids = Array.from({ length: Math.min(most, count - start) }, (_, i) => start + i)
@@ -269,20 +290,29 @@ export class TrainingRun {
       denominator += outcome.denominator
       correct += outcome.correct
     }
+    if (!Number.isFinite(lossSum)) {
+      this.divergence.report(step, `the test loss is ${lossSum}`, 'lower --lr, or check the test data for NaN and infinite values')
+    }
+    this.divergence.throwIfDiverged()
     return { loss: lossSum / denominator, ...(this.training.outputs.counts ? { accuracy: correct / denominator } : {}) }
   }
 
-  /** Writes a checkpoint of the present state. @returns its name and its files, relative to the job's folder */
+  /**
+   * Writes a checkpoint of the present state.
+   *
+   * @returns its name and its files, relative to the job's folder
+   * @throws GradmeshError if the run has diverged; nothing is written then
+   */
   async checkpoint(extra: { step?: number }): Promise<{ name: string; step: number; files: string[] }> {
     const { step = this.progress.step } = extra
     const name = String(step).padStart(8, '0')
     const folder = join(this.folder, 'checkpoints', name)
-    const parameters = this.arenas.parameters.slice()
+    const parameters = sharedCopy(this.arenas.parameters)
     const optimizer = this.arenas.optimizer.slice()
     const state = this.arenas.state.slice()
     const trained = { step, rate: this.#rate ?? this.rate(), parameters, optimizer }
     const manifest = {
-      format: 'gradmesh-checkpoint/1',
+      format: CHECKPOINT_FORMAT,
       job: this.job.job,
       ...this.progress,
       seed: this.job.spec.seed,
@@ -292,6 +322,8 @@ export class TrainingRun {
       parameters: this.training.layout.total,
       ...extra
     }
+    this.divergence.checkState(step, { parameters, optimizer, state })
+    await this.#probeLoss(step, parameters)
     await mkdir(folder, { recursive: true })
     await writeSafetensors(join(folder, 'state.safetensors'), [
       ...this.#tensors().map(({ name, shape, start, size }) => ({ name, shape, data: parameters.subarray(start, start + size) })),
@@ -303,6 +335,23 @@ export class TrainingRun {
     await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
     const names = ['state.safetensors', ...own.map(f => f.name), 'manifest.json']
     return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
+  }
+
+  /**
+   * In the step before a loss overflows, the parameters are still finite but so large that no run could resume from them. This check finds
+   * such parameters by their loss on samples whose loss was finite a moment ago.
+   */
+  async #probeLoss(step: number, parameters: Float32Array<SharedArrayBuffer>): Promise<void> {
+    if (this.#probeIds === undefined) return
+    try {
+      const { lossSum, batch } = await this.engine.forward(this.#fill(this.dataset.train, this.#probeIds), parameters)
+      this.#spare.push(batch)
+      if (!Number.isFinite(lossSum)) this.divergence.report(step, `the loss is ${lossSum}`)
+    } catch (error) {
+      // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
+      if (!(error instanceof GradmeshError)) throw error
+    }
+    this.divergence.throwIfDiverged()
   }
 
   /**
@@ -327,6 +376,7 @@ export class TrainingRun {
 
   /** Writes the trained model. @returns the names of its files below the job's folder: see {@link writeModel} */
   async exportModel(parameters: Float32Array, evaluation: Evaluation): Promise<string[]> {
+    this.divergence.checkState(this.progress.step, { parameters })
     const metadata = {
       job: this.job.job,
       step: String(this.progress.step),
@@ -381,4 +431,10 @@ export class TrainingRun {
       count: 0
     }
   }
+}
+
+function sharedCopy(values: Float32Array): Float32Array<SharedArrayBuffer> {
+  const copy = sharedFloats(values.length)
+  copy.set(values)
+  return copy
 }

@@ -68,16 +68,6 @@ export async function readSafetensors(path: string): Promise<{ tensors: Map<stri
   }
 }
 
-/** The shapes of a safetensors file's tensors, without their data. @throws MalformedError as {@link readSafetensors} does */
-export async function safetensorsShapes(path: string): Promise<Map<string, { shape: number[] }>> {
-  const file = await open(path)
-  try {
-    return (await readHeader(file, path)).entries
-  } finally {
-    await file.close()
-  }
-}
-
 /** A tensor's shape, and where in the file its data lies. */
 type Entry = ReturnType<typeof checkEntry>
 

@@ -1,7 +1,11 @@
 import { readFile } from 'node:fs/promises'
-import { InvalidParametersError } from '../../../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../job/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
+
+const CHECKPOINT_VERSION = 1
+/** The `format` field of the manifests that this release writes. */
+export const CHECKPOINT_FORMAT = `gradmesh-checkpoint/${CHECKPOINT_VERSION}`
 
 /** What a checkpoint's manifest says of the strategy that wrote it; from a file, so the strategy checks it. */
 export interface SavedStrategy {
@@ -58,7 +62,21 @@ export async function readSavedRun(paths: { state: string; manifest: string }): 
   return { state: paths.state, ...(await readManifest(paths.manifest)) }
 }
 
-/** A checkpoint without its tensors. @throws InvalidParametersError when the manifest is none */
+/** @throws MalformedError if `format` is not a checkpoint format that this release reads; a manifest without one has version 1 */
+function checkFormat(path: string, format: unknown): void {
+  if (format === undefined) return
+  const [, version] = (typeof format === 'string' && /^gradmesh-checkpoint\/(\d+)$/.exec(format)) || []
+  if (version === undefined) {
+    throw new MalformedError(`${path} has the format ${JSON.stringify(format).slice(0, 80)}, but a checkpoint has "${CHECKPOINT_FORMAT}"`)
+  }
+  checkFormatVersion(`${path} (${format})`, Number(version), CHECKPOINT_VERSION)
+}
+
+/**
+ * Reads a checkpoint without its tensors.
+ *
+ * @throws InvalidParametersError if the file is not a manifest, MalformedError if it has another format or a newer version
+ */
 export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'>> {
   const text = await readFile(path, 'utf8')
   let manifest: unknown
@@ -67,6 +85,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   } catch {
     // said below
   }
+  checkFormat(path, (manifest as { format?: unknown } | null | undefined)?.format)
   const progress = parseProgress(manifest)
   if (progress === undefined) throw new InvalidParametersError(`${path} is no checkpoint's manifest`)
   const { ledger, strategy, founders, taken, optimizer, seed, data } = manifest as Partial<Omit<SavedRun, 'ledger'>> & { ledger?: unknown }

@@ -1,0 +1,36 @@
+/**
+ * The message of a failed job: the cause, followed by advice on how to resume. Nodes write it and commands read it, so both sides are here.
+ */
+
+const DIVERGED = 'training diverged'
+const ADVICE = '; the last good checkpoint is '
+
+/** The cause of a job whose loss, parameters or optimizer state are no longer finite. */
+export function divergenceMessage(
+  step: number,
+  finding: string,
+  advice = 'lower --lr, or check the data for NaN and infinite values'
+): string {
+  return `${DIVERGED} at step ${step}: ${finding}; ${advice}`
+}
+
+/** Whether the message of a failed job says that its training diverged. */
+export function isDivergence(message: string | undefined): boolean {
+  return message?.startsWith(`${DIVERGED} at step `) ?? false
+}
+
+/** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate. */
+export function resumeFlags(cause: string | undefined, lr: number): string {
+  return isDivergence(cause) ? ` --lr ${Number((lr / 10).toPrecision(6))}` : ''
+}
+
+/** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. */
+export function withResumeAdvice(cause: string, checkpoint: string, command: string): string {
+  return `${cause}${ADVICE}${checkpoint}; resume from it with: ${command}`
+}
+
+/** The cause in the message of a failed job, without the advice that {@link withResumeAdvice} added. */
+export function causeOf(message: string): string {
+  const at = message.lastIndexOf(ADVICE)
+  return at < 0 ? message : message.slice(0, at)
+}

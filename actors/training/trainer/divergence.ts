@@ -1,0 +1,111 @@
+import { GradmeshError } from '../../../common/index.ts'
+import { sumSquares } from '../../../native/index.ts'
+import { divergenceMessage } from '../failure-message.ts'
+import type { TrainerArenas } from './arenas.ts'
+
+type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'state'>
+
+/** Each step checks this many floats of each arena, or a 64th of the arena if that is more. */
+const MIN_FLOATS_PER_STEP = 8192
+const STEPS_PER_SWEEP = 64
+
+/** The index of the first NaN or infinity in `values`, or -1 if there is none. */
+export function firstNonFinite(values: Float32Array): number {
+  // The kernel sums in float64, where the squares of finite float32 values cannot overflow.
+  return Number.isFinite(sumSquares(values)) ? -1 : values.findIndex(value => !Number.isFinite(value))
+}
+
+/**
+ * Detects that a run has diverged, which means that its loss, parameters or optimizer state hold a NaN or an infinity.
+ *
+ * The loss is checked in every step. It does not reveal everything, because ReLU and max pooling can hide a NaN and Adam turns an infinite
+ * second moment into a zero update. Each step therefore also checks a slice of the state, and the whole state is checked before it is written.
+ *
+ * Robust aggregation outvotes a faulty trainer, so one trainer's values must not fail such a job. With allreduce this needs no special case,
+ * because the loss and the gradients of a step are already aggregated. With local steps, a step whose loss is not finite is skipped, and the
+ * run has diverged only if the round then fails to produce new, finite parameters.
+ */
+export class DivergenceDetector {
+  /** Set when the run has diverged. Nothing may be computed or written after that. */
+  error: GradmeshError | undefined
+  /** Called once, when the run diverges. */
+  onDiverged: ((error: GradmeshError) => void) | undefined
+  /** Called for the first local step that is skipped. */
+  onSkipped: ((message: string) => void) | undefined
+  readonly #tensors: readonly { name: string; start: number; size: number }[]
+  readonly #outvoted: boolean
+  #skippedBefore = false
+  /** The loss of the last step that was skipped in the current round. */
+  #skippedLoss: number | undefined
+  #sweeps = 0
+
+  /**
+   * @param tensors - the names and places of the tensors in the parameter arena
+   * @param outvoted - whether steps are local and their results are combined by robust aggregation
+   */
+  constructor(tensors: readonly { name: string; start: number; size: number }[], outvoted: boolean) {
+    this.#tensors = tensors
+    this.#outvoted = outvoted
+  }
+
+  throwIfDiverged(): void {
+    if (this.error !== undefined) throw this.error
+  }
+
+  /** Records that the run has diverged. The first finding is kept. */
+  report(step: number, finding: string, advice?: string): void {
+    if (this.error !== undefined) return
+    this.error = new GradmeshError(divergenceMessage(step, finding, advice))
+    this.onDiverged?.(this.error)
+  }
+
+  /** Checks the loss of a step before its update is applied. Returns whether the update may be applied. */
+  checkLoss(step: number, lossSum: number, denominator: number): boolean {
+    if (Number.isFinite(lossSum) && Number.isFinite(denominator)) return this.error === undefined
+    const loss = Number.isFinite(denominator) ? lossSum : Number.NaN
+    if (!this.#outvoted) {
+      // Nothing has been trained before the first step, so the learning rate is not to blame.
+      const advice = step === 1 ? 'check the data and the initial weights for NaN, infinite and very large values' : undefined
+      this.report(step, `the loss is ${loss}`, advice)
+      return false
+    }
+    if (!this.#skippedBefore) this.onSkipped?.(`the loss of step ${step} is ${loss} on this trainer, which skips such steps`)
+    this.#skippedBefore = true
+    this.#skippedLoss = loss
+    return false
+  }
+
+  /** Checks the next slice of the parameters and of the optimizer state. Call it after each update. */
+  checkSlice(step: number, arenas: StateArenas): void {
+    if (this.#outvoted) return
+    for (const name of ['parameters', 'optimizer'] as const) {
+      const { length } = arenas[name]
+      const size = Math.max(MIN_FLOATS_PER_STEP, Math.ceil(length / STEPS_PER_SWEEP))
+      if (length > 0) this.#check(step, arenas, name, (this.#sweeps % Math.ceil(length / size)) * size, size)
+    }
+    this.#sweeps++
+  }
+
+  /** Checks whole arenas. @throws GradmeshError if the run has diverged, now or earlier */
+  checkState(step: number, arenas: Partial<StateArenas>): void {
+    for (const name of ['parameters', 'optimizer', 'state'] as const) this.#check(step, arenas, name, 0, Number.POSITIVE_INFINITY)
+    this.throwIfDiverged()
+  }
+
+  /** Checks the parameters that a round of local steps has agreed on, given those of the round before. */
+  checkRound(step: number, parameters: Float32Array, before: Float32Array): void {
+    const loss = this.#skippedLoss
+    this.#skippedLoss = undefined
+    if (loss === undefined) return
+    if (firstNonFinite(parameters) >= 0 || parameters.every((value, i) => value === before[i])) this.report(step, `the loss is ${loss}`)
+  }
+
+  #check(step: number, arenas: Partial<StateArenas>, name: keyof StateArenas, start: number, size: number): void {
+    const values = arenas[name]?.subarray(start, start + size)
+    const at = values === undefined ? -1 : firstNonFinite(values)
+    if (values === undefined || at < 0) return
+    const tensor = this.#tensors.find(({ start: first, size }) => start + at >= first && start + at < first + size)
+    const places = { parameters: `parameter '${tensor?.name}'`, optimizer: 'the optimizer state', state: "the strategy's state" }
+    this.report(step, `${places[name]} holds ${values[at]}`)
+  }
+}
