@@ -40,6 +40,8 @@ export function erasable(source: string, name: string): string {
         .trimEnd()
       return `export const ${type} = (() => {\n${kept}\n\n  return { codec, encode, decode }\n})()\n`
     })
+  // The runtime's Codec has separate types for decoding and encoding. With only one, the package's declarations do not compile.
+  text = text.replace(/\bCodec<(\w+)>/g, 'Codec<$1, $1>')
   const code = text.replace(/^import .*$/gm, '')
   text = text.replace(/^import \{ (.*) \} from (.*)$/gm, (line, names: string, from: string) => {
     const used = names.split(', ').filter(n => new RegExp(`\\b${n.replace(/^.* as /, '')}\\b`).test(code))
