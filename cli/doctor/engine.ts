@@ -28,7 +28,7 @@ export async function checkEngine(machine: Machine): Promise<Finding[]> {
       check: 'gpu repeatability',
       standing: 'lacks',
       message,
-      mend: 'train on CPUs (--device cpu) if you need identical bits'
+      mend: 'train on CPUs (mesh train --where device=cpu) if you need identical bits'
     })
   }
   return findings

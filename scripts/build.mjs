@@ -1,0 +1,29 @@
+// `npm run build`: compiles the package into dist/. This is plain JavaScript because an installation from a git URL runs it under the
+// user's own Node, which may not strip types.
+import { spawnSync } from 'node:child_process'
+import { copyFileSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
+import { root } from '../native/artifact.mjs'
+
+const dist = join(root, 'dist')
+// Starting from nothing keeps the output of deleted sources out of the package.
+rmSync(dist, { recursive: true, force: true })
+const tsc = join(root, 'node_modules', 'typescript', 'bin', 'tsc')
+const { status } = spawnSync(process.execPath, [tsc, '-p', 'tsconfig.build.json'], { cwd: root, stdio: 'inherit' })
+if (status !== 0) process.exit(status ?? 1)
+
+// The compiler skips plain JavaScript, which the compiled files import.
+for (const file of [
+  'actors/runtime/program/bundle.mjs',
+  'actors/runtime/program/program.d.mts',
+  'actors/runtime/program/program.mjs',
+  'cli/relaunch.mjs',
+  'native/artifact.mjs'
+]) {
+  mkdirSync(dirname(join(dist, file)), { recursive: true })
+  copyFileSync(join(root, file), join(dist, file))
+}
+
+// The declarations use Node's types, which TypeScript 6 and newer load only on request.
+const declarations = join(dist, 'index.d.ts')
+writeFileSync(declarations, `/// <reference types="node" />\n${readFileSync(declarations, 'utf8')}`)
