@@ -1,0 +1,36 @@
+import type { Connection } from '@libp2p/interface'
+import { PING_PROTOCOL } from '@libp2p/ping'
+import { orAborted, UnreachableError } from '../common/index.ts'
+
+/**
+ * Sends `bytes` bytes over a connection in one write and waits until the peer has sent them back. It uses libp2p's ping protocol, which
+ * nodes and trainers of every release answer.
+ *
+ * If the network drops the packets, TCP retransmits them forever and nothing else gets through either, so abort the connection then.
+ *
+ * @throws if the stream or the connection ends first, or if the signal is aborted
+ */
+export async function echo(connection: Connection, bytes: number, signal: AbortSignal): Promise<void> {
+  const stream = await connection.newStream(PING_PROTOCOL, { signal })
+  const { promise, resolve, reject } = Promise.withResolvers<void>()
+  let received = 0
+  stream.addEventListener('message', ({ data }) => {
+    received += data.byteLength
+    if (received >= bytes) resolve()
+  })
+  stream.addEventListener('close', ({ error }) => reject(error ?? new UnreachableError('the peer closed the stream before it answered')))
+  try {
+    stream.send(new Uint8Array(bytes))
+    await orAborted(promise, 'waiting for an echo', signal)
+    await stream.close({ signal })
+  } catch (error) {
+    stream.abort(error as Error)
+    throw error
+  }
+}
+
+/** Returns how many bytes the socket below a connection has read. It grows even while a large encrypted message is still incomplete. */
+export function socketBytesRead(connection: Connection): number {
+  // libp2p has no public way to a connection's socket.
+  return (connection as { maConn?: { socket?: { bytesRead: number } } }).maConn?.socket?.bytesRead ?? 0
+}
