@@ -20,6 +20,7 @@ import type {
 import type { Schedule } from './optimizers/schedules.ts'
 import type { OptimizerSpec } from './optimizers/settings.ts'
 
+export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf, usual } from './optimizers/settings.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from './queue/limits.ts'
@@ -58,6 +59,10 @@ export interface MemberStatus {
   peer: string
   /** The name the node gave itself, where it is known. */
   node?: string
+  /** The name of the node's machine. Nodes of release 0.1.0 do not publish it. */
+  hostname?: string
+  /** The version of gradmesh that the node runs. It is absent until the node has published its capabilities. */
+  release?: string
   state: 'alive' | 'suspect' | 'dead' | 'left'
   addresses: string[]
   /** Whether this is the node that answers. */
@@ -188,7 +193,7 @@ export interface JobStatus {
   /** Milliseconds since 1970, by the clock of the node that was told. */
   submitted: number
   finished?: number
-  /** Name of the checkpoint that it wrote when it was stopped. */
+  /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
   checkpoint?: string
 }
 

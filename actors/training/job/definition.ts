@@ -37,7 +37,9 @@ export interface EnrolReply {
   /** Asynchronous jobs: the checkpoint that founders begin from, when it is not where the job began. */
   checkpoint?: string
   /** Asynchronous jobs: every live trainer. */
-  peers?: { trainer: string; endpoints: string[] }[]
+  peers?: { trainer: string; node?: string; endpoints: string[] }[]
+  /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
+  probe?: { trainer: string; endpoints: string[] }[]
   /** Asynchronous jobs: the version of all this, which is left out where it is what the trainer has named. */
   version?: string
   /** Asynchronous jobs: steps of the live trainer that is furthest. */
@@ -79,6 +81,8 @@ export interface Complaint {
   generation: number
   trainer: string
   unreachable: string[]
+  /** The trainers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
+  reachable?: string[] | undefined
   /** What its last attempt ended with. */
   reason: string
 }

@@ -128,7 +128,9 @@ const progressSchema = z.object({
     .array(z.tuple([count, count]).refine(([start, end]) => start < end))
     .max(MAX_TRAINERS)
     .optional(),
-  counted: count.optional()
+  counted: count.optional(),
+  /** The samples that were assigned to ranks so far, minus those that were counted in applied updates. It is absent when the two agree. */
+  missing: z.number().int().optional()
 })
 
 /**
@@ -142,8 +144,8 @@ export type Progress = z.infer<typeof progressSchema>
 export type Start = Progress & { checkpoint?: string; founders?: number }
 
 /** Samples that count so far, over all epochs of `count`. */
-export function samplesOf({ epoch, position, returned = [] }: Progress, count: number): number {
-  return returned.reduce((samples, [start, end]) => samples - (end - start), epoch * count + position)
+export function samplesOf({ epoch, position, returned = [], missing = 0 }: Progress, count: number): number {
+  return returned.reduce((samples, [start, end]) => samples - (end - start), epoch * count + position - missing)
 }
 
 /** The progress a checkpoint's manifest names, or undefined when it names none. */
@@ -309,6 +311,10 @@ const enrolSchema = z.object({
   broken: z.boolean().optional(),
   progress: progressSchema,
   ready: z.boolean(),
+  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. Trainers of 0.1.0 omit it. */
+  busy: z.boolean().optional(),
+  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
+  probed: z.boolean().optional(),
   /** Of an asynchronous job: the version of what it was last told of the others. */
   version: z.string().max(64).optional(),
   work: workSchema.optional(),
@@ -330,6 +336,7 @@ const complaintSchema = z.object({
   generation: count,
   trainer: name,
   unreachable: z.array(name).max(MAX_TRAINERS),
+  reachable: z.array(name).max(MAX_TRAINERS).optional(),
   reason: z.string().max(MAX_REASON)
 })
 

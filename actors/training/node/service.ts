@@ -9,7 +9,15 @@ import { Crew } from '../actors.ts'
 import { strategyNamed } from '../exchange/index.ts'
 import { oneLossPauses, votersOf } from '../job/group.ts'
 import { type Block, checkSpec, type JobRecord, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
-import { isSnapshot, modelFileName, type PrepareOptions, prepareModel, type SnapshotRequest } from '../model/index.ts'
+import {
+  isSnapshot,
+  modelFileName,
+  type PrepareOptions,
+  planTrial,
+  prepareModel,
+  type SnapshotRequest,
+  type Trial
+} from '../model/index.ts'
 import type { RecentDelay } from '../recent-delay.ts'
 import {
   type CallOptions,
@@ -90,13 +98,17 @@ export class Service implements NodeService {
     const strategy = strategyNamed(spec.strategy)
     const checkpoint = spec.resume === undefined || isSnapshot(spec.resume) ? undefined : await latestCheckpoint(spec.resume)
     const dataset = await openDataset(spec.data, { ...this.#init.data, signal: options.signal })
-    // Its samples are read by trainers alone.
-    await dataset.close?.()
-    const { min } = trainersOf(spec)
     const { slots, all } = agent.queue.forecast(spec)
+    const trainers = Math.max(trainersOf(spec).min, slots.length)
+    let trial: Trial
+    try {
+      trial = planTrial(spec, dataset, trainers)
+    } finally {
+      // Only trainers read more samples.
+      await dataset.close?.()
+    }
     spec = { ...spec, ...(spec.after === undefined ? {} : { after: resolveAfter(spec.after, agent) }) }
     if (!spec.wait) checkPlaces(spec, all, mesh.alive().length)
-    const trainers = Math.max(min, slots.length)
     checkBatch(spec, trainers, dataset.train.count)
     const batch = spec.globalBatch ?? samplesAStep(spec)! * trainers
     const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
@@ -106,6 +118,7 @@ export class Service implements NodeService {
     const snapshot = this.#snapshot(spec, job, batch, dataset.train.count)
     const { model, resume } = await this.#carried(spec, dataset, job, {
       ...options,
+      trial,
       ...(snapshot && { snapshot }),
       ...(checkpoint && { checkpoint: { folder: checkpoint, optimizer: spec.optimizer } })
     })
@@ -284,7 +297,8 @@ export class Service implements NodeService {
       Object.assign(status, figures, { step: progress.step, epoch: progress.epoch })
       if (!job.stopping) status.state = state
       if (message !== '') status.message = message
-      if (state !== 'running') delete status.samplesPerSecond
+      if (state === 'paused') status.samplesPerSecond = 0
+      else if (state !== 'running') delete status.samplesPerSecond
     } catch {
       // The job's crew is on its way to another node: what this one knows has to do.
       const waits = this.#init.agent.queue.waits(job)
@@ -300,6 +314,8 @@ export class Service implements NodeService {
       return {
         peer: m.peer,
         ...(c?.node === undefined ? {} : { node: c.node }),
+        ...(c?.hostname === undefined ? {} : { hostname: c.hostname }),
+        ...(c === undefined ? {} : { release: c.release ?? '0.1.0' }),
         state: m.state,
         addresses: m.addresses,
         self: m.peer === mesh.peer,
