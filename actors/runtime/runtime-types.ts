@@ -8,6 +8,7 @@ import type { LedgerInit } from './placement/index.ts'
 export type RuntimeMesh = Pick<
   Mesh,
   | 'peer'
+  | 'hostName'
   | 'alive'
   | 'members'
   | 'missing'
@@ -42,6 +43,8 @@ export interface RuntimeInit {
 export interface RegisterOptions {
   /** Every node of every mesh registers it: it is the nodes' own, and lives on any of them. @default false */
   everywhere?: boolean
+  /** Limits where an actor of this type is placed. It must give the same answer on every node that has the same view. */
+  eligible?(key: string, peer: string): boolean
 }
 
 /** Kinds of actors whose code is not this program's own. */

@@ -40,7 +40,10 @@ export class Runtime {
   readonly ledger: Ledger
   readonly #mesh: RuntimeMesh
   readonly #logger: Logger
-  readonly #types = new Map<string, { type: ActorType<any>; kind: Kind | undefined; everywhere: boolean }>()
+  readonly #types = new Map<
+    string,
+    { type: ActorType<any>; kind: Kind | undefined; everywhere: boolean; eligible: RegisterOptions['eligible'] }
+  >()
   readonly #deployed: RuntimeInit['deployed']
   readonly #processes: Processes
   readonly #activations: Activations
@@ -68,6 +71,7 @@ export class Runtime {
       mesh,
       kind: actor => this.#kind(actor),
       everywhere: actor => this.#types.get(actor)?.everywhere === true || this.#deployed?.kind(actor) !== undefined,
+      eligible: (target, peer) => this.#types.get(target.actor)?.eligible?.(target.key, peer) ?? true,
       ownerOf: name => this.#fenced.ownerOf(name)
     })
     this.#router = new Router({
@@ -156,14 +160,14 @@ export class Runtime {
    *
    * @throws InvalidParametersError when the name is taken, or the node has registered as many as it may
    */
-  register(type: ActorType<any>, { everywhere = false }: RegisterOptions = {}): void {
+  register(type: ActorType<any>, { everywhere = false, eligible }: RegisterOptions = {}): void {
     if (this.#types.has(type.name)) throw new InvalidParametersError(`an actor named ${type.name} is already registered`)
     const { definition } = type
     const own = [...this.#types].flatMap(([name, known]) => (known.everywhere ? [] : [name]))
     if (own.length >= MAX_ACTORS)
       throw new InvalidParametersError(`${type.name} is not registered: a node names ${MAX_ACTORS} actors at most`)
     const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere }
-    this.#types.set(type.name, { type, kind, everywhere })
+    this.#types.set(type.name, { type, kind, everywhere, eligible })
     if (!everywhere) this.#mesh.publishCapabilities({ actors: [...own, type.name] })
   }
 

@@ -216,6 +216,7 @@ export class Meshes {
     }
     const mesh: RuntimeMesh = {
       peer,
+      hostName: p => p,
       agreement,
       alive: () => this.#alive(peer),
       members: () => [...this.#nodes.keys()].map(p => ({ peer: p, state: this.#alive(peer).includes(p) ? 'alive' : 'dead' }) as Member),
