@@ -1,7 +1,7 @@
 import { brotliCompressSync, brotliDecompressSync, constants } from 'node:zlib'
 import * as dagCbor from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../../common/index.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import { MAX_PRIORITY } from '../queue/limits.ts'
 import type { JobSpec } from '../service-types.ts'
@@ -162,6 +162,8 @@ export type Block = z.infer<typeof blockSchema>
 /** Files that one model may come in. */
 const MAX_MODEL_FILES = 16
 
+const featuresSchema = z.array(z.string().max(64)).max(256)
+
 const jobRecordSchema = z.object({
   job: jobId,
   spec: jobSpecSchema,
@@ -174,7 +176,9 @@ const jobRecordSchema = z.object({
   /** Checkpoint to start from: its files, held by the submitter at first. */
   resume: z.array(blockSchema).max(8).optional(),
   /** Files of a model that is not of the zoo, held by the submitter at first; the specification names the first of them. */
-  model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional()
+  model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional(),
+  /** The features that a node must support to run the job (see features.ts). It is absent if every release can run it. */
+  requires: featuresSchema.optional()
 })
 
 /** A submitted job: immutable, signed by the submitting node, replicated on every node. */
@@ -248,18 +252,46 @@ interface Codec<T> {
   decode(bytes: Uint8Array): T
 }
 
+/** The version of the records in this file, which they store under the key `format`. */
+export const RECORD_FORMAT = 1
+
+/** Checks the format version of a decoded record and then its shape. @throws MalformedError */
+export function checkRecord<T>(what: string, schema: z.ZodType<T>, value: unknown): T {
+  checkFormatVersion(`the ${what}`, (value as { format?: unknown } | null | undefined)?.format, RECORD_FORMAT)
+  return check(what, schema, value)
+}
+
+function decodeCbor(what: string, bytes: Uint8Array): unknown {
+  try {
+    return dagCbor.decode(bytes)
+  } catch {
+    throw new MalformedError(`${what}: not dag-cbor`)
+  }
+}
+
 function codec<T>(what: string, schema: z.ZodType<T>): Codec<T> {
   return {
-    encode: value => dagCbor.encode(JSON.parse(JSON.stringify(check(what, schema, value)))),
-    decode(bytes) {
-      let value: unknown
-      try {
-        value = dagCbor.decode(bytes)
-      } catch {
-        throw new MalformedError(`${what}: not dag-cbor`)
-      }
-      return check(what, schema, value)
-    }
+    encode: value => dagCbor.encode(JSON.parse(JSON.stringify({ ...check(what, schema, value), format: RECORD_FORMAT }))),
+    decode: bytes => checkRecord(what, schema, decodeCbor(what, bytes))
+  }
+}
+
+/**
+ * The outer form of a job record that needs features. Every release from 0.2.0 on can read `requires` here, whatever `body` holds. Release
+ * 0.1.0 cannot read this form at all, so it ignores the job instead of running it without those features.
+ */
+const envelopeSchema = z.object({ requires: featuresSchema, body: z.instanceof(Uint8Array) })
+
+/** Returns the features that an encoded job record needs, even if this release cannot read the rest of it. @throws MalformedError */
+export function requirementsOf(bytes: Uint8Array): string[] {
+  return envelopeSchema.safeParse(decodeCbor('job record', bytes)).data?.requires ?? []
+}
+
+function enveloped({ encode, decode }: Codec<JobRecord>): Codec<JobRecord> {
+  return {
+    encode: record =>
+      record.requires === undefined ? encode(record) : dagCbor.encode({ requires: record.requires, body: encode(record) }),
+    decode: bytes => decode(envelopeSchema.safeParse(decodeCbor('job record', bytes)).data?.body ?? bytes)
   }
 }
 
@@ -345,7 +377,7 @@ export function checkComplaint(value: unknown): z.infer<typeof complaintSchema> 
   return check('complaint', complaintSchema, value)
 }
 
-export const jobRecord = codec('job record', jobRecordSchema)
+export const jobRecord = enveloped(codec('job record', jobRecordSchema))
 export const groupRecord = packed('group record', codec('group record', groupRecordSchema))
 export const voterReport = packed('voter report', codec('voter report', reportSchema))
 

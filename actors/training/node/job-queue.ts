@@ -8,7 +8,7 @@ import { Job } from '../actors.ts'
 import type { CrewDriver } from '../job/crew.ts'
 import type { Share } from '../job/crew-core.ts'
 import type { Standing } from '../job/definition.ts'
-import { type JobResult, RECORD_TTL, trainersOf } from '../job/records.ts'
+import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL, trainersOf } from '../job/records.ts'
 import type { Usage } from '../queue/account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from '../queue/after-core.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from '../queue/limits.ts'
@@ -16,6 +16,7 @@ import { plan, serves } from '../queue/plan-core.ts'
 import { priorityOf } from '../queue/rank-core.ts'
 import { accountSchema, freshAccount, type Plan, type QueuedJob, type QueueSlot } from '../queue/types.ts'
 import type { JobSpec } from '../service-types.ts'
+import { describeOutdated } from './compatibility.ts'
 import { decodeOrUndefined, type LocalJob } from './local-job.ts'
 
 /** Kind of the records that tell all nodes how jobs stand in the queue. */
@@ -111,7 +112,7 @@ export class JobQueue {
       return crew?.trainers === undefined || named.get(slot) === job ? job : ''
     }
     return mesh.alive().flatMap(node => {
-      const { devices = [], labels = {}, held = {} } = mesh.capabilities(node) ?? {}
+      const { devices = [], labels = {}, held = {}, features = [] } = mesh.capabilities(node) ?? {}
       if (labels[DRAINING] !== undefined) return []
       return usable(devices).map(({ id }) => {
         const name = `${node}/${id}`
@@ -122,6 +123,7 @@ export class JobQueue {
           node,
           device: id,
           labels: { device: id.slice(0, 3), ...labels },
+          features,
           ...(job !== undefined && { holder: job }),
           ...(holder?.startsWith(HOLDER) === false && { aside: true }),
           ...(holder?.startsWith(HOLDER) && job === '' && this.#had.has(name) && { releasing: true })
@@ -132,12 +134,12 @@ export class JobQueue {
 
   /** What the plan gives to a job now. */
   share(job: LocalJob): Share {
-    const { plan, slots, waits, jobs } = this.#look()
+    const { plan, slots, jobs } = this.#look()
     const id = job.record.job
     const allotment = plan.jobs.get(id)
     const given = (allotment?.slots ?? []).flatMap(name => slots.get(name) ?? [])
-    const fits = { where: job.record.spec.where ?? {}, account: { unfit: [] } }
-    const wait = waits.get(id) ?? allotment?.waits
+    const fits = { where: job.record.spec.where ?? {}, requires: job.record.requires, account: { unfit: [] } }
+    const wait = this.waits(job)
     return {
       slots: given.map(({ node, device, holder }) => ({ node, device, free: holder === undefined })),
       fit: [...slots.values()].filter(slot => serves(slot, fits)).map(slot => slot.name),
@@ -147,10 +149,17 @@ export class JobQueue {
   }
 
   /** What the plan would give to a job that is not in the queue yet. */
-  forecast(spec: JobSpec): { slots: QueueSlot[]; all: QueueSlot[] } {
+  forecast(spec: JobSpec, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
     const { slots, jobs } = this.#look()
     const all = [...slots.values()]
-    const coming: QueuedJob = { ...asked(spec), job: '', submitted: Date.now(), account: freshAccount(Date.now()), state: 'ready' }
+    const coming: QueuedJob = {
+      ...asked(spec),
+      requires,
+      job: '',
+      submitted: Date.now(),
+      account: freshAccount(Date.now()),
+      state: 'ready'
+    }
     const given = plan([...jobs.values(), coming], all, Date.now()).jobs.get('')?.slots ?? []
     return { slots: given.flatMap(name => slots.get(name) ?? []), all }
   }
@@ -158,7 +167,10 @@ export class JobQueue {
   /** How a job stands in the queue, for people. */
   waits(job: LocalJob): string | undefined {
     const { plan, waits } = this.#look()
-    return waits.get(job.record.job) ?? plan.jobs.get(job.record.job)?.waits
+    const { job: id, requires = [] } = job.record
+    const allotment = plan.jobs.get(id)
+    const outdated = allotment?.waits !== undefined && !allotment.runnable ? describeOutdated(this.#init.mesh, requires) : undefined
+    return waits.get(id) ?? (outdated === undefined ? allotment?.waits : `${allotment?.waits}; ${outdated}`)
   }
 
   /** Sees to a job whose crew this node hosts: whether it can still begin, and that what it uses is booked. */
@@ -239,26 +251,32 @@ export class JobQueue {
 
   /** Lets all nodes know how a job stands. */
   #tell(job: string, { n, account }: Standing): void {
-    this.#init.mesh.records.put(KIND, job, encode({ n, account }), { ttl: RECORD_TTL })
+    this.#init.mesh.records.put(KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL })
   }
 
   #learn(id: string, payload: Uint8Array): void {
     const job = this.#init.job(id)
-    const parsed = standingSchema.safeParse(decodeOrUndefined(payload))
-    if (job === undefined || !parsed.success || parsed.data.n <= (job.standing?.n ?? -1)) return
-    job.standing = parsed.data
-    this.#view = undefined
+    if (job === undefined) return
+    try {
+      const standing = checkRecord('usage record', standingSchema, decodeOrUndefined(payload))
+      if (standing.n <= (job.standing?.n ?? -1)) return
+      job.standing = standing
+      this.#view = undefined
+    } catch (error) {
+      this.#init.logger.warn(`ignoring an update of job ${id}: ${(error as Error).message}`)
+    }
   }
 }
 
 /** A job as the plan takes it. */
 function queued(job: LocalJob, readiness: Readiness): QueuedJob {
-  const { job: id, spec, submitted } = job.record
+  const { job: id, spec, submitted, requires } = job.record
   const account = job.standing?.account ?? freshAccount(submitted)
   const usage = job.crew?.usage
   const begun = account.begun || job.group !== undefined || usage?.begun === true
   return {
     ...asked(spec),
+    requires,
     job: id,
     submitted,
     account: { ...account, begun, unfit: usage?.refused ?? account.unfit },

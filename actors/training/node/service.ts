@@ -7,6 +7,7 @@ import type { Mesh } from '../../../mesh/index.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery, type Runtime } from '../../runtime/index.ts'
 import { Crew } from '../actors.ts'
 import { strategyNamed } from '../exchange/index.ts'
+import { requiredFeatures } from '../job/features.ts'
 import { oneLossPauses, votersOf } from '../job/group.ts'
 import { type Block, checkSpec, type JobRecord, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
 import {
@@ -18,6 +19,7 @@ import {
   type SnapshotRequest,
   type Trial
 } from '../model/index.ts'
+import { serves } from '../queue/plan-core.ts'
 import type { RecentDelay } from '../recent-delay.ts'
 import {
   type CallOptions,
@@ -34,6 +36,7 @@ import {
 import type { TrainerState } from '../trainer/definition.ts'
 import { readManifest, readSavedRun } from '../trainer/saved-run.ts'
 import type { NodeAgent } from './agent.ts'
+import { checkEnoughUpToDate, describeOutdated, nodesSupporting, readJobRecord, releaseOf } from './compatibility.ts'
 import { follow } from './follow.ts'
 import type { LocalJob } from './local-job.ts'
 import { memberNamed } from './member-named.ts'
@@ -98,7 +101,8 @@ export class Service implements NodeService {
     const strategy = strategyNamed(spec.strategy)
     const checkpoint = spec.resume === undefined || isSnapshot(spec.resume) ? undefined : await latestCheckpoint(spec.resume)
     const dataset = await openDataset(spec.data, { ...this.#init.data, signal: options.signal })
-    const { slots, all } = agent.queue.forecast(spec)
+    const requires = requiredFeatures(spec)
+    const { slots, all } = agent.queue.forecast(spec, requires)
     const trainers = Math.max(trainersOf(spec).min, slots.length)
     let trial: Trial
     try {
@@ -109,6 +113,11 @@ export class Service implements NodeService {
     }
     spec = { ...spec, ...(spec.after === undefined ? {} : { after: resolveAfter(spec.after, agent) }) }
     if (!spec.wait) checkPlaces(spec, all, mesh.alive().length)
+    const outdated = describeOutdated(mesh, requires)
+    if (outdated !== undefined && !spec.wait) {
+      const usable = all.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } }))
+      checkEnoughUpToDate(outdated, trainersOf(spec).min, usable.length)
+    }
     checkBatch(spec, trainers, dataset.train.count)
     const batch = spec.globalBatch ?? samplesAStep(spec)! * trainers
     const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
@@ -130,7 +139,8 @@ export class Service implements NodeService {
       spec: model.length > 0 ? { ...spec, model: modelFileName(spec.model) } : spec,
       submitted: Date.now(),
       submitter: mesh.peer,
-      voters: votersOf(job, hosts, mesh.alive()),
+      voters: votersOf(job, hosts, nodesSupporting(mesh, requires)),
+      ...(requires.length > 0 && { requires }),
       fingerprint: dataset.fingerprint,
       ...(resume && { resume }),
       ...(model.length > 0 ? { model } : {})
@@ -140,6 +150,7 @@ export class Service implements NodeService {
       throw new AbortedError('the job was given up before it was submitted')
     }
     const warnings = await agent.submit(record, options.signal)
+    if (outdated !== undefined) warnings.push(outdated)
     if (idle !== undefined) warnings.push(idle)
     if (strategy.synchronous && spec.onSplit === 'wait' && record.voters.length > 1 && oneLossPauses(record.voters.length)) {
       warnings.push(
@@ -232,7 +243,11 @@ export class Service implements NodeService {
       try {
         return this.#init.agent.job(id)
       } catch (error) {
-        if (!(error instanceof NotFoundError) || attempt >= 20) throw error
+        if (!(error instanceof NotFoundError)) throw error
+        // The job may exist in a form that this release cannot read. Reading it then throws the reason.
+        const records = this.#init.mesh.records.list('job').filter(record => record.key.startsWith(id))
+        if (records.length === 1) readJobRecord(records[0]!.key, records[0]!.payload)
+        if (attempt >= 20) throw error
         await new Promise(resolve => setTimeout(resolve, 100))
       }
     }
@@ -315,7 +330,7 @@ export class Service implements NodeService {
         peer: m.peer,
         ...(c?.node === undefined ? {} : { node: c.node }),
         ...(c?.hostname === undefined ? {} : { hostname: c.hostname }),
-        ...(c === undefined ? {} : { release: c.release ?? '0.1.0' }),
+        ...(c === undefined ? {} : { release: releaseOf(mesh, m.peer) }),
         state: m.state,
         addresses: m.addresses,
         self: m.peer === mesh.peer,

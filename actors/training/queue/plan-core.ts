@@ -174,7 +174,9 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[]): 
 }
 
 /** Whether a slot could hold a trainer of the job. */
-export function serves(slot: QueueSlot, { where, account }: { where: QueuedJob['where']; account: { unfit: string[] } }): boolean {
+export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'requires'> & { account: { unfit: string[] } }): boolean {
+  const { where, requires = [], account } = job
+  if (!requires.every(feature => slot.features?.includes(feature))) return false
   return Object.entries(where).every(([key, value]) => slot.labels[key] === value) && !account.unfit.includes(slot.name)
 }
 

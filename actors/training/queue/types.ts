@@ -40,6 +40,8 @@ export interface QueuedJob {
   max: number
   /** Labels that a node must carry. */
   where: Record<string, string>
+  /** The features that a node's release must support. */
+  requires?: readonly string[] | undefined
   /** Milliseconds since 1970. */
   submitted: number
   /** Milliseconds that a turn lasts at the least. */
@@ -56,6 +58,8 @@ export interface QueueSlot {
   node: string
   device: string
   labels: Record<string, string>
+  /** The features that its node's release supports. */
+  features?: readonly string[]
   /** The job whose trainer holds it, or `''` where anything else does. */
   holder?: string
   /** An actor or a program has it, for as long as it likes. */

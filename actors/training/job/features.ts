@@ -1,0 +1,74 @@
+/**
+ * Decides which nodes can run a job when a mesh has nodes of several releases.
+ *
+ * A feature is a string that names a field of the job specification, a strategy, an optimizer, a schedule or one of their settings. Each node
+ * publishes the features that it supports, and each job record lists those that it needs. Both lists are derived from the code, so a new field
+ * or strategy needs no entry here. They leave out what release 0.1.0 supports, because nodes of that release publish nothing.
+ */
+import { strategies } from '../exchange/index.ts'
+import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
+import type { JobSpec } from '../service-types.ts'
+import { jobSpecSchema } from './records.ts'
+
+const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
+const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]
+const givenKeys = (value: object): string[] => Object.entries(value).flatMap(([key, given]) => (given === undefined ? [] : [key]))
+
+/** The features of release 0.1.0. This list never changes. */
+const BASELINE: ReadonlySet<string> = new Set([
+  ...named('field', 'model loss weights freeze data strategy strategyOptions trainers priority slice where after epochs steps batch'),
+  ...named('field', 'globalBatch lr accumulate optimizer schedule seed onSplit wait logEvery scaleLr checkpointEvery evaluateEvery'),
+  ...named('field', 'evaluateFirst evaluateSamples resume name'),
+  ...named('strategy', 'allreduce local-sgd bmuf slowmo diloco gossip gosgd sgp osgp ad-psgd d-psgd moshpit noloco softsync downpour'),
+  ...named('strategy', 'fasgd dc-asgd ssp easgd eamsgd'),
+  ...Object.entries({
+    sgd: 'form momentum nesterov',
+    adagrad: 'epsilon',
+    adadelta: 'rho epsilon',
+    rmsprop: 'rho epsilon momentum',
+    adam: 'beta1 beta2 epsilon form',
+    adamw: 'beta1 beta2 epsilon form',
+    lars: 'trust momentum nesterov epsilon',
+    lamb: 'beta1 beta2 epsilon'
+  }).flatMap(([name, settings]) => withSettings(`optimizer:${name}`, `${settings} weightDecay l1 clipNorm groups`.split(' '))),
+  ...Object.entries({
+    fixed: [],
+    step: ['gamma', 'stepSize'],
+    multistep: ['gamma', 'stepValues'],
+    exp: ['gamma'],
+    inv: ['gamma', 'power'],
+    poly: ['power', 'maxSteps'],
+    sigmoid: ['gamma', 'stepSize'],
+    cosine: ['maxSteps', 'min']
+  }).flatMap(([policy, settings]) => withSettings(`schedule:${policy}`, settings))
+])
+
+function beyondBaseline(features: readonly string[]): string[] {
+  return [...new Set(features)].filter(feature => !BASELINE.has(feature)).sort()
+}
+
+/** Returns the features that this release supports and release 0.1.0 does not. */
+export function supportedFeatures(): string[] {
+  return beyondBaseline([
+    ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
+    ...[...strategies.keys()].map(name => `strategy:${name}`),
+    ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
+    ...schedulePolicies.flatMap(policy => withSettings(`schedule:${policy}`, scheduleSettings(policy).all))
+  ])
+}
+
+/** Returns the features that a job needs and release 0.1.0 does not support. */
+export function requiredFeatures(spec: JobSpec): string[] {
+  const { policy, warmUp: _, ...settings } = spec.schedule
+  return beyondBaseline([
+    ...givenKeys(spec).map(field => `field:${field}`),
+    `strategy:${spec.strategy}`,
+    ...optimizerFeatures(spec.optimizer),
+    ...withSettings(`schedule:${policy}`, givenKeys(settings))
+  ])
+}
+
+function optimizerFeatures({ name, ...settings }: OptimizerSpec): string[] {
+  const groups = settings.groups ?? []
+  return [...withSettings(`optimizer:${name}`, givenKeys(settings)), ...groups.flatMap(group => optimizerFeatures(group.optimizer))]
+}
