@@ -8,7 +8,7 @@ import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { integer, number } from '../parse.ts'
-import { time } from '../terminal/format.ts'
+import { plain, quote, time } from '../terminal/format.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface CompareFlags {
@@ -122,14 +122,14 @@ async function compareAction(context: Context, file: string | undefined, flags: 
           if (error !== undefined) output.warn(`${nameOf(spec)} failed: ${error}`)
           else if (!output.live) {
             const end = done?.diverged ? 'diverged' : `${done?.incomplete ? 'did not finish, ' : ''}loss ${done?.loss?.toPrecision(4)}`
-            output.line(`${nameOf(spec)}: ${end}`)
+            output.line(`${plain(nameOf(spec))}: ${end}`)
           }
         },
         signal
       })
       output.endLive()
       output.record({ type: 'report', path: result.report, reading: result.reading, failed: result.failures.length })
-      output.line(result.reading)
+      output.line(plain(result.reading))
       output.line(`report ${result.report}`)
       if (result.failures.length > 0) context.exitCode = 1
     }
@@ -208,13 +208,13 @@ function progressText({ phase, done, failed, running, total, left }: Progress): 
 
 /** The command that writes the same report, from the folder it was started in. */
 function commandsOf(context: Context, file: string | undefined, flags: CompareFlags, out: string): string[] {
-  const quote = (value: unknown) => (/^[\w@%+=:,./-]+$/.test(String(value)) ? String(value) : `'${String(value).replaceAll("'", "'\\''")}'`)
   const words = ['mesh', 'compare']
-  if (file !== undefined) words.push(quote(file))
+  if (file !== undefined) words.push(quote(file.startsWith('-') ? `./${file}` : file))
   for (const [key, value] of Object.entries(flags)) {
     if (key === 'out' || key === 'note' || key === 'json' || value === undefined) continue
     const name = `--${value === false ? 'no-' : ''}${key.replace(/[A-Z]/g, letter => `-${letter.toLowerCase()}`)}`
-    for (const one of Array.isArray(value) ? value : [value]) words.push(...(typeof one === 'boolean' ? [name] : [name, quote(one)]))
+    for (const one of Array.isArray(value) ? value : [value])
+      words.push(...(typeof one === 'boolean' ? [name] : [name, quote(String(one))]))
   }
   return [`${words.join(' ')} --out ${quote(relative(context.cwd, out) || '.')}`]
 }

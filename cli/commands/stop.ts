@@ -2,6 +2,7 @@ import type { Command } from 'commander'
 import type { JobStatus } from '../../actors/training/index.ts'
 import type { Context } from '../context.ts'
 import { atNode, nodeCommand } from '../options.ts'
+import { quote } from '../terminal/format.ts'
 
 export function stopCommand(context: Context): Command {
   return nodeCommand('stop', 'make a checkpoint of a job, then stop it on every node')
@@ -16,6 +17,6 @@ export function stopCommand(context: Context): Command {
       context.output.record({ type: 'stopped', job, ...(checkpoint === undefined ? {} : { checkpoint }) })
       const end = state === 'stopped' ? `has ${message ?? state}` : `was over: ${state}`
       const which = checkpoint === undefined ? 'earlier checkpoints' : 'its checkpoints'
-      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${context.mesh} fetch ${job}${atNode(node)} --out DIR` : ''}`)
+      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${context.mesh} fetch ${quote(job)}${atNode(node)} --out DIR` : ''}`)
     })
 }

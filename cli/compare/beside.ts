@@ -46,7 +46,7 @@ export async function realPart(experiment: Experiment, signal: AbortSignal): Pro
 export function simulatedPart(real: Experiment, results: readonly RunResult[]): RunSpec[] {
   return real.strategies.flatMap(contestant => {
     const calm = results.find(r => r.spec.label === contestant.label && r.spec.delay === 'constant')
-    if (calm === undefined) return []
+    if (calm === undefined || calm.diverged) return []
     const { trainers, samples } = calm.spec
     const alone: Experiment = {
       ...real,
@@ -63,7 +63,8 @@ export function simulatedPart(real: Experiment, results: readonly RunResult[]): 
 export function besides(real: readonly RunResult[], simulated: readonly RunResult[]): BesideRow[] {
   return real.flatMap(r => {
     const twin = simulated.find(s => s.spec.label === r.spec.label && s.spec.delay === r.spec.delay)
-    if (twin === undefined) return []
+    // A run that diverged ended early, so its time says nothing.
+    if (twin === undefined || r.diverged) return []
     const accuracy = {
       ...(r.accuracy === undefined ? {} : { real: r.accuracy }),
       ...(twin.accuracy === undefined ? {} : { predicted: twin.accuracy })

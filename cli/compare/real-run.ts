@@ -1,4 +1,4 @@
-import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import { isDivergence, isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
 import { parseDelay } from '../../actors/training/simulation/index.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
@@ -97,7 +97,8 @@ async function follow(node: NodeService, job: JobSpec, { spec, versions, machine
   } finally {
     release?.()
   }
-  if (ended?.state !== 'done')
+  // A job fails when it diverges, but for a comparison that is a result.
+  if (ended?.state !== 'done' && !isDivergence(ended?.message))
     throw new GradmeshError(`the job ended as ${ended?.state ?? 'unknown'}${ended?.message === undefined ? '' : `: ${ended.message}`}`)
   return {
     metrics: tally.metrics(),

@@ -179,7 +179,8 @@ export function around({ n, mean, half }: Interval, scale: number, digits?: numb
 
 /** A figure that says what it is to those who cannot see it. */
 function labelled(svg: string, { title, caption }: Figure): string {
-  return svg.replace('<svg ', `<svg role="img" aria-label="${escaped(`${title}. ${caption}`)}" `)
+  // A replacement string would expand `$&` and `$'` in a user's label.
+  return svg.replace('<svg ', () => `<svg role="img" aria-label="${escaped(`${title}. ${caption}`)}" `)
 }
 
 function escaped(text: string): string {

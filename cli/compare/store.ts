@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../common/index.ts'
+import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { type MetricLine, MetricsFile } from './metrics-file.ts'
 import { filesOf } from './surroundings.ts'
@@ -9,6 +9,7 @@ import type { RunResult, RunSpec } from './types.ts'
 import type { Versions } from './versions.ts'
 
 const RESULT = 'result.json'
+const FORMAT_VERSION = 1
 
 /**
  * The folder of a comparison: `runs/ID/` with `result.json` and `metrics.jsonl` for each run that is done. A run is done when its
@@ -36,20 +37,22 @@ export class Store {
     }
   }
 
-  /** The result of a run that was done before; undefined also for one that is unreadable, another's, made with other versions or other files, or timed on another machine. */
+  /**
+   * The result of a run that was done before. It is undefined if the stored one is unreadable, belongs to another run, was made with other
+   * versions or files, or was timed on another machine.
+   *
+   * @throws MalformedError if a newer release stored it, since running it again would overwrite it
+   */
   read(spec: RunSpec): RunResult | undefined {
     const path = join(this.path, 'runs', spec.id, RESULT)
-    if (!existsSync(path)) return undefined
-    try {
-      const result = JSON.parse(readFileSync(path, 'utf8')) as RunResult
-      // the same run may be asked for under another purpose: a given rate that is the tuned one too
-      const versions = Object.entries(this.#versions).every(([name, version]) => result.versions[name as keyof Versions] === version)
-      const timed = spec.mode === 'simulated' || result.machine === this.#machine
-      const same = result.spec.id === spec.id && Array.isArray(result.points) && result.files === this.#filesOf(spec) && versions && timed
-      return same ? { ...result, spec } : undefined
-    } catch {
-      return undefined
-    }
+    const { formatVersion, ...stored } = readObject(path)
+    checkFormatVersion(path, formatVersion, FORMAT_VERSION)
+    const result = stored as Partial<RunResult>
+    const versions = Object.entries(this.#versions).every(([name, version]) => result.versions?.[name as keyof Versions] === version)
+    const timed = spec.mode === 'simulated' || result.machine === this.#machine
+    const same = result.spec?.id === spec.id && Array.isArray(result.points) && result.files === this.#filesOf(spec) && versions && timed
+    // The same run may be requested for another purpose, as when the given rate is also the tuned one.
+    return same ? { ...(result as RunResult), spec } : undefined
   }
 
   /** The file of a run's metrics. */
@@ -65,7 +68,7 @@ export class Store {
       file.end()
     }
     const files = this.#filesOf(result.spec)
-    this.file(join('runs', result.spec.id, RESULT), `${JSON.stringify({ ...result, ...(files === undefined ? {} : { files }) })}\n`)
+    this.file(join('runs', result.spec.id, RESULT), `${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result, files })}\n`)
   }
 
   /** Digests of the files that a run reads besides its data. */
@@ -91,5 +94,14 @@ export class Store {
     const temporary = `${path}.${process.pid}.tmp`
     writeFileSync(temporary, content)
     renameSync(temporary, path)
+  }
+}
+
+/** The JSON object in a file. A file that is missing or damaged gives an empty object, so that its run is done again. */
+function readObject(path: string): Record<string, unknown> {
+  try {
+    return { ...JSON.parse(readFileSync(path, 'utf8')) }
+  } catch {
+    return {}
   }
 }

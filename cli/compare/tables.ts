@@ -55,12 +55,20 @@ export function rows(results: readonly RunResult[]): Record<string, Value>[] {
   })
 }
 
-/** RFC 4180, one line a run. */
+/**
+ * Puts an apostrophe before whatever a spreadsheet would evaluate as a formula. That is the start of the text, and also what follows a
+ * semicolon, a tab or a line break, because spreadsheets in many locales split cells there whatever the quotes say.
+ */
+function inert(text: string): string {
+  return text.replace(/(?<=^|[;\t\r\n])(?=[^\S\t\r\n]*"*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r\n])/g, "'")
+}
+
+/** The results as CSV (RFC 4180), with one line per run. Text never becomes a spreadsheet formula, and numbers stay numbers. */
 export function csv(results: readonly RunResult[]): string {
   const table = rows(results)
   const columns = Object.keys(table[0] ?? {})
   const cell = (value: Value) => {
-    const text = value === null ? '' : String(value)
+    const text = typeof value === 'string' ? inert(value) : String(value ?? '')
     return /[",\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text
   }
   return [columns, ...table.map(row => columns.map(column => row[column] ?? null))].map(row => `${row.map(cell).join(',')}\r\n`).join('')

@@ -1,4 +1,4 @@
-import type { JobEvent } from '../../actors/training/service-types.ts'
+import { isDivergence, type JobEvent } from '../../actors/training/service-types.ts'
 import { evaluatorOf, explodes, MAX_STALENESS, strategyNamed } from '../../actors/training/simulation/index.ts'
 import { GradmeshError } from '../../common/index.ts'
 import type { MetricLine } from './metrics-file.ts'
@@ -29,6 +29,8 @@ export class Tally {
   readonly #staleness: number[] = []
   #firstLoss: number | undefined
   #diverged = false
+  /** Whether the job failed by diverging, and so ended before its last sample. */
+  #cutShort = false
   #worst: number | undefined
 
   constructor(job: string, spec: RunSpec) {
@@ -57,6 +59,9 @@ export class Tally {
       }
       case 'metrics':
         this.#step(event)
+        break
+      case 'state':
+        if (event.state === 'failed' && isDivergence(event.message)) this.#diverged = this.#cutShort = true
         break
       case 'evaluation':
         this.#scores.push({ step: event.step, heard: this.#last, loss: event.loss, accuracy: event.accuracy ?? 0 })
@@ -91,7 +96,7 @@ export class Tally {
     const reached = timeToTarget(points, this.#spec.target)
     return {
       time: end.time,
-      samples: this.#spec.samples,
+      samples: this.#cutShort ? end.samples : this.#spec.samples,
       updates: end.updates,
       bytes: end.bytes,
       ...(last === undefined || this.#diverged
@@ -119,7 +124,7 @@ export class Tally {
   /** A score is of the step after which it was begun, whatever others trained meanwhile; the last one is of what all have come to. */
   #points(): Point[] {
     return this.#scores.map(({ step, heard, loss, accuracy }, i) => {
-      const time = i === this.#scores.length - 1 ? this.#last : (this.#ends.get(step) ?? heard)
+      const time = i === this.#scores.length - 1 && !this.#cutShort ? this.#last : (this.#ends.get(step) ?? heard)
       return { ...this.#at(time), loss, accuracy }
     })
   }
