@@ -20,17 +20,20 @@ export interface FollowInit {
 
 export interface ShowJobInit extends FollowInit {
   output: Output
+  /** Replaces each event before it is used. */
+  rewrite?(event: JobEvent): JobEvent
   /** Told of every event before it is shown. */
   onEvent?(event: JobEvent): void
 }
 
 /** Shows a job's events as they come, until it ends. @returns the job as the events told it */
-export async function showJob({ output, onEvent, ...init }: ShowJobInit): Promise<JobView> {
+export async function showJob({ output, rewrite, onEvent, ...init }: ShowJobInit): Promise<JobView> {
   const { through, job, signal } = init
   const status: JobStatus = await through.service.job(job, { signal })
   const { epochs, steps } = status.spec
   const view = createView({ job, epochs, ...(steps === undefined ? {} : { steps }), epochSize: status.epochSize })
-  for await (const event of followJob(init)) {
+  for await (const received of followJob(init)) {
+    const event = rewrite?.(received) ?? received
     onEvent?.(event)
     output.record(event)
     const lines = observe(view, event)

@@ -16,9 +16,12 @@ import { open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
-import { InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { quote } from './terminal/format.ts'
 
+/** The version of the folder's layout and of `config.json`, whose `version` field names the release instead. */
+const FORMAT_VERSION = 1
 const CONFIG = 'config.json'
 const METRICS = 'metrics.jsonl'
 const CHECKPOINTS = 'checkpoints'
@@ -26,6 +29,9 @@ const MANIFEST = 'manifest.json'
 const MODEL = 'model.onnx'
 /** Read of the metrics at a time, bytes: those of a long run are longer than any string. */
 const PIECE = 2 ** 20
+/** How often the files of an ended job are listed again, half a second apart, for its model and for its last checkpoint. */
+const FINISH_ATTEMPTS = 20
+const CHECKPOINT_ATTEMPTS = 4
 
 /** What `config.json` holds. */
 export interface RunConfig {
@@ -53,6 +59,8 @@ export class RunFolder {
   readonly #fetched = new Map<string, string>()
   /** Folders that were told to be left out. */
   readonly #missing = new Set<string>()
+  /** The step of the newest checkpoint that an event has announced. */
+  #announced = -1
 
   /** The topmost folder that was made for this one. */
   readonly #made: string | undefined
@@ -78,7 +86,7 @@ export class RunFolder {
       )
     }
     if (of.job === undefined || readConfig(path).job !== of.job) {
-      throw new InvalidParametersError(`${path} holds another run; give an empty --out, or continue that run with --resume ${path}`)
+      throw new InvalidParametersError(`${path} holds another run; give an empty --out, or continue that run with --resume ${quote(path)}`)
     }
     forgetMetrics(path, of.job)
     return RunFolder.resume(path)
@@ -110,12 +118,13 @@ export class RunFolder {
   }
 
   writeConfig(config: RunConfig): void {
-    writeAtomically(join(this.path, CONFIG), [`${JSON.stringify(config, null, 2)}\n`])
+    writeAtomically(join(this.path, CONFIG), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...config }, null, 2)}\n`])
   }
 
   /** Adds an event to the metrics; what nodes log for people is no metric. @throws InvalidParametersError when it cannot be written */
   append(event: JobEvent): void {
     if (event.type === 'log') return
+    if (event.type === 'checkpoint') this.#announced = Math.max(this.#announced, event.step)
     const line = `${this.#cut ? '\n' : ''}${JSON.stringify(event)}\n`
     this.#cut = true
     wrap(this.path, () => writeWhole(this.#metrics, line))
@@ -151,16 +160,17 @@ export class RunFolder {
   }
 
   /**
-   * Brings what is left of a job that has ended; the news of its model may travel behind those of its end.
+   * Fetches the remaining files of a job that has ended. The news of its model or of its last checkpoint may arrive after that of its end.
    *
    * @param done - whether it has a model
    * @returns all files that are here
    * @throws NotFoundError when the model does not come
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
-    for (let left = 20; ; left--) {
+    for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
-      if (!done || files.some(({ name }) => name === MODEL)) return files
+      const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
+      if (done ? files.some(({ name }) => name === MODEL) : !awaitsCheckpoint) return files
       if (left === 0)
         throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
       await pause(systemClock, 500, options.signal ?? new AbortController().signal)
@@ -170,7 +180,7 @@ export class RunFolder {
   /** Brings the checkpoints that a job of this folder has written since it was last followed. */
   static async catchUp(path: string, service: NodeService, job: string, options: SyncOptions = {}): Promise<void> {
     const steps = (await service.files(job, options)).map(({ name }) => Number(/^checkpoints\/(\d+)\/manifest.json$/.exec(name)?.[1] ?? -1))
-    if (Math.max(-1, ...steps) <= Number(basename(newestCheckpoint(path) ?? '-1'))) return
+    if (Math.max(-1, ...steps) <= stepOf(newestCheckpoint(path))) return
     const folder = RunFolder.resume(path)
     try {
       await folder.sync(service, job, options)
@@ -179,9 +189,9 @@ export class RunFolder {
     }
   }
 
-  /** Whether `--resume` would find a checkpoint here. */
-  get resumable(): boolean {
-    return newestCheckpoint(this.path) !== undefined
+  /** The path of the checkpoint that `--resume` would use, if there is one. */
+  get checkpoint(): string | undefined {
+    return newestCheckpoint(this.path)
   }
 
   close(): void {
@@ -272,7 +282,7 @@ function jobOf(line: string): unknown {
   }
 }
 
-/** @throws InvalidParametersError when the folder holds no run */
+/** @throws InvalidParametersError when the folder holds no run, MalformedError when a newer release wrote it */
 export function readConfig(path: string): RunConfig {
   let config: unknown
   try {
@@ -280,19 +290,35 @@ export function readConfig(path: string): RunConfig {
   } catch (error) {
     throw new InvalidParametersError(`${path} is no run's folder: ${join(path, CONFIG)} cannot be read (${(error as Error).message})`)
   }
-  const { job, spec } = (config ?? {}) as Partial<RunConfig>
+  const { job, spec, formatVersion } = (config ?? {}) as Partial<RunConfig>
+  checkFormatVersion(join(path, CONFIG), formatVersion, FORMAT_VERSION)
   if (typeof job !== 'string' || typeof spec !== 'object' || spec === null) {
     throw new InvalidParametersError(`${join(path, CONFIG)} is not the configuration of a run`)
   }
   return config as RunConfig
 }
 
-/** What a run can go on from. @throws InvalidParametersError when `path` is no run's folder or holds no complete checkpoint */
+/** The run folder that `path` names, either directly or as one of its checkpoints. */
+export function runOf(path: string): string {
+  return basename(dirname(path)) === CHECKPOINTS && existsSync(join(path, MANIFEST)) ? dirname(dirname(path)) : path
+}
+
+/**
+ * What a run resumes from.
+ *
+ * @param path - a run folder, which stands for its newest checkpoint, or one of its checkpoints
+ * @throws InvalidParametersError when `path` is neither, or holds no complete checkpoint
+ */
 export function earlierRun(path: string): { config: RunConfig; checkpoint: string } {
-  const config = readConfig(path)
-  const checkpoint = newestCheckpoint(path)
+  const config = readConfig(runOf(path))
+  const checkpoint = runOf(path) === path ? newestCheckpoint(path) : path
   if (checkpoint !== undefined) return { config, checkpoint }
   throw new InvalidParametersError(`${path} holds no complete checkpoint to resume from; train anew with another --out`)
+}
+
+/** The step of a checkpoint, or -1 without one. */
+function stepOf(checkpoint: string | undefined): number {
+  return checkpoint === undefined ? -1 : Number(basename(checkpoint))
 }
 
 /** The complete checkpoint with the highest name; names begin with the step, padded to one width. */

@@ -1,5 +1,6 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
+import { causeOf } from '../../actors/training/service-types.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { abortable } from '../interrupt.ts'
@@ -31,6 +32,7 @@ async function bring(context: Context, client: ControlClient, name: string, out:
       context.output.line(`${file.name}  ${bytes(file.bytes)}`)
     }
     context.output.line(`job ${job} (${status.state}) is in ${folder.path}`)
+    if (status.state === 'failed') warn(`job ${job} has no model because it failed: ${causeOf(status.message ?? 'no reason was given')}`)
   } finally {
     folder.close()
   }

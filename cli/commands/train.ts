@@ -2,7 +2,15 @@ import { existsSync } from 'node:fs'
 import { basename, join, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { version } from '../../actors/training/node/version.ts'
-import { DEFAULT_PRIORITY, type JobSpec, MAX_PRIORITY } from '../../actors/training/service-types.ts'
+import {
+  causeOf,
+  DEFAULT_PRIORITY,
+  isDivergence,
+  type JobSpec,
+  MAX_PRIORITY,
+  resumeFlags,
+  withResumeAdvice
+} from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
@@ -14,7 +22,7 @@ import { type JobFlags, jobSpec } from '../job-spec.ts'
 import { atNode, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
-import { earlierRun, RunFolder, readConfig } from '../run-folder.ts'
+import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
 import { percent, quote } from '../terminal/format.ts'
 import type { JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
@@ -136,7 +144,7 @@ export function trainCommand(context: Context): Command {
     .addOption(flag('--log-every <steps>', 'steps between two reports of a trainer (default: 10)', integer(1, 1_000_000)))
     .addOption(flag('--name <text>', 'a name for people', text))
     .option('--out <dir>', "the run's folder (default: runs/MODEL-DATA-TIME)")
-    .option('--resume <dir>', "go on from a run's newest checkpoint, in its folder; other flags change what they name")
+    .option('--resume <dir>', 'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override')
     .option('--snapshot <file>', 'go on from a .solverstate of Caffe’s and the weights that it names')
     .option('--detach', 'hand the job in and end; only with a running node')
     .option('--embedded', 'use trainers of its own although a node runs here')
@@ -153,6 +161,9 @@ async function train(context: Context, flags: TrainFlags): Promise<void> {
   }
   if (flags.embedded && (flags.detach || flags.node !== undefined)) {
     throw new InvalidParametersError('--embedded trains in this very process: it goes with neither --detach nor --node')
+  }
+  if (flags.detach && flags.minAccuracy !== undefined) {
+    context.output.warn('--min-accuracy has no effect with --detach, because this command ends before the accuracy is known')
   }
   const { spec, folder, resumed } = await prepare(context, flags)
   let begun = false
@@ -181,7 +192,7 @@ async function train(context: Context, flags: TrainFlags): Promise<void> {
             else stopJob(context, place, job, following)
           }
           const view = await followInto(context, place, job, folder, AbortSignal.any([signal, following.signal]))
-          conclude(context, flags, view, folder)
+          conclude(context, flags, spec, view, folder)
         } finally {
           await closePlace(place)
         }
@@ -198,27 +209,39 @@ async function prepare(context: Context, flags: TrainFlags): Promise<{ spec: Job
   if (flags.resume !== undefined) {
     if (flags.snapshot !== undefined)
       throw new InvalidParametersError('--resume goes on from a run, --snapshot from a file: give one of the two')
-    const path = resolve(context.cwd, flags.resume)
-    if (flags.out !== undefined && resolve(context.cwd, flags.out) !== path) {
-      throw new InvalidParametersError('--resume goes on in the folder it names; leave --out away')
-    }
-    if (flags.detach) throw new InvalidParametersError('--resume fills the folder it names; leave --detach away')
-    await readyToResume(context, readConfig(path).job, path, flags.node)
-    const { config, checkpoint } = earlierRun(path)
+    const named = resolve(context.cwd, flags.resume)
+    const path = runOf(named)
+    // A run from a chosen checkpoint gets a folder of its own, so that it does not mix with the later checkpoints of the earlier run.
+    const inPlace = path === named
+    if (inPlace) await checkInPlace(context, flags, path)
+    const { config, checkpoint } = earlierRun(named)
     // The run's own copy of the model goes before the file that it was made of.
     const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
     // A solver that is named anew is the next stage: what it says goes before the run's own.
     const earlier = { ...config.spec, ...(await said(context, flags.solver, flags.data ?? config.spec.data)) }
     const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path))
     const spec = await checked(context, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
-    const folder = RunFolder.resume(path)
-    return { spec, folder, resumed: checkpoint }
+    return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
   }
   const asked = jobSpec(flags, context.cwd, await said(context, flags.solver ?? flags.model, flags.data))
   const spec = await checked(context, flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) })
-  if (flags.detach) return { spec }
-  if (flags.out !== undefined) return { spec, folder: RunFolder.create(resolve(context.cwd, flags.out)) }
-  return { spec, folder: RunFolder.createNext(resolve(context.cwd, defaultOut(spec, context.date()))) }
+  return { spec, folder: newFolder(context, flags, spec) }
+}
+
+/** @throws InvalidParametersError when the run in `path` cannot be resumed in its own folder */
+async function checkInPlace(context: Context, flags: TrainFlags, path: string): Promise<void> {
+  if (flags.out !== undefined && resolve(context.cwd, flags.out) !== path) {
+    throw new InvalidParametersError('--resume goes on in the folder it names; leave --out away')
+  }
+  if (flags.detach) throw new InvalidParametersError('--resume fills the folder it names; leave --detach away')
+  await readyToResume(context, readConfig(path).job, path, flags.node)
+}
+
+/** The folder of a new run. A detached run has none. */
+function newFolder(context: Context, flags: TrainFlags, spec: JobSpec): RunFolder | undefined {
+  if (flags.detach) return undefined
+  if (flags.out !== undefined) return RunFolder.create(resolve(context.cwd, flags.out))
+  return RunFolder.createNext(resolve(context.cwd, defaultOut(spec, context.date())))
 }
 
 /** @throws InvalidParametersError when it is no file of the kind */
@@ -334,6 +357,8 @@ async function followInto(context: Context, place: Place, job: string, folder: R
     output: context.output,
     next: async () => (place.embedded === undefined ? otherNode(context, job) : undefined),
     signal,
+    // A failed job advises fetching its files first. This command has them already and gives its own advice at the end.
+    rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
     onEvent(event) {
       try {
         folder.append(event)
@@ -359,14 +384,21 @@ async function followInto(context: Context, place: Place, job: string, folder: R
   return view
 }
 
-function conclude(context: Context, flags: TrainFlags, view: JobView, folder: RunFolder): void {
+function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobView, folder: RunFolder): void {
   const { output } = context
-  const accuracy = view.accuracy ?? null
-  const model = join(folder.path, 'model.onnx')
-  output.record({ type: 'result', job: view.job, state: view.state, accuracy, step: view.step, out: folder.path, model })
-  if (view.state === 'failed') throw new GradmeshError(`job ${view.job} failed: ${view.message ?? 'no reason was given'}`)
-  if (view.state !== 'done') {
-    if (folder.resumable) output.line(`go on with: ${context.mesh} train --resume ${quote(folder.path)}${atNode(flags.node)}`)
+  const { job, state, step, message } = view
+  const { path: out, checkpoint } = folder
+  const model = state === 'done' ? join(out, 'model.onnx') : null
+  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model })
+  const resume = resumeCommand(context, flags, out)
+  if (state === 'failed') {
+    const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
+    if (checkpoint !== undefined)
+      throw new GradmeshError(withResumeAdvice(failure, checkpoint, `${resume}${resumeFlags(message, spec.lr)}`))
+    throw new GradmeshError(isDivergence(message) ? `${failure}; there is no checkpoint to resume from` : failure)
+  }
+  if (state !== 'done') {
+    if (checkpoint !== undefined) output.line(`go on with: ${resume}`)
     if (context.exitCode !== INTERRUPTED) context.exitCode = 1
     return
   }
@@ -375,6 +407,12 @@ function conclude(context: Context, flags: TrainFlags, view: JobView, folder: Ru
   if (flags.minAccuracy !== undefined && !((view.accuracy ?? 0) >= flags.minAccuracy)) {
     throw new GradmeshError(`the test accuracy ${percent(view.accuracy ?? 0)} is under --min-accuracy ${percent(flags.minAccuracy)}`)
   }
+}
+
+/** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
+function resumeCommand({ mesh }: Context, { embedded, dataRoot = [], node }: TrainFlags, out: string): string {
+  const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
+  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${roots}${atNode(node)}`
 }
 
 /** Ctrl-C while another process holds the job: it goes on. */

@@ -30,7 +30,7 @@ t.test('a run leaves its configuration, metrics, checkpoints and model', async t
   folder.append({ type: 'log', level: 'info', message: 'chatter', node: 'n' })
   await folder.sync(node(path, goodFiles), 'job-1')
   folder.close()
-  t.same(JSON.parse(readFileSync(join(out, 'config.json'), 'utf8')), { job: 'job-1', spec, version: '1' })
+  t.same(JSON.parse(readFileSync(join(out, 'config.json'), 'utf8')), { formatVersion: 1, job: 'job-1', spec, version: '1' })
   const lines = readFileSync(join(out, 'metrics.jsonl'), 'utf8').trim().split('\n')
   t.same(
     lines.map(line => JSON.parse(line)),
@@ -132,7 +132,7 @@ t.test('a file that comes short leaves nothing, and no checkpoint to resume from
   }
   await t.rejects(folder.sync(service, 'job-1'), { name: 'MalformedError', message: /19 bytes, but 3/ })
   t.same(readdirSync(join(out, 'checkpoints', '000004')), [])
-  t.equal(folder.resumable, false)
+  t.equal(folder.checkpoint, undefined)
   service.file = async function* () {
     for (;;) yield Buffer.alloc(1000)
   }
