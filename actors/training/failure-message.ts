@@ -5,7 +5,7 @@
 const DIVERGED = 'training diverged'
 const ADVICE = '; the last good checkpoint is '
 
-/** The cause of a job whose loss, parameters or optimizer state are no longer finite. */
+/** The cause of a job whose training diverged. */
 export function divergenceMessage(
   step: number,
   finding: string,

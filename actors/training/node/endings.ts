@@ -5,7 +5,7 @@ import type { Runtime } from '../../runtime/index.ts'
 import { Crew, Job, Node } from '../actors.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { evaluatorsOf } from '../job/group.ts'
-import { type GroupMember, type JobResult, RECORD_TTL, samplesOf } from '../job/records.ts'
+import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL, samplesOf } from '../job/records.ts'
 import type { LastCheckpoint } from '../trainer/definition.ts'
 import type { LocalJob } from './local-job.ts'
 import { offersOf, wholeCheckpoints } from './offers.ts'
@@ -144,7 +144,7 @@ export class Endings {
 
   /** Tells all nodes what to do with a job, or that it is over. */
   async control(key: string, value: object): Promise<void> {
-    await this.#init.mesh.records.put('job-control', key, encode(value), { ttl: RECORD_TTL, durable: true })
+    await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), { ttl: RECORD_TTL, durable: true })
   }
 
   #endOnce(job: LocalJob, result: () => Promise<JobResult>): void {

@@ -10,7 +10,7 @@ import { FAREWELL } from './farewell.ts'
 import { chunks, describe, pathOf, store } from './files.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './leftovers.ts'
 import { decodeOrUndefined, type LocalJob } from './local-job.ts'
-import { checkMissing, offered, offersOf, parseOffer, wholeCheckpoints } from './offers.ts'
+import { checkMissing, offered, offersOf, readOffer, wholeCheckpoints } from './offers.ts'
 
 /** Folder of a job's folder that holds the files of its model. */
 const MODEL = 'model'
@@ -63,7 +63,9 @@ export class Files {
       () => clearInterval(timer),
       mesh.handleStream(FILE_PROTOCOL, request => this.#serve(request)),
       mesh.records.on('job-files', record => {
-        this.#copy(record.key, record.payload, record.author).catch(error => logger.warn(`no copy kept: ${error.message}`))
+        this.#copy(record.key, record.payload, record.author).catch(error =>
+          logger.warn(`the files that node ${record.author} offers were not copied: ${error.message}`)
+        )
       })
     )
   }
@@ -346,8 +348,8 @@ export class Files {
   async #copy(key: string, payload: Uint8Array, author: string): Promise<void> {
     const { mesh, logger } = this.#init
     const job = this.#init.job(key.slice(0, key.indexOf('/')))
-    const blocks = parseOffer(payload)
-    if (job === undefined || author === mesh.peer || blocks === undefined) return
+    if (job === undefined || author === mesh.peer) return
+    const blocks = readOffer(payload)
     const keepers = rendezvousOrder(
       `${job.record.job}/files`,
       mesh.alive().filter(p => p !== author)

@@ -1,5 +1,5 @@
 import { z } from 'zod'
-import { UnreachableError } from '../../../common/index.ts'
+import { checkFormatVersion, MalformedError, UnreachableError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Block } from '../job/records.ts'
 import { decodeOrUndefined } from './local-job.ts'
@@ -9,13 +9,19 @@ export const offered =
   /^(model\.onnx(\.data)?|model\/\w[\w.-]{0,99}|(checkpoints\/\d{1,16}|resume)\/(state\.safetensors|manifest\.json|\w[\w.-]{0,150}\.(caffemodel|solverstate)))$/
 /** Largest file taken from a peer: parameters and optimizer state of the largest model. */
 const MAX_FILE = 64 * 2 ** 30
+/** An offer of version 1 is a bare list of files, which release 0.1.0 reads too. A later version is an object with a `format` field. */
+const OFFER_FORMAT = 1
 const offerSchema = z
   .array(z.object({ name: z.string().regex(offered), cid: z.string().max(128), bytes: z.number().int().nonnegative().max(MAX_FILE) }))
   .max(256)
 
-/** What a node says that it holds of a job; undefined when it is no offer. */
-export function parseOffer(payload: Uint8Array): Block[] | undefined {
-  return offerSchema.safeParse(decodeOrUndefined(payload)).data
+/** The files of a job that a node offers. @throws MalformedError if the payload is not an offer, or is one of a newer version */
+export function readOffer(payload: Uint8Array): Block[] {
+  const offer = decodeOrUndefined(payload)
+  checkFormatVersion('the file offer', (offer as { format?: unknown } | null | undefined)?.format, OFFER_FORMAT)
+  const { data } = offerSchema.safeParse(offer)
+  if (data === undefined) throw new MalformedError('the file offer is not a valid list of files')
+  return data
 }
 
 /** What every node last said that it holds of a job, those that are away included. */
@@ -24,8 +30,12 @@ export function offersOf({ records }: Pick<Mesh, 'records'>, job: string): { hol
     .list('job-files')
     .filter(r => r.key.startsWith(`${job}/`))
     .flatMap(r => {
-      const blocks = parseOffer(r.payload)
-      return blocks === undefined ? [] : [{ holder: r.author, blocks }]
+      try {
+        return [{ holder: r.author, blocks: readOffer(r.payload) }]
+      } catch {
+        // The reason was logged once, when the offer arrived.
+        return []
+      }
     })
 }
 

@@ -8,6 +8,8 @@ type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'state'>
 /** Each step checks this many floats of each arena, or a 64th of the arena if that is more. */
 const MIN_FLOATS_PER_STEP = 8192
 const STEPS_PER_SWEEP = 64
+/** A loss has exploded when it is this many times the first loss, or this many times 1 if the first loss was smaller. */
+const EXPLOSION_FACTOR = 10_000
 
 /** The index of the first NaN or infinity in `values`, or -1 if there is none. */
 export function firstNonFinite(values: Float32Array): number {
@@ -16,7 +18,8 @@ export function firstNonFinite(values: Float32Array): number {
 }
 
 /**
- * Detects that a run has diverged, which means that its loss, parameters or optimizer state hold a NaN or an infinity.
+ * Detects that a run has diverged, which means that its loss, parameters or optimizer state hold a NaN or an infinity, or that
+ * its loss has exploded.
  *
  * The loss is checked in every step. It does not reveal everything, because ReLU and max pooling can hide a NaN and Adam turns an infinite
  * second moment into a zero update. Each step therefore also checks a slice of the state, and the whole state is checked before it is written.
@@ -38,6 +41,7 @@ export class DivergenceDetector {
   /** The loss of the last step that was skipped in the current round. */
   #skippedLoss: number | undefined
   #sweeps = 0
+  #lastLoss = 0
 
   /**
    * @param tensors - the names and places of the tensors in the parameter arena
@@ -61,7 +65,10 @@ export class DivergenceDetector {
 
   /** Checks the loss of a step before its update is applied. Returns whether the update may be applied. */
   checkLoss(step: number, lossSum: number, denominator: number): boolean {
-    if (Number.isFinite(lossSum) && Number.isFinite(denominator)) return this.error === undefined
+    if (Number.isFinite(lossSum) && Number.isFinite(denominator)) {
+      this.#lastLoss = lossSum / denominator
+      return this.error === undefined
+    }
     const loss = Number.isFinite(denominator) ? lossSum : Number.NaN
     if (!this.#outvoted) {
       // Nothing has been trained before the first step, so the learning rate is not to blame.
@@ -73,6 +80,21 @@ export class DivergenceDetector {
     this.#skippedBefore = true
     this.#skippedLoss = loss
     return false
+  }
+
+  /**
+   * Checks the loss of a checkpoint on samples that this trainer began with. Parameters can be finite and still so large that no run could
+   * resume from them, and with dead ReLUs the loss may stay huge for ever without overflowing.
+   *
+   * @param first - the loss of the batch that those samples came from, when it was first computed
+   * @param hasStatistics - whether the model has running statistics; these lag behind early on, so the training loss has to agree
+   */
+  checkProbe(step: number, loss: number, first: number, hasStatistics: boolean): void {
+    const limit = EXPLOSION_FACTOR * Math.max(Math.abs(first), 1)
+    if (!Number.isFinite(loss)) this.report(step, `the loss is ${loss}`)
+    else if (loss > limit && (!hasStatistics || this.#lastLoss > limit)) {
+      this.report(step, `the loss has grown from ${first.toPrecision(3)} to ${loss.toPrecision(3)}`, 'lower --lr')
+    }
   }
 
   /** Checks the next slice of the parameters and of the optimizer state. Call it after each update. */

@@ -61,10 +61,10 @@ export class TrainingRun {
   #spare: Batch[] = []
   #sums: Float32Array | undefined
   readonly #computing = new OneAtATime()
-  /** The sample ids of the training batches that were read. */
+  /** The first sample ids of the training batches that were read before `#probe` was set. */
   readonly #idsOf = new WeakMap<Batch, Uint32Array>()
-  /** The sample ids of the last batch whose loss was finite. */
-  #probeIds: Uint32Array | undefined
+  /** Samples of the first batch whose loss was finite, and that loss. */
+  #probe: { ids: Uint32Array; loss: number } | undefined
 
   private constructor(init: RunInit, dataset: Dataset, model: OpenedModel, arenas: TrainerArenas, engine: Engine, optimizer: Optimizer) {
     this.job = init.job
@@ -169,7 +169,7 @@ export class TrainingRun {
   read(epoch: number, start: number, end: number): Batch {
     const ids = this.#orders.get(epoch).subarray(start, end)
     const batch = this.#fill(this.dataset.train, ids, epoch)
-    this.#idsOf.set(batch, ids.slice(0, PROBE_SAMPLES))
+    if (this.#probe === undefined) this.#idsOf.set(batch, ids.slice(0, PROBE_SAMPLES))
     return batch
   }
 
@@ -199,7 +199,9 @@ export class TrainingRun {
     const outcome =
       pieces === 1 ? await this.engine.forwardBackward(batch, { onReady }) : await this.#accumulate(batch, pieces, onReady, signal)
     this.#spare.push(outcome.batch)
-    if (Number.isFinite(outcome.lossSum)) this.#probeIds = this.#idsOf.get(batch)
+    const ids = this.#idsOf.get(batch)
+    const loss = outcome.lossSum / outcome.denominator
+    if (ids !== undefined && Number.isFinite(loss)) this.#probe ??= { ids, loss }
     this.#shape?.(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
     return outcome
   }
@@ -337,16 +339,14 @@ export class TrainingRun {
     return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
   }
 
-  /**
-   * In the step before a loss overflows, the parameters are still finite but so large that no run could resume from them. This check finds
-   * such parameters by their loss on samples whose loss was finite a moment ago.
-   */
+  /** Computes the loss of parameters that are about to be saved; see {@link DivergenceDetector.checkProbe}. */
   async #probeLoss(step: number, parameters: Float32Array<SharedArrayBuffer>): Promise<void> {
-    if (this.#probeIds === undefined) return
+    const probe = this.#probe
+    if (probe === undefined) return
     try {
-      const { lossSum, batch } = await this.engine.forward(this.#fill(this.dataset.train, this.#probeIds), parameters)
+      const { lossSum, denominator, batch } = await this.engine.forward(this.#fill(this.dataset.train, probe.ids), parameters)
       this.#spare.push(batch)
-      if (!Number.isFinite(lossSum)) this.divergence.report(step, `the loss is ${lossSum}`)
+      if (denominator !== 0) this.divergence.checkProbe(step, lossSum / denominator, probe.loss, this.training.state.total > 0)
     } catch (error) {
       // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
       if (!(error instanceof GradmeshError)) throw error
