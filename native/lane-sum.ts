@@ -25,6 +25,15 @@ export interface LaneBreak {
   problem: string
 }
 
+/** The kernel's view of one connection of a native allreduce. */
+export interface LaneTraffic {
+  peer: number
+  /** The bytes that the peer has acknowledged, or that have arrived from it. */
+  bytes: number
+  /** Whether sent data has timed out and is still unacknowledged. A peer that merely does not read never causes this. */
+  retransmitting: boolean
+}
+
 /**
  * One rank's part in sums over TCP connections, in place, by a thread of the native layer. Slices move in pieces of 64 KiB, each a message under
  * AES-256-GCM, and a piece goes through its actions while later ones are still at the first. A piece is added only when it is whole and genuine.
@@ -50,6 +59,8 @@ export interface LaneSum {
    * @throws InvalidParametersError when a sum is under way or one broke off, a lane is missing, or the slices do not fit
    */
   run(slices: readonly LaneSlice[], ended: (broken?: LaneBreak) => void): void
+  /** Returns the traffic of each connection, in the order of `attach`. It may be called at any time before `close`. */
+  traffic(): LaneTraffic[]
   /** Ends sums for good: when this returns the array is touched no more. Other ranks notice nothing, and wait. */
   stop(): void
   /** Stops, and closes the connections; what the system has been handed still leaves. */
@@ -61,6 +72,7 @@ export interface NativeLaneSum {
   attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number): void
   plan(slices: readonly LaneSlice[]): number
   begin(plan: number): void
+  traffic(): LaneTraffic[]
   stop(): void
   close(): void
 }
@@ -114,6 +126,7 @@ export function createLaneSum(array: Float32Array): LaneSum {
       }
       waiting = ended
     },
+    traffic: () => native.traffic(),
     stop() {
       waiting = undefined
       native.stop()

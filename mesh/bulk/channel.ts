@@ -12,6 +12,8 @@ export interface BulkStatistics {
   transfersReceived: number
   messagesSent: number
   messagesReceived: number
+  /** Bytes of transfers that have been received, including those of incomplete transfers. */
+  payloadBytesReceived: number
   /** Payload bytes that came for regions no longer named, and were dropped. */
   bytesDropped: number
 }
@@ -120,6 +122,13 @@ export interface BulkEndpoint {
    * lanes cannot be made.
    */
   lanes(peer: string): LaneMaker | undefined
+  /**
+   * Checks that large packets get to a peer and back. It uses a new connection, so it does not disturb the channel, and it works whether
+   * or not either side allows the other a channel.
+   *
+   * @throws UnreachableError if there is no answer before the signal is aborted
+   */
+  probe(peer: string, candidates: string[], options: { signal: AbortSignal }): Promise<void>
   /** Who may connect, by peer id; nobody until it is called. Channels to peers it no longer holds for are closed. */
   allow(predicate: (peer: string) => boolean): void
   /**

@@ -6,10 +6,12 @@ import {
   InvalidParametersError,
   type Logger,
   MalformedError,
+  orAborted,
   silentLogger,
   UnreachableError,
   VersionError
 } from '../../common/index.ts'
+import { echo } from '../echo.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import { Boarding, type FastWay, type Travels } from './boarding.ts'
 import type { BareLane, BulkChannel, BulkEndpoint, LaneMaker } from './channel.ts'
@@ -23,6 +25,7 @@ import {
   MAX_CANDIDATES,
   MAX_UNDECIDED,
   MAX_UNDECIDED_PER_PEER,
+  PROBE_BYTES,
   UNDECIDED_TIMEOUT
 } from './limits.ts'
 import { type Dialer, Link, type LinkContext, refuse } from './link.ts'
@@ -71,6 +74,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #undecided = new Map<Wire, { peer: string; timer: NodeJS.Timeout }>()
   /** Under which connection a wire runs. */
   readonly #connections = new WeakMap<Wire, Connection>()
+  /** The connections that were dialed for channels. */
+  readonly #dialed = new WeakSet<Connection>()
   readonly #boardings = new Set<Boarding>()
   /** Of the channels that may have lanes beside them, by peer. */
   readonly #makers = new Map<string, { maker: LaneMaker; boarding: Boarding }>()
@@ -116,6 +121,23 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   lanes(peer: string): LaneMaker | undefined {
     const beside = this.#makers.get(peer)
     return beside?.boarding.streamAlone ? beside.maker : undefined
+  }
+
+  async probe(peer: string, candidates: string[], { signal }: { signal: AbortSignal }): Promise<void> {
+    const addresses = parseCandidates(peer, candidates)
+    let connection: Connection | undefined
+    try {
+      connection = await this.#open(peer, addresses, signal)
+      await orAborted(Promise.resolve(this.#options.admitted?.(connection)), 'waiting for admission', signal)
+      await echo(connection, PROBE_BYTES, signal)
+    } catch (error) {
+      connection?.abort(error as Error)
+      const reason = signal.aborted ? 'no answer' : (error as Error).message
+      const stage = connection === undefined ? 'cannot connect to' : 'large packets do not get through to'
+      throw new UnreachableError(`bulk: ${stage} ${peer}: ${reason}`, { cause: error })
+    }
+    // libp2p merges simultaneous dials to one peer, so a channel may have been given the same connection.
+    if (!this.#dialed.has(connection)) connection.close().catch(error => connection.abort(error))
   }
 
   allow(predicate: (peer: string) => boolean): void {
@@ -212,6 +234,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   async dial(peer: string, candidates: string[], attempt: number, signal: AbortSignal, dialer: Dialer): Promise<void> {
     await this.#registered
     const connection = await this.#open(peer, parseCandidates(peer, candidates), signal)
+    this.#dialed.add(connection)
     let accepted = false
     try {
       const stream = await this.#newStream(peer, connection, signal)

@@ -33,6 +33,7 @@ export class Landing {
   #current: Region | undefined
 
   transfersReceived = 0
+  bytesLanded = 0
   bytesDropped = 0
 
   /** @param write - queues a control frame for the peer */
@@ -124,6 +125,7 @@ export class Landing {
     const there = piece.buffer === into.buffer && piece.byteOffset === into.byteOffset + received
     if (!there) copyBytes(piece, into, received)
     region.received += piece.length
+    this.bytesLanded += piece.length
   }
 
   chunkEnd(): void {

@@ -176,6 +176,10 @@ export class IncomingLane extends Lane implements Pipe {
     return lane
   }
 
+  get socketBytesRead(): number {
+    return this.socket.bytesRead
+  }
+
   start(events: PipeEvents): void {
     this.begin(events)
   }

@@ -58,8 +58,14 @@ export const CONNECT_TIMEOUT = 20_000
 /** An idle channel sends a heartbeat this often, ms. */
 export const HEARTBEAT_INTERVAL = 3_000
 
-/** A peer from which nothing came for so long is taken for gone, ms. */
-export const SILENCE_TIMEOUT = 20_000
+/**
+ * A transfer has stalled when its connection has not delivered a single byte for this long. On a channel, heartbeats queue behind the data,
+ * so silence means that the data is stuck. A peer that computes or waits still sends heartbeats.
+ */
+export const STALL_TIMEOUT_MS = 10_000
+
+/** The size of a probe, which is larger than a jumbo frame. */
+export const PROBE_BYTES = 10 * 1024
 
 /** Time in which an offered lane must be made, ms. */
 export const LANE_TIMEOUT = 15_000

@@ -1,5 +1,6 @@
 import { once } from 'node:events'
 import type { Connection, Stream } from '@libp2p/interface'
+import { socketBytesRead } from '../echo.ts'
 import { CHUNK_BYTES, CLOSE_TIMEOUT } from './limits.ts'
 import { joined } from './memory.ts'
 
@@ -23,6 +24,8 @@ export interface Pipe {
   readonly buffered: number
   /** Payload of the chunks that suit it. */
   readonly chunkBytes: number
+  /** Bytes that the socket has read, including those of an incomplete message. It is absent if the pipe has no socket to read from. */
+  readonly socketBytesRead?: number
   start(events: PipeEvents): void
   /** Send `frame`, which now belongs to the pipe; or, where there is a `body`, both behind one another: these are the caller's again when the call returns. */
   write(frame: Uint8Array, body?: Uint8Array): void
@@ -50,6 +53,7 @@ interface WithTransport {
 export class StreamPipe implements Pipe {
   readonly chunkBytes = CHUNK_BYTES
   readonly #stream: Stream
+  readonly #connection: Connection
   readonly #transport: { writeBufferLength?: number } | undefined
   #events: PipeEvents | undefined
   #checkPending = false
@@ -57,6 +61,7 @@ export class StreamPipe implements Pipe {
 
   constructor(stream: Stream, connection: Connection) {
     this.#stream = stream
+    this.#connection = connection
     this.#transport = (connection as WithTransport).maConn
     // a paused reader may still be sent a whole yamux window, 16 MiB at most
     stream.maxReadBufferLength = Math.max(stream.maxReadBufferLength, 17 * 1024 * 1024)
@@ -68,6 +73,10 @@ export class StreamPipe implements Pipe {
 
   get buffered(): number {
     return this.#stream.writeBufferLength + (this.#transport?.writeBufferLength ?? 0)
+  }
+
+  get socketBytesRead(): number {
+    return socketBytesRead(this.#connection)
   }
 
   start(events: PipeEvents): void {

@@ -1,11 +1,14 @@
-import { type Clock, systemClock } from '../../common/index.ts'
-import { HEARTBEAT_INTERVAL, SILENCE_TIMEOUT } from './limits.ts'
+import { type Clock, systemClock, UnreachableError } from '../../common/index.ts'
+import { HEARTBEAT_INTERVAL, STALL_TIMEOUT_MS } from './limits.ts'
+
+/** A connection is open but has stopped delivering data. Callers that do not care see an ordinary `UnreachableError`. */
+export class StalledError extends UnreachableError {}
 
 export interface PulseOptions {
   clock?: Clock
   /** An idle wire sends a heartbeat this often, ms. @default 3000 */
   heartbeatInterval?: number
-  /** A peer from which nothing came for so long is taken for gone, ms. @default 20000 */
+  /** A peer from which nothing came for so long is taken for gone, ms. @default 10000 */
   silenceTimeout?: number
 }
 
@@ -21,13 +24,13 @@ export class Pulse {
   #stopped = false
 
   /**
-   * @param events - `standing`: nothing is read at present, so that silence says nothing; `beat`: send a sign of life; `silent`: the
+   * @param events - `standing`: the lack of frames is not the peer's silence; `beat`: send a sign of life; `silent`: the
    * peer has been silent for so many ms
    */
   constructor(options: PulseOptions, events: { standing(): boolean; beat(): void; silent(silence: number): void }) {
     this.#clock = options.clock ?? systemClock
     this.#interval = options.heartbeatInterval ?? HEARTBEAT_INTERVAL
-    this.#timeout = options.silenceTimeout ?? SILENCE_TIMEOUT
+    this.#timeout = options.silenceTimeout ?? STALL_TIMEOUT_MS
     this.#events = events
     this.#heard = this.#spoke = this.#clock.now()
     this.#arm()

@@ -41,6 +41,7 @@ export class WireChannel implements BulkChannel, WireSink {
       transfersReceived: this.#landing.transfersReceived,
       messagesSent: this.#messagesSent,
       messagesReceived: this.#messagesReceived,
+      payloadBytesReceived: this.#landing.bytesLanded,
       bytesDropped: this.#landing.bytesDropped
     }
   }

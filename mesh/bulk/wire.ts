@@ -5,7 +5,7 @@ import { FrameQueue } from './frame-queue.ts'
 import { encodeFrame, FrameParser, type FrameSink, FrameType } from './frames.ts'
 import { CLOSE_TIMEOUT, TURN_BYTES } from './limits.ts'
 import type { Pipe } from './pipe.ts'
-import { Pulse, type PulseOptions } from './pulse.ts'
+import { Pulse, type PulseOptions, StalledError } from './pulse.ts'
 
 export interface WireSink extends FrameSink {
   /** The wire ended. Called once. */
@@ -33,6 +33,7 @@ export class Wire {
   readonly #parser: FrameParser
   #bytesSent = 0
   #bytesReceived = 0
+  #socketBytesRead: number | undefined
   readonly #first: Pipe
   /** The pipes that replaced the first one, one for each direction. */
   #outLane: Pipe | undefined
@@ -64,9 +65,9 @@ export class Wire {
     this.#first = this.#output = this.#input = pipe
     this.sink = sink
     this.#pulse = new Pulse(options, {
-      standing: () => this.#paused,
+      standing: () => this.#isReceiving() || this.#paused,
       beat: () => this.aside(encodeFrame(FrameType.heartbeat)),
-      silent: silence => this.fail(new UnreachableError(lost(peer, `nothing came for ${Math.round(silence / 1000)} s`)))
+      silent: silence => this.fail(new StalledError(lost(peer, `nothing came for ${Math.round(silence / 1000)} s`)))
     })
     this.#queue = new FrameQueue(peer)
     const chunks = {
@@ -247,6 +248,13 @@ export class Wire {
     if (this.#ended) return
     this.#abortPipes(error)
     this.#finish(error)
+  }
+
+  /** Returns whether the socket has read anything since the last call. On a slow link, one encrypted message can take many seconds. */
+  #isReceiving(): boolean {
+    const before = this.#socketBytesRead
+    this.#socketBytesRead = this.#input.socketBytesRead
+    return this.#socketBytesRead !== before
   }
 
   #start(pipe: Pipe): void {

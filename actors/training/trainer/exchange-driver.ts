@@ -62,12 +62,18 @@ export class ExchangeDriver {
   #generation = 0
   #running = false
   #frozen = true
+  #computing = false
 
   constructor(strategy: ExchangeStrategy<any>, state: unknown, ports: ExchangePorts) {
     this.#strategy = strategy
     this.#state = state
     this.#ports = ports
     this.#timers = new Timers(ports.clock, id => this.event({ type: 'timer', id }))
+  }
+
+  /** Whether the strategy waits for this trainer's own gradients. That includes the evaluations and checkpoints between two steps. */
+  get computing(): boolean {
+    return this.#computing
   }
 
   /** What a checkpoint must hold of the strategy. */
@@ -105,6 +111,7 @@ export class ExchangeDriver {
 
   event(event: StrategyEvent): void {
     if (this.#frozen) return
+    if (event.type === 'gradients' || event.type === 'idle') this.#computing = false
     this.#queue.push(event)
     if (this.#running) return
     this.#running = true
@@ -120,6 +127,7 @@ export class ExchangeDriver {
 
   #reset(): void {
     this.#timers.clear()
+    this.#computing = false
     const transfers = this.#transfers
     this.#transfers = new Map()
     cancel(transfers.values())
@@ -158,6 +166,7 @@ export class ExchangeDriver {
         ports.commit?.(effect.step)
         break
       case 'compute':
+        this.#computing = true
         ports.compute(effect.generation, effect.step)
         break
       case 'message':

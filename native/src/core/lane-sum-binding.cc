@@ -27,7 +27,7 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     return DefineClass(env, "LaneSum",
                        {InstanceMethod<&LaneSumObject::attach>("attach"), InstanceMethod<&LaneSumObject::plan>("plan"),
                         InstanceMethod<&LaneSumObject::begin>("begin"), InstanceMethod<&LaneSumObject::stop>("stop"),
-                        InstanceMethod<&LaneSumObject::close>("close")});
+                        InstanceMethod<&LaneSumObject::traffic>("traffic"), InstanceMethod<&LaneSumObject::close>("close")});
   }
 
   /** new LaneSum(arena, level, floats, onEnd) */
@@ -83,6 +83,19 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
     require(info.Env(), sum(info.Env()).begin(plan));
     return info.Env().Undefined();
+  }
+
+  /** traffic() → [{ peer, bytes, retransmitting }] */
+  Napi::Value traffic(const Napi::CallbackInfo& info) {
+    auto all = Napi::Array::New(info.Env());
+    for (const LaneSum::Traffic& lane : sum(info.Env()).traffic()) {
+      auto entry = Napi::Object::New(info.Env());
+      entry.Set("peer", lane.peer);
+      entry.Set("bytes", static_cast<double>(lane.bytes));
+      entry.Set("retransmitting", lane.retransmitting);
+      all.Set(all.Length(), entry);
+    }
+    return all;
   }
 
   Napi::Value stop(const Napi::CallbackInfo& info) {

@@ -11,6 +11,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <cstddef>
 #include <cstring>
 #include <system_error>
 #include <tuple>
@@ -25,6 +26,14 @@ constexpr size_t BATCH = 8;
 constexpr uint64_t LEAD = 32;
 /** A connection on which nothing comes is probed after so many seconds, as often again, and is broken after so many probes. */
 constexpr int PROBE_SECONDS = 5, PROBES = 4;
+
+/** The start of the kernel's `tcp_info`. glibc's declaration ends before the byte counters, and Alpine packages linux/tcp.h separately. */
+struct TcpInfo {
+  uint8_t state, congestionState, retransmits;
+  uint8_t unused[117];
+  uint64_t bytesAcked, bytesReceived;
+};
+static_assert(offsetof(TcpInfo, bytesAcked) == 120);
 
 Problem systemProblem() { return std::generic_category().message(errno); }
 
@@ -83,6 +92,18 @@ Problem LaneSum::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<A
   setOption(lane.socket, IPPROTO_TCP, TCP_NODELAY, 1);
   lanes_.push_back(std::move(lane));
   return {};
+}
+
+std::vector<LaneSum::Traffic> LaneSum::traffic() const {
+  std::vector<Traffic> all;
+  for (const Lane& lane : lanes_) {
+    TcpInfo info{};
+    socklen_t length = sizeof info;
+    // Without the byte counters, a slow connection could not be told from a stalled one. TCP's keepalive is then the only deadline.
+    if (getsockopt(lane.socket, IPPROTO_TCP, TCP_INFO, &info, &length) != 0 || length < sizeof info) info = {};
+    all.push_back({lane.peer, lane.sends ? info.bytesAcked : info.bytesReceived, lane.sends && info.retransmits > 0});
+  }
+  return all;
 }
 
 Problem LaneSum::plan(std::vector<LaneSlice> slices) {

@@ -62,6 +62,18 @@ class LaneSum {
   /** Begins the next sum: the own floats lie in the arena. After one that broke off there is none. */
   Problem begin(size_t plan);
 
+  /** The kernel's view of one connection. */
+  struct Traffic {
+    uint32_t peer;
+    /** Bytes that the peer has acknowledged, or that have arrived from it. */
+    uint64_t bytes;
+    /** Whether sent data has timed out and is still unacknowledged. A peer that merely does not read never causes this. */
+    bool retransmitting;
+  };
+
+  /** Returns the traffic of each connection, in the order of `attach`. It may be called during a sum. */
+  std::vector<Traffic> traffic() const;
+
   /** Ends sums for good: when this returns the arena is neither read nor written any more. Connections last as long as this object. */
   void stop();
 
