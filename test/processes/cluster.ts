@@ -26,6 +26,8 @@ export interface Machine {
   /** The command prefix that runs a program there. */
   enter: string[]
   env?: Record<string, string>
+  /** The launcher of another release that is installed there. */
+  launcher?: string
 }
 
 /** A node in a process of its own. */
@@ -72,7 +74,7 @@ export class Cluster {
     // Keeps its place while others start beside it.
     this.nodes[place] ??= { name } as ClusterNode
     const own = ['--json', '--state-dir', stateDir, '--cpus', '1', '--listen', `/ip4/${machine.address}/tcp/0`]
-    const { child, output } = this.command(['join', ...own, ...invited, ...flags], machine.env, machine.enter)
+    const { child, output } = this.command(['join', ...own, ...invited, ...flags], machine.env, machine.enter, machine.launcher)
     const joined = await until(`${name} to join`, () => {
       if (child.exitCode !== null) throw new Error(`${name} ended with ${child.exitCode}: ${output()}`)
       return jsonLines(output()).find(e => e.type === 'joined') as Joined | undefined
@@ -105,8 +107,13 @@ export class Cluster {
   }
 
   /** Runs the `mesh` command. @param through - a command that runs it, such as one that enters a network namespace */
-  command(args: string[], env: Record<string, string> = {}, through: string[] = []): { child: ChildProcess; output(): string } {
-    const [program, ...rest] = [...through, process.execPath, launcher, ...args]
+  command(
+    args: string[],
+    env: Record<string, string> = {},
+    through: string[] = [],
+    mesh = launcher
+  ): { child: ChildProcess; output(): string } {
+    const [program, ...rest] = [...through, process.execPath, mesh, ...args]
     const child = spawn(program!, rest, {
       stdio: ['ignore', 'pipe', 'pipe'],
       env: { ...process.env, NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }

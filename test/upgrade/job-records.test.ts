@@ -1,0 +1,38 @@
+import * as dagCbor from '@ipld/dag-cbor'
+import t from 'tap'
+import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
+import { jobRecord, requirementsOf } from '../../actors/training/job/records.ts'
+import { readJobRecord } from '../../actors/training/node/compatibility.ts'
+import { defaults } from '../processes/embedded.ts'
+
+const spec = { ...defaults, batch: 8 }
+const fingerprint = { count: 640, testCount: 100, shape: [1, 28, 28], classes: 10, digest: 'd' }
+const record = { job: 'abc', spec, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
+
+t.test('a job needs only the features that release 0.1.0 does not have', async t => {
+  t.same(requiredFeatures(spec), [])
+  const groups = [{ parameters: '*', optimizer: { name: 'adam', amsgrad: true } }]
+  const schedule = { policy: 'cosine', maxSteps: 5, restarts: 2, warmUp: { steps: 1 } }
+  t.same(
+    requiredFeatures({ ...spec, precision: 'fp16', unset: undefined, strategy: 'mine', optimizer: { name: 'sgd', groups }, schedule }),
+    ['field:precision', 'optimizer:adam.amsgrad', 'schedule:cosine.restarts', 'strategy:mine']
+  )
+})
+
+t.test('the features of this release fit into its capabilities', async t => {
+  t.ok(supportedFeatures().length <= 256 && supportedFeatures().every(feature => feature.length <= 64))
+})
+
+t.test('a record without a format version is read, and one with a newer version is refused', async t => {
+  t.same(jobRecord.decode(dagCbor.encode(record)), record)
+  t.match(dagCbor.decode(jobRecord.encode(record)), { format: 1 })
+  t.throws(() => jobRecord.decode(dagCbor.encode({ ...record, format: 2 })), /job record has format version 2/)
+})
+
+t.test('a node can say what a job needs even if it cannot read the job', async t => {
+  const needy = { ...record, requires: ['field:unheard-of'] }
+  t.same(jobRecord.decode(jobRecord.encode(needy)), needy)
+  const unreadable = dagCbor.encode({ requires: needy.requires, body: new Uint8Array([0xff]) })
+  t.same(requirementsOf(unreadable), needy.requires)
+  t.throws(() => readJobRecord('abc', unreadable), /job abc needs field:unheard-of, which this node's release/)
+})

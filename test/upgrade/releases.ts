@@ -1,0 +1,43 @@
+// Builds other releases of gradmesh in a temporary folder, so that tests can mix them with this one.
+import { execFileSync, spawnSync } from 'node:child_process'
+import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+
+const root = join(import.meta.dirname, '../..')
+const SOURCES = ['actors', 'cli', 'common', 'datasets', 'mesh', 'models', 'native', 'index.ts', 'package.json']
+/** The commit of release 0.1.0. */
+const FIRST_RELEASE = '6b5bbc0'
+
+/** Returns why release 0.1.0 is not available, for tap's `skip` option, or undefined if it is. */
+export function firstReleaseUnavailable(): string | undefined {
+  const found = spawnSync('git', ['cat-file', '-e', `${FIRST_RELEASE}^{commit}`], { cwd: root }).status === 0
+  return found ? undefined : `this test needs a git clone that contains commit ${FIRST_RELEASE}`
+}
+
+/** Checks out release 0.1.0 and returns the path of its launcher. It has no native addon and uses the TypeScript kernels. */
+export function firstRelease(folder: string): string {
+  mkdirSync(folder)
+  const archive = execFileSync('git', ['archive', FIRST_RELEASE, ...SOURCES], { cwd: root, maxBuffer: 2 ** 28 })
+  execFileSync('tar', ['-x', '-C', folder], { input: archive })
+  return link(folder)
+}
+
+/** Creates release 9.0.0, whose job specification has one more field, `future`. Returns the path of its launcher. */
+export function futureRelease(folder: string): string {
+  for (const name of SOURCES) cpSync(join(root, name), join(folder, name), { recursive: true })
+  replace(join(folder, 'package.json'), /"version": "[^"]+"/, '"version": "9.0.0"')
+  replace(join(folder, 'actors/training/job/records.ts'), /jobSpecSchema = z\.strictObject\(\{/, '$& future: z.number().optional(),')
+  if (existsSync(join(root, 'build/native'))) cpSync(join(root, 'build/native'), join(folder, 'build/native'), { recursive: true })
+  return link(folder)
+}
+
+function replace(path: string, pattern: RegExp, replacement: string): void {
+  const text = readFileSync(path, 'utf8')
+  if (!pattern.test(text)) throw new Error(`${path} does not match ${pattern}`)
+  writeFileSync(path, text.replace(pattern, replacement))
+}
+
+function link(folder: string): string {
+  symlinkSync(join(root, 'node_modules'), join(folder, 'node_modules'))
+  return join(folder, 'cli/launcher.mjs')
+}
