@@ -142,6 +142,13 @@ export class Connections {
     this.#cancelTimer = this.#init.clock.setTimer(0, () => this.#check())
   }
 
+  /** Dials at once the peers whose dials have failed. Call it when the reason for the failures may be gone. */
+  retry(): void {
+    for (const attempt of this.#attempts.values()) attempt.next = 0
+    this.#sought = Number.NEGATIVE_INFINITY
+    this.check()
+  }
+
   remember(peer: string, addresses: string[]): void {
     const { remembered, lost } = this.#init
     const bytes = encode(addresses)

@@ -1,7 +1,6 @@
 import { noise } from '@chainsafe/libp2p-noise'
 import { type Identify, identify } from '@libp2p/identify'
 import type { Connection, Libp2p, PeerInfo, Stream, StreamMiddleware, StreamMuxerFactory } from '@libp2p/interface'
-import { mdns } from '@libp2p/mdns'
 import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import { yamux } from '@libp2p/yamux'
@@ -16,16 +15,16 @@ import {
   NotDeliveredError,
   orAborted,
   silentLogger,
+  systemClock,
   UnreachableError,
   VersionError
 } from '../common/index.ts'
-import { AdmissionGate, type Authority, type CertificateChain, type GateLimits } from './admission/index.ts'
+import { AdmissionGate, type Authority, type CertificateChain, type GateLimits, type RefusalListener } from './admission/index.ts'
 import { dialTogether } from './dialing.ts'
+import { LocalDiscovery } from './discovery.ts'
 import { gathered } from './gathered.ts'
 import { isLoopback, OwnAddresses } from './own-addresses.ts'
 
-/** Service name of mDNS, one for all meshes, so that a newcomer can be told that there is one. */
-const MDNS_TAG = '_gradmesh._udp.local'
 const MAX_CONNECTIONS = 4096
 /** Nodes found on the local network that are told to whoever asks later. */
 const MAX_FOUND = 256
@@ -47,6 +46,8 @@ export interface HostInit {
   announce?: string[]
   /** Find other nodes on the local network. Always off when every listening address is loopback. @default false */
   mdns?: boolean
+  /** Whether the node has yet to find its mesh. Until then its mDNS queries do not become less frequent. @default never */
+  isWaiting?: () => boolean
   logger?: Logger
   limits?: Partial<GateLimits>
   /** Inbound connections wait for it before they are answered: until then nobody here can speak with them. */
@@ -90,6 +91,8 @@ export interface Host {
   certificate(peer: string): CertificateChain | undefined
   /** Whether other nodes are looked for on the local network. */
   discovers: boolean
+  /** Makes mDNS queries frequent again for a while. Call it when the network may have changed. */
+  rediscover(): void
   /** Resolves once both ends of `connection` may speak. @throws AdmissionError */
   admission(connection: Connection): Promise<unknown>
   /** Peers with an admitted connection. */
@@ -103,7 +106,7 @@ export interface Host {
   /** Calls back when the first connection to a peer is admitted and when the last one is gone. @returns unsubscribes */
   onPeer(callback: (peer: string, connected: boolean, certificate: CertificateChain) => void): () => void
   /** Calls back when either side refuses the other. @returns unsubscribes */
-  onRefused(callback: (peer: string, error: Error, direction: 'inbound' | 'outbound') => void): () => void
+  onRefused(callback: RefusalListener): () => void
   /** Calls back with the multiaddrs of nodes found on the local network, those found before among them. @returns unsubscribes */
   onDiscovered(callback: (peer: string, addresses: string[]) => void): () => void
   /** Ends every connection to `peer`. */
@@ -140,8 +143,8 @@ export async function createHost(init: HostInit): Promise<Host> {
       if (admitted.issued !== undefined) adopt(admitted.issued)
       track(connection, admitted.chain)
     },
-    onRefused: (peer, error, direction) => {
-      for (const callback of refusedCallbacks) callback(peer, error, direction)
+    onRefused: (...refusal) => {
+      for (const callback of refusedCallbacks) callback(...refusal)
     }
   })
 
@@ -183,13 +186,15 @@ export async function createHost(init: HostInit): Promise<Host> {
     authority.identity.peer,
     (init.announce ?? []).map(address => checkAddress(address).toString())
   )
-  const libp2p = await startLibp2p(init, gate, own, event => {
+  const discovery = discovers(init) ? new LocalDiscovery(systemClock, init.isWaiting ?? (() => false)) : undefined
+  const libp2p = await startLibp2p(init, gate, own, discovery, event => {
     const peer = event.detail.id.toString()
     const addresses = event.detail.multiaddrs.map(a => a.toString())
     if (found.size < MAX_FOUND) found.set(peer, addresses)
     for (const callback of discoveredCallbacks) callback(peer, addresses)
   })
   await gate.attach(libp2p)
+  discovery?.start()
   // Every stranger's id would otherwise stay in libp2p's peer store.
   libp2p.addEventListener('peer:disconnect', event => void libp2p.peerStore.delete(event.detail).catch(() => {}))
 
@@ -240,7 +245,8 @@ export async function createHost(init: HostInit): Promise<Host> {
     connection,
     admission: opened => gate.admission(opened),
     certificate: peer => peers.get(peer)?.certificate,
-    discovers: discovers(init),
+    discovers: discovery !== undefined,
+    rediscover: () => discovery?.reset(),
     peers: () => Array.from(peers.keys()),
     async openStream(peer, protocol, options = {}) {
       const open = connection(peer)
@@ -266,6 +272,7 @@ export async function createHost(init: HostInit): Promise<Host> {
       await Promise.all(Array.from(peers.get(peer)?.connections ?? [], c => c.close().catch(() => c.abort(new Error('disconnected')))))
     },
     async stop() {
+      discovery?.stop()
       gate.stop()
       await libp2p.stop()
     }
@@ -276,6 +283,7 @@ async function startLibp2p(
   init: HostInit,
   gate: AdmissionGate,
   own: OwnAddresses,
+  discovery: LocalDiscovery | undefined,
   onDiscovery: (event: CustomEvent<PeerInfo>) => void
 ): Promise<Libp2p<{ identify: Identify; ping: Ping }>> {
   const listen = init.listen.map(address => checkAddress(address).toString())
@@ -289,7 +297,7 @@ async function startLibp2p(
       // A reader that pauses must have room for a whole window: libp2p resets a stream with more than 4 MiB unread.
       streamMuxers: [...(init.streamMuxers ?? []), yamux({ streamOptions: { maxStreamWindowSize: 2 ** 20 } })],
       connectionGater: gate.gater,
-      peerDiscovery: discovers(init) ? [mdns({ serviceTag: MDNS_TAG, interval: 10_000 })] : [],
+      peerDiscovery: discovery === undefined ? [] : [discovery.service],
       connectionManager: {
         // Peers restart in numbers, several nodes share a host, and admission bounds strangers: the defaults (5 a second, 10 pending) starve a mesh.
         inboundConnectionThreshold: 256,

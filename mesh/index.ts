@@ -42,6 +42,7 @@ export {
 } from './control/index.ts'
 export { createHost, type Host, type HostHandler, type HostInit, type Remote } from './host.ts'
 export { hostIdentity } from './host-identity.ts'
+export { rewritingLogger } from './host-names.ts'
 export * from './identity/index.ts'
 export { signAsMember, verifyMember } from './member-signature.ts'
 export * from './membership/index.ts'

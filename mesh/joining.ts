@@ -1,5 +1,5 @@
 import { AbortedError, AdmissionError, GradmeshError, UnreachableError } from '../common/index.ts'
-import { otherMesh } from './admission/index.ts'
+import { ClockSkewError, otherMesh } from './admission/index.ts'
 import { peerOf } from './connections.ts'
 import type { Host } from './host.ts'
 import type { Standing } from './standing.ts'
@@ -49,7 +49,7 @@ export async function joinByInvite(host: Host, standing: Standing, peers: string
   }
   const refused = refusal() ?? failures.find(error => error instanceof AdmissionError)
   if (refused !== undefined) throw refused
-  const tried = standing.addresses.join(', ') || 'none'
+  const tried = standing.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
   throw new UnreachableError(`no member answers at the invite's addresses (${tried}); name one that runs with --peer`, {
     cause: failures.at(-1)
   })
@@ -84,6 +84,7 @@ async function membersKnowBetter(host: Host, known: string[], signal?: AbortSign
       return host.authority.chain() !== undefined
     } catch (error) {
       if (signal?.aborted) throw new AbortedError('joining was aborted')
+      if (error instanceof ClockSkewError) throw error
       if (error instanceof AdmissionError && otherMesh(error) === undefined) return false
     }
   }

@@ -89,6 +89,14 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
    * that have died or left. Without a hostname it returns the address, and without that the end of the peer id.
    */
   hostName(peer: string): string
+  /** Replaces the peer ids of nodes and trainers in a message with the names of their hosts. */
+  withHostNames(message: string): string
+  /** The ids of all nodes that this node has ever seen as members, including those that the mesh has forgotten. */
+  knownNodes(): string[]
+  /** Whether this node expects other members, because it has a shared key or remembers some, but is connected to none. */
+  isWaiting(): boolean
+  /** What currently keeps nodes from connecting and needs an operator, such as a wrong clock. Each problem is one line. */
+  problems(): string[]
   /** Changes what we say of ourselves. */
   publishCapabilities(update: Partial<Omit<Capabilities, 'peer'>>): void
   /** @returns unsubscribes */

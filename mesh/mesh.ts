@@ -1,22 +1,23 @@
 import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
-import { AbortedError, AdmissionError, createRng, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
-import type { Authority } from './admission/index.ts'
+import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
+import { type Authority, ago, CLOCK_TOLERANCE, ClockSkewError } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
-import { checkFeatures, createCapabilityBoard } from './capabilities/index.ts'
+import { CAPABILITIES, type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { checkAddress } from './host.ts'
-import { HostNames } from './host-names.ts'
+import { HostNames, rewritingLogger } from './host-names.ts'
 import { loadIdentity, verifySignature } from './identity/index.ts'
 import { announced, firstContact, joinByInvite } from './joining.ts'
 import { hostOnLastPort } from './last-port.ts'
+import { MemberLog } from './member-log.ts'
 import { signAsMember, verifyMember } from './member-signature.ts'
 import { createMembership, defaultMembershipSettings, MEMBERSHIP_PROTOCOL } from './membership/index.ts'
 import type { Mesh, MeshInit } from './mesh-types.ts'
 import { everywhere, isLoopback } from './own-addresses.ts'
 import { createRecords } from './records/index.ts'
-import { reportRefusals } from './refusals.ts'
+import { Refusals } from './refusals.ts'
 import { createRevocations } from './revocation.ts'
 import { forgetStanding, saveStanding, takeStanding } from './standing.ts'
 
@@ -41,12 +42,13 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   const { state } = init
   const { signal } = options
   checkFeatures(init.features ?? [])
-  const logger = (init.logger ?? silentLogger).child('mesh')
+  const plainLogger = (init.logger ?? silentLogger).child('mesh')
+  const logger = rewritingLogger(plainLogger, text => names.rewrite(text))
   const wallClock = init.wallClock ?? Date.now
   const membershipKv = state.kv('membership')
   const identity = loadIdentity(state.kv('identity'))
   const invite = init.invite ?? process.env['GRADMESH_INVITE']
-  const known = { identity, membership: membershipKv, keyFile: init.keyFile, logger, wallClock }
+  const known = { identity, membership: membershipKv, keyFile: init.keyFile, logger: plainLogger, wallClock }
   let standing = takeStanding({ ...known, invite })
   const peers = init.peers ?? []
   const invited = standing.source === 'founded' && peers.length === 0 ? await init.neighbour?.() : undefined
@@ -57,6 +59,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     )
   }
   for (const address of peers) checkAddress(address)
+  const names = new HostNames(state.kv(`hosts/${standing.authority.mesh}`), plainLogger)
   const warnings = [...standing.warnings]
   for (const warning of warnings) logger.warn(warning)
   const warn = (line: string) => {
@@ -68,9 +71,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   const authority = saving(standing.authority, () => saveStanding(membershipKv, authority))
   const ready = Promise.withResolvers<void>()
   const listen = init.listen ?? everywhere()
+  // Until the node runs, it has found nobody.
+  let isWaiting = (): boolean => standing.source !== 'founded'
   const hostOn = (listen: string[]) =>
     hostOnLastPort(
-      { authority, listen, announce: init.announce ?? [], mdns: init.mdns ?? true, logger, hold: ready.promise },
+      {
+        authority,
+        listen,
+        announce: init.announce ?? [],
+        mdns: init.mdns ?? true,
+        logger,
+        hold: ready.promise,
+        isWaiting: () => isWaiting()
+      },
       state.kv('listen')
     )
   // IPv6 that nobody asked for, and that is there and does not work, is done without.
@@ -84,17 +97,26 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   }
   if (!listen.every(isLoopback) && host.addresses().every(isLoopback))
     warn('this machine has no address but loopback: nodes on other machines cannot reach this one until it has another')
-  try {
-    reportRefusals(host, logger, wallClock, other => {
+  host.onRefused((peer, _error, _direction, address) => names.learnRefused(peer, address))
+  const refusals = new Refusals({
+    host,
+    logger,
+    clock: systemClock,
+    // A joiner with an invite fails with the reason instead.
+    isWaiting: () => authority.chain() !== undefined && isWaiting(),
+    onOtherMesh(other) {
       if (standing.source === 'founded')
         warn(`another mesh (${other}) is on this network; to join it instead, run 'mesh leave' and join with an invite of it`)
-    })
+    }
+  })
+  try {
     if (signal?.aborted) throw new AbortedError('starting the node was aborted')
     if (standing.source === 'invite') await joinByInvite(host, standing, peers, signal)
     saveStanding(membershipKv, authority)
     return await run()
   } catch (error) {
     await stopAll()
+    if (error instanceof GradmeshError) error.message = names.rewrite(error.message)
     if (invited === undefined || !(error instanceof UnreachableError) || membershipKv.get('mesh') !== undefined) throw error
     // It has just ended, or is in a container that shares no network with this node.
     logger.warn(`founds a mesh of its own: ${error.message}`)
@@ -142,8 +164,23 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         verify: (peer, bytes, signature) => verifySignature(peer, bytes, signature)
       }
     })
+    let ownAddresses = new Set(announced(host))
+    let clockOffset = wallClock() - clock.now()
     const readdress = () => {
-      membership.setAddresses(announced(host))
+      const addresses = announced(host)
+      membership.setAddresses(addresses)
+      names.learnMember(identity.peer, addresses, addresses[0])
+      if (addresses.some(address => !ownAddresses.has(address))) host.rediscover()
+      ownAddresses = new Set(addresses)
+      const step = wallClock() - clock.now() - clockOffset
+      if (Math.abs(step) > CLOCK_TOLERANCE) {
+        clockOffset += step
+        // Clocks are compared when a connection is made, so the earlier comparisons no longer hold.
+        logger.warn(`this machine's clock has jumped ${step > 0 ? 'forward' : 'back'} by ${ago(Math.abs(step))}, so the node reconnects`)
+        board.publish({})
+        for (const peer of host.peers()) void host.disconnect(peer)
+        connections.retry()
+      }
       cancelReaddress = clock.setTimer(READDRESS_INTERVAL, readdress)
     }
     let cancelReaddress = clock.setTimer(READDRESS_INTERVAL, readdress)
@@ -177,6 +214,12 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       clock,
       random: random.fork('records'),
       wallClock,
+      // Nodes of release 0.1.0 do not compare clocks when they connect. But a node's capabilities are never more than a minute old.
+      onRecordTime(author, kind, time) {
+        if (kind !== CAPABILITIES) return
+        if (Math.abs(time - wallClock()) <= CLOCK_TOLERANCE) refusals.clearProblem(author)
+        else refusals.reportClockSkew(author, new ClockSkewError(author, time, wallClock()))
+      },
       kv: store('records'),
       logger
     })
@@ -211,27 +254,35 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     })
     undo.push(() => board.stop())
 
-    const names = new HostNames({
-      capabilities: peer => board.get(peer),
-      addresses: address,
-      connectedAt: peer => host.connection(peer)?.remoteAddr.toString()
-    })
-    names.learn(identity.peer)
+    const memberLog = new MemberLog(logger, clock)
+    const learnAddress = (peer: string) => names.learnMember(peer, address(peer), host.connection(peer)?.remoteAddr.toString())
+    names.learnMember(identity.peer, announced(host), announced(host)[0])
+    names.learnCapabilities(board.get(identity.peer) as Capabilities)
     undo.push(
-      board.on(({ peer }) => names.learn(peer)),
-      membership.onChange(({ member }) => names.learn(member.peer))
+      () => memberLog.stop(),
+      board.on(capabilities => {
+        const { peer } = capabilities
+        names.learnCapabilities(capabilities)
+        if (isNode(peer)) learnAddress(peer)
+        memberLog.flush(peer)
+      }),
+      membership.onChange(event => {
+        const { peer } = event.member
+        if (peer === identity.peer) return
+        if (event.change === 'forgotten') names.forgetMember(peer)
+        else learnAddress(peer)
+        memberLog.changed(event, board.get(peer) !== undefined)
+      })
     )
 
+    let hasMet = host.peers().length > 0
+    isWaiting = () =>
+      host.peers().length === 0 && (connections.remembered().length > 0 || (!hasMet && (standing.source === 'key' || peers.length > 0)))
     const met = (peer: string) => {
       if (host.certificate(peer)?.leaf.role !== 'node') return
+      hasMet = true
       membership.join([peer])
       records.compare(peer).catch(error => logger.debug(`records were not compared with ${peer}: ${(error as Error).message}`))
-    }
-    /** What was last said of each peer: one that was only suspected is a member as before. */
-    const said = new Map<string, string>()
-    const say = (peer: string, news: string) => {
-      if (said.get(peer) !== news) logger.info(`${peer} ${news}`)
-      said.set(peer, news)
     }
     undo.push(
       host.onPeer((peer, connected) => {
@@ -249,11 +300,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         // What was asked of it will not be answered. (Not so when this is the end of an earlier life: then the next is here.)
         if (change === 'dead')
           clock.setTimer(0, () => membership.member(member.peer)?.state === 'dead' && void host.disconnect(member.peer))
-        if (change === 'forgotten') said.delete(member.peer)
-        if (change === 'joined' || change === 'alive' || change === 'dead' || change === 'left') {
-          say(member.peer, change === 'dead' ? 'is dead' : change === 'left' ? 'is gone: it left' : 'is a member')
-          connections.check()
-        }
+        if (change === 'joined' || change === 'alive' || change === 'dead' || change === 'left') connections.check()
       }),
       host.onDiscovered((peer, addresses) => connections.found(peer, addresses))
     )
@@ -290,10 +337,21 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       onMembers: callback => membership.onChange(callback),
       capabilities: peer => board.get(peer),
       hostName: peer => names.name(peer),
+      withHostNames: message => names.rewrite(message),
+      knownNodes: () => names.nodes(),
+      isWaiting,
+      problems: () => refusals.problems().map(problem => names.rewrite(problem)),
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
       invite: ({ ttl } = {}) => authority.invite(inviteAddresses(), ttl),
-      certifyTrainer: peer => authority.certifyTrainer(peer),
+      certifyTrainer(peer) {
+        const certificate = authority.certifyTrainer(peer)
+        const { trainers = [], devices } = board.get(identity.peer) as Capabilities
+        // The list has room for each device's current trainer and for several before it.
+        const room = Math.min(MAX_PUBLISHED_TRAINERS, 4 * Math.max(1, devices.length))
+        if (!trainers.includes(peer)) board.publish({ trainers: [...trainers, peer].slice(-room) })
+        return certificate
+      },
       sign: bytes => signAsMember(authority, bytes),
       verify: (bytes, signed) => verifyMember(authority, bytes, signed),
       revoke: peer => revocations.revoke(peer),

@@ -1,5 +1,14 @@
 import { AdmissionError, type Logger } from '../common/index.ts'
-import { type Authority, createAuthority, foundMesh, keyAuthority, parseInvite, readKeyFile, savedAuthority } from './admission/index.ts'
+import {
+  type Authority,
+  createAuthority,
+  foundMesh,
+  keyAuthority,
+  parseInvite,
+  readKeyFile,
+  savedAuthority,
+  UnsupportedVersionError
+} from './admission/index.ts'
 import type { Identity } from './identity/index.ts'
 import type { KeyValue } from './state/index.ts'
 
@@ -58,6 +67,7 @@ export function takeStanding(init: StandingInit): Standing {
     try {
       return { source: 'saved', authority: saved(), addresses: [], warnings }
     } catch (error) {
+      if (error instanceof UnsupportedVersionError) throw new AdmissionError(`the saved membership cannot be read: ${error.message}`)
       throw new AdmissionError(
         `the saved membership is not valid: ${(error as Error).message}; join again with --invite (a member prints one: mesh invite), or begin anew with another --state-dir`,
         { cause: error }

@@ -36,6 +36,8 @@ export interface Authority {
   /** This process's own chain; undefined as long as it holds only an invite. */
   chain(): CertificateChain | undefined
   credentials(): Credentials
+  /** The wall clock that certificates are checked against, in milliseconds since 1970. */
+  now(): number
   /** Takes a chain that a member issued for this process. @throws AdmissionError when it is not valid for it */
   adopt(bytes: Uint8Array): void
   /** Verifies `peer`'s chain. @throws AdmissionError */
@@ -81,6 +83,7 @@ export function createAuthority(init: AuthorityInit): Authority {
     identity,
     mesh,
     chain: () => chain,
+    now: wallClock,
     credentials() {
       if (chain !== undefined) return { mesh, certificate: chain.bytes }
       return invite === undefined ? { mesh } : { mesh, claim: claimInvite(invite, identity.peer) }

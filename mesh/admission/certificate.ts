@@ -1,6 +1,6 @@
 import { createHash } from 'node:crypto'
 import { decode, encode } from '@ipld/dag-cbor'
-import { AdmissionError } from '../../common/index.ts'
+import { AdmissionError, checkFormatVersion } from '../../common/index.ts'
 import { type Identity, peerFromKey, publicKeyOf, verifySignature } from '../identity/index.ts'
 
 /** What a process is in its mesh: a node speaks all protocols and may admit others; a trainer belongs to one node. */
@@ -133,8 +133,7 @@ function encodeLink(c: Certificate): Uint8Array {
 }
 
 function decodeLink(payload: Uint8Array): Certificate {
-  const [version, mesh, peer, role, issuer, issued, expiry, delegate] = decodeArray(payload, 8)
-  if (version !== 1) throw new AdmissionError('the certificate is of another version; run the same release on both machines')
+  const [mesh, peer, role, issuer, issued, expiry, delegate] = decodeVersioned('the certificate', payload, 8)
   const valid =
     typeof mesh === 'string' &&
     peer instanceof Uint8Array &&
@@ -175,6 +174,31 @@ export function decodeArray(bytes: Uint8Array, length?: number): unknown[] {
   return value
 }
 
+/** A certificate, an invite or a key file has a format version that this release does not read. */
+export class UnsupportedVersionError extends AdmissionError {}
+
+/** @throws UnsupportedVersionError unless `found` is 1, the only version of certificates, invites and key files so far */
+export function checkVersion(what: string, found: unknown): void {
+  try {
+    checkFormatVersion(what, found, 1)
+  } catch (error) {
+    throw new UnsupportedVersionError((error as Error).message, { cause: error })
+  }
+}
+
+/**
+ * Decodes an array that begins with its format version and returns the other items. The version is checked before the length, which a
+ * later version may change.
+ *
+ * @throws AdmissionError
+ */
+export function decodeVersioned(what: string, bytes: Uint8Array, length: number): unknown[] {
+  const items = decodeArray(bytes)
+  if (typeof items[0] === 'number') checkVersion(what, items[0])
+  if (items[0] !== 1 || items.length !== length) throw new AdmissionError(`${what} is malformed`)
+  return items.slice(1)
+}
+
 /** A duration for people. */
 export function ago(ms: number): string {
   const units: [number, string][] = [
@@ -183,7 +207,8 @@ export function ago(ms: number): string {
     [60_000, 'minute'],
     [1000, 'second']
   ]
-  const [size, name] = units.find(([size]) => ms >= size) ?? units.at(-1)!
+  // A moment less than a day is "1 day", not "24 hours".
+  const [size, name] = units.find(([size]) => ms >= 0.995 * size) ?? units.at(-1)!
   const n = Math.max(1, Math.round(ms / size))
   return `${n} ${name}${n === 1 ? '' : 's'}`
 }

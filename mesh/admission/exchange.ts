@@ -2,7 +2,8 @@ import type { Stream } from '@libp2p/interface'
 import { type LengthPrefixedStream, lpStream } from '@libp2p/utils'
 import { AdmissionError, GradmeshError, UnreachableError } from '../../common/index.ts'
 import type { Authority } from './authority.ts'
-import { type CertificateChain, MAX_CHAIN_BYTES } from './certificate.ts'
+import { type CertificateChain, CLOCK_TOLERANCE, MAX_CHAIN_BYTES } from './certificate.ts'
+import { ClockSkewError } from './clock-skew.ts'
 import { Hello, Verdict } from './pb/admission.ts'
 
 /** The first protocol of every connection, and the only one until both sides have accepted each other. */
@@ -33,10 +34,10 @@ export async function requestAdmission(
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE, maxBufferSize: 2 * MAX_MESSAGE })
   const { mesh, certificate, claim } = authority.credentials()
-  await lp.write(Hello.encode({ mesh, certificate: owned(certificate), grant: owned(claim?.grant), proof: owned(claim?.proof) }), {
-    signal
-  })
+  const hello = { mesh, certificate: owned(certificate), grant: owned(claim?.grant), proof: owned(claim?.proof) }
+  await lp.write(Hello.encode({ ...hello, time: Math.round(authority.now()) }), { signal })
   const verdict = await readVerdict(lp, signal)
+  if (!verdict.accepted && verdict.time !== undefined) throw new ClockSkewError(peer, verdict.time, authority.now())
   if (!verdict.accepted) throw refusal(peer, verdict)
   let chain: CertificateChain
   try {
@@ -75,7 +76,7 @@ export async function answerAdmission(
   try {
     ;({ chain, issued } = judge(hello, peer, authority))
   } catch (error) {
-    await refuse(lp, error, signal)
+    await refuse(lp, error, signal, error instanceof ClockSkewError ? Math.round(authority.now()) : undefined)
     throw error
   }
   await writeVerdict(lp, { accepted: true, certificate: owned(authority.chain()?.bytes), issued: owned(issued) }, signal)
@@ -94,6 +95,9 @@ function judge(hello: Hello, peer: string, authority: Authority): { chain: Certi
       `mesh ${clean(hello.mesh).slice(0, 64)} was asked for, this is mesh ${authority.mesh}; join with an invite of it`
     )
   }
+  // This comes before the certificate, because a wrong clock makes valid certificates and invites look expired or not yet valid.
+  if (hello.time !== undefined && Math.abs(hello.time - authority.now()) > CLOCK_TOLERANCE)
+    throw new ClockSkewError(peer, hello.time, authority.now())
   if (hello.certificate.byteLength > 0) {
     const chain = authority.verify(hello.certificate, peer)
     return { chain, issued: authority.shorten(chain) }
@@ -115,9 +119,10 @@ export function otherMesh(error: Error): string | undefined {
   return /refused this node: mesh \w+ was asked for, this is mesh (\w+);/.exec(error.message)?.[1]
 }
 
-async function refuse(lp: LengthPrefixedStream<Stream>, error: unknown, signal: AbortSignal): Promise<void> {
+async function refuse(lp: LengthPrefixedStream<Stream>, error: unknown, signal: AbortSignal, time?: number): Promise<void> {
   const reason = error instanceof GradmeshError ? error.message : 'the certificate is malformed'
-  await writeVerdict(lp, { accepted: false, reason, later: error instanceof UnreachableError }, signal).catch(() => {})
+  // If the other side is gone it needs no reason, and the caller throws the refusal anyway.
+  await writeVerdict(lp, { accepted: false, reason, later: error instanceof UnreachableError, time }, signal).catch(() => {})
 }
 
 async function writeVerdict(lp: LengthPrefixedStream<Stream>, verdict: Partial<Verdict>, signal: AbortSignal): Promise<void> {

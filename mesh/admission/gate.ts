@@ -18,6 +18,9 @@ export interface GateLimits {
   connections: number
 }
 
+/** Called when either side refuses the other. `address` is the remote multiaddr of the connection. */
+export type RefusalListener = (peer: string, error: Error, direction: 'inbound' | 'outbound', address: string) => void
+
 interface Pending {
   inbound: boolean
   connection: MultiaddrConnection
@@ -45,7 +48,7 @@ export class AdmissionGate {
   #inbound = 0
   readonly #standing = new WeakMap<Connection, Standing>()
   readonly #onAdmitted: (connection: Connection, admitted: Admitted) => void
-  readonly #onRefused: (peer: string, error: Error, direction: 'inbound' | 'outbound') => void
+  readonly #onRefused: RefusalListener
 
   constructor(init: {
     authority: Authority
@@ -53,7 +56,7 @@ export class AdmissionGate {
     limits?: Partial<GateLimits>
     hold?: Promise<unknown>
     onAdmitted: (connection: Connection, admitted: Admitted) => void
-    onRefused?: (peer: string, error: Error, direction: 'inbound' | 'outbound') => void
+    onRefused?: RefusalListener
   }) {
     this.#authority = init.authority
     this.#log = init.log
@@ -206,7 +209,7 @@ export class AdmissionGate {
           ? error
           : new UnreachableError(`${peer} did not finish admission: ${(error as Error).message}`, { cause: error })
       standing.admitted.reject(refusal)
-      this.#onRefused(peer, refusal, connection.direction)
+      this.#onRefused(peer, refusal, connection.direction, connection.remoteAddr.toString())
       // The refusal itself is still on its way to the other side: a graceful close flushes it.
       await connection.close().catch(() => connection.abort(refusal))
     }

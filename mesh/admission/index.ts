@@ -24,8 +24,18 @@ export {
   keyAuthority,
   savedAuthority
 } from './authority.ts'
-export { ago, type Certificate, type CertificateChain, CLOCK_TOLERANCE, meshName, type Role, verifyChain } from './certificate.ts'
+export {
+  ago,
+  type Certificate,
+  type CertificateChain,
+  CLOCK_TOLERANCE,
+  meshName,
+  type Role,
+  UnsupportedVersionError,
+  verifyChain
+} from './certificate.ts'
+export { ClockSkewError } from './clock-skew.ts'
 export { ADMISSION_PROTOCOL, type Admitted, otherMesh } from './exchange.ts'
-export { AdmissionGate, type GateLimits } from './gate.ts'
+export { AdmissionGate, type GateLimits, type RefusalListener } from './gate.ts'
 export { type Invite, parseInvite } from './invite.ts'
 export { newKey, readKeyFile, writeKeyFile } from './key-file.ts'

@@ -2,7 +2,18 @@ import { randomBytes } from 'node:crypto'
 import { encode } from '@ipld/dag-cbor'
 import { AdmissionError } from '../../common/index.ts'
 import { type Identity, identityFromSeed, peerFromKey, publicKeyOf, verifySignature } from '../identity/index.ts'
-import { ago, type CertificateChain, CLOCK_TOLERANCE, decodeArray, MAX_CHAIN_BYTES, type Verification, verifyChain } from './certificate.ts'
+import {
+  ago,
+  type CertificateChain,
+  CLOCK_TOLERANCE,
+  checkVersion,
+  decodeArray,
+  decodeVersioned,
+  MAX_CHAIN_BYTES,
+  UnsupportedVersionError,
+  type Verification,
+  verifyChain
+} from './certificate.ts'
 
 /**
  * What a token like `gm1…` holds. The bearer's secret is the seed of a key that the invite names: a joiner proves that it has it
@@ -40,6 +51,8 @@ export function createInvite(issuer: Identity, chain: CertificateChain, addresse
 /** Reads a token; its signature is for members to verify. @throws AdmissionError when it is malformed or expired */
 export function parseInvite(token: string, now: number): Invite {
   const text = token.trim()
+  const version = /^gm([2-9]\d?)[\w-]{100}/.exec(text)?.[1]
+  if (version !== undefined) checkVersion('the invite', Number(version))
   if (!text.startsWith(TOKEN) || text.length > MAX_TOKEN || !/^[\w-]+$/.test(text)) {
     throw new AdmissionError(
       `the invite is malformed: it starts with '${TOKEN}' and has only letters, digits, '-' and '_'; copy the whole of it`
@@ -60,6 +73,7 @@ export function parseInvite(token: string, now: number): Invite {
     checkExpiry(expiry, now)
     return { mesh, issuer, expiry, addresses, grant, secret }
   } catch (error) {
+    if (error instanceof UnsupportedVersionError) throw error
     if (error instanceof AdmissionError && error.message.startsWith('the invite expired')) throw error
     throw new AdmissionError('the invite is malformed; copy the whole of it, or ask a member for a new one', { cause: error })
   }
@@ -98,8 +112,7 @@ function decodeGrant(grant: Uint8Array) {
   const [payload, signature, chain] = decodeArray(grant, 3)
   if (!(payload instanceof Uint8Array && signature instanceof Uint8Array && chain instanceof Uint8Array))
     throw new AdmissionError('the invite is malformed')
-  const [version, mesh, key, issuer, issued, expiry] = decodeArray(payload, 6)
-  if (version !== 1) throw new AdmissionError('the invite is of another version; run the same release on both machines')
+  const [mesh, key, issuer, issued, expiry] = decodeVersioned('the invite', payload, 6)
   const valid =
     typeof mesh === 'string' &&
     key instanceof Uint8Array &&

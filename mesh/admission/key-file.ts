@@ -2,6 +2,7 @@ import { hkdfSync, randomBytes } from 'node:crypto'
 import { readFileSync, statSync, writeFileSync } from 'node:fs'
 import { AdmissionError, InvalidParametersError } from '../../common/index.ts'
 import { type Identity, identityFromSeed } from '../identity/index.ts'
+import { checkVersion } from './certificate.ts'
 
 const PREFIX = 'gradmesh-key-1:'
 
@@ -38,6 +39,8 @@ export function readKeyFile(path: string): Identity {
     if (error instanceof AdmissionError) throw error
     throw new InvalidParametersError(`the key file ${path} cannot be read: ${(error as Error).message}`)
   }
+  const version = /^gradmesh-key-(\d+):/.exec(text)?.[1]
+  if (version !== undefined) checkVersion(`the key file ${path}`, Number(version))
   const secret = Buffer.from(text.slice(PREFIX.length), 'base64url')
   if (!text.startsWith(PREFIX) || secret.byteLength !== 32)
     throw new AdmissionError(`${path} is not a key file; make one with 'mesh key new'`)

@@ -1,6 +1,6 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Capabilities } from './types.ts'
 
 /** Kinds of actors that one node may name. */
@@ -11,11 +11,16 @@ export const MAX_FEATURES = 256
 /** The number of characters in the name of a feature. */
 export const MAX_FEATURE_LENGTH = 64
 
+/** The number of trainer ids that one node may publish. */
+export const MAX_PUBLISHED_TRAINERS = 128
+/** Raise this only for a change that older readers would misread. They ignore keys that they do not know. */
+const FORMAT_VERSION = 1
+
 const text = z.string().max(256)
+/** The keys that every version of the format has. */
+const header = z.object({ format: z.unknown().optional(), node: text.optional(), hostname: text.optional(), release: text.optional() })
 const schema = z.object({
-  node: text.optional(),
-  hostname: text.optional(),
-  release: text.optional(),
+  trainers: z.array(text).max(MAX_PUBLISHED_TRAINERS).optional(),
   features: z.array(z.string().max(MAX_FEATURE_LENGTH)).max(MAX_FEATURES).optional(),
   devices: z
     .array(
@@ -55,13 +60,31 @@ export function checkFeatures(features: readonly string[]): void {
 
 export function encodeCapabilities({ peer: _, ...value }: Capabilities): Uint8Array {
   // dag-cbor has no undefined: what is absent is left out.
-  return encode(JSON.parse(JSON.stringify(value)))
+  return encode(JSON.parse(JSON.stringify({ format: FORMAT_VERSION, ...value })))
 }
 
-/** What `peer` says it has. @throws MalformedError */
-export function decodeCapabilities(peer: string, bytes: Uint8Array): Capabilities {
+/**
+ * Decodes what `peer` has published.
+ *
+ * @param onUnsupported - called if this release cannot read the format's version. The result then has the node's name and release but no
+ *   devices, so the node is listed and gets no work. The default throws.
+ * @throws MalformedError
+ */
+export function decodeCapabilities(peer: string, bytes: Uint8Array, onUnsupported?: (error: Error) => void): Capabilities {
+  const { format, ...names } = parse(peer, bytes, header)
   try {
-    return { peer, ...schema.parse(decode(bytes)) } as Capabilities
+    checkFormatVersion(`the description of ${peer}`, format, FORMAT_VERSION)
+  } catch (error) {
+    if (onUnsupported === undefined) throw error
+    onUnsupported(error as Error)
+    return { peer, ...names, devices: [], fabrics: [], labels: {}, free: [] } as Capabilities
+  }
+  return { peer, ...names, ...parse(peer, bytes, schema) } as Capabilities
+}
+
+function parse<Value>(peer: string, bytes: Uint8Array, type: z.ZodType<Value>): Value {
+  try {
+    return type.parse(decode(bytes))
   } catch (error) {
     throw new MalformedError(`the capabilities of ${peer} are malformed`, { cause: error })
   }

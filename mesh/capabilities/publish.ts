@@ -25,7 +25,7 @@ export interface CapabilityBoard {
 /** Publishes `own` and keeps it published; reads what the others publish. */
 export function createCapabilityBoard(init: { records: Records; own: Capabilities; clock: Clock; logger: Logger }): CapabilityBoard {
   const { records, clock, logger } = init
-  const decoded = new Map<string, { sequence: number; value: Capabilities }>()
+  const decoded = new Map<string, { sequence: number; value: Capabilities | undefined; problem: string | undefined }>()
   let own = init.own
   let cancel = () => {}
   records.define(CAPABILITIES, { owner: 'self' })
@@ -39,15 +39,20 @@ export function createCapabilityBoard(init: { records: Records; own: Capabilitie
   const read = (record: { key: string; sequence: number; payload: Uint8Array }): Capabilities | undefined => {
     const known = decoded.get(record.key)
     if (known?.sequence === record.sequence) return known.value
+    let value: Capabilities | undefined
+    let problem: string | undefined
     try {
-      const value = decodeCapabilities(record.key, record.payload)
-      if (decoded.size >= 10_000) decoded.clear()
-      decoded.set(record.key, { sequence: record.sequence, value })
-      return value
+      value = decodeCapabilities(record.key, record.payload, error => {
+        problem = error.message
+      })
     } catch (error) {
-      logger.warn((error as Error).message)
-      return undefined
+      problem = (error as Error).message
     }
+    if (decoded.size >= 10_000) decoded.clear()
+    decoded.set(record.key, { sequence: record.sequence, value, problem })
+    // A node publishes its record again and again, but the problem is logged once.
+    if (problem !== undefined && problem !== known?.problem) logger.warn(problem)
+    return value
   }
 
   publish()

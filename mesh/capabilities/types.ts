@@ -37,6 +37,8 @@ export interface Capabilities {
   release?: string
   /** What the node's software can do, as strings that the mesh does not interpret. Release 0.1.0 publishes none. */
   features?: string[]
+  /** The peer ids of the trainers that the node started most recently, so that other nodes can name a trainer's host. */
+  trainers?: string[]
   devices: Device[]
   fabrics: Fabric[]
   labels: Record<string, string>

@@ -1,5 +1,5 @@
 import { encode } from '@ipld/dag-cbor'
-import { MAX_RECORD_BYTES, MalformedError, TooLargeError } from '../../common/index.ts'
+import { checkFormatVersion, MAX_RECORD_BYTES, MalformedError, TooLargeError } from '../../common/index.ts'
 import { type Authority, ago, CLOCK_TOLERANCE } from '../admission/index.ts'
 import { verifySignature } from '../identity/index.ts'
 import type { Record as Wire } from './pb/records.ts'
@@ -23,6 +23,9 @@ export interface SignedRecord extends MeshRecord {
   certificate: Uint8Array
 }
 
+/** The version of the format in which records are sent and stored. */
+export const RECORD_FORMAT = 1
+
 const MAX_KIND = 64
 const MAX_KEY = 256
 /** Longest life of a record, ms. */
@@ -44,6 +47,7 @@ export function signRecord(record: MeshRecord, authority: Authority): SignedReco
  * @throws MalformedError, TooLargeError, AdmissionError
  */
 export function verifyRecord(wire: Wire, authority: Authority, now: number, known: CertificateCache): SignedRecord {
+  checkFormatVersion(`record ${wire.kind.slice(0, MAX_KIND)}/${wire.key.slice(0, MAX_KEY)}`, wire.format, RECORD_FORMAT)
   checkForm(wire)
   if (wire.sequence > now + CLOCK_TOLERANCE) {
     throw new MalformedError(
@@ -69,6 +73,11 @@ export function verifyRecord(wire: Wire, authority: Authority, now: number, know
     signature: own(wire.signature),
     certificate: own(wire.certificate)
   }
+}
+
+/** Returns the message in which a record is sent and stored. */
+export function toWire(record: SignedRecord): Wire {
+  return { ...record, format: RECORD_FORMAT } as Wire
 }
 
 /** Remembers which certificates were verified, since an author's records all carry the same. */

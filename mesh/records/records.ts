@@ -3,7 +3,17 @@ import { type Authority, CLOCK_TOLERANCE } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'
 import type { KeyValue } from '../state/index.ts'
 import { Difference, Digest, type Entry, Records as RecordsMessage, Wanted, Record as Wire } from './pb/records.ts'
-import { CertificateCache, MAX_TTL, type MeshRecord, type SignedRecord, signRecord, sizeOf, verifyRecord } from './record.ts'
+import {
+  CertificateCache,
+  MAX_TTL,
+  type MeshRecord,
+  RECORD_FORMAT,
+  type SignedRecord,
+  signRecord,
+  sizeOf,
+  toWire,
+  verifyRecord
+} from './record.ts'
 import { BUCKETS, type KindRule, RecordStore } from './store.ts'
 
 const PUSH_PROTOCOL = '/gradmesh/records/1.0.0'
@@ -41,6 +51,8 @@ export interface RecordsInit {
   wallClock?: () => number
   /** Records that are held. @default 10000 */
   most?: number
+  /** Called for each record that its author sends itself, before any check, with the time that the author has put on it. */
+  onRecordTime?: (author: string, kind: string, time: number) => void
   kv?: KeyValue
   logger?: Logger
 }
@@ -80,8 +92,8 @@ class ReplicatedRecords implements Records {
   readonly #certificates = new CertificateCache()
   readonly #callbacks = new Map<string, Set<(record: MeshRecord) => void>>()
   readonly #undo: (() => void)[]
-  /** Members whose records were refused as those of a clock ahead of ours. */
-  readonly #ahead = new Set<string>()
+  /** Members whose records were refused for a reason that an operator can fix, which is logged once for each member. */
+  readonly #warned = new Set<string>()
   #cancelTimer: () => void = () => {}
   #stopped = false
 
@@ -201,6 +213,7 @@ class ReplicatedRecords implements Records {
   #receive(from: string, message: RecordsMessage): void {
     const news: SignedRecord[] = []
     for (const wire of message.records) {
+      if (wire.author === from) this.#init.onRecordTime?.(from, wire.kind, wire.sequence)
       const record = this.#accept(from, wire)
       if (record !== undefined) news.push(record)
     }
@@ -218,8 +231,8 @@ class ReplicatedRecords implements Records {
       if (this.#store.rule(record.kind).kept) this.#save(record)
       return record
     } catch (error) {
-      const news = wire.sequence > now + CLOCK_TOLERANCE && !this.#ahead.has(from)
-      if (news) this.#ahead.add(from)
+      const news = mayBecomeReadable(wire, now) && !this.#warned.has(from)
+      if (news) this.#warned.add(from)
       this.#log[news ? 'warn' : 'debug'](`a record from ${from} was refused: ${(error as Error).message}`)
       return undefined
     }
@@ -242,7 +255,7 @@ class ReplicatedRecords implements Records {
   }
 
   #send(peer: string, records: SignedRecord[]): void {
-    this.#init.control.notify(peer, PUSH_PROTOCOL, RecordsMessage.encode({ records: records as Wire[] }))
+    this.#init.control.notify(peer, PUSH_PROTOCOL, RecordsMessage.encode({ records: records.map(toWire) }))
   }
 
   #answerDigest(digest: Digest): Uint8Array {
@@ -256,11 +269,11 @@ class ReplicatedRecords implements Records {
   #answerWanted(wanted: Wanted): Uint8Array {
     const now = this.#now()
     const found = wanted.entries.map(entry => this.#store.get(entry.kind, entry.key, now)).filter(record => record !== undefined)
-    return RecordsMessage.encode({ records: (batches(found).next().value ?? []) as Wire[] })
+    return RecordsMessage.encode({ records: (batches(found).next().value ?? []).map(toWire) })
   }
 
   #save(record: SignedRecord): void {
-    this.#keep(`${record.kind}\n${record.key}`, Wire.encode(record as Wire))
+    this.#keep(`${record.kind}\n${record.key}`, Wire.encode(toWire(record)))
   }
 
   /** Changes what a restart finds. Where the disk is full this node still hears of everything, and the others tell it again after a restart. */
@@ -276,20 +289,36 @@ class ReplicatedRecords implements Records {
 
   #restore(): void {
     const now = this.#now()
+    const skipped: string[] = []
     for (const [id, bytes] of this.#init.kv?.entries() ?? []) {
+      let wire: Wire | undefined
       try {
-        const record = verifyRecord(Wire.decode(bytes), this.#init.authority, now, this.#certificates)
+        wire = Wire.decode(bytes)
+        const record = verifyRecord(wire, this.#init.authority, now, this.#certificates)
         // There was room for it, by the rule of its kind, which nobody has defined yet.
         if (this.#store.accept(record, now, Number.POSITIVE_INFINITY)) continue
       } catch (error) {
+        if (wire !== undefined && mayBecomeReadable(wire, now)) {
+          skipped.push((error as Error).message)
+          continue
+        }
         this.#log.warn(`a saved record was dropped: ${(error as Error).message}`)
       }
       this.#keep(id, undefined)
     }
+    if (skipped.length > 0)
+      this.#log.warn(
+        `${skipped.length} of the saved records cannot be used and are left in the state folder for the next start: ${skipped[0]}`
+      )
   }
 }
 
 const LIMITS = { limits: { records: MAX_BATCH } }
+
+/** Whether a record that was refused could be read after an upgrade, or after a clock has been corrected. */
+function mayBecomeReadable(wire: Wire, now: number): boolean {
+  return (wire.format ?? 1) > RECORD_FORMAT || wire.sequence > now + CLOCK_TOLERANCE
+}
 
 function isOlder(record: SignedRecord, entry: Entry | undefined): boolean {
   return entry !== undefined && entry.author === record.author && entry.sequence > record.sequence

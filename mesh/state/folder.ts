@@ -1,4 +1,4 @@
-import { chmodSync, readFileSync, statSync, writeFileSync } from 'node:fs'
+import { chmodSync, existsSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { basename, isAbsolute, join, resolve } from 'node:path'
 import { InUseError, InvalidParametersError } from '../../common/index.ts'
@@ -48,6 +48,7 @@ export function stateBase(environment: NodeJS.ProcessEnv = process.env): string 
  * @param directory - by default the folder of the first node on this machine
  * @throws InUseError when another process holds it
  * @throws InvalidParametersError when it cannot be created or written
+ * @throws MalformedError if a newer release has written it; the folder is not changed then
  */
 export function openState(directory: string = join(stateBase(), DEFAULT_NAME)): State {
   const path = resolve(directory)
@@ -90,16 +91,26 @@ function makerOf(path: string): string | undefined {
   }
 }
 
-function openStore(path: string): Store {
+function makePrivate(path: string): void {
   try {
     makeFolder(path, 0o700)
     if ((statSync(path).mode & 0o077) !== 0) chmodSync(path, 0o700)
   } catch (error) {
     throw new InvalidParametersError(`the state folder ${path} cannot be used: ${(error as Error).message}`, { cause: error })
   }
+}
+
+function openStore(path: string): Store {
+  const file = join(path, 'state.sqlite')
+  // An existing folder is not changed until its format version has been checked.
+  if (!existsSync(file)) makePrivate(path)
+  let store: Store | undefined
   try {
-    return new Store(join(path, 'state.sqlite'))
+    store = new Store(file)
+    makePrivate(path)
+    return store
   } catch (error) {
+    store?.close()
     if (!(error instanceof InUseError)) throw error
     throw new InUseError(`the state folder ${path} is held by another running node; stop it or give another --state-dir`)
   }

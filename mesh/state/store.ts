@@ -1,8 +1,11 @@
 import type { DatabaseSync, StatementSync } from 'node:sqlite'
-import { InUseError, InvalidParametersError } from '../../common/index.ts'
+import { checkFormatVersion, InUseError, InvalidParametersError, MalformedError } from '../../common/index.ts'
 
 /** Largest value of one key, bytes. */
 export const MAX_STATE_VALUE = 16 * 1024 * 1024
+
+/** The version of the state folder's format, stored as SQLite's `user_version`. Release 0.1.0 leaves that at 0, which means 1. */
+const FORMAT_VERSION = 1
 
 /** A durable map of one namespace; a change is on the disk when the call returns. */
 export interface KeyValue {
@@ -48,16 +51,25 @@ export class Store {
   readonly #keys: StatementSync
   #open = true
 
-  /** @throws InUseError when another process holds `file` */
+  /**
+   * @throws InUseError when another process holds `file`
+   * @throws MalformedError if a newer release has written `file`, which is then left as it is
+   */
   constructor(file: string) {
     const database = new sqlite.DatabaseSync(file, { timeout: 0 })
     try {
-      database.exec('PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL')
+      database.exec('PRAGMA locking_mode = EXCLUSIVE')
+      const version = database.prepare('PRAGMA user_version').get()?.['user_version']
+      checkFormatVersion(`the state file ${file}`, version === 0 ? undefined : version, FORMAT_VERSION)
+      database.exec('PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL')
       database.exec(
-        'BEGIN EXCLUSIVE; CREATE TABLE IF NOT EXISTS kv (namespace TEXT, key TEXT, value BLOB, PRIMARY KEY (namespace, key)) WITHOUT ROWID; COMMIT'
+        'BEGIN EXCLUSIVE; CREATE TABLE IF NOT EXISTS kv (namespace TEXT, key TEXT, value BLOB, PRIMARY KEY (namespace, key)) WITHOUT ROWID'
       )
+      if (version !== FORMAT_VERSION) database.exec(`PRAGMA user_version = ${FORMAT_VERSION}`)
+      database.exec('COMMIT')
     } catch (error) {
       database.close()
+      if (error instanceof MalformedError) throw error
       if (isBusy(error)) throw new InUseError(`the state file ${file} is held by another process`)
       throw new InvalidParametersError(`the state file ${file} cannot be opened: ${(error as Error).message}`, { cause: error })
     }

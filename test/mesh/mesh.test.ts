@@ -230,7 +230,7 @@ t.test('a wrong, malformed or expired invite gets one line, on the other side to
     return error.message
   }
   t.match(await refused(expired), /^the invite expired 1 hour ago/)
-  const heard = () => logger.lines.filter(line => /^warn refused 12D3\w+: the invite expired/.test(line)).length
+  const heard = () => logger.lines.filter(line => /^warn refused 127\.0\.0\.1: the invite expired/.test(line)).length
   await until(() => heard() >= 1, 'the member says so too')
   t.match(await refused('gm1nonsense'), /^the invite is malformed/)
   t.match(await refused('nonsense'), /^the invite is malformed/)
@@ -238,14 +238,16 @@ t.test('a wrong, malformed or expired invite gets one line, on the other side to
   // The mesh named in it is not that of the node at its address.
   const elsewhere = createInvite(b.mesh.host.authority.identity, b.mesh.host.authority.chain()!, a.mesh.addresses(), Date.now(), 3_600_000)
   t.match(await refused(elsewhere), new RegExp(`refused this node: mesh ${b.mesh.name} was asked for, this is mesh ${a.mesh.name}`))
-  await until(() => logger.lines.some(line => /^warn refused 12D3\w+: mesh \w+ was asked for/.test(line)), 'the member says so too')
+  await until(() => logger.lines.some(line => /^warn refused 127\.0\.0\.1: mesh \w+ was asked for/.test(line)), 'the member says so too')
 
-  // The joiner's clock is behind, so that only the member sees that the invite has expired.
-  const lagging = await failure(node(t, { invite: expired, wallClock: () => Date.now() - 7_200_000 }))
-  t.match(lagging, { name: 'AdmissionError', message: /refused this node: the invite expired 1 hour ago/ })
+  // When the clocks differ by a few minutes, the member's clock decides. An invite is accepted until ten minutes after its expiry.
+  const { authority } = a.mesh.host
+  const expiredFor = (minutes: number) =>
+    createInvite(authority.identity, authority.chain()!, a.mesh.addresses(), Date.now() - (minutes + 1) * 60_000, 60_000)
+  const lagging = await failure(node(t, { invite: expiredFor(13), wallClock: () => Date.now() - 480_000 }))
+  t.match(lagging, { name: 'AdmissionError', message: /^127\.0\.0\.1 refused this node: the invite expired 1\d minutes ago/ })
   await until(() => heard() >= 2, 'the member says so too')
-  // And where it is ahead, the member's clock counts.
-  const hasty = await node(t, { invite: a.mesh.invite({ ttl: 60_000 }), wallClock: () => Date.now() + 7_200_000 })
+  const hasty = await node(t, { invite: expiredFor(5), wallClock: () => Date.now() + 480_000 })
   await together(a, hasty)
 })
 
@@ -256,7 +258,7 @@ t.test('a joiner says where it looked when nobody answers, and a peer without an
   await a.end()
   t.match(await failure(node(t, { invite })), {
     name: 'UnreachableError',
-    message: new RegExp(`no member answers at the invite's addresses .*${address}`)
+    message: new RegExp(`no member answers at the invite's addresses .*${address.split('/p2p/')[0]}`)
   })
   t.match(await failure(node(t, { peers: [address] })), { name: 'AdmissionError', message: /join it with --invite/ })
 })

@@ -10,6 +10,7 @@ export interface Hello {
   certificate: Uint8Array<ArrayBuffer>
   grant: Uint8Array<ArrayBuffer>
   proof: Uint8Array<ArrayBuffer>
+  time?: number
 }
 
 export const Hello = (() => {
@@ -40,6 +41,11 @@ export const Hello = (() => {
         if ((obj.proof != null && obj.proof.byteLength > 0)) {
           w.uint32(34)
           w.bytes(obj.proof)
+        }
+
+        if (obj.time != null) {
+          w.uint32(40)
+          w.uint64Number(obj.time)
         }
 
         if (opts.lengthDelimited !== false) {
@@ -75,6 +81,10 @@ export const Hello = (() => {
               obj.proof = reader.bytes()
               break
             }
+            case 5: {
+              obj.time = reader.uint64Number()
+              break
+            }
             default: {
               reader.skipType(tag & 7)
               break
@@ -106,6 +116,7 @@ export interface Verdict {
   certificate: Uint8Array<ArrayBuffer>
   issued: Uint8Array<ArrayBuffer>
   later: boolean
+  time?: number
 }
 
 export const Verdict = (() => {
@@ -141,6 +152,11 @@ export const Verdict = (() => {
         if ((obj.later != null && obj.later !== false)) {
           w.uint32(40)
           w.bool(obj.later)
+        }
+
+        if (obj.time != null) {
+          w.uint32(48)
+          w.uint64Number(obj.time)
         }
 
         if (opts.lengthDelimited !== false) {
@@ -179,6 +195,10 @@ export const Verdict = (() => {
             }
             case 5: {
               obj.later = reader.bool()
+              break
+            }
+            case 6: {
+              obj.time = reader.uint64Number()
               break
             }
             default: {

@@ -14,6 +14,7 @@ export interface Record {
   payload: Uint8Array<ArrayBuffer>
   signature: Uint8Array<ArrayBuffer>
   certificate: Uint8Array<ArrayBuffer>
+  format?: number
 }
 
 export const Record = (() => {
@@ -64,6 +65,11 @@ export const Record = (() => {
         if ((obj.certificate != null && obj.certificate.byteLength > 0)) {
           w.uint32(66)
           w.bytes(obj.certificate)
+        }
+
+        if (obj.format != null) {
+          w.uint32(72)
+          w.uint32(obj.format)
         }
 
         if (opts.lengthDelimited !== false) {
@@ -117,6 +123,10 @@ export const Record = (() => {
             }
             case 8: {
               obj.certificate = reader.bytes()
+              break
+            }
+            case 9: {
+              obj.format = reader.uint32()
               break
             }
             default: {

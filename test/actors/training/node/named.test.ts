@@ -12,9 +12,18 @@ t.test('a member is called by its id, by the end that status shows or by a begin
   const members = [a, b]
   for (const name of [a, short(a), a.slice(-8), a.slice(0, -8)]) t.equal(memberNamed(members, name), a, name)
   t.equal(memberNamed(members, gone), gone)
-  t.throws(() => memberNamed(members, a.slice(0, 8)), { ...wrong, message: /the ids of 2 members begin or end with 12D3KooW/ })
+  t.throws(() => memberNamed(members, a.slice(0, 8)), { ...wrong, message: /2 nodes match '12D3KooW'/ })
   for (const name of ['', '…', a.slice(-1), short(gone), `${gone}x`])
     t.throws(() => memberNamed(members, name), { name: 'NotFoundError' }, name)
+})
+
+t.test('a member is called by its host as the tables show it, by its hostname or by its address', async t => {
+  const hosts = new Map(['gpu1 (10.0.0.1)', 'gpu2/node (10.0.0.2)', 'gpu2/node-1 (10.0.0.2)'].map(host => [createIdentity().peer, host]))
+  const named = (name: string) => hosts.get(memberNamed([...hosts.keys()], name, peer => hosts.get(peer)!))
+  for (const name of ['gpu1', '10.0.0.1', 'gpu1 (10.0.0.1)']) t.equal(named(name), 'gpu1 (10.0.0.1)', name)
+  t.equal(named('gpu2/node'), 'gpu2/node (10.0.0.2)')
+  for (const name of ['gpu2', '10.0.0.2']) t.throws(() => named(name), { ...wrong, message: /2 nodes match .* for gpu2\/node-1 / }, name)
+  t.throws(() => named('gpu'), { name: 'NotFoundError' })
 })
 
 t.test('an empty name is no job, though every id begins so', async t => {

@@ -1,0 +1,106 @@
+import { mdns } from '@libp2p/mdns'
+import { type Clock, invariant } from '../common/index.ts'
+
+/** The mDNS service name. All meshes share it, so that a new node can be told that there is a mesh on its network. */
+const SERVICE = '_gradmesh._udp.local'
+const MIN_INTERVAL_MS = 10_000
+const MAX_INTERVAL_MS = 300_000
+/** The longest delay that a timer accepts, about 25 days. */
+const NEVER_MS = 2 ** 31 - 1
+
+export interface QueryScheduleInit {
+  clock: Clock
+  /** Returns a number in [0, 1). */
+  random(): number
+  /** Whether the node has yet to find its mesh. */
+  isWaiting(): boolean
+  sendQuery(): void
+}
+
+/**
+ * Decides when a node sends an mDNS query.
+ *
+ * Every node answers every query, so N nodes that each query at a fixed rate send N² packets per interval. Two rules of RFC 6762 avoid
+ * that. The interval doubles (section 5.2), here from 10 seconds to 5 minutes, unless the node is still waiting for its mesh. And a node
+ * treats another node's query as its own (section 7.3), because the answers are multicast. The whole network then sends about one query
+ * per interval. Queries never stop, because two parts of a mesh that have never met have no other way to find each other.
+ */
+export class QuerySchedule {
+  readonly #init: QueryScheduleInit
+  #startedAt: number | undefined
+  #cancelTimer = (): void => {}
+
+  constructor(init: QueryScheduleInit) {
+    this.#init = init
+  }
+
+  start(): void {
+    this.#startedAt = this.#init.clock.now()
+    this.postpone()
+  }
+
+  /** Returns to the shortest interval. Call it when the network may have changed. */
+  reset(): void {
+    // Resets in quick succession must not keep postponing the query.
+    if (this.#startedAt !== undefined && this.#init.clock.now() - this.#startedAt >= 2 * MIN_INTERVAL_MS) this.start()
+  }
+
+  /** Begins a new interval. Call it for every query that is seen on the network. */
+  postpone(): void {
+    if (this.#startedAt === undefined) return
+    const { clock, random, isWaiting, sendQuery } = this.#init
+    // Waiting for as long as has passed since the start doubles the interval, no matter which node sent the queries.
+    const interval = isWaiting() ? MIN_INTERVAL_MS : Math.min(MAX_INTERVAL_MS, Math.max(MIN_INTERVAL_MS, clock.now() - this.#startedAt))
+    this.#cancelTimer()
+    // The random part lets one node go first, so that the others see its query and skip their own.
+    this.#cancelTimer = clock.setTimer(interval * (1 + random() / 4), () => {
+      sendQuery()
+      this.postpone()
+    })
+  }
+
+  stop(): void {
+    this.#startedAt = undefined
+    this.#cancelTimer()
+  }
+}
+
+/** The part of the `multicast-dns` socket that is used here. */
+interface MdnsSocket {
+  query(query: { questions: { name: string; type: 'PTR' }[] }): void
+  on(event: 'query', listener: (query: { questions?: { name: string }[] }) => void): void
+}
+
+/** Finds nodes on the local network. libp2p sends the first query, answers queries and reads answers; a {@link QuerySchedule} does the rest. */
+export class LocalDiscovery {
+  readonly #schedule: QuerySchedule
+  #service: { mdns?: MdnsSocket } = {}
+
+  constructor(clock: Clock, isWaiting: () => boolean) {
+    const sendQuery = (): void => this.#service.mdns?.query({ questions: [{ name: SERVICE, type: 'PTR' }] })
+    this.#schedule = new QuerySchedule({ clock, random: Math.random, isWaiting, sendQuery })
+  }
+
+  /** For libp2p's `peerDiscovery`. */
+  readonly service: ReturnType<typeof mdns> = components => {
+    const service = mdns({ serviceTag: SERVICE, interval: NEVER_MS })(components)
+    this.#service = service as { mdns?: MdnsSocket }
+    return service
+  }
+
+  /** Call it once libp2p has started. */
+  start(): void {
+    const socket = this.#service.mdns
+    invariant(socket !== undefined, "libp2p's mDNS service has a socket once it has started")
+    socket.on('query', ({ questions }) => questions?.[0]?.name === SERVICE && this.#schedule.postpone())
+    this.#schedule.start()
+  }
+
+  reset(): void {
+    this.#schedule.reset()
+  }
+
+  stop(): void {
+    this.#schedule.stop()
+  }
+}
