@@ -14,9 +14,9 @@ export interface Hello {
 }
 
 export const Hello = (() => {
-  let _codec: Codec<Hello>
+  let _codec: Codec<Hello, Hello>
 
-  const codec = (): Codec<Hello> => {
+  const codec = (): Codec<Hello, Hello> => {
     if (_codec == null) {
       _codec = message<Hello>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -120,9 +120,9 @@ export interface Verdict {
 }
 
 export const Verdict = (() => {
-  let _codec: Codec<Verdict>
+  let _codec: Codec<Verdict, Verdict>
 
-  const codec = (): Codec<Verdict> => {
+  const codec = (): Codec<Verdict, Verdict> => {
     if (_codec == null) {
       _codec = message<Verdict>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {

@@ -18,9 +18,9 @@ export interface Frame {
 }
 
 export const Frame = (() => {
-  let _codec: Codec<Frame>
+  let _codec: Codec<Frame, Frame>
 
-  const codec = (): Codec<Frame> => {
+  const codec = (): Codec<Frame, Frame> => {
     if (_codec == null) {
       _codec = message<Frame>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -242,9 +242,9 @@ export interface Request {
 }
 
 export const Request = (() => {
-  let _codec: Codec<Request>
+  let _codec: Codec<Request, Request>
 
-  const codec = (): Codec<Request> => {
+  const codec = (): Codec<Request, Request> => {
     if (_codec == null) {
       _codec = message<Request>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -326,9 +326,9 @@ export interface Failure {
 }
 
 export const Failure = (() => {
-  let _codec: Codec<Failure>
+  let _codec: Codec<Failure, Failure>
 
-  const codec = (): Codec<Failure> => {
+  const codec = (): Codec<Failure, Failure> => {
     if (_codec == null) {
       _codec = message<Failure>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -406,9 +406,9 @@ export const Failure = (() => {
 export interface Cancel {}
 
 export const Cancel = (() => {
-  let _codec: Codec<Cancel>
+  let _codec: Codec<Cancel, Cancel>
 
-  const codec = (): Codec<Cancel> => {
+  const codec = (): Codec<Cancel, Cancel> => {
     if (_codec == null) {
       _codec = message<Cancel>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -455,9 +455,9 @@ export const Cancel = (() => {
 export interface End {}
 
 export const End = (() => {
-  let _codec: Codec<End>
+  let _codec: Codec<End, End>
 
-  const codec = (): Codec<End> => {
+  const codec = (): Codec<End, End> => {
     if (_codec == null) {
       _codec = message<End>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {

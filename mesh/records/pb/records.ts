@@ -18,9 +18,9 @@ export interface Record {
 }
 
 export const Record = (() => {
-  let _codec: Codec<Record>
+  let _codec: Codec<Record, Record>
 
-  const codec = (): Codec<Record> => {
+  const codec = (): Codec<Record, Record> => {
     if (_codec == null) {
       _codec = message<Record>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -159,9 +159,9 @@ export interface Records {
 }
 
 export const Records = (() => {
-  let _codec: Codec<Records>
+  let _codec: Codec<Records, Records>
 
-  const codec = (): Codec<Records> => {
+  const codec = (): Codec<Records, Records> => {
     if (_codec == null) {
       _codec = message<Records>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -229,9 +229,9 @@ export interface Digest {
 }
 
 export const Digest = (() => {
-  let _codec: Codec<Digest>
+  let _codec: Codec<Digest, Digest>
 
-  const codec = (): Codec<Digest> => {
+  const codec = (): Codec<Digest, Digest> => {
     if (_codec == null) {
       _codec = message<Digest>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -298,9 +298,9 @@ export interface Difference {
 }
 
 export const Difference = (() => {
-  let _codec: Codec<Difference>
+  let _codec: Codec<Difference, Difference>
 
-  const codec = (): Codec<Difference> => {
+  const codec = (): Codec<Difference, Difference> => {
     if (_codec == null) {
       _codec = message<Difference>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -387,9 +387,9 @@ export interface Entry {
 }
 
 export const Entry = (() => {
-  let _codec: Codec<Entry>
+  let _codec: Codec<Entry, Entry>
 
-  const codec = (): Codec<Entry> => {
+  const codec = (): Codec<Entry, Entry> => {
     if (_codec == null) {
       _codec = message<Entry>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -479,9 +479,9 @@ export interface Wanted {
 }
 
 export const Wanted = (() => {
-  let _codec: Codec<Wanted>
+  let _codec: Codec<Wanted, Wanted>
 
-  const codec = (): Codec<Wanted> => {
+  const codec = (): Codec<Wanted, Wanted> => {
     if (_codec == null) {
       _codec = message<Wanted>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
