@@ -1,5 +1,6 @@
 import type { Logger } from '../common/index.ts'
 import type { Agreement } from './agreement/index.ts'
+import type { BlackHole } from './black-holes.ts'
 import type { Capabilities, Device, Fabric } from './capabilities/index.ts'
 import type { Control } from './control/index.ts'
 import type { Host } from './host.ts'
@@ -82,6 +83,8 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   connected(): string[]
   /** @returns unsubscribes */
   onMembers(callback: (change: MemberChange) => void): () => void
+  /** Calls back when large packets between this node and a peer are dropped while small ones pass. @returns unsubscribes */
+  onBlackHole(callback: (hole: BlackHole) => void): () => void
   /** What `peer` says it has; undefined when that is not known, or no longer. */
   capabilities(peer: string): Capabilities | undefined
   /**

@@ -3,6 +3,7 @@ import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
 import { type Authority, ago, CLOCK_TOLERANCE, ClockSkewError } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
+import { BlackHoles } from './black-holes.ts'
 import { CAPABILITIES, type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
@@ -158,7 +159,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       ports: {
         clock,
         random: random.fork('membership'),
-        send: send(MEMBERSHIP_PROTOCOL),
+        send: (peer, bytes) => blackHoles.allows(peer) && send(MEMBERSHIP_PROTOCOL)(peer, bytes),
         reconnect: (peer, addresses) => connections.offer(peer, addresses),
         sign: bytes => identity.sign(bytes),
         verify: (peer, bytes, signature) => verifySignature(peer, bytes, signature)
@@ -186,7 +187,16 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     let cancelReaddress = clock.setTimer(READDRESS_INTERVAL, readdress)
     undo.push(() => cancelReaddress())
     undo.push(() => membership.stop())
-    control.onNotify(MEMBERSHIP_PROTOCOL, (from, bytes) => membership.receive(from, bytes))
+    const blackHoles: BlackHoles = new BlackHoles({
+      host,
+      membership,
+      clock,
+      logger,
+      hostName: peer => names.name(peer),
+      onReleased: peer => met(peer)
+    })
+    undo.push(() => blackHoles.stop())
+    control.onNotify(MEMBERSHIP_PROTOCOL, (from, bytes) => blackHoles.allows(from) && membership.receive(from, bytes))
 
     const registers = store('agreement')
     const agreement = await createAgreement({
@@ -334,6 +344,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       alive: () => membership.alive(),
       connected: () => host.peers().filter(isNode),
+      onBlackHole: callback => blackHoles.onFound(callback),
       onMembers: callback => membership.onChange(callback),
       capabilities: peer => board.get(peer),
       hostName: peer => names.name(peer),

@@ -78,7 +78,9 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
 
 function observeMetrics(view: JobView, event: Metrics): { text: string; live: boolean }[] {
   view.trainers.set(event.trainer, event)
-  if (view.state === 'starting' || view.state === 'waiting') view.state = 'running'
+  const starting = view.state === 'starting' || view.state === 'waiting'
+  if (starting || (view.state === 'running' && event.step > view.step)) view.message = undefined
+  if (starting) view.state = 'running'
   view.step = Math.max(view.step, event.step)
   view.epoch = Math.max(view.epoch, event.epoch)
   if (event.time - view.told < PLAIN_EVERY) return []
@@ -93,6 +95,8 @@ function observeMetrics(view: JobView, event: Metrics): { text: string; live: bo
  */
 export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY): string {
   if (view.state === 'paused') return `paused: ${plain(view.message ?? 'too few trainers')}`
+  // A running job has a message only while it is stalled, and then the last metrics are out of date.
+  if (view.state === 'running' && view.message !== undefined) return `step ${view.step}  0 samples/s  ${plain(view.message)}`
   if (view.trainers.size === 0) return view.message === undefined ? view.state : `${view.state}: ${plain(view.message)}`
   const metrics = [...view.trainers.values()]
   const rate = sum(metrics, m => m.samplesPerSecond)

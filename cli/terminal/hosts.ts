@@ -1,0 +1,30 @@
+import type { MemberStatus, NodeService } from '../../actors/training/service-types.ts'
+import { plain, short } from './format.ts'
+
+/** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id is the fallback. */
+export function hostOf({ host, peer }: MemberStatus & { host?: string }): string {
+  return plain(host ?? short(peer))
+}
+
+/** Names the hosts of peer ids for a command. It asks the node only when it meets an id for the first time. */
+export class HostLookup {
+  readonly #service: Pick<NodeService, 'status'>
+  readonly #names = new Map<string, string>()
+
+  constructor(service: Pick<NodeService, 'status'>) {
+    this.#service = service
+  }
+
+  /** Returns a function that names each of `peers`. */
+  async namesOf(peers: readonly string[]): Promise<(peer: string) => string> {
+    if (peers.some(peer => !this.#names.has(peer))) {
+      for (const member of (await this.#service.status()).members) this.#names.set(member.peer, hostOf(member))
+      for (const peer of peers) if (!this.#names.has(peer)) this.#names.set(peer, plain(short(peer)))
+    }
+    return peer => this.#names.get(peer) ?? plain(short(peer))
+  }
+
+  async name(peer: string): Promise<string> {
+    return (await this.namesOf([peer]))(peer)
+  }
+}
