@@ -163,7 +163,7 @@ t.test('a lane that cannot be made is told of, and no later generation waits for
     let joined = false
     void joining.finally(() => (joined = true))
     await until(() => {
-      if (fault.connect !== undefined || warnings.length > 0) for (const timer of timers) timer()
+      if (fault.connect !== undefined || warnings.length > 0) for (const timer of [...timers]) if (timers.delete(timer)) timer()
       return joined
     })
     const first = await joining
@@ -185,6 +185,6 @@ t.test('a lane that breaks is a fault, unless the generation ends soon after', {
   await new Promise(resolve => ranks[2].sums.allreduce(slices, resolve))
   t.same(faults, [])
   ranks[2].sums.stop()
-  for (const timer of timers) timer()
+  for (const timer of [...timers]) if (timers.delete(timer)) timer()
   t.same(faults, ['1 with 0: a lane that gradients are summed over broke: the other end has closed the connection'])
 })
