@@ -12,9 +12,9 @@ export interface Ballot {
 }
 
 export const Ballot = (() => {
-  let _codec: Codec<Ballot>
+  let _codec: Codec<Ballot, Ballot>
 
-  const codec = (): Codec<Ballot> => {
+  const codec = (): Codec<Ballot, Ballot> => {
     if (_codec == null) {
       _codec = message<Ballot>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -102,9 +102,9 @@ export interface AgreementMessage {
 }
 
 export const AgreementMessage = (() => {
-  let _codec: Codec<AgreementMessage>
+  let _codec: Codec<AgreementMessage, AgreementMessage>
 
-  const codec = (): Codec<AgreementMessage> => {
+  const codec = (): Codec<AgreementMessage, AgreementMessage> => {
     if (_codec == null) {
       _codec = message<AgreementMessage>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -252,9 +252,9 @@ export interface StoredRegister {
 }
 
 export const StoredRegister = (() => {
-  let _codec: Codec<StoredRegister>
+  let _codec: Codec<StoredRegister, StoredRegister>
 
-  const codec = (): Codec<StoredRegister> => {
+  const codec = (): Codec<StoredRegister, StoredRegister> => {
     if (_codec == null) {
       _codec = message<StoredRegister>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {

@@ -17,9 +17,9 @@ export interface MemberRecord {
 }
 
 export const MemberRecord = (() => {
-  let _codec: Codec<MemberRecord>
+  let _codec: Codec<MemberRecord, MemberRecord>
 
-  const codec = (): Codec<MemberRecord> => {
+  const codec = (): Codec<MemberRecord, MemberRecord> => {
     if (_codec == null) {
       _codec = message<MemberRecord>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -166,9 +166,9 @@ export interface MembershipMessage {
 }
 
 export const MembershipMessage = (() => {
-  let _codec: Codec<MembershipMessage>
+  let _codec: Codec<MembershipMessage, MembershipMessage>
 
-  const codec = (): Codec<MembershipMessage> => {
+  const codec = (): Codec<MembershipMessage, MembershipMessage> => {
     if (_codec == null) {
       _codec = message<MembershipMessage>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
