@@ -97,6 +97,7 @@ export class Agreement {
       id,
       key,
       voters,
+      group: options.group,
       learners,
       quorum,
       grace,

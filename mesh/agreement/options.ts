@@ -34,6 +34,11 @@ export interface AgreementOptions {
 export interface ProposeOptions {
   /** Who decides, named by the record that came before. A majority of all of them must answer. */
   voters: string[]
+  /**
+   * Names the set of voters, in at most 32 bytes. A node that has voted refuses proposals for another group. Pass a fixed name if
+   * proposers list different voters but their quorums are known to overlap. @default a hash of `voters`
+   */
+  group?: string
   /** Others that are told the decision. */
   learners?: string[]
   /** Whom the caller takes for alive now: once those have answered nobody is waited for. @default nobody is known to be dead */

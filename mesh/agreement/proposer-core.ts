@@ -26,7 +26,8 @@ export function onPropose(s: AgreementState, id: string, init: ProposalInit, env
     out.push({ type: 'done', id, decision, reports: [], mine: false })
     return
   }
-  const proposal: Proposal = { ...init, id, group: groupOf(init.voters), attempts: 0, round: 0, reports: [], refused: new Map() }
+  const group = init.group ?? groupOf(init.voters)
+  const proposal: Proposal = { ...init, id, group, attempts: 0, round: 0, reports: [], refused: new Map() }
   s.proposals.set(id, proposal)
   if (init.deadline !== Number.POSITIVE_INFINITY) out.push({ type: 'setTimer', id: `deadline:${id}`, delay: init.deadline })
   startAttempt(s, proposal, env, out)

@@ -67,6 +67,8 @@ export type AgreementEvent =
 export interface ProposalInit {
   key: string
   voters: string[]
+  /** Identifies the set of voters. The default is a hash of `voters`. */
+  group?: string | undefined
   learners: string[]
   /** Voters that must answer; a majority unless the caller forces fewer. */
   quorum: number

@@ -1,8 +1,10 @@
 import { z } from 'zod'
-import { MalformedError } from '../../../common/index.ts'
+import { checkFormatVersion, MalformedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import type { VoterReport } from './epoch-core.ts'
 import type { EpochRecord } from './replica-core.ts'
+
+const FORMAT_VERSION = 1
 
 const peers = z.array(z.string().max(128)).max(64)
 const recordSchema = z.object({
@@ -16,12 +18,14 @@ const recordSchema = z.object({
 })
 
 export function encodeRecord(record: EpochRecord): Uint8Array {
-  return encodeValue({ ...record }, 'epoch record')
+  return encodeValue({ ...record, version: FORMAT_VERSION }, 'epoch record')
 }
 
 /** @throws MalformedError */
 export function decodeRecord(bytes: Uint8Array): EpochRecord {
-  const parsed = recordSchema.safeParse(decodeValue(bytes, 'epoch record'))
+  const value = decodeValue(bytes, 'epoch record')
+  checkFormatVersion('the epoch record', (value as { version?: unknown } | null)?.version, FORMAT_VERSION)
+  const parsed = recordSchema.safeParse(value)
   if (!parsed.success)
     throw new MalformedError(`an epoch record, ${parsed.error.issues[0]?.path.join('.')}: ${parsed.error.issues[0]?.message}`)
   return parsed.data

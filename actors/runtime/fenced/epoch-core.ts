@@ -45,7 +45,7 @@ export function isOwner(record: EpochRecord, peer: string, life: string): boolea
 }
 
 /** Who there is to keep the state of an actor, as one node sees it. */
-export interface Electorate {
+export interface MeshView {
   /** Alive and not about to leave. */
   staying: readonly string[]
   alive: readonly string[]
@@ -54,14 +54,15 @@ export interface Electorate {
 }
 
 /** The voters of the next epoch: the old ones, dead ones replaced where there is somebody to replace them. */
-export function nextVoters(name: string, old: readonly string[], replicas: number, { staying, alive, known }: Electorate): string[] {
+export function nextVoters(name: string, old: readonly string[], replicas: number, { staying, alive, known }: MeshView): string[] {
   const voters = old.filter(peer => staying.includes(peer)).slice(0, replicas)
   for (const peer of rendezvousOrder(`${name}/voters`, staying)) if (voters.length < replicas && !voters.includes(peer)) voters.push(peer)
-  // A dead one keeps its place as long as nobody can take it: fewer voters would bear fewer losses.
-  // One that lives and does not stay is about to leave, and takes its vote with it.
+  // A dead voter that no node can replace keeps its place, because it may return. It loses that place if the live voters would not be a
+  // majority. A voter that is alive but not staying is about to stop, and always loses its place.
+  const limit = Math.min(replicas, 2 * voters.length - 1)
   const leaving = new Set(alive.filter(peer => !staying.includes(peer)))
   for (const peer of old) {
-    if (voters.length < replicas && !voters.includes(peer) && known.includes(peer) && !leaving.has(peer)) voters.push(peer)
+    if (voters.length < limit && !voters.includes(peer) && known.includes(peer) && !leaving.has(peer)) voters.push(peer)
   }
   return voters.sort()
 }

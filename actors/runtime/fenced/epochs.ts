@@ -5,14 +5,14 @@ import {
   MalformedError,
   NoQuorumError,
   NotFoundError,
-  OverloadedError,
-  rendezvousOrder
+  OverloadedError
 } from '../../../common/index.ts'
 import { Elsewhere } from '../calls/index.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import { encodeValue } from '../values.ts'
 import { decodeRecord, decodeReport, encodeRecord } from './epoch-codec.ts'
 import { isOwner, isSettled, newestOf, nextVoters, sourcesOf, stageOf, type VoterReport } from './epoch-core.ts'
+import { Electorate } from './epoch-electorate.ts'
 import type { EpochRecord, Position } from './replica-core.ts'
 
 /** Kind of the replicated records that say who owns fenced actors. */
@@ -20,6 +20,13 @@ const KIND = 'actor-epoch'
 const PREFIX = 'actor/'
 /** A voter that lags promises no epoch further ahead than this: it could never take the promise back. */
 const MAX_AHEAD = 64
+/**
+ * A recovery without any surviving voter skips this many epochs. If the old voters return and decide a few epochs before they learn of the
+ * recovery, the recovered actor still has the higher epoch and fences them.
+ */
+const RECOVERY_SKIP = MAX_AHEAD / 2
+/** The agreement group of first epochs. Proposers list different live electors, and each must be able to finish another's proposal. */
+const ELECTORATE_GROUP = 'electorate'
 /** A register's key and a record's key hold at most this much of an address, bytes. */
 const MAX_NAME = 220
 /** How long the voters are waited for, ms. */
@@ -61,17 +68,24 @@ export interface Recovery {
 export interface RecoverOptions {
   /** Go on though changes may be lost; without it the error names the voters that are missing. */
   force: boolean
+  /**
+   * For an actor that can rebuild its own state, such as a job's actor. It restarts empty if no copy survives, and an actor that needs no
+   * recovery is not an error: `missing` is then empty. @internal
+   */
+  rebuild?: boolean
   signal?: AbortSignal
 }
 
 /** Who may write which fenced actor: decided by its voters, one register an epoch, and told to every node. */
 export class Epochs {
+  readonly electorate: Electorate
   readonly #init: EpochsInit
   readonly #records = new Map<string, EpochRecord>()
   readonly #offs: (() => void)[]
 
   constructor(init: EpochsInit) {
     this.#init = init
+    this.electorate = new Electorate(init)
     const { mesh } = init
     mesh.records.define(KIND, { owner: 'any', kept: true })
     this.#offs = [
@@ -105,15 +119,13 @@ export class Epochs {
       const before = this.#records.get(name)
       // Where there was no room for the last epoch's record there may be none for the next: it is not begun in vain.
       if (before !== undefined && before.erased !== true && mesh.records.get(KIND, name) === undefined) this.#announce(name, before)
-      if (before === undefined) {
-        this.#checkRoom(name)
-        this.#checkMajority(name)
-      }
+      if (before === undefined) this.#checkRoom(name)
       const epoch = (before?.epoch ?? 0) + 1
-      const voters = before === undefined || this.#isLeft(before) ? this.#first(name, replicas) : before.voters
+      const isNew = before === undefined || this.#isAbandoned(before)
+      const deciders = isNew ? { ...this.electorate.firstVoters(name), group: ELECTORATE_GROUP } : { voters: before.voters }
       const next = this.voters(name, before?.voters ?? [], replicas)
       const { value } = await mesh.agreement.propose(registerKey(name, epoch), {
-        voters,
+        ...deciders,
         learners: next,
         outsider: true,
         alive: () => mesh.alive(),
@@ -190,18 +202,26 @@ export class Epochs {
    */
   async recover(name: string, replicas: number, options: RecoverOptions): Promise<Recovery> {
     const { mesh, life } = this.#init
+    const known = this.#records.get(name)
+    if (options.rebuild === true && (known === undefined || !options.force || this.#lost(known).length === 0)) {
+      // An actor that does not exist yet has no voters of its own, but the electorate may be unable to create it.
+      const missing = known === undefined ? this.electorate.blockedBy() : this.#lost(known)
+      if (options.force && missing.length > 0) this.electorate.declareLost(missing)
+      return { epoch: known?.epoch ?? 0, survivors: [], from: undefined, missing }
+    }
     for (let epoch = 0, attempt = 0; ; attempt++) {
       const before = this.#records.get(name)
-      const { survivors, missing } = this.#checkLost(name, before, options.force)
-      epoch = Math.max(epoch, before!.epoch + 1)
+      const { survivors, missing } = this.#checkLost(name, before, options)
+      const next = this.voters(name, survivors, replicas)
+      const deciders = survivors.length > 0 ? { voters: before!.voters, quorum: survivors.length } : { voters: next }
+      epoch = Math.max(epoch, before!.epoch + (survivors.length > 0 ? 1 : RECOVERY_SKIP))
       const behind = new Behind()
       let held: VoterReport[] = []
       let from: Position | undefined
       try {
         const { value, mine } = await mesh.agreement.propose(registerKey(name, epoch), {
-          voters: before!.voters,
+          ...deciders,
           outsider: true,
-          quorum: survivors.length,
           alive: () => mesh.alive(),
           deadline: DECISION,
           ...(options.signal === undefined ? {} : { signal: options.signal }),
@@ -211,13 +231,14 @@ export class Epochs {
             if ('behind' in newest) throw Object.assign(behind, { epoch: newest.behind })
             from = newest.from?.held
             const sources = newest.from === undefined ? [] : [newest.from.peer]
-            return encodeRecord({ epoch, owner: '', life, voters: this.voters(name, survivors, replicas), sources, runs: before!.runs })
+            return encodeRecord({ epoch, owner: '', life, voters: next, sources, runs: before!.runs })
           }
         })
         const record = decodeRecord(value)
         this.#learn(name, record)
         this.#announce(name, record)
-        if (mine) return { epoch, survivors: held, from, missing }
+        this.electorate.declareLost(missing)
+        if (mine || (options.rebuild === true && this.#lost(record).length === 0)) return { epoch, survivors: held, from, missing }
         // Somebody who is gone had begun this epoch, with the voters that are gone.
       } catch (error) {
         if (error !== behind) throw error
@@ -227,23 +248,34 @@ export class Epochs {
     }
   }
 
-  /** @throws InvalidParametersError, NotFoundError when there is no need or no way to recover by force */
-  #checkLost(name: string, record: EpochRecord | undefined, force: boolean): { survivors: string[]; missing: string[] } {
-    if (record === undefined) throw new NotFoundError(`${name} was never active as a fenced actor: there is nothing to recover`)
+  /** Returns the unreachable nodes of the actor's voters or sources if those have no majority, and an empty list otherwise. */
+  #lost({ voters, sources }: EpochRecord): string[] {
     const alive = this.#init.mesh.alive()
-    const { voters, sources } = record
-    const survivors = voters.filter(v => alive.includes(v))
-    // Voters that have not got the state yet are no help when those are gone that had it.
-    const keepers = [voters, sources].find(peers => peers.filter(v => alive.includes(v)).length * 2 <= peers.length && peers.length > 0)
-    if (keepers === undefined) {
-      throw new InvalidParametersError(`${survivors.length} of the ${voters.length} voters of ${name} are alive: it needs no recovery`)
+    // Voters that have not received the state yet are no help when the sources that had it are gone.
+    for (const keepers of [voters, sources]) {
+      const missing = keepers.filter(peer => !alive.includes(peer))
+      if (missing.length > 0 && missing.length * 2 >= keepers.length) return missing
     }
-    const missing = keepers.filter(v => !alive.includes(v))
-    if (survivors.length === 0)
-      throw new NotFoundError(`no voter of ${name} is alive (${missing.join(', ')}): its state is on none of the live nodes`)
-    if (force) return { survivors, missing }
+    return []
+  }
+
+  /** @throws InvalidParametersError, NotFoundError when there is no need or no way to recover by force */
+  #checkLost(name: string, record: EpochRecord | undefined, options: RecoverOptions): { survivors: string[]; missing: string[] } {
+    if (record === undefined) throw new NotFoundError(`${name} was never active as a fenced actor: there is nothing to recover`)
+    const { mesh } = this.#init
+    const survivors = record.voters.filter(v => mesh.alive().includes(v))
+    const missing = this.#lost(record)
+    if (missing.length === 0) {
+      throw new InvalidParametersError(
+        `${survivors.length} of the ${record.voters.length} voters of ${name} are alive: it needs no recovery`
+      )
+    }
+    const hosts = missing.join(', ')
+    if (survivors.length === 0 && options.rebuild !== true)
+      throw new NotFoundError(`no voter of ${name} is alive (${hosts}): its state is on none of the live nodes`)
+    if (options.force) return { survivors, missing }
     throw new InvalidParametersError(
-      `${name} lacks ${missing.length} of the ${keepers.length} nodes that keep its state (${missing.join(', ')}): bring them back, or force it and lose what only they held`
+      `${name} lacks ${missing.length} of the ${record.voters.length} nodes that keep its state (${hosts}): bring them back, or force it and lose what only they held`
     )
   }
 
@@ -273,22 +305,11 @@ export class Epochs {
     for (const off of this.#offs) off()
   }
 
-  /** Nothing is kept of an erased actor: where a majority of its voters has left the mesh, others decide. */
-  #isLeft({ erased, voters }: EpochRecord): boolean {
-    const known = this.#members()
-    return erased === true && voters.filter(v => known.includes(v)).length * 2 <= voters.length
-  }
-
-  /** First voters: by rendezvous over all known members, dead ones counted, so that both halves of a split mesh name the same. */
-  #first(name: string, replicas: number): string[] {
-    return rendezvousOrder(`${name}/voters`, this.#members()).slice(0, replicas).sort()
-  }
-
-  /** All members that have not left, also those that this node knew before it was started and has not found again. */
-  #members(): string[] {
-    const { mesh } = this.#init
-    const known = mesh.members().filter(m => m.state !== 'left')
-    return [...known.map(m => m.peer), ...mesh.missing()]
+  /** An erased actor has no state to hand over. If too many of its voters have departed, it is created again like a new one. */
+  #isAbandoned({ erased, voters }: EpochRecord): boolean {
+    if (erased !== true) return false
+    const electors = this.electorate.peers()
+    return voters.filter(v => electors.includes(v)).length * 2 <= voters.length
   }
 
   #checkRoom(name: string): void {
@@ -296,17 +317,6 @@ export class Epochs {
     throw new OverloadedError(
       `${name} cannot begin: this mesh has ${this.#records.size} fenced actors and can have no more; keep more in each, or make them soft`,
       { retryable: false }
-    )
-  }
-
-  /** An actor that nobody knows begins only where most of the mesh can be seen: elsewhere it may have begun without us. */
-  #checkMajority(name: string): void {
-    const members = this.#members()
-    const alive = this.#init.mesh.alive()
-    const missing = members.filter(peer => !alive.includes(peer))
-    if (missing.length * 2 < members.length) return
-    throw new NoQuorumError(
-      `${name} cannot begin here: ${members.length - missing.length} of ${members.length} members are seen; missing ${missing.join(', ')}`
     )
   }
 
@@ -321,7 +331,8 @@ export class Epochs {
       throw new MalformedError(`${name} is past epoch ${epoch}`)
     }
     if (epoch > (known?.epoch ?? 0) + MAX_AHEAD) throw new MalformedError(`${name} is far from epoch ${epoch}, as this node knows it`)
-    if (known === undefined) this.#checkMajority(name)
+    // This throws unless the voter sees a quorum too: the proposer's view may be incomplete.
+    if (known === undefined) this.electorate.firstVoters(name)
     const { epoch: at, seq } = await this.#init.promise(name, epoch)
     return encodeValue([at, seq], 'report')
   }
