@@ -81,7 +81,7 @@ t.test('a node that ends alone saves its job first, which goes on from there whe
   const seen = watch.step()
   a.process.kill('SIGTERM')
   await ended(a.process)
-  const saved = Number(/is saved at step (\d+) and goes on when this node is started again/.exec(a.output())?.[1])
+  const saved = Number(/is saved at step (\d+) and resumes when this node is started again/.exec(a.output())?.[1])
   t.ok(saved >= seen, a.output().slice(-500))
   const again = await cluster.join('a')
   const life = new Watch(again.client, job)

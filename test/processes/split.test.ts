@@ -18,8 +18,9 @@ t.test('of two nodes one is killed: the job pauses, says so, and goes on when it
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
   await a!.kill()
   const paused = await watch.event('the pause', e => e.type === 'paused')
-  const message = `2 of 2 voters must agree and ${a!.peer} did not answer; start the missing node again, or use --on-split continue`
-  t.match(paused, { missing: [a!.peer], message })
+  const message = paused.type === 'paused' ? paused.message : ''
+  t.match(paused, { missing: [a!.peer] })
+  t.match(message, new RegExp(`^2 of 2 voters must agree, but .*127\\.0\\.0\\.1.* did not answer; .* mesh recover ${job} --force$`))
   const state = await watch.event('its state', e => e.type === 'state' && e.state === 'paused')
   const view = createView({ job, epochs: 2, epochSize: all })
   const printed = [paused, state].flatMap(event => observe(view, event).map(line => line.text))

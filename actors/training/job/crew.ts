@@ -5,7 +5,7 @@ import { type CrewEffect, type CrewEvent, type CrewState, createCrew, crewStep, 
 import { holders, training } from './crew-members.ts'
 import type { Complaint, CrewProgress, CrewUsage, EnrolReply } from './definition.ts'
 import { Figures } from './figures.ts'
-import { composeGroup, votersOf, votesNeeded } from './group.ts'
+import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './listening.ts'
 import {
   type EnrolRequest,
@@ -20,6 +20,7 @@ import {
   voterReport
 } from './records.ts'
 import { Roster } from './roster.ts'
+import { catchUp, hasStarted, nextRegister } from './voter-change.ts'
 
 /** Between two looks at the job, ms. */
 const TICK = 100
@@ -39,6 +40,10 @@ export interface CrewPorts {
   logger: Logger
   agreement: Pick<Agreement, 'propose' | 'learn' | 'decided'>
   alive(): string[]
+  /** Live nodes that are not about to stop. */
+  staying(): string[]
+  /** Names a node for messages. */
+  hostName(peer: string): string
   /** Peers that left the mesh by their own signed word: they vote no more. */
   left(): string[]
   /** Another node has watched over the job before: trainers of it may run. */
@@ -72,6 +77,9 @@ export class CrewDriver {
   readonly #leaving = new Set<string>()
   #paused = false
   #reading = false
+  #readAgain = false
+  /** The live nodes when the register was last read. */
+  #readAmong = ''
   #founders: { of: string[]; start?: Start } | undefined
   /** Why it could not begin when that was last tried. */
   #waits = ''
@@ -90,11 +98,13 @@ export class CrewDriver {
     // Only saves a second and a half at the start; wrong clocks do no harm, since owners of slots admit or refuse.
     const fresh = !ports.inherited && Math.abs(Date.now() - record.submitted) < FRESH
     this.#state = createCrew(record, synchronous, fresh, this.#env())
-    this.#state.group = ports.group(record.job)
+    const known = ports.group(record.job)
+    this.#state.group = known !== undefined && hasStarted(known) ? known : undefined
   }
 
   /** Reads what was decided before this activation, then begins to watch. */
   async begin(): Promise<void> {
+    this.#readAmong = this.#ports.alive().join()
     if (this.#state.synchronous) await this.#readRegister()
     this.#tick()
   }
@@ -204,8 +214,13 @@ export class CrewDriver {
   #tick(): void {
     if (this.#ended.signal.aborted) return
     const known = this.#ports.group(this.#state.record.job)
-    if (known !== undefined && known.generation > (this.#state.group?.generation ?? 0)) this.#step({ type: 'learned', group: known })
+    const isNews = known !== undefined && hasStarted(known) && known.generation > (this.#state.group?.generation ?? 0)
+    if (isNews) this.#step({ type: 'learned', group: known })
     const alive = this.#ports.alive()
+    // After a partition or a restart, the nodes that appear may know later generations, decided by other voters.
+    if (this.#state.synchronous && (isNews || alive.join() !== this.#readAmong)) void this.#readRegister()
+    this.#readAmong = alive.join()
+    for (const node of this.#leaving) if (!alive.includes(node)) this.#leaving.delete(node)
     const share = this.#ports.share()
     const left = this.#ports.left()
     const view = JSON.stringify([alive, left, share])
@@ -306,28 +321,31 @@ export class CrewDriver {
   async #propose(effect: Extract<CrewEffect, { type: 'propose' }>): Promise<void> {
     const ports = this.#ports
     const { record, group: before, trainers, left } = this.#state
-    // Where all have left nobody else can decide any more: others take their place.
-    const voters = effect.voters.every(v => left.includes(v)) ? votersOf(record.job, effect.members, ports.alive()) : effect.voters
-    const needed = votesNeeded(voters, ports.alive(), left)
+    // The core does not see the changes of voters that were decided before the job started.
+    const known = ports.group(record.job)
+    const next = before === undefined && known !== undefined && !hasStarted(known) ? nextRegister(record, known) : effect
+    const { generation } = next
+    const { voters, needed } = quorumOf(record.job, next.voters, ports.alive(), left)
+    const staying = (): string[] => ports.staying().filter(peer => !this.#leaving.has(peer))
     const reachable = () => voters.filter(v => ports.alive().includes(v))
     const forced = record.spec.onSplit === 'continue' && reachable().length < needed
     // As the members were named: whoever enrols meanwhile is none of them.
     const lost = before?.members.filter(m => !trainers.has(m.trainer)) ?? []
     try {
       const start = await ports.start0().catch((error: Error) => error)
-      const result = await ports.agreement.propose(generationKey(record.job, effect.generation), {
+      const result = await ports.agreement.propose(generationKey(record.job, generation), {
         voters,
         outsider: true,
         quorum: forced ? Math.max(1, reachable().length) : needed,
-        learners: [...new Set(effect.members.map(m => m.node))],
+        learners: votersOf(record.job, effect.members, staying()),
         alive: () => ports.alive(),
         choose: reports =>
           groupRecord.encode(
             composeGroup({
               job: record,
-              generation: effect.generation,
+              generation,
               members: effect.members,
-              alive: ports.alive().filter(peer => !this.#leaving.has(peer)),
+              alive: staying(),
               reports: reports.map(r => voterReport.decode(r.report)),
               forced,
               reason: effect.reason,
@@ -349,6 +367,7 @@ export class CrewDriver {
         })
       }
       ports.decided(group)
+      if (!hasStarted(group)) return await this.#propose(effect)
       this.#step({ type: 'decided', group })
     } catch (error) {
       if (this.#ended.signal.aborted) return
@@ -356,44 +375,57 @@ export class CrewDriver {
       const missing = voters.filter(v => !alive.includes(v) && !left.includes(v))
       const message =
         error instanceof NoQuorumError
-          ? `${needed} of ${voters.length} voters must agree and ${missing.length > 0 ? missing.join(', ') : 'some'} did not answer; start the missing node again, or use --on-split continue`
+          ? noQuorumMessage(record.job, voters.length, needed, missing.map(ports.hostName))
           : error instanceof GradmeshError
             ? error.message
-            : `cannot form generation ${effect.generation}: ${(error as Error).message}`
+            : `cannot form generation ${generation}: ${(error as Error).message}`
       ports.logger.debug(message)
       this.#step({ type: 'undecided', missing, message })
     }
   }
 
-  /** Follows the chain of registers from the latest record this node knows. */
+  /** Learns the generations that were decided without this node. A request during a read starts another read afterwards. */
   async #readRegister(): Promise<void> {
+    this.#readAgain = true
     if (this.#reading) return
     this.#reading = true
+    const { agreement, logger } = this.#ports
+    const { signal } = this.#ended
     try {
-      await this.#followChain()
+      while (this.#readAgain && !signal.aborted) {
+        this.#readAgain = false
+        const alive = this.#ports.alive()
+        const hosts = [...this.#state.trainers.values()].map(e => e.member.node).filter(node => alive.includes(node))
+        const latest = (): GroupRecord | undefined => this.#latest()
+        const learned = (group: GroupRecord): void => this.#learn(group)
+        await catchUp({ job: this.#state.record, agreement, latest, learned, peers: [...hosts, ...alive], timeoutMs: 1000, signal })
+      }
+    } catch (error) {
+      logger.warn(`cannot read the job's generations: ${(error as Error).message}`)
     } finally {
       this.#reading = false
     }
   }
 
-  async #followChain(): Promise<void> {
-    const s = this.#state
-    for (;;) {
-      const generation = (s.group?.generation ?? 0) + 1
-      const voters = s.group?.voters ?? s.record.voters
-      try {
-        const decision = await this.#ports.agreement.learn(generationKey(s.record.job, generation), voters, {
-          signal: this.#ended.signal,
-          deadline: 1000
-        })
-        if (decision === undefined) return
-        const group = groupRecord.decode(decision.value)
-        if (group.job !== s.record.job || group.generation !== generation) return
-        this.#step({ type: 'learned', group })
-      } catch {
-        // Nobody who knows answers in time: enrolments will tell, and a proposal finds what was decided.
-        return
-      }
-    }
+  /** Returns the latest decided record, which may be a change of voters that the core does not see. */
+  #latest(): GroupRecord | undefined {
+    const { group, record } = this.#state
+    const known = this.#ports.group(record.job)
+    return (known?.generation ?? 0) > (group?.generation ?? 0) ? known : group
   }
+
+  #learn(group: GroupRecord): void {
+    if (group.job !== this.#state.record.job) return
+    this.#ports.decided(group)
+    if (hasStarted(group)) this.#step({ type: 'learned', group })
+  }
+}
+
+/** Says why a job is paused and what continues it. */
+function noQuorumMessage(job: string, voters: number, needed: number, missing: readonly string[]): string {
+  const cause = `${needed} of ${voters} voters must agree`
+  if (missing.length === 0) return `${cause}, but too few answered in time; the job keeps trying`
+  const [them, are] = missing.length === 1 ? ['that node', 'it is'] : ['those nodes', 'they are']
+  const remedy = `start or reconnect ${them}, or if ${are} gone permanently, run: mesh recover ${job} --force`
+  return `${cause}, but ${missing.join(', ')} did not answer; ${remedy}`
 }

@@ -15,6 +15,17 @@ export function votesNeeded(voters: readonly string[], alive: readonly string[],
   return living(voters, alive) >= all ? all : majority(voters.filter(v => !left.includes(v)).length)
 }
 
+/** Returns the nodes that decide the next generation and how many must agree. If all recorded voters have left, live nodes replace them. */
+export function quorumOf(
+  job: string,
+  recorded: string[],
+  alive: readonly string[],
+  left: readonly string[]
+): { voters: string[]; needed: number } {
+  const voters = recorded.every(voter => left.includes(voter)) ? votersOf(job, [], alive) : recorded
+  return { voters, needed: votesNeeded(voters, alive, left) }
+}
+
 /** Whether voters have left while enough others live to name new ones: who left is forgotten some day, and would be missed for ever. */
 export function renewsVoters(voters: readonly string[], alive: readonly string[], left: readonly string[]): boolean {
   return voters.some(v => left.includes(v) && !alive.includes(v)) && living(voters, alive) >= votesNeeded(voters, alive, left)

@@ -29,7 +29,8 @@ import { JobQueue } from './job-queue.ts'
 import { forgetStrays } from './leftovers.ts'
 import { decodeOrUndefined, jobNamed, LocalJob } from './local-job.ts'
 import { LEAVING, LocalTrainers } from './local-trainers.ts'
-import { saveBeforeEnd, stayingNodes } from './saving.ts'
+import { shutDown } from './shutdown.ts'
+import { JobVoters } from './voters.ts'
 
 /** Between two looks at which jobs this node watches over, ms. */
 const WATCH = 200
@@ -64,6 +65,7 @@ export class NodeAgent {
   readonly #endings: Endings
   readonly files: Files
   readonly queue: JobQueue
+  readonly voters: JobVoters
   #closed = false
   #draining = false
   #cancelWatch: (() => void) | undefined
@@ -74,6 +76,7 @@ export class NodeAgent {
     this.files = new Files({ mesh: init.mesh, logger: init.logger, folder: join(init.stateDir, 'jobs'), job: id => this.#jobs.get(id) })
     this.#trainers = new LocalTrainers({ ...init, files: this.files })
     this.#endings = new Endings(init)
+    this.voters = new JobVoters({ ...init, clock: systemClock, files: this.files, learned: group => this.#learnGroup(group) })
     this.queue = new JobQueue({
       ...init,
       jobs: () => this.#jobs.values(),
@@ -128,30 +131,11 @@ export class NodeAgent {
     this.#watch()
   }
 
-  /** Before this node ends: what its trainers alone know is written down. */
-  async save(): Promise<void> {
+  /** Saves this node's jobs and hands over its votes. Call it before {@link close}. */
+  async shutDown({ leave }: { leave: boolean }): Promise<void> {
     this.#draining = true
-    const training = this.jobs.filter(job => job.result === undefined && job.trainers.size > 0)
-    if (training.length === 0) return
-    const init = { ...this.#init, clock: systemClock, endings: this.#endings, files: this.files }
-    const staying = await stayingNodes(init)
-    await Promise.all(training.map(job => saveBeforeEnd(job, staying, init)))
-  }
-
-  /** Hands this node's trainers back before it goes: their jobs form generations without them. */
-  async drain(): Promise<void> {
-    this.#draining = true
-    const leaving = this.jobs.flatMap(job => [...job.trainers.values()].map(({ slot, trainer }) => ({ job, slot, trainer })))
-    await Promise.all(
-      leaving.map(async ({ job, slot, trainer }) => {
-        await this.#trainers.dismiss(job, slot, true)
-        if (trainer !== undefined)
-          await this.#init.runtime
-            .at(Crew, job.record.job)
-            .call('gone', { trainer, leaves: true })
-            .catch(() => {})
-      })
-    )
+    const { files, voters, jobs } = this
+    await shutDown({ ...this.#init, clock: systemClock, endings: this.#endings, trainers: this.#trainers, files, voters, jobs }, leave)
   }
 
   async close(): Promise<void> {
@@ -278,6 +262,7 @@ export class NodeAgent {
       if (mine) {
         runtime.activate(this.#crewType, job.record.job)
         this.queue.tend(job)
+        if (!this.#draining) this.voters.renew(job)
         // A crew that has just come here is yet to hear of the trainers that can write a checkpoint.
         if (job.stopping && !job.ending && job.crew?.trainers !== undefined)
           this.#endings.stop(job).catch(error => this.#init.logger.error(`cannot stop job ${job.record.job}: ${error.message}`))
@@ -311,16 +296,14 @@ export class NodeAgent {
       logger: logger.child(`job/${id}`),
       agreement: mesh.agreement,
       alive: () => mesh.alive(),
-      left: () =>
-        mesh
-          .members()
-          .filter(m => m.state === 'left')
-          .map(m => m.peer),
+      staying: () => this.voters.staying(),
+      left: () => this.voters.left(),
+      hostName: peer => mesh.hostName(peer),
       self: mesh.peer,
       inherited: job.watchedElsewhere,
       share: () => this.queue.share(job),
       requeue: async (trainers, begun) => void (begun && (await this.#endings.checkpoint(job, trainers))),
-      group: () => job.group,
+      group: () => this.voters.latest(job),
       start: ({ node: peer, slot, device }) => node(peer).call('start', { job: id, slot, device }, { deadline: START_DEADLINE }),
       dismiss: ({ node: peer, slot, leaves }) => node(peer).call('dismiss', { job: id, slot, leaves }, { deadline: 2 * LEAVING }),
       decided: group => this.#learnGroup(group),
@@ -376,8 +359,7 @@ export class NodeAgent {
   /** Remembers the latest group of a job and tells its members here. */
   #learnGroup(group: GroupRecord): void {
     const job = this.#jobs.get(group.job)
-    if (job === undefined || group.generation <= (job.group?.generation ?? 0)) return
-    job.group = group
+    if (job === undefined || !this.voters.remember(job, group)) return
     const bytes = groupRecord.encode(group)
     for (const member of group.members) {
       job

@@ -2,10 +2,12 @@ import { type Clock, type Logger, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
 import { Crew, Node } from '../actors.ts'
+import { majority } from '../job/group.ts'
 import type { Endings } from './endings.ts'
 import type { Files } from './file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
 import { partsOf } from './offers.ts'
+import type { JobVoters } from './voters.ts'
 
 /** Nodes that are ended together hear of it one after the other: so much later, ms, each knows of the others, and all save what they have. */
 const TOGETHER = 500
@@ -23,6 +25,7 @@ export interface SavingInit {
   logger: Logger
   endings: Endings
   files: Files
+  voters: JobVoters
 }
 
 /**
@@ -41,17 +44,18 @@ export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promis
  * Before this node ends: a job that no node trains which stays writes a checkpoint, since its state would go with the trainers here.
  *
  * @param staying - as {@link stayingNodes} found them
+ * @returns 'held elsewhere' if a trainer on a node that stays holds the state, so that no checkpoint was needed
  */
 export async function saveBeforeEnd(
   job: LocalJob,
   staying: readonly string[],
-  { mesh, runtime, logger, endings, files }: SavingInit
-): Promise<void> {
+  { mesh, runtime, logger, endings, files, voters }: SavingInit
+): Promise<'held elsewhere' | undefined> {
   const id = job.record.job
   const trainers = [...job.trainers.values()].flatMap(({ trainer, slot }) =>
     trainer === undefined ? [] : [{ trainer, node: mesh.peer, slot }]
   )
-  if (job.result !== undefined || trainers.length === 0) return
+  if (job.result !== undefined || trainers.length === 0) return undefined
   try {
     if (staying.length > 0) {
       // Where nobody answers, the node that watched over the job ends as well.
@@ -59,13 +63,23 @@ export async function saveBeforeEnd(
         .at(Crew, id)
         .call('status', null, { deadline: PATIENCE, idempotent: true })
         .catch(() => undefined)
-      if (crew?.members.some(m => staying.includes(m.peer))) return logger.info(`job ${id} goes on with the trainers of other nodes`)
+      if (crew?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'
     }
     const { name, step } = (await endings.checkpoint(job, trainers, SAVING_PATIENCE))!
-    if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and goes on when this node is started again`)
+    if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and resumes when ${neededToResume(mesh, voters.of(job))}`)
     else if (await files.copied(job, partsOf(name), staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
-    else logger.warn(`job ${id} is saved at step ${step}, on this node alone: others would go on from an earlier checkpoint`)
+    else logger.warn(`job ${id} is saved at step ${step}, on this node alone: others would resume from an earlier checkpoint`)
   } catch (error) {
-    logger.warn(`job ${id} could not be saved and goes on from its last checkpoint: ${(error as Error).message}`)
+    logger.warn(`job ${id} could not be saved and will resume from its last checkpoint: ${(error as Error).message}`)
   }
+  return undefined
+}
+
+/** Describes the nodes that must run again before a job with these voters resumes. */
+function neededToResume(mesh: Mesh, voters: readonly string[]): string {
+  const others = voters.filter(voter => voter !== mesh.peer)
+  if (others.length === 0) return 'this node is started again'
+  const needed = majority(voters.length) - (voters.length - others.length)
+  const hosts = others.map(voter => mesh.hostName(voter)).join(', ')
+  return `this node and ${needed < others.length ? `${needed} of ${hosts}` : hosts} are running again`
 }

@@ -181,12 +181,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const closing = new AbortController()
   const end = (leave: boolean) => {
     ending ??= (async () => {
-      // Who leaves alone leaves nobody behind to go on.
-      if (!leave || mesh.alive().length > 1) await agent.save()
-      if (leave) {
-        await agent.drain()
-        await training!.runtime.drain()
-      }
+      await agent.shutDown({ leave })
       closing.abort()
       unserve()
       await agent.close()

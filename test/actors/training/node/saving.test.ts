@@ -12,7 +12,7 @@ const alive = setInterval(() => {}, 1000)
 t.teardown(() => clearInterval(alive))
 
 /** Node a ends, one of a, b and c. @param init.staying - those that say that they stay; `trainers` are undefined where no crew answers */
-async function end(t: Test, init: { staying: string[]; trainers?: string[]; silent?: string[] }): Promise<string> {
+async function end(t: Test, init: { staying: string[]; trainers?: string[]; silent?: string[]; voters?: string[] }): Promise<string> {
   const said: string[] = []
   const job = new LocalJob(jobOf(), t.testdir())
   job.trainers.set('a/cpu:0', { slot: 'a/cpu:0', device: 'cpu:0', trainer: 't-a', host: undefined as never })
@@ -23,22 +23,29 @@ async function end(t: Test, init: { staying: string[]; trainers?: string[]; sile
     return { members: init.trainers.map(peer => ({ trainer: `t-${peer}`, peer })) }
   }
   const saving = {
-    mesh: { peer: 'a', alive: () => ['a', 'b', 'c'] },
+    mesh: { peer: 'a', alive: () => ['a', 'b', 'c'], hostName: (peer: string) => `host-${peer}` },
+    voters: { of: () => init.voters ?? ['a'] },
     runtime: { at: (_: unknown, node: string) => ({ call: (method: string) => answer(method, node) }) },
     clock: { ...systemClock, setTimer: (_delay: number, callback: () => void) => systemClock.setTimer(0, callback) },
     logger: { ...silentLogger, info: (text: string) => said.push(text), warn: (text: string) => said.push(text) },
     endings: { checkpoint: async () => ({ name: '00000007', step: 7, samples: 56 }) } as unknown as Endings,
     files: { copied: async (_job: unknown, _name: string, nodes: string[]) => nodes.length > 0 } as unknown as Files
   } as unknown as SavingInit
-  await saveBeforeEnd(job, await stayingNodes(saving), saving)
-  t.equal(said.length, 1, 'one line tells the user')
-  return said[0]!
+  const outcome = await saveBeforeEnd(job, await stayingNodes(saving), saving)
+  t.equal(said.length, outcome === undefined ? 1 : 0, 'a checkpoint is reported in one line')
+  return outcome ?? said[0]!
 }
 
 t.test('a job goes on where another node that stays trains it, and is saved where none does', async t => {
-  t.match(await end(t, { staying: ['b', 'c'], trainers: ['a', 'b'] }), /goes on with the trainers of other nodes/)
+  t.match(await end(t, { staying: ['b', 'c'], trainers: ['a', 'b'] }), 'held elsewhere')
   t.match(await end(t, { staying: ['c'], trainers: ['a', 'b'] }), /saved at step 7, also on another node/)
-  t.match(await end(t, { staying: ['b'], trainers: ['a', 'b'], silent: ['b'] }), /saved at step 7 and goes on when/)
-  t.match(await end(t, { staying: [], trainers: ['a', 'b', 'c'] }), /saved at step 7 and goes on when/)
+  t.match(await end(t, { staying: ['b'], trainers: ['a', 'b'], silent: ['b'] }), /saved at step 7 and resumes when/)
+  t.match(await end(t, { staying: [], trainers: ['a', 'b', 'c'] }), /saved at step 7 and resumes when/)
   t.match(await end(t, { staying: ['b', 'c'] }), /saved at step 7, also on another node/, 'who watched over it ends as well')
+})
+
+t.test('when the whole mesh stops, the log names the nodes that the job needs in order to resume', async t => {
+  t.match(await end(t, { staying: [], voters: ['a'] }), /resumes when this node is started again$/)
+  t.match(await end(t, { staying: [], voters: ['a', 'b'] }), /resumes when this node and host-b are running again$/)
+  t.match(await end(t, { staying: [], voters: ['a', 'b', 'c'] }), /resumes when this node and 1 of host-b, host-c are running again$/)
 })

@@ -1,0 +1,99 @@
+/**
+ * Stops a node in order.
+ *
+ * 1. The node asks which other nodes stay.
+ * 2. It saves the jobs whose state no other node holds.
+ * 3. If no node stays, the whole mesh is stopping. The node keeps its votes, so that the mesh resumes from them after a restart.
+ * 4. Otherwise it stops its trainers and hands over its votes and its actors, so that the others do not need it for a quorum.
+ *
+ * When nodes stop one after another, the last one ends up with all votes and the latest state. The others wait for it after a restart.
+ */
+import { orAborted, pause } from '../../../common/index.ts'
+import { Crew } from '../actors.ts'
+import type { LocalJob } from './local-job.ts'
+import type { LocalTrainers } from './local-trainers.ts'
+import { type SavingInit, saveBeforeEnd, stayingNodes } from './saving.ts'
+
+/** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` has no limit. */
+const STOP_TRAINERS_TIMEOUT_MS = 8000
+const HANDOVER_TIMEOUT_MS = 12_000
+const POLL_INTERVAL_MS = 100
+/** Jobs whose votes are handed over at the same time. */
+const CONCURRENT_HANDOVERS = 32
+
+export interface ShutdownInit extends SavingInit {
+  jobs: readonly LocalJob[]
+  trainers: LocalTrainers
+}
+
+/**
+ * Prepares the node to close. It must already answer other nodes that it does not stay.
+ *
+ * @param leave - the node leaves the mesh permanently
+ */
+export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void> {
+  const { mesh, logger, jobs, voters } = init
+  const staying = await stayingNodes(init)
+  // A node that leaves an otherwise empty mesh has nobody to save its jobs for.
+  const saving = leave && mesh.alive().length === 1 ? [] : jobs
+  const saved = await Promise.all(saving.map(job => saveBeforeEnd(job, staying, init)))
+  if (staying.length === 0 && !leave) return
+
+  await orAborted(stopTrainers(init), 'stopping the trainers', leave ? undefined : AbortSignal.timeout(STOP_TRAINERS_TIMEOUT_MS)).catch(
+    error => logger.warn(`the trainers did not stop in order: ${error.message}`)
+  )
+  const failed = await handOver(init, () => voters.staying().filter(peer => staying.includes(peer)), leave)
+  for (const [i, job] of saving.entries()) {
+    if (saved[i] === 'held elsewhere' && !failed.has(job)) logger.info(`job ${job.record.job} continues with the trainers of other nodes`)
+  }
+}
+
+/** Stops this node's trainers and tells their coordinators, which form generations without them. */
+async function stopTrainers({ jobs, trainers, runtime, logger }: ShutdownInit): Promise<void> {
+  const running = jobs.flatMap(job => [...job.trainers.values()].map(({ slot, trainer }) => ({ job, slot, trainer })))
+  await Promise.all(
+    running.map(async ({ job, slot, trainer }) => {
+      await trainers.dismiss(job, slot, true)
+      if (trainer === undefined) return
+      await runtime
+        .at(Crew, job.record.job)
+        .call('gone', { trainer, leaves: true })
+        .catch(error => logger.debug(`the coordinator of job ${job.record.job} was not told that a trainer stopped: ${error.message}`))
+    })
+  )
+}
+
+/** Hands over this node's actors and votes while any other node stays, and returns the jobs whose vote it still holds. */
+async function handOver(init: ShutdownInit, staying: () => string[], leave: boolean): Promise<Set<LocalJob>> {
+  const { mesh, runtime, clock, logger, jobs, voters } = init
+  const done = new AbortController()
+  const signal = leave ? done.signal : AbortSignal.any([done.signal, AbortSignal.timeout(HANDOVER_TIMEOUT_MS)])
+  const watch = async (): Promise<void> => {
+    while (leave || staying().length > 0) await pause(clock, POLL_INTERVAL_MS, signal)
+    done.abort()
+  }
+  // The pause rejects when the handover ends, which is how the loop stops.
+  watch().catch(() => {})
+
+  const actors = orAborted(runtime.drain({ signal }), 'the handover', signal).catch(error => {
+    const cause = staying().length === 0 ? 'the other nodes are stopping too' : signal.aborted ? 'it took too long' : error.message
+    logger.warn(`this node did not hand over all of its actors (${cause}); they may be unavailable until it is started again`)
+  })
+  const failed = new Set<LocalJob>()
+  const queue = mesh.alive().length > 1 ? [...jobs] : []
+  const work = async (): Promise<void> => {
+    for (let job = queue.shift(); job !== undefined; job = queue.shift()) {
+      const id = job.record.job
+      try {
+        await voters.handOver(job, staying, signal)
+      } catch (error) {
+        failed.add(job)
+        const cause = (error as Error).message
+        logger.warn(`this node did not hand over its vote on job ${id} (${cause}); if the job pauses, run: mesh recover ${id} --force`)
+      }
+    }
+  }
+  await Promise.all([actors, ...Array.from({ length: CONCURRENT_HANDOVERS }, work)])
+  done.abort()
+  return failed
+}
