@@ -53,7 +53,7 @@ export class Electorate {
     const electors = electorsOf(this.#members())
     const found = firstVoters(name, electors)
     if (found !== undefined) return found
-    const missing = unreachable(electors)
+    const missing = unreachable(electors).map(peer => this.#init.mesh.hostName(peer))
     const reachable = `${electors.length - missing.length} of ${electors.length} voting nodes are reachable`
     throw new NoQuorumError(`${name} cannot be created because only ${reachable}; start or reconnect ${missing.join(', ')}`)
   }
@@ -116,7 +116,7 @@ export class Electorate {
     try {
       mesh.records.put(KIND, peer, encodeValue({ version: FORMAT_VERSION, excluded }, 'elector record'), { ttl: RECORD_TTL_MS })
     } catch (error) {
-      logger.warn(`cannot ${excluded ? 'exclude' : 'readmit'} ${peer} as a voter: ${(error as Error).message}`)
+      logger.warn(`cannot ${excluded ? 'exclude' : 'readmit'} ${mesh.hostName(peer)} as a voter: ${(error as Error).message}`)
     }
   }
 }

@@ -270,7 +270,7 @@ export class Epochs {
         `${survivors.length} of the ${record.voters.length} voters of ${name} are alive: it needs no recovery`
       )
     }
-    const hosts = missing.join(', ')
+    const hosts = missing.map(peer => mesh.hostName(peer)).join(', ')
     if (survivors.length === 0 && options.rebuild !== true)
       throw new NotFoundError(`no voter of ${name} is alive (${hosts}): its state is on none of the live nodes`)
     if (options.force) return { survivors, missing }

@@ -9,6 +9,7 @@ import { CrewDriver } from '../job/crew.ts'
 import type { CrewCalls } from '../job/definition.ts'
 import { jobActor } from '../job/job-actor.ts'
 import {
+  checkRecord,
   type GroupRecord,
   groupRecord,
   type JobRecord,
@@ -22,6 +23,7 @@ import type { FabricChoice } from '../service-types.ts'
 import type { BulkPorts } from '../trainer/bulk-ports.ts'
 import { Trainer, type TrainerNotice } from '../trainer/definition.ts'
 import { crewActor, nodeActor } from './behaviours.ts'
+import { nodesSupporting, readJobRecord, supports } from './compatibility.ts'
 import { Endings, ended } from './endings.ts'
 import { bidFarewell, isFarewell } from './farewell.ts'
 import { Files } from './file-exchange.ts'
@@ -90,7 +92,8 @@ export class NodeAgent {
   start(): void {
     const { mesh, runtime } = this.#init
     const own = { everywhere: true }
-    runtime.register(this.#crewType, own)
+    const ofJob = { ...own, eligible: (id: string, peer: string) => supports(mesh, peer, this.#jobs.get(id)?.record.requires) }
+    runtime.register(this.#crewType, ofJob)
     runtime.register(
       jobActor({
         record: id => mesh.records.get('job', id)?.payload,
@@ -100,7 +103,7 @@ export class NodeAgent {
             throw new FencedError(`${node} does not host the crew of job ${id}, as this node sees it`)
         }
       }),
-      own
+      ofJob
     )
     runtime.register(
       nodeActor({
@@ -193,7 +196,7 @@ export class NodeAgent {
   #learnJob(key: string, payload: Uint8Array): void {
     if (this.#closed) return
     try {
-      const record = jobRecord.decode(payload)
+      const record = readJobRecord(key, payload)
       if (this.#jobs.has(record.job)) return
       // The key is what the records' rule of ownership protects.
       if (record.job !== key) throw new MalformedError(`record ${key} names job ${record.job}`)
@@ -222,9 +225,13 @@ export class NodeAgent {
       job.stopping = true
       return
     }
-    const parsed = jobResultSchema.safeParse(decodeOrUndefined(payload))
-    if (!parsed.success || job.result !== undefined) return
-    job.result = parsed.data
+    if (!key.endsWith('/result') || job.result !== undefined) return
+    try {
+      job.result = checkRecord('job result', jobResultSchema, decodeOrUndefined(payload))
+    } catch (error) {
+      this.#init.logger.warn(`ignoring the result of job ${job.record.job}: ${(error as Error).message}`)
+      return
+    }
     this.#finish(job).catch(error => this.#init.logger.error(`the end of job ${job.record.job}: ${error.message}`))
   }
 
@@ -295,8 +302,8 @@ export class NodeAgent {
       random: createRng(`${mesh.peer}/${id}`),
       logger: logger.child(`job/${id}`),
       agreement: mesh.agreement,
-      alive: () => mesh.alive(),
-      staying: () => this.voters.staying(),
+      alive: () => nodesSupporting(mesh, job.record.requires),
+      staying: () => this.voters.staying(job.record.requires),
       left: () => this.voters.left(),
       hostName: peer => mesh.hostName(peer),
       self: mesh.peer,

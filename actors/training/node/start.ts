@@ -32,6 +32,7 @@ import {
   Runtime,
   type SpawnOptions
 } from '../../runtime/index.ts'
+import { supportedFeatures } from '../job/features.ts'
 import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
 import { type BulkPorts, divide, fewPorts } from '../trainer/bulk-ports.ts'
@@ -148,6 +149,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     {
       state,
       release: version,
+      features: supportedFeatures(),
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,

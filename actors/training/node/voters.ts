@@ -7,6 +7,7 @@ import { quorumOf, votersOf } from '../job/group.ts'
 import { type GroupRecord, generationKey, groupRecord, voterReport } from '../job/records.ts'
 import type { JobRecovery } from '../job/recovery.ts'
 import { catchUp, composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../job/voter-change.ts'
+import { nodesSupporting } from './compatibility.ts'
 import type { Files } from './file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
 
@@ -41,10 +42,10 @@ export class JobVoters {
     this.#init = init
   }
 
-  /** Returns the live nodes that have not announced that they are stopping. */
-  staying(): string[] {
+  /** Returns the live nodes that have not announced that they are stopping, and that support the features which a job requires. */
+  staying(requires?: readonly string[]): string[] {
     const { mesh } = this.#init
-    return mesh.alive().filter(peer => mesh.capabilities(peer)?.labels[DRAINING] === undefined)
+    return nodesSupporting(mesh, requires).filter(peer => mesh.capabilities(peer)?.labels[DRAINING] === undefined)
   }
 
   /** Returns the nodes that have left the mesh permanently. */
@@ -77,7 +78,7 @@ export class JobVoters {
     const voters = this.of(job)
     // In the other states the coordinator is about to form a generation, which gets new voters anyway.
     const isSteady = (): boolean => ['running', 'waiting'].includes(job.crew?.status().state ?? '')
-    if (voters.length === 0 || !needsNewVoters(voters, this.staying()) || this.#missing(job).length > 0 || !isSteady()) {
+    if (voters.length === 0 || !needsNewVoters(voters, this.staying(job.record.requires)) || this.#missing(job).length > 0 || !isSteady()) {
       this.#dueSince.delete(job)
       return
     }
@@ -85,7 +86,7 @@ export class JobVoters {
     this.#dueSince.set(job, since)
     if (clock.now() - since < REPLACE_AFTER_MS) return
     this.#dueSince.delete(job)
-    this.#change(job, { staying: this.staying(), forced: false, reason: 'new voters' }).catch(error =>
+    this.#change(job, { staying: this.staying(job.record.requires), forced: false, reason: 'new voters' }).catch(error =>
       logger.debug(`the voters of job ${job.record.job} were not replaced: ${error.message}`)
     )
   }
@@ -101,8 +102,8 @@ export class JobVoters {
     while (this.of(job).includes(mesh.peer)) {
       const missing = this.#missing(job)
       if (missing.length > 0) throw new NoQuorumError(`it has no quorum without ${this.#hosts(missing)}`)
-      const successors = staying()
-      if (successors.length === 0) throw new NoQuorumError('the other nodes are stopping too')
+      const successors = this.staying(job.record.requires).filter(peer => staying().includes(peer))
+      if (successors.length === 0) throw new NoQuorumError('no node that stays can run the job')
       try {
         await this.#change(job, { staying: successors, forced: false, reason: 'a voter is stopping', signal })
       } catch (error) {
@@ -145,7 +146,9 @@ export class JobVoters {
     let generation: number | null = null
     for (let attempt = 0; this.#missing(job).length > 0; attempt++) {
       if (attempt === MAX_RECOVERY_ATTEMPTS) throw new NoQuorumError(`the voters of job ${id} keep changing; try again`)
-      generation = (await this.#change(job, { staying: this.staying(), forced: true, reason: 'recovered by force', signal })).generation
+      generation = (
+        await this.#change(job, { staying: this.staying(job.record.requires), forced: true, reason: 'recovered by force', signal })
+      ).generation
     }
     return {
       job: id,
