@@ -59,6 +59,8 @@ export interface MemberStatus {
   peer: string
   /** The name the node gave itself, where it is known. */
   node?: string
+  /** The node's name in messages, such as `gpu1 (10.0.0.2)`. */
+  host?: string
   /** The name of the node's machine. Nodes of release 0.1.0 do not publish it. */
   hostname?: string
   /** The version of gradmesh that the node runs. It is absent until the node has published its capabilities. */
@@ -98,6 +100,10 @@ export interface NodeStatus {
   trainers: TrainerStatus[]
   eventLoopDelay: EventLoopDelay
   jobs: JobStatus[]
+  /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
+  waiting?: boolean
+  /** What keeps nodes from connecting and needs an operator, such as a wrong clock. */
+  problems?: string[]
 }
 
 /** What `--fabric` may name. `infiniband` and `roce` are `rdma`, with the link layer stated in place of what the system reports. */
@@ -231,7 +237,7 @@ export type JobEvent =
   | { type: 'paused'; job: string; missing: string[]; message: string }
   | { type: 'resumed'; job: string }
   | { type: 'state'; job: string; state: JobState; message?: string }
-  | { type: 'log'; level: 'debug' | 'info' | 'warn' | 'error'; message: string; node: string }
+  | { type: 'log'; level: 'debug' | 'info' | 'warn' | 'error'; message: string; node: string; host?: string }
   | { type: 'checkpoint'; job: string; step: number; name: string }
 
 /** One file of a job's run: a checkpoint's part, a manifest, the exported model. */
@@ -260,6 +266,8 @@ export interface NodeService {
   /** Deployed code, and the actors of all nodes. */
   readonly actors: ActorService
   status(options?: CallOptions): Promise<NodeStatus>
+  /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
+  withHostNames?(message: string): string
   /** @throws InvalidParametersError when the mesh lacks what the job asks for and `wait` is false */
   submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   jobs(options?: CallOptions): Promise<JobStatus[]>
@@ -279,7 +287,7 @@ export interface NodeService {
   /**
    * Puts a member out of the mesh for good.
    *
-   * @param member - its peer id, which may be long gone, or a beginning or an end that no other member's has
+   * @param member - a host as `mesh status` shows it, a hostname, an address, a peer id, or a unique beginning or end of a peer id
    * @returns its peer id
    * @throws NotFoundError, InvalidParametersError where it is this node, or several
    */

@@ -6,6 +6,7 @@ import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../ac
 import { AdmissionError, GradmeshError, InvalidParametersError, NotFoundError, toWireError, VersionError } from '../../common/index.ts'
 import { actorRoutes } from './actor-routes.ts'
 import { body, closingError, json, jsonLines, type Route } from './answer.ts'
+import { withNamedErrors } from './named-errors.ts'
 import { API, MAX_CONNECTIONS, socketPath, tokenPath } from './protocol.ts'
 
 export interface ControlServer {
@@ -28,7 +29,7 @@ export interface ControlServerInit {
 export async function serveControl({ folder, service }: ControlServerInit): Promise<ControlServer> {
   const path = socketPath(folder)
   await rm(path, { force: true })
-  const routes = new Map<string, Route>([...routesOf(service), ...actorRoutes(service.actors)])
+  const routes = withNamedErrors([...routesOf(service), ...actorRoutes(service.actors)], service)
   // Other processes of this user may find the socket, those of deployed actors with leave to use the network among them.
   const token = randomBytes(32).toString('hex')
   await writeFile(tokenPath(folder), token, { mode: 0o600 })

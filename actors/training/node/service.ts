@@ -38,6 +38,7 @@ import { readManifest, readSavedRun } from '../trainer/saved-run.ts'
 import type { NodeAgent } from './agent.ts'
 import { checkEnoughUpToDate, describeOutdated, nodesSupporting, readJobRecord, releaseOf } from './compatibility.ts'
 import { follow } from './follow.ts'
+import { eventWithHostNames } from './host-names.ts'
 import type { LocalJob } from './local-job.ts'
 import { memberNamed } from './member-named.ts'
 import {
@@ -90,8 +91,14 @@ export class Service implements NodeService {
       fabrics: self?.fabrics ?? [],
       trainers: await this.#trainers(),
       eventLoopDelay: delay.read(),
-      jobs: await this.jobs()
+      jobs: await this.jobs(),
+      waiting: mesh.isWaiting(),
+      problems: mesh.problems()
     }
+  }
+
+  withHostNames(message: string): string {
+    return this.#init.mesh.withHostNames(message)
   }
 
   async submit(input: JobSpec, options: CallOptions = {}): Promise<{ job: string; warnings: string[] }> {
@@ -157,7 +164,7 @@ export class Service implements NodeService {
         `with ${record.voters.length} nodes, losing one pauses this job until it is back; a third node, or --on-split continue, avoids that`
       )
     }
-    return { job, warnings }
+    return { job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   }
 
   async jobs(): Promise<JobStatus[]> {
@@ -181,14 +188,14 @@ export class Service implements NodeService {
         await settled(job, signal, 5000)
       }
       if (skip-- > 0) continue
-      yield event
+      yield eventWithHostNames(event, mesh)
     }
     if (closing.aborted && !final)
       throw new UnreachableError(`this node is closing; job ${job.record.job} goes on with the others, or when it runs again`)
     // The node that reported the end may have died since; its record has not.
     if (!final && job.result !== undefined) {
       const { state, message } = job.result
-      yield { type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) }
+      yield { type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
     }
   }
 
@@ -216,10 +223,7 @@ export class Service implements NodeService {
 
   async revoke(member: string): Promise<string> {
     const { mesh } = this.#init
-    const peer = memberNamed(
-      mesh.members().map(m => m.peer),
-      member
-    )
+    const peer = memberNamed(mesh.knownNodes(), member, mesh.hostName)
     if (peer === mesh.peer) throw new InvalidParametersError('this is the node that you ask: take it out with mesh leave')
     mesh.revoke(peer)
     return peer
@@ -298,7 +302,7 @@ export class Service implements NodeService {
       submitted: record.submitted
     }
     if (result !== undefined) {
-      if (result.message !== '') status.message = result.message
+      if (result.message !== '') status.message = this.withHostNames(result.message)
       if (result.loss !== undefined) status.loss = result.loss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
       status.finished = result.finished
@@ -311,13 +315,13 @@ export class Service implements NodeService {
       const { state, message, progress, ...figures } = told
       Object.assign(status, figures, { step: progress.step, epoch: progress.epoch })
       if (!job.stopping) status.state = state
-      if (message !== '') status.message = message
+      if (message !== '') status.message = this.withHostNames(message)
       if (state === 'paused') status.samplesPerSecond = 0
       else if (state !== 'running') delete status.samplesPerSecond
     } catch {
       // The job's crew is on its way to another node: what this one knows has to do.
       const waits = this.#init.agent.queue.waits(job)
-      if (waits !== undefined) Object.assign(status, { state: 'waiting', message: waits })
+      if (waits !== undefined) Object.assign(status, { state: 'waiting', message: this.withHostNames(waits) })
     }
     return status
   }
@@ -328,6 +332,7 @@ export class Service implements NodeService {
       const c = mesh.capabilities(m.peer)
       return {
         peer: m.peer,
+        host: mesh.hostName(m.peer),
         ...(c?.node === undefined ? {} : { node: c.node }),
         ...(c?.hostname === undefined ? {} : { hostname: c.hostname }),
         ...(c === undefined ? {} : { release: releaseOf(mesh, m.peer) }),
