@@ -14,6 +14,7 @@ import {
   makeFolder,
   openFirstFree,
   openState,
+  rewritingLogger,
   type State,
   startMesh,
   stateBase,
@@ -247,7 +248,8 @@ function dataFolders(state: State, { dataRoots }: StartNodeOptions): DataFolders
   return { cache: join(state.directory, 'pictures'), ...(dataRoots && { dataRoots }) }
 }
 
-function prepare(mesh: Mesh, state: State, logger: Logger, options: StartNodeOptions, bulkPorts?: BulkPorts) {
+function prepare(mesh: Mesh, state: State, plainLogger: Logger, options: StartNodeOptions, bulkPorts?: BulkPorts) {
+  const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
   const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments })
   const agent = new NodeAgent({
