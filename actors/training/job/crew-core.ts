@@ -3,7 +3,7 @@ import { complete, holdsState, mine, partedOf, SETTLE, slotName, tell, training 
 import { advanced, createFailures, endedIn, type Failures, givenUp, hopeless } from './failures-core.ts'
 import { renewsVoters } from './group.ts'
 import { allEnrolled, ENROLMENT_TTL, type Enrolment, LISTEN } from './listening.ts'
-import { dismiss, end, sever, stays } from './partings.ts'
+import { admits, dismiss, type Eviction, end, sever, stays } from './partings.ts'
 import type { EnrolRequest, GroupMember, GroupRecord, JobRecord } from './records.ts'
 import { type Pace, standstill } from './standstill.ts'
 
@@ -58,6 +58,8 @@ export interface CrewState {
   unfit: Set<string>
   /** How often each slot was refused since a trainer of it last made a step. */
   refusals: Map<string, number>
+  /** The slots that were evicted because data did not get through. */
+  evictions: Map<string, Eviction>
   failures: Failures
   /** Trainers that were ended: what they still say counts no more. */
   ended: Set<string>
@@ -75,13 +77,20 @@ export interface CrewState {
 }
 
 export type CrewEvent =
-  | ({ type: 'enrolled' } & Pick<EnrolRequest, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready'>)
+  | ({ type: 'enrolled' } & Pick<EnrolRequest, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
   /** `reason`: its process ended by itself and is started again. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }
   /** Its node could not be asked to dismiss it. */
   | { type: 'stayed'; trainer: string }
   /** `unreachable`: trainers that `trainer` gets no channel to, for `reason`. */
-  | { type: 'complained'; generation: number; trainer?: string; unreachable?: readonly string[]; reason?: string }
+  | {
+      type: 'complained'
+      generation: number
+      trainer?: string
+      unreachable?: readonly string[]
+      reachable?: readonly string[] | undefined
+      reason?: string
+    }
   | { type: 'view'; alive: string[]; left?: string[]; share: Share }
   /** A node would not start a trainer; `unfit`: it never can, its data or devices are not what the job needs. */
   | { type: 'refused'; slot: string; reason: string; unfit: boolean }
@@ -123,6 +132,7 @@ export function createCrew(record: JobRecord, synchronous: boolean, fresh: boole
     refused: new Map(),
     unfit: new Set(),
     refusals: new Map(),
+    evictions: new Map(),
     failures: createFailures(),
     ended: new Set(),
     share: { slots: [], fit: [] },
@@ -152,20 +162,25 @@ export function crewStep(s: CrewState, event: CrewEvent, env: Env): CrewEffect[]
       for (const [trainer, e] of s.trainers) {
         if (e.member.slot === event.member.slot && trainer !== event.member.trainer) s.trainers.delete(trainer)
       }
+      const ready = admits(s, event.member.slot, event.probed) && event.ready
+      const unchanged = known?.progress.step === event.progress.step
       s.trainers.set(event.member.trainer, {
         member: event.member,
         generation: event.generation,
         fence: event.fence ?? 0,
         progress: event.progress,
-        ready: event.ready,
+        ready,
         first: known?.first ?? env.now,
         seen: env.now,
         since: known?.ready === true ? known.since : env.now,
+        steppedAt: unchanged ? known.steppedAt : env.now,
+        activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
+        probes: event.probed !== undefined,
         leaves: known?.leaves ?? false
       })
       if (event.broken && event.generation === s.group?.generation && s.complaint?.generation !== event.generation)
         s.complaint = { generation: event.generation, at: env.now }
-      return event.ready && known?.ready !== true ? think(s, env) : []
+      return ready && known?.ready !== true ? think(s, env) : []
     }
     case 'gone': {
       const member = s.trainers.get(event.trainer)?.member
@@ -180,10 +195,13 @@ export function crewStep(s: CrewState, event: CrewEvent, env: Env): CrewEffect[]
       stays(s, event.trainer)
       return []
     case 'complained': {
-      const group = s.synchronous ? s.group : partedOf(s, event.trainer)
-      if (group?.generation !== event.generation) return think(s, env)
-      const { trainer, unreachable = [], reason = '' } = event
-      if (trainer !== undefined && unreachable.length > 0) return [...sever(s, group, trainer, unreachable, reason, env), ...think(s, env)]
+      const { trainer, unreachable = [], reachable, reason = '' } = event
+      const current = event.generation === (s.synchronous ? s.group?.generation : 1)
+      // A report that probes have confirmed holds in any generation, and the stall has often ended one while they ran.
+      if (trainer !== undefined && unreachable.length > 0 && (current || reachable !== undefined)) {
+        return [...sever(s, partedOf(s, trainer), { trainer, unreachable, reachable }, reason, env), ...think(s, env)]
+      }
+      if (!current) return think(s, env)
       if (s.complaint?.generation !== event.generation) s.complaint = { generation: event.generation, at: env.now }
       return think(s, env)
     }
@@ -271,6 +289,7 @@ function think(s: CrewState, env: Env): CrewEffect[] {
     s.refused.delete(slot)
     s.unfit.delete(slot)
   }
+  for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
   // Votes and enrolments of what ran before this activation come first; only then is anything missing.
   if ((env.now < s.listenUntil && !allEnrolled(s)) || s.requeueing) return []
   const effects = staff(s, env)
@@ -346,7 +365,7 @@ function regroup(s: CrewState, env: Env): CrewEffect[] {
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
   const parted = renewsVoters(group.voters, s.alive, s.left)
   const broken = frozen || parted || (s.complaint?.generation === group.generation && env.now - s.complaint.at >= COMPLAINT_PATIENCE)
-  if (!changed && !broken) return enter(s, 'running', standstill(s.pace, group, s.trainers, env.now), [])
+  if (!changed && !broken) return enter(s, 'running', standstill(s.pace, group.members, s.trainers, env.now), [])
   if (members.length === 0) {
     // What was ended for others' share comes back as it once began.
     if (s.phase === 'waiting' || s.phase === 'starting') return []
@@ -373,7 +392,9 @@ function begin(s: CrewState, env: Env): CrewEffect[] {
   const running = [...s.trainers.values()].filter(e => e.generation > 0)
   // When all that held a state are gone, those that live begin anew from the last checkpoint.
   const lost = running.length === 0 && s.initial?.every(t => !s.trainers.has(t))
-  if (s.initial !== undefined && !lost) return [...enter(s, 'running', '', []), ...tell(s)]
+  if (s.initial !== undefined && !lost) {
+    return [...enter(s, 'running', standstill(s.pace, training(s), s.trainers, env.now), []), ...tell(s)]
+  }
   if (running.length > 0) {
     // Another activation let it begin: those that are not at it yet join.
     s.initial = []

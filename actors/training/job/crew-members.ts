@@ -1,6 +1,5 @@
 import type { Env } from '../../../common/index.ts'
 import type { CrewEffect, CrewState } from './crew-core.ts'
-import type { Parted } from './partings.ts'
 import type { GroupMember } from './records.ts'
 
 /** One that has been asked to start and has not after so long is not waited for, ms. */
@@ -45,10 +44,18 @@ export function holders(s: CrewState): GroupMember[] {
   return s.group?.members.filter(m => s.trainers.has(m.trainer) && holdsState(s, m)) ?? []
 }
 
-/** The trainers of an asynchronous job that are at it, and the one that complains, as the one generation that it has. */
-export function partedOf(s: CrewState, by?: string): Parted & { generation: number } {
-  const members = [...s.trainers.values()].filter(e => e.generation > 0 || e.member.trainer === by).map(e => e.member)
-  return { generation: 1, members, resume: { from: training(s).map(m => m.trainer) } }
+/** Trainers of which some cannot reach others, and which of them hold the job's state. */
+export interface Parted {
+  members: readonly GroupMember[]
+  resume: { from: readonly string[] }
+}
+
+/** Returns the live trainers among which an eviction is decided. In an asynchronous job, the reporter may still be joining. */
+export function partedOf(s: CrewState, reporter: string): Parted {
+  const members = s.synchronous
+    ? (s.group?.members.filter(m => s.trainers.has(m.trainer)) ?? [])
+    : [...s.trainers.values()].filter(e => e.generation > 0 || e.member.trainer === reporter).map(e => e.member)
+  return { members, resume: { from: (s.synchronous ? holders(s) : training(s)).map(m => m.trainer) } }
 }
 
 /** Of an asynchronous job: the trainers that hold its state. */

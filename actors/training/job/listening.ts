@@ -18,6 +18,12 @@ export interface Enrolment {
   first: number
   seen: number
   since: number
+  /** When its step last changed. */
+  steppedAt: number
+  /** When it last made a step, computed or received data. */
+  activeAt: number
+  /** Whether it can probe other trainers, which those of 0.1.0 cannot. */
+  probes: boolean
   /** It was dismissed, and is on its way out. */
   leaves: boolean
 }

@@ -12,7 +12,7 @@ export class Roster {
   tell(founders: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): EnrolReply {
     if (this.#founders !== founders || !sameMembers(this.#members, members)) {
       const peers = members
-        .map(({ trainer, endpoints }) => ({ trainer, endpoints }))
+        .map(({ trainer, node, endpoints }) => ({ trainer, node, endpoints }))
         .sort((a, b) => (a.trainer < b.trainer ? -1 : a.trainer > b.trainer ? 1 : 0))
       const said = { founders, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
       // By content: whoever takes the job over has the same.

@@ -1,24 +1,30 @@
 import type { Enrolment } from './listening.ts'
-import type { GroupRecord } from './records.ts'
+import type { GroupMember } from './records.ts'
 
-/** Without a step for so long a group is said to stand still, ms. */
-const PATIENCE = 300_000
+/** A job has stalled when none of its trainers has computed or received anything for this long. */
+const STALLED_AFTER_MS = 5000
+/** A step, an evaluation or a checkpoint may take long, so a trainer that is still busy is only mentioned after this long. */
+const SLOW_AFTER_MS = 300_000
 
-/** The last step that a job was seen to make, and when. Groups that follow one another because of channels that break have one time. */
+/** The last step that a job was seen to make, and when. It spans generations, which may follow one another without any step. */
 export interface Pace {
   step: number
   since: number
 }
 
 /**
- * What to say of a synchronous group that makes no step, though all of its trainers enrol: one whose step, disk or device hangs holds up
- * all others. '' as long as it gets on.
+ * Returns the status message of a running job that makes no steps although its trainers send heartbeats, or '' if it makes progress. The
+ * message stays the same while the stall lasts, so that it is printed once.
  */
-export function standstill(pace: Pace, group: GroupRecord, trainers: ReadonlyMap<string, Enrolment>, now: number): string {
-  const { members } = group
-  const step = Math.max(0, ...members.map(m => trainers.get(m.trainer)?.progress.step ?? 0))
+export function standstill(pace: Pace, members: readonly GroupMember[], trainers: ReadonlyMap<string, Enrolment>, now: number): string {
+  const enrolled = members.flatMap(member => trainers.get(member.trainer) ?? [])
+  const step = Math.max(0, ...enrolled.map(e => e.progress.step))
   if (step !== pace.step) Object.assign(pace, { step, since: now })
-  if (now - pace.since < PATIENCE) return ''
-  const nodes = [...new Set(members.map(m => m.node))].join(', ')
+  // Heartbeats that have stopped are a matter for the failure detector, so only what the trainers last reported counts here.
+  const busy = enrolled.filter(e => e.seen - e.activeAt < STALLED_AFTER_MS)
+  if (busy.length === 0 && step > 0) return `stalled after step ${step}: the trainers are waiting for each other and no data is arriving`
+  const lastStepAt = Math.max(pace.since, ...enrolled.map(e => e.steppedAt))
+  if (now - lastStepAt < SLOW_AFTER_MS) return ''
+  const nodes = [...new Set((busy.length > 0 ? busy : enrolled).map(e => e.member.node))].join(', ')
   return `no step after step ${step} for 5 minutes: a trainer hangs, its steps take long, or its channels break; look at those on ${nodes}`
 }

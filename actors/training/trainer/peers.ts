@@ -1,5 +1,5 @@
 import { type Logger, pause, systemClock } from '../../../common/index.ts'
-import type { BulkChannel, BulkEndpoint, LaneMaker } from '../../../mesh/bulk/index.ts'
+import { type BulkChannel, type BulkEndpoint, type LaneMaker, StalledError } from '../../../mesh/bulk/index.ts'
 import { transferName } from './exchange-driver.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
@@ -26,6 +26,7 @@ export class Peers {
   readonly #problems = new Map<string, string>()
   readonly #onChange: (peer: string, connected: boolean) => void
   readonly #onAlone: () => void
+  readonly #onStall: (peer: string) => void
   #sentBeside = 0
 
   constructor(init: {
@@ -37,6 +38,8 @@ export class Peers {
     onChange(peer: string, connected: boolean): void
     /** It was tried for long to reach a peer by {@link dial}, and there is no channel to any other either. */
     onAlone?(): void
+    /** The channel to a peer was closed because it had stopped delivering data. */
+    onStall?(peer: string): void
   }) {
     this.#endpoint = init.endpoint
     this.self = init.self
@@ -44,6 +47,7 @@ export class Peers {
     this.#onMessage = init.onMessage
     this.#onChange = init.onChange
     this.#onAlone = init.onAlone ?? (() => {})
+    this.#onStall = init.onStall ?? (() => {})
     this.#endpoint.onChannel(channel => this.#adopt(channel))
   }
 
@@ -63,6 +67,11 @@ export class Peers {
   /** Over the channels to `peers`, and over all lanes beside channels. */
   bytesSent(peers: readonly string[]): number {
     return peers.reduce((sum, peer) => sum + (this.channel(peer)?.statistics.bytesSent ?? 0), this.#sentBeside)
+  }
+
+  /** Returns the payload bytes that the open channels have received. */
+  payloadBytesReceived(): number {
+    return [...this.#open].reduce((sum, peer) => sum + (this.channel(peer)?.statistics.payloadBytesReceived ?? 0), 0)
   }
 
   /** How many open channels travel by which way. */
@@ -149,7 +158,8 @@ export class Peers {
       }
     })
     this.#open.add(channel.peer)
-    channel.onClose(() => {
+    channel.onClose(error => {
+      if (error instanceof StalledError) this.#onStall(channel.peer)
       this.#sentBeside += channel.statistics.bytesSent
       if (this.channel(channel.peer) === undefined) this.#open.delete(channel.peer)
       this.#onChange(channel.peer, false)

@@ -101,11 +101,11 @@ t.test('a broken channel leads to a generation with the same members; an old com
   t.match(proposals(died.step({ type: 'gone', trainer: 't-b' })), [{ generation: 2, reason: 'lost 1' }], 'one generation, not two')
 })
 
-t.test('a trainer that others cannot reach is left out, until its node is started anew', async t => {
+t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or until its node restarts', async t => {
   const world = running(['a', 'b', 'c'])
   const missed = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
   const effects = world.step(missed)
-  t.match(effects[0], { type: 'warn', message: /those of c: goes on without them \(set the clocks\).*--bulk-ports/ })
+  t.match(effects[0], { type: 'warn', message: /^evicted c: .* the other hosts \(set the clocks\).*--bulk-ports/ })
   t.match(effects[1], { type: 'dismiss', trainer: 't-c' })
   const [proposal] = proposals(effects)
   t.match(proposal, { generation: 2, members: [{ trainer: 't-a' }, { trainer: 't-b' }] })
@@ -114,7 +114,7 @@ t.test('a trainer that others cannot reach is left out, until its node is starte
   const starts = () => world.effects.filter(e => e.type === 'start' && e.node === 'c').length
   const before = starts()
   world.view()
-  world.pass(100_000)
+  world.pass(50_000)
   world.view()
   t.equal(starts(), before)
   const nodes = world.nodes

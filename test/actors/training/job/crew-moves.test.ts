@@ -100,7 +100,7 @@ t.test('an asynchronous job goes on without a trainer that can reach no other', 
   const complaint = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'timed out' } as const
   const effects = world.step(complaint)
   t.match(effects, [
-    { type: 'warn', message: /those of c: goes on without them \(timed out\)/ },
+    { type: 'warn', message: /^evicted c: .*\(timed out\)/ },
     { type: 'dismiss', node: 'c' }
   ])
   t.same([...world.state.trainers.keys()], ['t-a', 't-b'])

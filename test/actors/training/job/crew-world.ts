@@ -48,7 +48,16 @@ export class World {
 
   enrol(
     node: string,
-    options: { suffix?: string; generation?: number; fence?: number; broken?: boolean; ready?: boolean; step?: number } = {}
+    options: {
+      suffix?: string
+      generation?: number
+      fence?: number
+      broken?: boolean
+      ready?: boolean
+      step?: number
+      busy?: boolean
+      probed?: boolean
+    } = {}
   ): CrewEffect[] {
     return this.step({
       type: 'enrolled',
@@ -56,6 +65,8 @@ export class World {
       generation: options.generation ?? 0,
       fence: options.fence,
       broken: options.broken,
+      busy: options.busy,
+      probed: options.probed,
       progress: { ...begin, step: options.step ?? 0 },
       ready: options.ready ?? true
     })

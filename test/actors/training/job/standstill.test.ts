@@ -1,23 +1,31 @@
 import t from 'tap'
-import type { Enrolment } from '../../../../actors/training/job/listening.ts'
-import type { GroupRecord } from '../../../../actors/training/job/records.ts'
-import { standstill } from '../../../../actors/training/job/standstill.ts'
-import { proposals, running } from './crew-world.ts'
-import { memberOn } from './jobs.ts'
+import { proposals, running, World } from './crew-world.ts'
 
-t.test('a group that makes no step for five minutes is told of, until it makes one', async t => {
-  const members = ['a', 'b'].map(node => memberOn(node))
-  const pace = { step: 0, since: 0 }
-  const at = (minute: number, step: number) => {
-    const trainers = new Map(members.map(m => [m.trainer, { progress: { step } } as Enrolment]))
-    return standstill(pace, { members } as GroupRecord, trainers, minute * 60_000)
+/** Lets time pass without a step, with the trainers on `busy` at work, and returns the messages that were announced. */
+function wait(world: World, ms: number, step: number, busy: string[] = []): string[] {
+  const from = world.effects.length
+  for (const end = world.now + ms; world.now < end; world.now += 500) {
+    for (const node of world.nodes) world.enrol(node, { generation: 1, step, busy: busy.includes(node) })
+    world.step({ type: 'tick' })
   }
-  t.equal(at(10, 7), '')
-  t.equal(at(14, 7), '')
-  const said = at(15, 7)
-  t.match(said, /no step after step 7 for 5 minutes.*on a, b/)
-  t.equal(at(16, 7), said, 'in the same words, so that it is told once')
-  t.equal(at(17, 8), '')
+  return world.effects.slice(from).flatMap(e => (e.type === 'phase' ? [e.message] : []))
+}
+
+t.test('a job whose trainers all wait is reported as stalled after five seconds, once', async t => {
+  const gossip = new World(['a', 'b'], {}, false)
+  wait(gossip, 3000, 6)
+  for (const world of [running(['a', 'b']), gossip]) {
+    t.same(wait(world, 4500, 7), [])
+    t.match(wait(world, 1500, 7), [/^stalled after step 7: /])
+    t.same(wait(world, 600_000, 7), [])
+    t.same(wait(world, 500, 8), [''], 'the next step clears the message')
+  }
+})
+
+t.test('a long step, evaluation or transfer is not a stall, and is mentioned after five minutes with its host', async t => {
+  const world = running(['a', 'b'])
+  t.same(wait(world, 290_000, 7, ['b']), [])
+  t.match(wait(world, 60_000, 7, ['b']), [/^no step after step 7 for 5 minutes.* on b$/])
 })
 
 t.test('a job whose group forms again and again without a step is said to stand still, once; one that waited is not', async t => {

@@ -41,7 +41,16 @@ function world(
     registerReporter: none,
     onDecided: none
   }
-  const mesh = { peer: 'a', alive: () => ['a'], members: () => [], capabilities: none, handleStream: none, records, agreement }
+  const mesh = {
+    peer: 'a',
+    alive: () => ['a'],
+    members: () => [],
+    capabilities: none,
+    handleStream: none,
+    onBlackHole: none,
+    records,
+    agreement
+  }
   const runtime = { register: none, owner: () => 'b', deactivate: async () => {}, close: async () => {}, at: () => ({ call }) }
   const stateDir = t.testdir()
   const agent = new NodeAgent({
