@@ -44,6 +44,7 @@ export {
 export {
   type EmbeddedNode,
   type JobEvent,
+  type JobRecovery,
   type JobSpec,
   type JobStatus,
   type NodeService,

@@ -17,10 +17,12 @@ import type {
   Recovery,
   SpawnOptions
 } from '../runtime/index.ts'
+import type { JobRecovery } from './job/recovery.ts'
 import type { Schedule } from './optimizers/schedules.ts'
 import type { OptimizerSpec } from './optimizers/settings.ts'
 
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
+export type { JobRecovery } from './job/recovery.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf, usual } from './optimizers/settings.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from './queue/limits.ts'
@@ -299,6 +301,12 @@ export interface NodeService {
    * @throws InvalidParametersError when it needs no recovery, or without `force`, naming the voters that are missing
    */
   recover(actor: string, options: RecoverOptions): Promise<Recovery>
+  /**
+   * Continues a job whose voters have permanently lost their quorum, for example because one of two nodes was killed.
+   *
+   * @throws InvalidParametersError if the job needs no recovery, or if `force` is not set; the message then names the missing nodes
+   */
+  recoverJob(job: string, options: CallOptions & { force: boolean }): Promise<JobRecovery>
   /** Leaves the mesh for good: signs its leave, forgets the saved membership, closes. */
   leave(options?: CallOptions): Promise<void>
   /** Stops its trainers and closes; the membership stays saved. */

@@ -3,6 +3,7 @@ import {
   type CallOptions,
   type JobEvent,
   type JobFile,
+  type JobRecovery,
   type JobSpec,
   type JobStatus,
   type NodeService,
@@ -82,6 +83,10 @@ export class ControlClient implements NodeService {
       body: { force },
       ...(signal && { signal })
     })
+  }
+
+  recoverJob(job: string, { force, signal }: CallOptions & { force: boolean }): Promise<JobRecovery> {
+    return this.#node.json({ method: 'POST', path: `/jobs/${encodeURIComponent(job)}/recover`, body: { force }, signal })
   }
 
   async leave(options?: CallOptions): Promise<void> {

@@ -110,6 +110,13 @@ function routesOf(service: NodeService): [string, Route][] {
       }
     ],
     [
+      'POST jobs/*/recover',
+      async ({ request, response, parts, signal }) => {
+        const { force } = (await body(request)) as { force?: unknown }
+        json(response, await service.recoverJob(parts[1] as string, { force: force === true, signal }))
+      }
+    ],
+    [
       'POST leave',
       async ({ response }) => {
         // The end of the node ends this server, too, and must not abort what brought it about.

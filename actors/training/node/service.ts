@@ -26,6 +26,7 @@ import {
   isFinal,
   type JobEvent,
   type JobFile,
+  type JobRecovery,
   type JobSpec,
   type JobStatus,
   type MemberStatus,
@@ -36,7 +37,7 @@ import {
 import type { TrainerState } from '../trainer/definition.ts'
 import { readManifest, readSavedRun } from '../trainer/saved-run.ts'
 import type { NodeAgent } from './agent.ts'
-import { checkEnoughUpToDate, describeOutdated, nodesSupporting, readJobRecord, releaseOf } from './compatibility.ts'
+import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from './compatibility.ts'
 import { follow } from './follow.ts'
 import { eventWithHostNames } from './host-names.ts'
 import type { LocalJob } from './local-job.ts'
@@ -146,7 +147,7 @@ export class Service implements NodeService {
       spec: model.length > 0 ? { ...spec, model: modelFileName(spec.model) } : spec,
       submitted: Date.now(),
       submitter: mesh.peer,
-      voters: votersOf(job, hosts, nodesSupporting(mesh, requires)),
+      voters: votersOf(job, hosts, agent.voters.staying(requires)),
       ...(requires.length > 0 && { requires }),
       fingerprint: dataset.fingerprint,
       ...(resume && { resume }),
@@ -161,7 +162,7 @@ export class Service implements NodeService {
     if (idle !== undefined) warnings.push(idle)
     if (strategy.synchronous && spec.onSplit === 'wait' && record.voters.length > 1 && oneLossPauses(record.voters.length)) {
       warnings.push(
-        `with ${record.voters.length} nodes, losing one pauses this job until it is back; a third node, or --on-split continue, avoids that`
+        `with ${record.voters.length} nodes, losing one pauses this job unless that node stops in order; a third node or --on-split continue avoids that`
       )
     }
     return { job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
@@ -231,6 +232,10 @@ export class Service implements NodeService {
 
   async recover(actor: string, options: RecoverOptions): Promise<Recovery> {
     return await this.#init.runtime.recover(parseAddress(actor), options)
+  }
+
+  async recoverJob(id: string, options: CallOptions & { force: boolean }): Promise<JobRecovery> {
+    return await this.#init.agent.voters.recover(await this.#find(id), options)
   }
 
   leave(): Promise<void> {
