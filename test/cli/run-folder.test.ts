@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
 import { jobSpec } from '../../cli/job-spec.ts'
-import { earlierRun, RunFolder } from '../../cli/run-folder.ts'
+import { earlierRun, RunFolder, readConfig } from '../../cli/run-folder.ts'
 import { NotFoundError, systemClock } from '../../common/index.ts'
 import { type FakeFile, FakeNode, goodFiles, goodRun } from './fake-node.ts'
 
@@ -221,4 +221,14 @@ t.test('the newest complete checkpoint is the one to resume from', async t => {
     if (complete) writeFileSync(join(path, 'checkpoints', name, 'manifest.json'), '{}')
   }
   t.match(earlierRun(path), { checkpoint: join(path, 'checkpoints', '000100'), config: { job: 'job-1', spec } })
+})
+
+t.test('a run folder without a version is read, and one of a newer version is refused', async t => {
+  const out = base(t)
+  const read = (formatVersion?: number) => {
+    writeFileSync(join(out, 'config.json'), JSON.stringify({ formatVersion, job: 'job-1', spec }))
+    return readConfig(out)
+  }
+  t.match(read(), { job: 'job-1' })
+  t.throws(() => read(2), { exitCode: 2, message: /config\.json has format version 2/ })
 })

@@ -49,3 +49,22 @@ t.test('a process that cannot be started again is started later, and whoever wai
   full = false
   await until(() => children.length === 2, 'another start')
 })
+
+t.test('the reason for the end of a process is never an ordinary log line', async t => {
+  const reasonOf = async (output: string, code: number | null, signal: string | null) => {
+    const child = Object.assign(new EventEmitter(), { stderr: new EventEmitter(), kill() {} })
+    const exited = Promise.withResolvers<string>()
+    const start = () => ({ child, port: { send() {}, listen() {} } })
+    const init = { start, actor: 'a', key: 'k', argument: () => null, clock: systemClock, logger: silentLogger, onExit: exited.resolve }
+    const host = new ProcessHost(init as unknown as ProcessHostInit)
+    child.stderr.emit('data', `${output}\ninfo exchanges by shm\nwarn a transfer had an error\n`)
+    child.emit('close', code, signal)
+    await host.stop()
+    return (await exited.promise).replace('the process of a/k ended ', '')
+  }
+  t.match(await reasonOf('error an old one', null, 'SIGKILL'), /^\(SIGKILL\): it was killed from outside/)
+  t.equal(await reasonOf('error an old one', null, 'SIGSEGV'), '(SIGSEGV)')
+  t.equal(await reasonOf('FATAL ERROR: heap out of memory', null, 'SIGABRT'), '(SIGABRT): FATAL ERROR: heap out of memory')
+  t.equal(await reasonOf('TypeError: no\n    at onError (a.ts:1:1)\nNode.js v26', 1, null), '(exit code 1): TypeError: no')
+  t.equal(await reasonOf('', 1, null), '(exit code 1)')
+})

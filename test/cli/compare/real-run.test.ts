@@ -1,6 +1,7 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { divergenceMessage } from '../../../actors/training/failure-message.ts'
 import type { JobEvent } from '../../../actors/training/service-types.ts'
 import { evaluatorOf } from '../../../actors/training/simulation/index.ts'
 import { realRun } from '../../../cli/compare/real-run.ts'
@@ -81,6 +82,12 @@ t.test('a real run diverges as a simulated one does: by a loss twenty times the 
   t.same(await diverged(2, 39, 2), [false, 2])
   t.same(await diverged(2, 41, 2), [true, undefined])
   t.same(await diverged(2, Number.NaN, 2), [true, undefined])
+})
+
+t.test('a job that fails by diverging is a diverged run, and one that fails otherwise is an error', async t => {
+  const failing = (message: string) => run('allreduce', group(...members), step('t0', 1, 1), { ...done, state: 'failed', message })
+  t.match(await failing(divergenceMessage(2, 'the optimizer state holds NaN')), { result: { diverged: true, samples: 10 } })
+  t.match(await failing('the disk is full'), { error: /failed: the disk is full/ })
 })
 
 t.test('all contestants of a real comparison train on what the largest one has', async t => {

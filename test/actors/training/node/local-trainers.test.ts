@@ -16,14 +16,14 @@ t.test('a trainer that stands still has all the time it needs to hash its state;
       if (method === late && deadline < 60_000) throw new DeadlineError(`${method} takes a minute`)
       return method === 'frozen' ? { trainer: slot } : undefined
     }
-    const host = { ready: true, call, crash: () => crashed.push(slot) } as unknown as LocalTrainer['host']
+    const host = { ready: true, call, crash: (why: string) => crashed.push(`${slot}: ${why}`) } as unknown as LocalTrainer['host']
     job.trainers.set(slot, { slot, device: slot, trainer: slot, host })
   }
   add('large', 'frozen')
   add('stuck', 'freeze')
   const trainers = new LocalTrainers({ mesh: { peer: 'a' } } as ConstructorParameters<typeof LocalTrainers>[0])
   t.match(await trainers.freeze(job, 2), { trainers: [{ trainer: 'large' }] })
-  t.same(crashed, ['stuck'])
+  t.same(crashed, ['stuck: it hung and was killed: it did not answer within 1.5 s when its group changed'])
 })
 
 t.test('trainers listen where their node does, and announce its given hosts with ports of their own', async t => {
