@@ -1,22 +1,44 @@
 import type { Command } from 'commander'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
+import { plain } from '../terminal/format.ts'
+import { HostLookup } from '../terminal/hosts.ts'
+
+interface RecoverFlags {
+  node?: string
+  force: boolean
+}
 
 export function recoverCommand(context: Context): Command {
-  return nodeCommand('recover', 'let an actor go on that has lost the majority of the nodes which keep its state, for good')
-    .argument('<actor>', 'its address, name/key')
+  return nodeCommand('recover', 'continue a job or an actor that has permanently lost the majority of its voters')
+    .argument('<job|actor>', "a job's id, or an actor's address (name/key)")
     .option('--force', 'accept that changes which only the missing nodes held are lost', false)
-    .action(async (actor: string, { node, force }: { node?: string; force: boolean }) => {
-      const { client } = await context.node(node)
-      const { epoch, survivors, from, missing } = await client.recover(actor, { force })
-      const { output } = context
-      output.record({ type: 'recovered', actor, epoch, survivors, from: from ?? null, missing })
-      output.line(`${actor} goes on in epoch ${epoch} with the copies of ${survivors.map(s => s.peer).join(', ')}`)
-      output.warn(
-        from === undefined
-          ? `they hold nothing of ${actor}: all of its state is lost unless a missing node comes back`
-          : `what was acknowledged after change ${from.seq} of epoch ${from.epoch} is lost, if there was any: only ${missing.join(', ')} held it`
-      )
-      output.warn(`if one of them still runs ${actor} somewhere, there are two of it now: keep ${missing.join(', ')} off the mesh`)
-    })
+    .action((target: string, flags: RecoverFlags) => (target.includes('/') ? recoverActor : recoverJob)(context, target, flags))
+}
+
+async function recoverJob(context: Context, name: string, { node, force }: RecoverFlags): Promise<void> {
+  const { client } = await context.node(node, { job: name })
+  const { job, generation, epoch, missing } = await client.recoverJob(name, { force })
+  const { output } = context
+  const hosts = missing.map(({ host }) => plain(host)).join(', ')
+  output.record({ type: 'job-recovered', job, generation, epoch, missing: missing.map(({ peer }) => peer) })
+  output.line(`job ${job} no longer waits for ${hosts}; ${context.mesh} logs ${job} shows its progress`)
+  if (generation !== null) output.line('it continues from the trainers that are left, or else from the newest checkpoint on a live node')
+  output.warn(`a missing node may rejoin this mesh, but do not run it cut off from this mesh: it could train a second copy of the job`)
+}
+
+async function recoverActor(context: Context, actor: string, { node, force }: RecoverFlags): Promise<void> {
+  const { client } = await context.node(node)
+  const { epoch, survivors, from, missing } = await client.recover(actor, { force })
+  const { output } = context
+  output.record({ type: 'recovered', actor, epoch, survivors, from: from ?? null, missing })
+  const host = await new HostLookup(client).namesOf([...survivors.map(s => s.peer), ...missing])
+  const lost = missing.map(host).join(', ')
+  output.line(`${actor} goes on in epoch ${epoch} with the copies of ${survivors.map(s => host(s.peer)).join(', ')}`)
+  output.warn(
+    from === undefined
+      ? `they hold nothing of ${actor}: all of its state is lost unless a missing node comes back`
+      : `what was acknowledged after change ${from.seq} of epoch ${from.epoch} is lost, if there was any: only ${lost} held it`
+  )
+  output.warn(`if one of them still runs ${actor} somewhere, there are two of it now: keep ${lost} off the mesh`)
 }
