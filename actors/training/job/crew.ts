@@ -7,6 +7,7 @@ import type { Complaint, CrewProgress, CrewUsage, EnrolReply } from './definitio
 import { Figures } from './figures.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './listening.ts'
+import { probeTargets } from './partings.ts'
 import {
   type EnrolRequest,
   type GroupMember,
@@ -119,6 +120,8 @@ export class CrewDriver {
     this.#step({ type: 'enrolled', ...request })
     const s = this.#state
     this.#figures.hear(request, s.trainers)
+    const probe = probeTargets(s, request.member.slot)
+    if (probe !== undefined) return { probe }
     // A trainer that is further than the record known here was told of a decision: the register says which.
     if (s.synchronous && request.generation > (s.group?.generation ?? 0)) void this.#readRegister()
     if (s.synchronous) {

@@ -23,6 +23,7 @@ import type { FabricChoice } from '../service-types.ts'
 import type { BulkPorts } from '../trainer/bulk-ports.ts'
 import { Trainer, type TrainerNotice } from '../trainer/definition.ts'
 import { crewActor, nodeActor } from './behaviours.ts'
+import { warnOfBlackHoles } from './black-hole-warnings.ts'
 import { nodesSupporting, readJobRecord, supports } from './compatibility.ts'
 import { Endings, ended } from './endings.ts'
 import { bidFarewell, isFarewell } from './farewell.ts'
@@ -121,6 +122,7 @@ export class NodeAgent {
     mesh.agreement.registerSeries(GENERATIONS)
     this.#offs.push(
       mesh.agreement.registerReporter(GENERATIONS, key => this.#report(key)),
+      warnOfBlackHoles(mesh, () => this.#jobs.values()),
       forgetStrays(mesh.agreement, id => this.#jobs.has(id), systemClock),
       mesh.agreement.onDecided((key, decision) => this.#decided(key, decision.value)),
       mesh.records.on('job', record => isFarewell(mesh, record) || this.#learnJob(record.key, record.payload)),

@@ -23,13 +23,18 @@ const running: GroupRecord = {
 }
 
 function atStep(node: string, step: number): [string, VoterReport] {
-  return [node, { trainers: [{ trainer: `t-${node}`, generation: 4, initialised: true, hash: 'x', progress: { step, epoch: 0, position: 0 } }] }]
+  return [
+    node,
+    { trainers: [{ trainer: `t-${node}`, generation: 4, initialised: true, hash: 'x', progress: { step, epoch: 0, position: 0 } }] }
+  ]
 }
 
 /** Composes a record and passes it through the codec, which refuses what other nodes could not read. */
 function change(overrides: Partial<VoterChange>): GroupRecord {
   const defaults = { job: jobOf(), latest: running, staying: ['b'], reports: new Map(), forced: false, reason: '' }
-  return groupRecord.decode(groupRecord.encode(composeVoterChange({ ...defaults, start: { step: 0, epoch: 0, position: 0 }, ...overrides })))
+  return groupRecord.decode(
+    groupRecord.encode(composeVoterChange({ ...defaults, start: { step: 0, epoch: 0, position: 0 }, ...overrides }))
+  )
 }
 
 t.test('the trainers that stay continue from their own step, and the stopping node no longer votes', async t => {
