@@ -4,6 +4,7 @@ import { MalformedError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { type CallOptions, isFinal, type JobEvent } from '../service-types.ts'
 import type { NodeAgent } from './agent.ts'
+import { EventFilter, type ReceivedEvent } from './event-filter.ts'
 import type { JournalEntry } from './journal.ts'
 import type { LocalJob } from './local-job.ts'
 import { parseToldEvent } from './told-event.ts'
@@ -29,22 +30,31 @@ export function serveFollow(mesh: Mesh, agent: NodeAgent): () => void {
   })
 }
 
+type Received = JournalEntry & ReceivedEvent
+
 interface Source {
-  past: JournalEntry[] | undefined
+  node: string
+  past: Received[] | undefined
+  /** Whether the node has sent all of its history, so that its entries now arrive as they happen. */
+  live: boolean
   ended: boolean
   /** Number of the last entry taken, and the latest time of any: a node that comes back is read from its start again. */
   last: { n: number; time: number }
 }
 
-/** Merges what every node reports of a job: the past by time, then as it comes, and the job's end last, whoever's clock is ahead. */
+/**
+ * Merges the events that all nodes recorded for a job: first the history, ordered by time, and then new events as they arrive. Repeats are
+ * dropped (see {@link EventFilter}), and the job's final state comes last even if some node's clock is ahead.
+ */
 export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & { live?: boolean }): AsyncGenerator<JobEvent> {
   const live = options.live ?? true
   const stop = new AbortController()
   const signal = options.signal === undefined ? stop.signal : AbortSignal.any([options.signal, stop.signal])
   const sources = new Map<string, Source>()
   /** The newest first: it is taken from the end, since many are slow to shift. */
-  let past: JournalEntry[] = []
-  const queue: JobEvent[] = []
+  let past: Received[] = []
+  const queue: Received[] = []
+  const filter = new EventFilter()
   /** Lets the sources go on that are ahead of the reader. */
   const blocked = new Set<() => void>()
   const release = () => {
@@ -59,8 +69,9 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
     // After a power cut a node may count on from an older number.
     if (entry.n <= source.last.n && entry.time <= source.last.time) return
     source.last = { n: entry.n, time: Math.max(entry.time, source.last.time) }
-    if (!merged) source.past?.push(entry)
-    else queue.push(entry.event)
+    const received = { ...entry, node: source.node, live: source.live }
+    if (!merged) source.past?.push(received)
+    else queue.push(received)
     wake()
   }
   const waiting = new Set<Source>()
@@ -74,14 +85,17 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
   }
   const open = (peer: string) => {
     const before = sources.get(peer)
-    const source: Source = { past: merged ? undefined : (before?.past ?? []), ended: false, last: before?.last ?? { n: 0, time: 0 } }
+    const last = before?.last ?? { n: 0, time: 0 }
+    const source: Source = { node: peer, past: merged ? undefined : (before?.past ?? []), live: false, ended: false, last }
     sources.set(peer, source)
     waiting.add(source)
     void (async () => {
       try {
         for await (const entry of entries(mesh, job, peer, live, signal)) {
-          if (entry === undefined) settle(source)
-          else take(source, entry)
+          if (entry === undefined) {
+            source.live = true
+            settle(source)
+          } else take(source, entry)
           // A slow reader holds up the nodes it reads from, not this one's memory.
           while (merged && queue.length >= MAX_WAITING && !signal.aborted) await new Promise<void>(resolve => blocked.add(resolve))
         }
@@ -110,11 +124,12 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
   let heard = 0
   try {
     while (options.signal?.aborted !== true) {
-      const event = past.pop()?.event ?? queue.shift()
+      const received = past.pop() ?? queue.shift()
       if (queue.length < MAX_WAITING) release()
-      if (event !== undefined) {
+      if (received !== undefined) {
+        const { event } = received
         if (event.type === 'state' && isFinal(event.state)) end ??= event
-        else yield event
+        else yield* filter.accept(received)
         heard = performance.now()
         continue
       }
