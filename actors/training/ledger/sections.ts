@@ -1,4 +1,4 @@
-import { MalformedError } from '../../../common/index.ts'
+import { checkFormatVersion, MalformedError } from '../../../common/index.ts'
 import { Reader, Writer } from '../bytes.ts'
 import { commit, createLedger, type Ledger, type LedgerSpec, MAX_COMMITTERS, MAX_NAME } from './ledger.ts'
 
@@ -117,8 +117,8 @@ export function decodeLedger(job: string, bytes: Uint8Array): Ledger {
 }
 
 function readHead(reader: Reader): Omit<LedgerSpec, 'job'> {
-  const version = reader.byte()
-  if (version !== VERSION) throw new MalformedError(`a ledger of version ${version} is not known here; this one reads version ${VERSION}`)
+  const version = checkFormatVersion('the sample ledger', reader.byte(), VERSION)
+  if (version !== VERSION) throw new MalformedError(`the sample ledger has format version ${version}, which no release has written`)
   const [samples, rangeSize, epochs] = [1, 2, 3].map(() => reader.uint(Number.MAX_SAFE_INTEGER)) as [number, number, number]
   return { samples, rangeSize, epochs: Math.max(1, epochs) }
 }

@@ -1,7 +1,7 @@
 import { createReadStream } from 'node:fs'
 import { appendFile, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
-import { type Logger, silentLogger } from '../../../common/index.ts'
+import { checkFormatVersion, type Logger, silentLogger } from '../../../common/index.ts'
 import { makeFolder } from '../../../mesh/index.ts'
 import { type JobEvent, withFigures } from '../service-types.ts'
 
@@ -13,6 +13,8 @@ export interface JournalEntry {
   event: JobEvent
 }
 
+/** The format version of a line. Each line has its own, because several releases may have appended to one file. */
+const VERSION = 1
 /** Entries kept in memory; older ones are in the file alone. */
 const MAX_MEMORY = 20_000
 /** Of those, entries that stay in memory once no more are added. */
@@ -50,7 +52,7 @@ export class Journal {
     this.#loaded = this.#loaded.then(() => {
       const entry = { n: ++this.#count, time: Date.now(), event }
       this.#keep(entry)
-      this.#waiting += JSON.stringify(entry) + '\n'
+      this.#waiting += JSON.stringify({ version: VERSION, ...entry }) + '\n'
       this.#schedule()
       for (const listener of this.#listeners) listener()
     })
@@ -141,13 +143,25 @@ export class Journal {
   /** Entries of the file, from the first that begins behind `start`. Chunk by chunk, so that the node does other work in between. */
   async *#readFile(start = 0): AsyncGenerator<JournalEntry> {
     let rest = ''
+    let warned = false
     try {
       for await (const chunk of createReadStream(this.#path, { start, encoding: 'utf8' })) {
         const lines = (rest + chunk).split('\n')
         rest = lines.pop()!
         for (const line of lines) {
-          const entry = parsed(line)
-          if (entry !== undefined) yield entry
+          const stored = parsed(line)
+          if (stored === undefined) continue
+          const { version, n, time } = stored
+          let event: JobEvent
+          try {
+            checkFormatVersion(`an event in ${this.#path}`, version, VERSION)
+            event = withFigures(stored.event)
+          } catch (error) {
+            // The entry keeps its number, so that new entries do not reuse it, and the reader learns that something is missing.
+            event = { type: 'log', level: warned ? 'debug' : 'warn', message: (error as Error).message, node: '' }
+            warned = true
+          }
+          yield { n, time, event }
         }
       }
     } catch (error) {
@@ -179,11 +193,11 @@ export class Journal {
 }
 
 /** Undefined for a line that was cut short, and for an empty one. */
-function parsed(line: string): JournalEntry | undefined {
+function parsed(line: string): (JournalEntry & { version?: unknown }) | undefined {
   if (line === '') return undefined
   try {
-    const entry: JournalEntry = JSON.parse(line)
-    return { ...entry, event: withFigures(entry.event) }
+    const entry = JSON.parse(line)
+    return Number.isSafeInteger(entry.n) ? entry : undefined
   } catch {
     return undefined
   }

@@ -168,3 +168,9 @@ t.test('specifications that make no sense are refused by name', async t => {
   t.throws(() => commit(createLedger(spec), 0, 10, 'a'), RangeError)
   t.throws(() => commit(createLedger(spec), 0, 1, ''), { name: 'MalformedError' })
 })
+
+t.test('a ledger of a newer format version is refused', async t => {
+  const bytes = encodeLedger(createLedger(spec))
+  bytes[0] = 99
+  t.throws(() => mergeLedger(createLedger(spec), bytes), { name: 'MalformedError', message: /format version 99.*upgrade gradmesh/ })
+})

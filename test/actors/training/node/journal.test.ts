@@ -35,6 +35,22 @@ t.test('a reader gets the past, the mark where it ends, then what comes, in orde
   )
 })
 
+t.test('a line without a version is read, and lines of a newer version are reported once and keep their numbers', async t => {
+  const path = join(folder, 'versions.jsonl')
+  const lines = [undefined, 2, 2].map((version, i) => JSON.stringify({ version, n: i + 1, time: i, event: event(i) }))
+  await appendFile(path, `${lines.join('\n')}\n`)
+  const journal = new Journal(path)
+  journal.add(event(3))
+  const entries: JournalEntry[] = []
+  for await (const entry of journal.read({ live: false })) if (entry !== undefined) entries.push(entry)
+  t.match(entries, [
+    { n: 1, event: event(0) },
+    { n: 2, event: { type: 'log', level: 'warn', message: /format version 2.*upgrade gradmesh/ } },
+    { n: 3, event: { type: 'log', level: 'debug' } },
+    { n: 4, event: event(3) }
+  ])
+})
+
 t.test('a journal goes on after a restart, also behind a line that a crash cut short', async t => {
   const path = join(folder, 'b.jsonl')
   const before = new Journal(path)
