@@ -87,20 +87,31 @@ export interface Said {
   tails: readonly Float32Array[]
   /** Which float of a tail says how many samples its vector comes of. */
   samples: number
+  /** The number of floats at the end of a tail that count samples. @default 0 */
+  counts?: number
 }
+
+/** A float32 holds every whole number up to this one. */
+const MAX_COUNT = 2 ** 24
 
 /**
  * Makes one vector and one tail of what ranks say, any of whom may lie about either.
  *
  * Only ranks that had samples have a vote: the zeros of one that had none are no opinion. The tail is as many times the votes' median as there are
- * votes: where ranks trained equally many samples, that is the sum of the honest ones.
+ * votes: where ranks trained equally many samples, that is the sum of the honest ones. Sample counts are only reported and never move the
+ * model, so they are summed exactly; a value that cannot be a count is ignored.
  *
  * @param into - the result, which holds that of the step before; stays where nobody has a vote
- * @param tail - zeros where nobody has a vote
+ * @param tail - zeros, except for the counts, if no rank has a vote
  */
-export function aggregate(rule: Aggregation, { vectors, tails, samples }: Said, into: Float32Array, tail: Float32Array): void {
+export function aggregate(rule: Aggregation, { vectors, tails, samples, counts = 0 }: Said, into: Float32Array, tail: Float32Array): void {
   const votes = [...tails.keys()].filter(r => tails[r]![samples]! > 0 && Number.isFinite(tails[r]![samples]!))
   tail.fill(0)
+  const figures = tail.subarray(0, tail.length - counts)
+  for (const own of tails) {
+    for (let i = figures.length; i < tail.length; i++)
+      if (Number.isInteger(own[i]) && own[i]! >= 0 && own[i]! <= MAX_COUNT) tail[i]! += own[i]!
+  }
   if (votes.length === 0) return
   rule.combine(
     votes.map(r => vectors[r]!),
@@ -108,9 +119,9 @@ export function aggregate(rule: Aggregation, { vectors, tails, samples }: Said, 
   )
   median.combine(
     votes.map(r => tails[r]!),
-    tail
+    figures
   )
-  for (let i = 0; i < tail.length; i++) tail[i]! *= votes.length
+  for (let i = 0; i < figures.length; i++) figures[i]! *= votes.length
 }
 
 /**

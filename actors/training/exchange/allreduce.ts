@@ -34,6 +34,8 @@ export interface AllreduceState {
 
 /** Each stage is a session of its own; more have nothing left to overlap. */
 const MAX_STAGES = 16
+/** The index of the sample count in the tail, after the loss, its denominator and the correct predictions. */
+const SAMPLE_COUNT = 3
 
 /**
  * Synchronous SGD: every step, the gradients and the tail behind them are summed over all ranks in an order that depends on the group
@@ -146,6 +148,7 @@ function begin(state: AllreduceState, group: Group, step: number, effects: Strat
       ...init,
       ...coded(group),
       samples: (group.statistics ?? 0) + 1,
+      counts: Math.max(0, group.tail - SAMPLE_COUNT),
       outgoing: 0,
       state: 0,
       brokenOff: state.brokenOff,

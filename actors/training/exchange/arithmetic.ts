@@ -105,7 +105,7 @@ export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
       const tail = view(arenas, effect.tail)
       const tails = parts(view(arenas, effect.tails), tail.length)
       const vectors = tails.map((_, r) => from.subarray(r * into.length, (r + 1) * into.length))
-      aggregate(aggregationNamed(effect.rule), { vectors, tails, samples: effect.samples }, into, tail)
+      aggregate(aggregationNamed(effect.rule), { vectors, tails, samples: effect.samples, counts: effect.counts ?? 0 }, into, tail)
       return
     }
   }

@@ -73,7 +73,8 @@ export function gather(summing: Summing, init: SummationInit, first: number, eff
       else out.push({ type: 'copy', into: part(said, from * tail, tail), from: its })
     }
     if (rule !== undefined) {
-      out.push({ type: 'aggregate', rule, from: vectors, into: result, tails: said, tail: tails, samples: init.samples })
+      const layout = { samples: init.samples, counts: init.counts ?? 0 }
+      out.push({ type: 'aggregate', rule, from: vectors, into: result, tails: said, tail: tails, ...layout })
       out.push({ type: 'multiply', into: array, from: result, by: samples })
     } else if (momentum > 0) {
       out.push({ type: 'combine', into: array, from: array, alpha: 0, beta: 1 / world })

@@ -48,6 +48,8 @@ export interface RoundsState<O> {
   committed: number
   /** Samples trained here since then. */
   samples: number
+  /** The batch size of each local step since then. It is undefined if the group does not send counts. */
+  counts?: number[] | undefined
   rate: number
   last: boolean
   ranks: number
@@ -62,6 +64,8 @@ export interface RoundsState<O> {
  *
  * - Sent: once a round, what the allreduce of `size` floats and one more sends. The last float is the rank's samples, so that the
  *   mean is Σ n_r·Δ_r / Σ n_r and a rank that had nothing to train moves nobody. With a codec or an aggregation: what those send of n_r·Δ_r.
+ *   With {@link Group.counts}, `h` more floats follow: the batch size of each local step. A round may span several epochs, and their sum
+ *   says how many samples it applied in each.
  * - State: the anchor, and the outer momentum where there is one, in arena `state`: equal on all ranks, and part of a checkpoint.
  *   The local optimizers' state stays with its rank, unless it is averaged too.
  * - A death, a leave or a join freezes the generation: local steps since the last commit are undone and their samples trained anew in
@@ -69,10 +73,13 @@ export interface RoundsState<O> {
  */
 export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
   const averages = (state: RoundsState<O>) => outer.averagesOptimizer?.(state.options) ?? false
-  /** What is summed: what moved, and behind it what travels as it is: running statistics, the optimizer's state, the samples. */
-  const parts = (state: RoundsState<O>, { size, optimizer, statistics = 0 }: Pick<Group, 'size' | 'optimizer' | 'statistics'>) => ({
+  /** What is summed: what moved, and behind it what travels as it is: running statistics, the optimizer's state, the samples, the counts. */
+  const parts = (
+    state: RoundsState<O>,
+    { size, optimizer, statistics = 0, counts }: Pick<Group, 'size' | 'optimizer' | 'statistics' | 'counts'>
+  ) => ({
     size: size - statistics,
-    tail: statistics + (averages(state) ? optimizer : 0) + 1
+    tail: statistics + (averages(state) ? optimizer : 0) + 1 + (counts ? state.h : 0)
   })
 
   function begin(state: RoundsState<O>, group: Group, step: number, effects: StrategyEffect[]): void {
@@ -87,12 +94,14 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       statistics: group.statistics ?? 0,
       ranks: trainers.length
     })
-    Object.assign(state, { step, committed: step, samples: 0, last: false })
+    Object.assign(state, { step, committed: step, samples: 0, counts: group.counts ? [] : undefined, last: false })
     effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) })
     const { size, tail } = parts(state, group)
     const init = { key: `r${group.generation}`, trainers, nodes: group.members, rank: group.rank, arena: 'outgoing' as const, size, tail }
+    const counts = group.counts ? state.h : 0
     const own = {
-      samples: tail - 1,
+      samples: tail - counts - 1,
+      counts,
       outgoing: size + tail,
       state: group.size * (outer.momentum ? 2 : 1),
       matrices: group.matrices,
@@ -103,7 +112,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
   }
 
-  /** outgoing ← [n·(parameters − anchor), n·optimizer, n] */
+  /** outgoing ← [n·(parameters − anchor), n·optimizer, n, counts] */
   function offer(state: RoundsState<O>, sum: Summation, effects: StrategyEffect[]): void {
     const moved: Range = { arena: 'outgoing', offset: 0, length: state.size }
     const samples = samplesOf(state)
@@ -114,12 +123,23 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     if (averages(state)) effects.push({ type: 'copy', into: optimizerPart(state), from: optimizerOf(state) })
     const whole: Range = { arena: 'outgoing', offset: 0, length: samples.offset }
     effects.push({ type: 'fill', into: samples, value: state.samples }, { type: 'multiply', into: whole, from: whole, by: samples })
+    const counts = countsOf(state)
+    if (counts !== undefined) {
+      // The last round of a run may be short.
+      effects.push({ type: 'fill', into: counts, value: 0 })
+      for (const [i, value] of state.counts!.entries())
+        effects.push({ type: 'fill', into: { ...counts, offset: counts.offset + i, length: 1 }, value })
+    }
     sum.contribute(effects, state.samples)
     progress(state, sum, effects)
   }
 
   function samplesOf(state: RoundsState<O>): Range {
     return { arena: 'outgoing', offset: state.size + (averages(state) ? state.optimizer : 0), length: 1 }
+  }
+
+  function countsOf(state: RoundsState<O>): Range | undefined {
+    return state.counts && { arena: 'outgoing', offset: samplesOf(state).offset + 1, length: state.h }
   }
 
   function progress(state: RoundsState<O>, sum: Summation, effects: StrategyEffect[]): void {
@@ -146,6 +166,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) }, { type: 'commit', step: state.step })
       state.committed = state.step
       state.samples = 0
+      state.counts &&= []
     }
     if (sum.over()) {
       sum.next(effects)
@@ -157,6 +178,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     name: outer.name,
     synchronous: true,
     rounds: true,
+    counts: countsOf,
 
     create(options) {
       onlyKnown(outer.name, options, ['h', ...summingOptions, ...outer.known])
@@ -209,6 +231,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       } else if (event.type === 'gradients' && event.generation === state.generation && event.step === state.step + 1 && !sum.ready()) {
         state.step++
         state.samples += event.samples
+        state.counts?.push(event.count ?? event.samples)
         state.rate = event.rate
         state.last = event.last ?? false
         effects.push({ type: 'apply', step: state.step })

@@ -66,6 +66,8 @@ export interface Group {
   buckets?: readonly number[]
   /** Tensors of two dimensions or more among the parameters, for codecs that look at them as matrices. @default none */
   matrices?: readonly Matrix[]
+  /** Whether a strategy with `rounds` sums the `count` of each local step along with the round. Equal on all ranks. @default false */
+  counts?: boolean
 }
 
 /**
@@ -74,7 +76,8 @@ export interface Group {
  * - `group`: a (new) generation starts after `step` applied steps; every earlier transfer, computation and timer is void
  * - `gradients`: what the effect `compute` with the same generation and step asked for lies in arena `gradients`. `samples` is the
  *   loss's own denominator here, which may be 0; `rate` the learning rate that `apply` will use; `last` says that the epochs end with
- *   this step (synchronous jobs, equal on all ranks); `sharers` how many ranks have samples in it (where a strategy has `backups`)
+ *   this step (synchronous jobs, equal on all ranks); `sharers` how many ranks have samples in it (where a strategy has `backups`).
+ *   `count` is the number of samples in the batch, if that differs from `samples`, as it does when a sample has many labels or none
  * - `ready`: of what `compute` asked for, the floats from `from` on lie in arena `gradients`, the tail included; the bucket before
  *   them is being computed. `gradients` follows in any case (synchronous jobs whose strategy asks for stages)
  * - `idle`: there is nothing to train now; the computation stays asked for, and asking again is answered by `idle` again or by its
@@ -92,7 +95,7 @@ export interface Group {
  */
 export type StrategyEvent =
   | { type: 'group'; group: Group; step: number }
-  | { type: 'gradients'; generation: number; step: number; samples: number; rate: number; last?: boolean; sharers?: number }
+  | { type: 'gradients'; generation: number; step: number; samples: number; count?: number; rate: number; last?: boolean; sharers?: number }
   | { type: 'ready'; generation: number; step: number; from: number }
   | { type: 'idle'; generation: number; step: number }
   | { type: 'landed'; id: string }
@@ -134,7 +137,8 @@ export type StrategyEvent =
  * - `matmul`: into = keep·into + scale·op(a)·op(b) of matrices that lie row by row (keep 0, scale 1 where absent); `orthonormalise`: the columns of
  *   `into`; `fill-empty`: standard normal numbers in columns of zeros
  * - `aggregate`: `from` holds vectors as long as `into`, one behind the other, and `tails` as many tails as long as `tail`, whose float `samples`
- *   says how many samples the vector comes of. The rule makes one of the vectors, and their median one of the tails (aggregation.ts)
+ *   says how many samples the vector comes of. The rule makes one of the vectors, and their median one of the tails (aggregation.ts).
+ *   The last `counts` floats of the tails are sample counts, which are summed instead
  * - `apply`: the optimizer applies arena `gradients` (scaled by 1 / the tail's denominator) to arena `parameters`, at `scale` times
  *   the rate (1 where absent; 0: not at all, since the gradients went elsewhere); now `step` steps are applied here. `from` stands in the
  *   place of arena `gradients`, which may be written meanwhile; `ranks` are those whose gradients it holds (where a strategy has `backups`)
@@ -185,7 +189,7 @@ export type StrategyEffect =
     }
   | { type: 'orthonormalise'; into: Range; rows: number; columns: number }
   | { type: 'fill-empty'; into: Range; rows: number; columns: number; seed: number }
-  | { type: 'aggregate'; rule: string; from: Range; into: Range; tails: Range; tail: Range; samples: number }
+  | { type: 'aggregate'; rule: string; from: Range; into: Range; tails: Range; tail: Range; samples: number; counts?: number }
   | { type: 'apply'; step: number; scale?: number; from?: Range; ranks?: readonly number[] }
   | { type: 'commit'; step: number }
   | { type: 'compute'; generation: number; step: number }
@@ -201,6 +205,9 @@ export interface ArenaSizes {
   landing: number
   state: number
 }
+
+/** The format version of what a checkpoint holds for a strategy: the result of {@link ExchangeStrategy.checkpoint} and arena `state`. */
+export const STRATEGY_STATE_VERSION = 1
 
 /** Options of a strategy as the job's specification holds them. */
 export type StrategyOptions = Record<string, unknown>
@@ -228,7 +235,7 @@ export interface ExchangeStrategy<S = unknown> {
   /** What the driver allocates before it gives the `group` event. */
   arenas(
     state: S,
-    group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'lanes' | 'matrices'>
+    group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'lanes' | 'matrices' | 'counts'>
   ): ArenaSizes
   /** Whether it sums arena `gradients` where ranks share memory: then the driver finds out which ones do. @default it does not */
   sums?(state: S): boolean
@@ -244,6 +251,11 @@ export interface ExchangeStrategy<S = unknown> {
    * samples that were left out are trained again. @default 0
    */
   backups?(state: S): number
+  /**
+   * For a strategy with `rounds`: the range that holds, during a `commit`, the samples of each step of the round, summed over all ranks.
+   * It is undefined unless the group has {@link Group.counts}.
+   */
+  counts?(state: S): Range | undefined
   /** Asynchronous only: how many trainers' gradients one update of the model is made of, where so many take part. @default 1 */
   gathers?(state: S, trainers: number): number
   step(state: S, event: StrategyEvent, env: Env): StrategyEffect[]

@@ -66,6 +66,8 @@ export interface SummationInit {
   tail: number
   /** Which float of the tail holds what a rank's update was multiplied by: its samples. */
   samples: number
+  /** The number of floats at the end of the tail that count samples. They are summed even under a robust rule. @default 0 */
+  counts?: number
   /** First floats of arenas `outgoing` and `state` that are the summation's; it needs {@link summationSizes} from there. */
   outgoing: number
   state: number

@@ -1,5 +1,5 @@
 import { AbortedError, pause } from '../../../common/index.ts'
-import { strategyNamed } from '../exchange/index.ts'
+import { STRATEGY_STATE_VERSION, strategyNamed } from '../exchange/index.ts'
 import { evaluatorOf } from '../job/group.ts'
 import { type Progress, samplesAStep, samplesOf } from '../job/records.ts'
 import { committedSamples, encodeLedger, figures, type Ledger } from '../ledger/index.ts'
@@ -21,6 +21,8 @@ const GENERATION = 1
 const CONNECT_PATIENCE = 10_000
 /** What is on its way when the epochs are over is waited for so long, ms. */
 const DRAIN_PATIENCE = 3000
+/** How long a trainer that leaves may take to finish its range. The rest of the time that its node allows is needed for the handover. */
+const FINISH_RANGE_TIMEOUT_MS = 5000
 
 interface Range {
   epoch: number
@@ -51,6 +53,7 @@ export class AsynchronousSession {
   #stepped = 0
   #staleness: number | undefined
   #started = false
+  #leaving = false
   #borders: Borders | undefined
   #final: { round: number; weights: Map<string, (weight: number) => void> } | undefined
 
@@ -102,6 +105,16 @@ export class AsynchronousSession {
   /** Whether it has parameters of the job: a newcomer has none before a neighbour gave it some. */
   get holdsState(): boolean {
     return this.#started && this.#init.run.initialised
+  }
+
+  /** Whether this trainer is computing a step or assembling the final model. */
+  get busy(): boolean {
+    return this.#computing || this.#final !== undefined
+  }
+
+  /** The samples in all ranges that this trainer knows to be finished. */
+  get samples(): number {
+    return committedSamples(this.#ledger)
   }
 
   async begin(): Promise<void> {
@@ -156,10 +169,21 @@ export class AsynchronousSession {
     for (const peer of dead) this.#known.delete(peer)
     for (const [peer, address] of listed) this.#known.set(peer, address)
     if (dead.length > 0 || news) {
+      this.#warnOfLoss(dead)
       this.#init.peers.allow(this.#known.keys())
       this.#tellPeers(dead)
     }
     for (const address of listed.values()) this.#init.peers.dial(address, this.#ended.signal)
+  }
+
+  /** The ledger cannot know how far a lost trainer got, or which of its updates had reached the others, so the user is told. */
+  #warnOfLoss(dead: string[]): void {
+    const lost = dead.filter(trainer => this.#ledgerDriver.isBusy(trainer)).length
+    if (lost === 0 || !this.#evaluates()) return
+    this.#init.reporter.warn(
+      `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: up to ${lost * this.#ledger.spec.rangeSize} samples ` +
+        'may be applied twice, and samples whose updates had not reached another trainer count as committed but are not in the model'
+    )
   }
 
   channelChanged(peer: string, _connected: boolean): void {
@@ -169,7 +193,8 @@ export class AsynchronousSession {
   }
 
   message(from: string, message: TrainerMessage): void {
-    if (!this.#started) return
+    // After the end the ledger stays as it is, because a last checkpoint may have been written from it.
+    if (!this.#started || this.#ended.signal.aborted) return
     switch (message.type) {
       case 'strategy':
         this.#driver.event({ type: 'message', from, body: message.body })
@@ -198,15 +223,26 @@ export class AsynchronousSession {
       ...this.progress(),
       step: this.#steps.count(this.#init.run.progress.step),
       taken: this.#taken(),
-      strategy: { name: this.#init.run.job.spec.strategy, ...(this.#driver.checkpoint() as object) },
+      strategy: { name: this.#init.run.job.spec.strategy, version: STRATEGY_STATE_VERSION, ...(this.#driver.checkpoint() as object) },
       ledger: Buffer.from(encodeLedger(this.#ledger, true)).toString('base64')
     }
   }
 
-  /** Hands on what it alone holds, however long that takes. */
-  leave(): Promise<void> {
+  /**
+   * Finishes the current range and then hands over what only this trainer holds. Another trainer would start an unfinished range from
+   * its beginning, so its first samples would be applied twice.
+   */
+  async leave(): Promise<void> {
+    const { clock } = this.#init
+    const { signal } = this.#ended
+    this.#leaving = true
+    const deadline = clock.now() + FINISH_RANGE_TIMEOUT_MS
+    while (this.#range !== undefined && !signal.aborted && clock.now() < deadline) {
+      // The pause fails only when the session ends, which also ends the loop.
+      await pause(clock, 10, signal).catch(() => {})
+    }
     this.#ledgerDriver.event({ type: 'leave' })
-    return this.#driver.settle('leave', this.#ended.signal)
+    await this.#driver.settle('leave', signal)
   }
 
   end(): void {
@@ -229,6 +265,7 @@ export class AsynchronousSession {
   #carryOut(effect: LedgerDecision): void {
     switch (effect.type) {
       case 'train':
+        if (this.#leaving) break
         this.#range = { epoch: effect.epoch, range: effect.range, next: effect.start, end: effect.end }
         if (this.#waitingStep !== undefined) this.#compute(this.#waitingStep)
         break
@@ -290,12 +327,12 @@ export class AsynchronousSession {
       rank: this.#alive().sort().indexOf(self),
       epoch: range?.epoch ?? 0,
       step: run.progress.step,
-      samples: committedSamples(this.#ledger),
+      samples: this.samples,
       loss: denominator > 0 ? lossSum / denominator : 0,
       trained: this.#batch,
       computeMs: this.#computeMs,
       exchangeMs: Math.max(0, now - this.#stepped - this.#computeMs),
-      bytesSent: [...this.#known.keys()].reduce((sum, p) => sum + (peers.channel(p)?.statistics.bytesSent ?? 0), 0),
+      bytesSent: peers.bytesSent([...this.#known.keys()]),
       last: this.#range === undefined || run.finished,
       ...(this.#staleness === undefined ? {} : { staleness: this.#staleness })
     })
@@ -308,8 +345,8 @@ export class AsynchronousSession {
   }
 
   #epochOver(epoch: number): void {
-    // The last one is dealt with by whoever finishes the run.
-    if (epoch === this.#ledger.spec.epochs - 1) return
+    // The trainer that finishes the run handles the last epoch. Epochs that ended before this trainer joined were handled by others.
+    if (epoch === this.#ledger.spec.epochs - 1 || this.#ledgerDriver.joining) return
     if (this.#evaluates()) this.#accounts.tell(epoch)
     this.#borders?.epochOver(epoch)
     this.#atBorder()
@@ -372,7 +409,7 @@ export class AsynchronousSession {
       const evaluation = await reporter.evaluate(model.mean, signal)
       const { epochs } = this.#ledger.spec
       reporter.evaluation(epochs - 1, run.progress.step, evaluation, lower(worst, evaluation.accuracy))
-      await reporter.finish(model.mean, evaluation, epochs * run.dataset.train.count)
+      await reporter.finish(model.mean, evaluation, this.samples)
       return
     }
   }

@@ -36,6 +36,16 @@ export class LedgerDriver {
     this.#timers = new Timers(init.clock, id => this.event({ type: 'timer', id }))
   }
 
+  /** Whether this trainer is still learning what the others trained before it joined. */
+  get joining(): boolean {
+    return this.#state.phase === 'joining'
+  }
+
+  /** Whether another trainer was working on a range when it was last heard from. */
+  isBusy(trainer: string): boolean {
+    return (this.#state.claims.get(trainer)?.at.length ?? 0) > 0
+  }
+
   event(event: LedgerEvent): void {
     const { clock, random } = this.#init
     for (const effect of ledgerStep(this.#state, event, { now: clock.now(), random })) this.#carryOut(effect)

@@ -1,7 +1,7 @@
 import { AbortedError, type Clock, type Logger, type Rng } from '../../../common/index.ts'
-import { type ExchangeStrategy, matricesOf, strategyNamed } from '../exchange/index.ts'
+import { type ExchangeStrategy, matricesOf, strategyNamed, view } from '../exchange/index.ts'
 import { evaluatorOf } from '../job/group.ts'
-import { type GroupMember, type GroupRecord, type Progress, samplesOf } from '../job/records.ts'
+import { type GroupMember, type GroupRecord, parseProgress, samplesOf } from '../job/records.ts'
 import { bytesOf, resizeArenas, TAIL } from './arenas.ts'
 import { dueAt, scoredEpoch } from './borders.ts'
 import { CommittedState, type StateArenas } from './committed-state.ts'
@@ -13,6 +13,7 @@ import type { Peers } from './peers.ts'
 import type { Reporter } from './reporter.ts'
 import type { RoundCountsProbe } from './round-counts.ts'
 import type { TrainingRun } from './run.ts'
+import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import { extraOf } from './saved-run.ts'
 import { toldOfSums } from './shared-sums.ts'
 import { type Share, Shares } from './shares.ts'
@@ -58,7 +59,8 @@ export class SynchronousSession {
   #sums: NativeSums | undefined
   readonly #wanting = new Set<string>()
   readonly #given = new Set<string>()
-  readonly #evaluates: boolean
+  /** The trainer that reports epochs, evaluates the model and writes checkpoints. */
+  readonly #evaluator: string
   readonly #shares: Shares
   /** Ranks that a step may leave out, so that steps are applied while this one computes. */
   readonly #backups: number
@@ -67,8 +69,17 @@ export class SynchronousSession {
   readonly #times: StepTimes
   #serving = false
   readonly #rounds: boolean
-  /** Whether the tail behind what is applied is the sum over all ranks. */
-  readonly #tells: boolean
+  /** Whether the strategy's allreduce can run in the native layer. */
+  readonly #sumsNatively: boolean
+  readonly #counter: SampleCounter
+  /** Whether the ranks send their sample counts with each averaging round. */
+  #roundCounts = false
+  /** Whether the job was warned that they cannot. */
+  #warned = false
+  /** The epochs of the last commit that finished any, and the trainer that had to report them. */
+  #lastEpochs: { epochs: EpochCount[]; reporter: string } | undefined
+  /** The last epoch that has ended since the previous step boundary. */
+  #epochOver: number | undefined
   readonly #committed: CommittedState
   /** Step of the last border that was dealt with. */
   #border: number | undefined
@@ -77,13 +88,14 @@ export class SynchronousSession {
   constructor(init: SessionInit, group: GroupRecord, before?: SynchronousSession) {
     this.#init = init
     this.group = group
-    if (before !== undefined) before.#sums?.close()
+    if (before !== undefined) {
+      before.#sums?.close()
+      this.#lastEpochs = before.#lastEpochs
+      this.#warned = before.#warned
+    }
     this.#rank = group.members.findIndex(m => m.trainer === init.self)
-    this.#evaluates =
-      evaluatorOf(
-        group.job,
-        group.members.map(m => m.trainer)
-      ) === init.self
+    const trainers = group.members.map(m => m.trainer)
+    this.#evaluator = evaluatorOf(group.job, trainers)!
     const strategy = strategyNamed(group.algorithm)
     const { arenas, job } = init.run
     this.#committed = new CommittedState(init.run)
@@ -92,8 +104,9 @@ export class SynchronousSession {
     this.#rounds = strategy.rounds ?? false
     this.#times = new StepTimes(init.clock, this.#rounds)
     this.#backups = strategy.backups?.(this.exchange) ?? 0
-    this.#tells = strategy.sums?.(this.exchange) ?? false
+    this.#sumsNatively = strategy.sums?.(this.exchange) ?? false
     const { count } = init.run.dataset.train
+    this.#counter = new SampleCounter(count)
     this.#shares = new Shares({ spec: job.spec, count, world: group.members.length, rank: this.#rank, backups: this.#backups })
     this.#driver = new ExchangeDriver(strategy, this.exchange, {
       clock: init.clock,
@@ -103,7 +116,7 @@ export class SynchronousSession {
       channel: trainer => init.peers.channel(trainer),
       compute: () => void this.#compute().catch(error => this.#failed(error)),
       apply: (_, scale, of) => this.#apply(scale, of),
-      commit: () => this.#committed.commit(),
+      commit: () => this.#commitRound(),
       sum: (...what) => this.#sums!.sum(...what),
       allreduce: (...what) => this.#sums!.allreduce(...what),
       onSend: () => this.#times.exchanges(),
@@ -118,6 +131,11 @@ export class SynchronousSession {
     return this.#ended.signal.aborted
   }
 
+  /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
+  get busy(): boolean {
+    return this.#driver.computing || this.#sums?.transferring === true
+  }
+
   /** The channel to a member closed: nothing of this generation can go on over it. */
   channelLost(peer: string): void {
     if (this.over || !this.#serving || !this.group.members.some(m => m.trainer === peer)) return
@@ -130,14 +148,13 @@ export class SynchronousSession {
     const others = this.group.members.filter(m => m.trainer !== self)
     peers.allow(others.map(m => m.trainer))
     await this.#connect(others)
+    if (this.#rounds) await this.#agreeOnCounts(others)
     await this.#prepareArenas()
     await this.#takeState()
     this.#ended.signal.throwIfAborted()
     const members = this.group.members.map(({ trainer, node }) => ({ trainer, node }))
     this.#serving = true
-    // The last generation may have ended within the border of an epoch: its accounts, score and checkpoint are due again.
-    const { epoch, position, counted = run.dataset.train.count } = run.progress
-    if (position === 0 && epoch > 0) this.#init.reporter.epochOver = { first: epoch - 1, epoch: epoch - 1, committed: counted }
+    this.#catchUp()
     if (this.#rounds) this.#committed.commit()
     for (const trainer of this.#wanting) this.#giveState(trainer)
     this.#driver.start(
@@ -153,10 +170,36 @@ export class SynchronousSession {
         statistics: run.training.state.total,
         matrices: matricesOf(run.training.layout.parameters),
         buckets: run.buckets,
+        counts: this.#roundCounts,
         ...this.#sums?.group
       },
       run.progress.step
     )
+  }
+
+  async #agreeOnCounts(others: readonly GroupMember[]): Promise<void> {
+    const { roundCounts, reporter } = this.#init
+    const trainers = others.map(m => m.trainer)
+    this.#roundCounts = (await roundCounts?.(trainers, this.#ended.signal)) ?? true
+    if (this.#roundCounts || this.#warned) return
+    this.#warned = true
+    reporter.warn('a trainer of release 0.1.0 cannot count samples, so this job reports the assigned samples instead; upgrade its node')
+  }
+
+  /** Repeats what the previous generation may have left undone at its last step. Whoever follows the job sees each event only once. */
+  #catchUp(): void {
+    const { run } = this.#init
+    const { from, checkpoint } = this.group.resume
+    const { step, epoch, position } = run.progress
+    if (from.length === 0 && checkpoint === undefined) {
+      // The job starts here. If it resumes an earlier run, that run has already saved and reported this step.
+      if (step > 0) this.#border = step
+      return
+    }
+    if (position === 0 && epoch > 0) this.#epochOver = epoch - 1
+    const last = this.#lastEpochs
+    if (last === undefined || from.length === 0 || from.includes(last.reporter)) return
+    this.#announce(last.epochs, from[0]!)
   }
 
   /** Waits for channels to all others. Whom it cannot reach it tells the job, which goes on without one of the two. */
@@ -181,7 +224,7 @@ export class SynchronousSession {
     this.#driver.freeze()
     this.#sums?.stop()
     this.#ended.abort(new AbortedError(`generation ${this.group.generation} has ended`))
-    if (this.#committed.rollBack()) this.#init.reporter.epochOver = undefined
+    this.#committed.rollBack()
     if (first) this.#init.peers.endGeneration(this.group.generation)
   }
 
@@ -191,7 +234,7 @@ export class SynchronousSession {
     const { generation, members } = this.group
     const { parameters, optimizer, gradients } = run.arenas
     const group = { size: parameters.length, tail: TAIL, optimizer: optimizer.length, members, rank: this.#rank }
-    if (this.#tells) {
+    if (this.#sumsNatively) {
       this.#sums = await joinNativeSums({
         ...{ generation, members, rank: this.#rank, array: gradients, allowed: this.#init.sharesMemory },
         ...{ clock, logger, fault, signal: this.#ended.signal },
@@ -208,7 +251,8 @@ export class SynchronousSession {
     }
     const statistics = run.training.state.total
     const matrices = matricesOf(run.training.layout.parameters)
-    resizeArenas(run.arenas, this.#strategy.arenas(this.exchange, { ...group, statistics, matrices, ...this.#sums?.group }))
+    const counts = this.#roundCounts
+    resizeArenas(run.arenas, this.#strategy.arenas(this.exchange, { ...group, statistics, matrices, counts, ...this.#sums?.group }))
   }
 
   message(from: string, message: TrainerMessage): void {
@@ -226,8 +270,8 @@ export class SynchronousSession {
     const { run, peers, self, logger } = this.#init
     const { resume } = this.group
     const { signal } = this.#ended
-    const { step, epoch, position, returned, counted } = resume
-    const progress = { step, epoch, position, ...(returned && { returned }), ...(counted !== undefined && { counted }) }
+    const { step } = resume
+    const progress = parseProgress(resume)!
     if (resume.from.length === 0) {
       // Nobody had a state: everybody begins from the checkpoint or the seed, which each of them has at hand.
       if (!run.initialised || run.progress.step !== step) await this.#init.reporter.initial(resume.checkpoint, signal)
@@ -322,6 +366,7 @@ export class SynchronousSession {
       generation,
       step,
       samples: outcome.denominator,
+      count: outcome.batch.count,
       rate: run.rate() * this.#scale(),
       last: run.isLast(following.epoch !== epoch),
       sharers
@@ -332,12 +377,16 @@ export class SynchronousSession {
     const { run, reporter, peers } = this.#init
     const { count } = run.dataset.train
     const before = run.progress
-    const { epoch, start, end } = this.#shares.next(before)
+    const { epoch } = before
     const { exchangeMs, aheadMs } = this.#times.exchanged()
     run.apply(this.#scale() * scale, gradients)
     const { lossSum, denominator, samples } = run.tail(gradients)
-    const counted = this.#tells ? this.#countedBefore(before) + samples : undefined
-    run.progress = { step: run.progress.step, ...this.#shares.after(before, ranks), ...(counted !== undefined && { counted }) }
+    run.progress = this.#counter.step(before, { step: run.progress.step, ...this.#shares.after(before, ranks) })
+    // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applied.
+    const epochs = this.#rounds ? [] : this.#count([samples])
+    const updateMs = this.#times.applied()
+    // A local step without samples has no loss to report.
+    if (this.#rounds && samples === 0) return
     const counts = ranks?.includes(this.#rank) ?? true
     reporter.applied({
       rank: this.#rank,
@@ -345,21 +394,50 @@ export class SynchronousSession {
       step: run.progress.step,
       samples: samplesOf(run.progress, count),
       loss: denominator > 0 ? lossSum / denominator : 0,
-      trained: counts ? end - start : 0,
+      trained: counts ? (this.#outcome?.batch.count ?? 0) : 0,
       computeMs: counts ? (this.#outcome?.computeMs ?? 0) : 0,
       exchangeMs: counts ? exchangeMs : 0,
-      updateMs: this.#times.applied(),
+      updateMs,
+      staleness: 0,
       aheadMs: this.#backups > 0 ? 0 : aheadMs,
       bytesSent: peers.bytesSent(this.group.members.map(m => m.trainer)),
       last: run.progress.epoch !== epoch || run.finished
     })
-    if (run.progress.epoch !== epoch) reporter.epochOver = { first: reporter.epochOver?.first ?? epoch, epoch, committed: counted ?? count }
+    this.#endEpochs(epochs)
   }
 
-  /** Samples counted in the epoch of the next step; where nobody counted them, those that were dealt out. */
-  #countedBefore(progress: Progress): number {
-    if (progress.position === 0) return 0
-    return progress.counted ?? samplesOf({ ...progress, epoch: 0 }, this.#init.run.dataset.train.count)
+  /** All ranks have averaged their local steps, so these can no longer be undone. */
+  #commitRound(): void {
+    const counts = this.#strategy.counts?.(this.exchange)
+    const epochs = this.#count(counts === undefined ? this.#counter.assigned() : view(this.#init.run.arenas, counts))
+    this.#committed.commit()
+    this.#endEpochs(epochs)
+  }
+
+  /** Adds the samples of each step since the last commit to the run's progress. Returns the epochs that these steps finished. */
+  #count(samples: ArrayLike<number>): EpochCount[] {
+    const { run } = this.#init
+    const { progress, epochs } = this.#counter.commit(run.progress, samples)
+    run.progress = progress
+    return epochs
+  }
+
+  #endEpochs(epochs: EpochCount[]): void {
+    if (epochs.length === 0) return
+    this.#epochOver = epochs.at(-1)!.epoch
+    this.#announce(epochs, this.#evaluator)
+  }
+
+  /** Reports finished epochs if this trainer is `by`. Every rank remembers them, in case that trainer fails first. */
+  #announce(epochs: EpochCount[], by: string): void {
+    const { run, reporter, self } = this.#init
+    this.#lastEpochs = { epochs, reporter: by }
+    if (by !== self) return
+    const { count } = run.dataset.train
+    for (const { epoch, samples } of epochs) {
+      reporter.epoch(epoch, Math.min(samples, count), Math.max(0, samples - count))
+      if (samples !== count) reporter.warn(`epoch ${epoch + 1} applied ${samples} samples, but the training set has ${count}`)
+    }
   }
 
   /** What is due between two steps: the end of an epoch, a checkpoint, the end of the run. */
@@ -371,12 +449,11 @@ export class SynchronousSession {
     const before = this.#border ?? step - 1
     this.#border = step
     const { finished } = run
-    const over = reporter.epochOver
-    reporter.epochOver = undefined
+    const over = this.#epochOver
+    this.#epochOver = undefined
     const { saved, scored } = dueAt(run.job.spec, before, step, over !== undefined)
-    if (!this.#evaluates) return
-    if (over !== undefined) for (let epoch = over.first; epoch <= over.epoch; epoch++) reporter.epoch(epoch, over.committed, 0)
-    const epoch = scoredEpoch(run.progress, over?.epoch)
+    if (this.#evaluator !== this.#init.self) return
+    const epoch = scoredEpoch(run.progress, over)
     // Steps go on meanwhile where they need not wait for this trainer.
     const parameters = this.#backups > 0 && scored ? run.arenas.parameters.slice() : run.arenas.parameters
     // First, since a model that trains may be too large to be scored.

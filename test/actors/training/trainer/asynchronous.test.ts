@@ -96,6 +96,8 @@ t.test('one that leaves is through when another has taken up what it held', asyn
   void session.leave().then(() => {
     left = true
   })
+  // Its first batch never ends, so it gives up on finishing the range.
+  await until(() => told.some(m => m.type === 'strategy'))
   const given = told.flatMap(m => (m.type === 'strategy' ? [decodeGossip(m.body)] : []))
   t.match(given, [{ type: 'offer', weight: 0.5 }])
   await new Promise(resolve => setImmediate(resolve))

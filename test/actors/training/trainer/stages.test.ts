@@ -25,6 +25,11 @@ interface Way {
   held?: boolean
   /** One trainer leaves the last sample of each of its shares out. */
   loses?: boolean
+  strategy?: string
+  /** The default is `{ stages }`. */
+  options?: JobRecord['spec']['strategyOptions']
+  /** Whether the other trainer is taken for one that can send counts with a round. */
+  counts?: boolean
 }
 
 interface Trained {
@@ -33,30 +38,35 @@ interface Trained {
   ahead: number[]
   /** Samples of the epoch, as it was told. */
   committed: number
+  /** The samples of the whole run, according to each trainer. */
+  totals: number[]
+  warnings: string[]
 }
 
 /** Trains the {@link STEPS} steps of an epoch in this process. */
-async function train(t: Test, { stages, sharesMemory, held = false, loses = false }: Way): Promise<Trained> {
+async function train(t: Test, way: Way): Promise<Trained> {
+  const { stages, sharesMemory, held = false, loses = false, strategy = 'allreduce', options = { stages }, counts = true } = way
   const pair = await createPair()
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
-  const spec = { ...defaults, data: `digits?train=${SAMPLES}&test=20`, trainers: 2, batch: BATCH, strategyOptions: { stages } }
+  const spec = { ...defaults, data: `digits?train=${SAMPLES}&test=20`, trainers: 2, batch: BATCH, strategy, strategyOptions: options }
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const trainers = [pair.a, pair.b].sort((a, b) => (a.peer < b.peer ? -1 : 1))
   const group: GroupRecord = {
-    ...{ job: job.job, generation: 1, algorithm: 'allreduce', founders: 2, voters: ['n'], forced: false, reason: '' },
+    ...{ job: job.job, generation: 1, algorithm: strategy, founders: 2, voters: ['n'], forced: false, reason: '' },
     members: trainers.map(({ peer, endpoint }, i) => ({ trainer: peer, node: `n${i}`, slot: '0', endpoints: endpoint.endpoints() })),
     resume: { step: 0, epoch: 0, position: 0, hash: '', from: [] }
   }
   const ahead: number[] = []
   const told: number[] = []
+  const warnings: string[] = []
   const ran = await Promise.all(
     trainers.map(async ({ peer: self, endpoint }) => {
       const run = await TrainingRun.open({ job, provider: 'cpu', threads: 1, folder: join(folder, self) })
       const done = Promise.withResolvers<void>()
       const onMessage = (from: string, message: any) => session.message(from, message)
       const peers = new Peers({ endpoint, self, logger: silentLogger, onMessage, onChange() {} })
-      if (loses && self === group.members[1]!.trainer) {
+      if (loses && (self === group.members[1]!.trainer || 'backup-workers' in options)) {
         const read = run.read.bind(run)
         run.read = (epoch, start, end) => read(epoch, start, end - 1)
       }
@@ -72,10 +82,11 @@ async function train(t: Test, { stages, sharesMemory, held = false, loses = fals
       }
       const reporter = {
         initial: async () => run.fromSeed(),
-        applied({ step, aheadMs }: AppliedStep) {
+        applied({ aheadMs }: AppliedStep) {
           ahead.push(aheadMs!)
-          if (step === STEPS) done.resolve()
+          if (run.finished) done.resolve()
         },
+        warn: (message: string) => warnings.push(message),
         failed: done.reject,
         epoch: (_: number, committed: number) => told.push(committed),
         evaluation() {},
@@ -86,6 +97,7 @@ async function train(t: Test, { stages, sharesMemory, held = false, loses = fals
       const init: SessionInit = {
         ...{ run, self, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
         fault: (_, error) => done.reject(error),
+        roundCounts: async () => counts,
         unreachable: () => {}
       }
       const session: SynchronousSession = new SynchronousSession(init, group)
@@ -94,8 +106,10 @@ async function train(t: Test, { stages, sharesMemory, held = false, loses = fals
       return { run, session, init }
     })
   )
+  // The last round is committed after its last step.
+  await until(() => told.length > 0 && ran.every(({ run }) => run.progress.counted !== undefined))
   const hashes = await Promise.all(ran.map(({ run }) => run.hash()))
-  await until(() => told.length > 0)
+  const totals = ran.map(({ run }) => run.samples)
   for (const { session } of ran) session.end()
   for (const { session, init } of ran) {
     const next = new SynchronousSession(init, { ...group, generation: 2 }, session)
@@ -105,8 +119,8 @@ async function train(t: Test, { stages, sharesMemory, held = false, loses = fals
   for (const { run } of ran) await run.close()
   await pair.stop()
   await rm(folder, { recursive: true, force: true })
-  t.equal(ahead.length, 2 * STEPS)
-  return { hashes, ahead, committed: told[0]! }
+  t.equal(ahead.length, 2 * ran[0]!.run.progress.step)
+  return { hashes, ahead, committed: told[0]!, totals, warnings }
 }
 
 t.test('the model after some steps is that of one stage bit for bit, over streams and in shared memory', async t => {
@@ -127,7 +141,29 @@ t.test('the model after some steps is that of one stage bit for bit, over stream
   }
 })
 
-t.test('what an epoch is said to have committed are the samples behind its gradients, not those that were dealt out', async t => {
-  const { committed } = await train(t, { stages: 1, sharesMemory: false, loses: true })
-  t.equal(committed, SAMPLES - STEPS)
+t.test('every synchronous strategy reports the samples behind its updates, not those that were assigned', async t => {
+  const cases: [strategy: string, options: NonNullable<Way['options']>, lost?: number][] = [
+    ['allreduce', {}],
+    ['allreduce', { codec: 'top-k:0.1' }],
+    ['allreduce', { codec: 'powersgd' }],
+    ['allreduce', { aggregate: 'median' }],
+    // Either trainer may be the one that counts, so both lose a sample, and there are twice as many steps.
+    ['allreduce', { 'backup-workers': 1 }, 2 * STEPS],
+    ['local-sgd', { h: 3, 'average-optimizer': true }],
+    ['bmuf', { h: 3, codec: 'int8' }],
+    ['slowmo', { h: 3, aggregate: 'median' }],
+    ['diloco', {}]
+  ]
+  for (const [strategy, options, lost = STEPS] of cases) {
+    const { committed, totals, warnings } = await train(t, { stages: 1, sharesMemory: false, loses: true, strategy, options })
+    const applied = SAMPLES - lost
+    const warning = `epoch 1 applied ${applied} samples, but the training set has ${SAMPLES}`
+    t.same([committed, ...totals, ...warnings], [applied, applied, applied, warning], `${strategy} ${JSON.stringify(options)}`)
+  }
+})
+
+t.test('rounds with a trainer that cannot send counts say that their numbers are not counted', async t => {
+  const { committed, warnings } = await train(t, { stages: 1, sharesMemory: false, strategy: 'local-sgd', options: {}, counts: false })
+  t.equal(committed, SAMPLES)
+  t.match(warnings, [/release 0.1.0 cannot count samples/])
 })
