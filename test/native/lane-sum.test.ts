@@ -216,3 +216,18 @@ t.test('a thousand aborted generations leave no mapping, descriptor or thread', 
   t.ok(after.descriptors < before.descriptors + 10 && after.threads < before.threads + 10, JSON.stringify({ before, after }))
   t.ok(liveMappings() <= mappings)
 })
+
+t.test('traffic counts the bytes that got through, also in the middle of a sum', { skip }, async t => {
+  const floats = 2 ** 23
+  const sums = [0, 1].map(() => createLaneSum(arrayOf(floats)))
+  t.teardown(() => {
+    for (const sum of sums) sum.close()
+  })
+  await link(sums, 0, 1)
+  const sent = run(sums[0], whole('send', 1, floats))
+  const sending = () => sums[0].traffic()[0]
+  while (sending().bytes < 1000) await new Promise(setImmediate)
+  t.ok(sending().bytes < 4 * floats)
+  await Promise.all([sent, run(sums[1], whole('place', 0, floats))])
+  t.same(sums[1].traffic(), [{ peer: 0, bytes: sums[0].bytesSent, retransmitting: false }])
+})

@@ -5,11 +5,12 @@ import { type Arenas, type StrategyOptions, strategyNamed } from '../../../../ac
 import { algorithmNamed, reductionOf } from '../../../../actors/training/exchange/programs.ts'
 import { createArenas, resizeArenas, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { ExchangeDriver } from '../../../../actors/training/trainer/exchange-driver.ts'
-import { joinNativeSums, type NativeSumsInit } from '../../../../actors/training/trainer/native-sums.ts'
+import { joinNativeSums, type NativeSumsInit, TrafficWatch } from '../../../../actors/training/trainer/native-sums.ts'
 import { type Clock, silentLogger } from '../../../../common/index.ts'
 import { type BulkEndpointOptions, fastWays, type LaneMaker } from '../../../../mesh/bulk/index.ts'
 import { OFFER_BYTES } from '../../../../mesh/bulk/lane.ts'
 import { laneSumsAvailable } from '../../../../native/index.ts'
+import { ManualClock } from '../../../manual-clock.ts'
 import { createTrainer, type Trainer, until } from '../../../mesh/bulk/hosts.ts'
 import { seeded } from '../../../native/cases.ts'
 import { addUp } from '../exchange/add-up.ts'
@@ -187,4 +188,22 @@ t.test('a lane that breaks is a fault, unless the generation ends soon after', {
   ranks[2].sums.stop()
   for (const timer of [...timers]) if (timers.delete(timer)) timer()
   t.same(faults, ['1 with 0: a lane that gradients are summed over broke: the other end has closed the connection'])
+})
+
+t.test('a connection stalls only when its retransmissions go unanswered for ten seconds', async t => {
+  const clock = new ManualClock()
+  const connection = { peer: 2, bytes: 0, retransmitting: false }
+  const stalls: number[] = []
+  const watch = new TrafficWatch({ traffic: () => [connection] }, clock, rank => void stalls.push(rank))
+  await clock.advance(60_000)
+  t.same([stalls, watch.transferring], [[], false], 'the peer computes and does not read')
+  connection.retransmitting = true
+  for (let i = 0; i < 5; i++) {
+    await clock.advance(8000)
+    connection.bytes++
+  }
+  await clock.advance(1000)
+  t.same([stalls, watch.transferring], [[], true], 'the link is slow and lossy')
+  await clock.advance(10_000)
+  t.same(stalls, [2])
 })
