@@ -16,6 +16,7 @@
 
 export { defaultRestart, type HostedActor, host, type RestartPolicy } from './activation/index.ts'
 export { type Address, address, formatAddress, parseAddress } from './address.ts'
+export type { SetStateOptions, SetStateResult, StoredState } from './administration.ts'
 export {
   ACTOR_PROTOCOL,
   type CallOptions,

@@ -54,6 +54,8 @@ export interface DeployedKinds {
   checkTarget(to: Address): void
   /** What a program's own actor logs, too, is kept for whoever asks what it said. */
   heard?(name: string, logger: Logger): Logger
+  /** Returns the reason if the name has a deployment record that this release cannot read. */
+  unreadable?(name: string): Error | undefined
   drain(options: { signal?: AbortSignal }): Promise<void>
   close(): Promise<void>
 }

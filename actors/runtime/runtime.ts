@@ -11,13 +11,14 @@ import {
 import { MAX_ACTORS, usable } from '../../mesh/index.ts'
 import { Activations, type IncomingCall, type Kind, kindOf } from './activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from './address.ts'
+import { Administration, isAdministration } from './administration.ts'
 import {
   createHandle,
   DOWN,
   Elsewhere,
-  ERASE,
   type Handle,
   type HandleOptions,
+  KILL,
   type ReceivedCall,
   Refused,
   Router,
@@ -38,6 +39,8 @@ import { encodeValue } from './values.ts'
 /** The actors of one node, and the way to all others. */
 export class Runtime {
   readonly ledger: Ledger
+  /** Reads, replaces and erases the state of actors, and kills activations. */
+  readonly administration: Administration
   readonly #mesh: RuntimeMesh
   readonly #logger: Logger
   readonly #types = new Map<
@@ -138,6 +141,17 @@ export class Runtime {
       watches: this.#watches,
       kind: actor => this.#kind(actor)
     })
+    this.administration = new Administration({
+      mesh,
+      router: this.#router,
+      places: this.#places,
+      activations: this.#activations,
+      processes: this.#processes,
+      fenced: this.#fenced,
+      kind: actor => this.#kind(actor),
+      missing: actor => this.#missing(actor),
+      wake: name => this.wake(name)
+    })
     this.#offs = [
       ...serveCalls({
         mesh,
@@ -149,7 +163,7 @@ export class Runtime {
       }),
       mesh.onMembers(({ change, member }) => {
         if (change === 'dead' || change === 'left') {
-          this.#watches.nodeGone(member.peer, `its node ${member.peer} ${change === 'dead' ? 'is dead' : 'has left'}`)
+          this.#watches.nodeGone(member.peer, `its node ${mesh.hostName(member.peer)} ${change === 'dead' ? 'is dead' : 'has left'}`)
         }
       })
     ]
@@ -205,8 +219,13 @@ export class Runtime {
     this.#activation(address(type.name, key), 0, true)
   }
 
-  /** Ends an activation in this process; its next call wakes it. */
-  async deactivate(type: Pick<ActorType<any>, 'name'>, key: string): Promise<void> {
+  /**
+   * Ends an activation in this process; its next call wakes it.
+   *
+   * @param limit - kills the activation, with the given reason, if it has not ended after `graceMs`
+   */
+  async deactivate(type: Pick<ActorType<any>, 'name'>, key: string, limit?: { graceMs: number; reason: string }): Promise<void> {
+    if (limit !== undefined) this.#activations.endWithin(`${type.name}/${key}`, limit.graceMs, limit.reason)
     await this.#activations.end(`${type.name}/${key}`)
   }
 
@@ -215,9 +234,9 @@ export class Runtime {
     return this.#activations.active()
   }
 
-  /** Ends an actor for good, wherever it lives. */
+  /** Deletes an actor's state and timers, wherever it lives, without activating it. */
   async erase(target: Address): Promise<void> {
-    await this.#router.call(target, ERASE, null, { idempotent: true })
+    await this.administration.erase(target)
   }
 
   /** Names of the actors that this node's own program has registered. */
@@ -281,10 +300,17 @@ export class Runtime {
     if (stale !== undefined) throw stale
   }
 
-  /** What an actor of this program's own logs with; those that are deployed have their lines kept by themselves. */
+  /** Returns a logger whose lines also appear in `mesh logs`, unless the actor is one of the nodes' own. */
   #heard(target: Address, logger: Logger): Logger {
-    const own = this.#types.get(target.actor)?.everywhere === false
-    return (own ? this.#deployed?.heard?.(formatAddress(target), logger) : undefined) ?? logger
+    if (this.#types.get(target.actor)?.everywhere === true) return logger
+    return this.#deployed?.heard?.(formatAddress(target), logger) ?? logger
+  }
+
+  /** Returns the error for an actor whose code this node does not have. */
+  #missing(actor: string): Error {
+    return (
+      this.#deployed?.unreadable?.(actor) ?? new NotFoundError(`no actor is named ${actor}: neither registered by a program nor deployed`)
+    )
   }
 
   #kind(actor: string): Kind | undefined {
@@ -296,13 +322,17 @@ export class Runtime {
     try {
       const { method } = call
       const isTie = method === DOWN || method === TIES
-      if (this.#types.get(target.actor)?.type.process !== undefined) {
+      if (method !== KILL && this.#types.get(target.actor)?.type.process !== undefined) {
         if (this.#closed) throw new UnreachableError('this node is stopping')
         if (!isTie && method !== WATCH) return this.#processes.call(target, call)
         const name = formatAddress(target)
         // Other nodes know its kind, too: the one that runs it is looked for among them.
         if (!this.#processes.runs(name)) throw new Refused(`${name} does not run on this node`)
         return this.#watches.answer(name, call)
+      }
+      if (isAdministration(method)) {
+        if (this.#closed) throw new UnreachableError('this node is stopping')
+        return this.administration.answer(target, call, choice)
       }
       if (isTie) {
         const name = formatAddress(target)
@@ -346,7 +376,7 @@ export class Runtime {
       const owner = this.#places.where(target, kind, choice)
       if (owner !== this.#mesh.peer) throw new Elsewhere(owner)
     }
-    if (kind === undefined) throw new NotFoundError(`no actor is named ${target.actor}: neither registered by a program nor deployed`)
+    if (kind === undefined) throw this.#missing(target.actor)
     return this.#activations.activate(target, kind, choice, pinned)
   }
 

@@ -1,9 +1,10 @@
 import type { Command } from 'commander'
-import { InvalidParametersError } from '../../common/index.ts'
+import { DeadlineError, InvalidParametersError } from '../../common/index.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
+import { quote } from '../terminal/format.ts'
 
 export function callCommand(context: Context): Command {
   return nodeCommand('call', 'call a method of an actor, wherever it lives, and print what it answers as JSON')
@@ -18,7 +19,12 @@ export function callCommand(context: Context): Command {
         context,
         abort => abort(),
         async signal => {
-          const value = await client.actors.call(address, method, argument, { deadline, signal })
+          const value = await client.actors.call(address, method, argument, { deadline, signal }).catch(error => {
+            if (!(error instanceof DeadlineError)) throw error
+            throw new DeadlineError(
+              `${error.message}; raise --deadline, or if a handler is stuck, run ${context.mesh} kill ${quote(address)}`
+            )
+          })
           context.output.record({ type: 'value', address, method, value })
           context.output.line(JSON.stringify(value))
         }
@@ -33,6 +39,6 @@ function parse(text: string | undefined): unknown {
     return JSON.parse(text)
   } catch (error) {
     const shown = text.length > 80 ? `${text.slice(0, 80)}…` : text
-    throw new InvalidParametersError(`the argument ${shown} is not JSON (${(error as Error).message}): a text is written '"so"'`)
+    throw new InvalidParametersError(`the argument ${shown} is not JSON (${(error as Error).message}): write a string as '"text"'`)
   }
 }

@@ -3,8 +3,8 @@ import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 
 export function eraseCommand(context: Context): Command {
-  return nodeCommand('erase', 'end an actor for good: its kept state is gone, the next call begins it anew')
-    .argument('<actor>', 'its address, name/key')
+  return nodeCommand('erase', "delete an actor's state and timers; the next call starts from the initial state")
+    .argument('<actor>', 'its address, NAME/KEY')
     .action(async (actor: string, { node }: { node?: string }) => {
       const { client } = await context.node(node)
       await client.actors.erase(actor)

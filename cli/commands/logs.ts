@@ -34,8 +34,11 @@ export function logsCommand(context: Context): Command {
 }
 
 async function showActor(context: Context, { actors }: ControlClient, address: string, live: boolean, signal: AbortSignal): Promise<void> {
-  for await (const { node, time, level, text } of actors.logs(address, { live, signal })) {
+  for await (const { node, host = short(node), time, level, text } of actors.logs(address, { live, signal })) {
     context.output.record({ type: 'line', address, node, time, level, text })
-    context.output.line(`${new Date(time).toISOString()} ${short(node)} ${level === 'info' ? '' : `${level}: `}${plain(text)}`)
+    // Further lines, such as those of a stack trace, are indented so that they cannot be mistaken for entries of their own.
+    const [first, ...rest] = text.split('\n').map(plain)
+    context.output.line(`${new Date(time).toISOString()} ${plain(host)} ${level === 'info' ? '' : `${level}: `}${first}`)
+    for (const line of rest) context.output.line(`  ${line}`)
   }
 }

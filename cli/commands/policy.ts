@@ -7,19 +7,21 @@ import { integer, number } from '../parse.ts'
 import { plain } from '../terminal/format.ts'
 
 export function policyCommand(context: Context): Command {
-  return nodeCommand('policy', 'show or change what deployed actors may use, on every node; holds for processes that start from then on')
-    .addOption(flag('--network <names>', 'names whose actors may use the network, comma-separated; an empty text for none', items))
-    .addOption(flag('--child-processes <names>', 'those that may start programs, which nothing confines', items))
-    .addOption(flag('--addons <names>', 'those that may load addons, which nothing confines', items))
+  return nodeCommand('policy', 'show or change what deployed actors may use; a change reaches running actors on every node')
+    .addOption(flag('--network <names>', 'actors that may use the network, comma-separated; an empty string for none', items))
+    .addOption(flag('--child-processes <names>', 'actors that may start programs, which are not confined', items))
+    .addOption(flag('--addons <names>', 'actors that may load addons, which are not confined', items))
     .addOption(flag('--read <name=path,…>', 'files and folders that the actors of a name may read', paths))
-    .addOption(flag('--write <name=path,…>', 'those that they may read and write', paths))
-    .addOption(flag('--memory <MiB>', 'resident memory a process', integer(100, 1048576)))
+    .addOption(flag('--write <name=path,…>', 'files and folders that they may read and write', paths))
+    .option('--add', 'add to the current grants instead of replacing each list that is given')
+    .addOption(flag('--memory <MiB>', 'resident memory per process', integer(100, 1048576)))
     .addOption(flag('--processors <n>', 'processors a process may use on average over a minute', number({ above: 0, to: 1024 })))
     .addOption(flag('--stall <seconds>', 'processor time that an actor may take without yielding', number({ above: 0, to: 3600 })))
-    .action(async ({ node, network, childProcesses, addons, read, write, memory, processors: cpus, stall }) => {
+    .action(async ({ node, add, network, childProcesses, addons, read, write, memory, processors: cpus, stall }) => {
       const { client } = await context.node(node)
       const given = Object.entries({ network, childProcesses, addons, read, write, memory, cpus, stall })
       const change: Partial<Policy> = Object.fromEntries(given.filter(([, value]) => value !== undefined))
+      if (add === true) Object.assign(change, merged(await client.actors.policy(), change))
       const policy = await client.actors.policy(Object.keys(change).length === 0 ? undefined : change)
       context.output.record({ type: 'policy', ...policy })
       const granted = (what: string, to: string[]) => context.output.line(`${what}: ${plain(to.join(', ')) || 'none'}`)
@@ -32,6 +34,22 @@ export function policyCommand(context: Context): Command {
       context.output.line(`processors a process, over a minute: ${policy.cpus}`)
       context.output.line(`processor time without yielding: ${policy.stall} s`)
     })
+}
+
+/** Returns each list of grants in `change` joined with the current one. */
+function merged(current: Policy, change: Partial<Policy>): Partial<Policy> {
+  const lists = (['network', 'childProcesses', 'addons', 'read', 'write'] as const).flatMap(key => {
+    const added = change[key]
+    if (added === undefined) return []
+    return [
+      [
+        key,
+        [...new Map([...current[key], ...added].map(grant => [typeof grant === 'string' ? grant : formatGrant(grant), grant])).values()]
+      ]
+    ]
+  })
+  if (lists.length === 0) throw new InvalidParametersError('--add needs a grant to add, such as --network NAME')
+  return Object.fromEntries(lists)
 }
 
 function items(_flag: string, text: string): string[] {

@@ -9,8 +9,12 @@ import type {
   Policy,
   ProcessStatus,
   RollBackOptions,
+  SetStateOptions,
+  SetStateResult,
+  StoredState,
   Told
 } from '../../actors/runtime/index.ts'
+import { stateFromJson, stateToJson } from './actor-state-json.ts'
 import type { Transport } from './transport.ts'
 
 /** The actors of a mesh through the control socket of one of its nodes. */
@@ -40,6 +44,20 @@ export class ActorClient implements ActorService {
 
   async erase(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<void> {
     await this.#node.json({ method: 'POST', path: `/actors/${encodeURIComponent(address)}/erase`, signal })
+  }
+
+  async getState(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<StoredState> {
+    const stored = await this.#node.json<StoredState>({ method: 'GET', path: `/actors/${encodeURIComponent(address)}/state`, signal })
+    return { ...stored, state: stateFromJson(stored.state) }
+  }
+
+  setState(address: string, state: unknown, { version, signal }: SetStateOptions = {}): Promise<SetStateResult> {
+    const body = { state: stateToJson(state), version }
+    return this.#node.json({ method: 'POST', path: `/actors/${encodeURIComponent(address)}/state`, body, signal })
+  }
+
+  kill(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<string[]> {
+    return this.#node.json({ method: 'POST', path: `/actors/${encodeURIComponent(address)}/kill`, signal })
   }
 
   deployments({ signal }: { signal?: AbortSignal } = {}): Promise<DeploymentStatus[]> {

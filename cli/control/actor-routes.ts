@@ -1,7 +1,8 @@
 import type { ActorService, Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { stateFromJson, stateToJson } from './actor-state-json.ts'
 import { body, closingError, json, jsonLines, type Route, rawBody } from './answer.ts'
-import { MAX_BODY, MAX_CALL } from './protocol.ts'
+import { MAX_ANSWER, MAX_BODY, MAX_CALL } from './protocol.ts'
 
 /** What the control socket answers about actors. */
 export function actorRoutes(actors: ActorService): [string, Route][] {
@@ -39,6 +40,23 @@ export function actorRoutes(actors: ActorService): [string, Route][] {
         json(response, {})
       }
     ],
+    [
+      'GET actors/*/state',
+      async ({ response, parts, signal }) => {
+        const stored = await actors.getState(parts[1] as string, { signal })
+        json(response, { ...stored, state: stateToJson(stored.state) })
+      }
+    ],
+    [
+      'POST actors/*/state',
+      async ({ request, response, parts, signal }) => {
+        // Whatever the GET route can return must fit.
+        const { state, version } = (await body(request, MAX_ANSWER)) as { state?: unknown; version?: number }
+        if (state === undefined) throw new InvalidParametersError('the request must have the new state under the key "state"')
+        json(response, await actors.setState(parts[1] as string, stateFromJson(state), { version, signal }))
+      }
+    ],
+    ['POST actors/*/kill', async ({ response, parts, signal }) => json(response, await actors.kill(parts[1] as string, { signal }))],
     ['GET actors', async ({ response, signal }) => json(response, await actors.actors({ signal }))],
     ['GET processes', async ({ response, signal }) => json(response, await actors.processes({ signal }))],
     [

@@ -8,6 +8,9 @@ import type {
   Policy,
   ProcessStatus,
   RollBackOptions,
+  SetStateOptions,
+  SetStateResult,
+  StoredState,
   Told
 } from '../../actors/runtime/index.ts'
 import { NotFoundError } from '../../common/index.ts'
@@ -32,6 +35,22 @@ export class FakeActors implements ActorService {
 
   async erase(address: string): Promise<void> {
     this.calls.push(['erase', address])
+  }
+
+  state: unknown = { n: Number.NaN, raw: new Uint8Array([1, 2]) }
+  granted: Partial<Policy> = {}
+
+  async getState(): Promise<StoredState> {
+    return { version: 1, state: this.state, timers: [] }
+  }
+
+  async setState(_: string, state: unknown, { version = 1 }: SetStateOptions = {}): Promise<SetStateResult> {
+    this.state = state
+    return { version, unknownFields: [] }
+  }
+
+  async kill(address: string): Promise<string[]> {
+    return address === 'counter/a' ? ['12D3KooWFakeFakeA'] : []
   }
 
   async undeploy(name: string): Promise<Told> {
@@ -88,6 +107,6 @@ export class FakeActors implements ActorService {
   }
 
   async policy(change: Partial<Policy> = {}): Promise<Policy> {
-    return { network: [], childProcesses: [], addons: [], read: [], write: [], memory: 256, cpus: 2, stall: 5, ...change }
+    return { network: [], childProcesses: [], addons: [], read: [], write: [], memory: 256, cpus: 2, stall: 5, ...this.granted, ...change }
   }
 }

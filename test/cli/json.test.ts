@@ -67,7 +67,20 @@ t.test('records have the keys that the documentation promises', async t => {
     )
   }
   // Those of the others take a mesh, a terminal or minutes.
-  const elsewhere = ['joined', 'paused', 'resumed', 'log', 'deployed', 'process', 'plot', 'run', 'report']
+  const elsewhere = [
+    'joined',
+    'paused',
+    'resumed',
+    'log',
+    'deployed',
+    'process',
+    'plot',
+    'run',
+    'report',
+    'actor-state',
+    'actor-state-set',
+    'killed'
+  ]
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
     []

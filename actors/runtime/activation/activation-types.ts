@@ -17,16 +17,17 @@ import type { Turn } from './turn.ts'
 
 /** Where the code of an activation runs: in this process, or in one of its own. */
 export interface Behaviour {
-  open(kept: KeptState | undefined): Promise<void>
+  /** @returns the paths of stored fields that the schema does not know */
+  open(kept: KeptState | undefined): Promise<string[]>
   /** @returns the answer in the form that is wanted, or a promise of it */
   turn(input: TurnInput): unknown
   /** What has been changed since it was asked last. */
   patch(): Patch | undefined
-  whole(): KeptState | undefined | Promise<KeptState | undefined>
   run(): Promise<void> | undefined
   /** Ends its loop, and counts what was changed outside of turns among the changes. */
   stop(): Promise<void>
-  close(): Promise<void>
+  /** @param killed - do not wait for handlers that are still running */
+  close(killed?: boolean): Promise<void>
 }
 
 /** Keeps the state of a fenced activation. */

@@ -1,8 +1,17 @@
-import { CrashedError, DeadlineError, deadlines, OutcomeUnknownError, UnreachableError } from '../../../common/index.ts'
+import {
+  ActorError,
+  CrashedError,
+  DeadlineError,
+  deadlines,
+  FencedError,
+  InvalidParametersError,
+  OutcomeUnknownError,
+  UnreachableError
+} from '../../../common/index.ts'
 import { formatAddress } from '../address.ts'
 import { Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
-import { type KeptState, Timers, type TimerTurn } from '../state/index.ts'
+import { type KeptState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
 import type { Effect } from './context.ts'
 import { type MailboxEffect, mailboxStep } from './mailbox-core.ts'
@@ -35,6 +44,11 @@ export class Activation {
   #ended = false
   #sealed: Error | undefined
   #finishing: Promise<void> | undefined
+  /** The state that a soft actor had committed when it failed. */
+  #rescued: KeptState | undefined
+  #killed = false
+  /** Makes an orderly end stop waiting for the actor's code. */
+  #stopWaiting: (() => void) | undefined
   lastUsed = performance.now()
   /** Nothing of it is to stay. */
   #erased = false
@@ -50,7 +64,13 @@ export class Activation {
     this.#subscriptions = new Subscriptions(this.#name, init.traits.events)
     this.#timers = new Timers({
       take: (method, argument, turn) => this.#own(method, argument, turn),
-      failed: (name, error) => init.logger.warn(`timer ${name} of ${this.#name}: ${error.message}`)
+      failed: (name, error, retryMs) => {
+        const outcome =
+          retryMs === undefined
+            ? `is still running; if it is stuck, run mesh kill ${this.#name}`
+            : `failed and fires again in ${retryMs / 1000} s`
+        if (this.#sealed === undefined) init.logger.warn(`timer ${name} of ${this.#name} ${outcome}: ${error.message}`)
+      }
     })
     this.#behaviour = init.behaviour({
       address: init.address,
@@ -72,8 +92,9 @@ export class Activation {
     return this.#durable?.epoch ?? 0
   }
 
-  /** Settles when all that it has changed is safe; undefined when it is. */
+  /** Settles when all that it has changed is safe; undefined when it is. Rejects after a kill, so a leftover handler cannot call others. */
   get unsafe(): Promise<void> | undefined {
+    if (this.#killed) return Promise.reject(new FencedError(`this activation of ${this.#name} was killed and cannot call other actors`))
     return this.#outbox.unsafe
   }
 
@@ -82,11 +103,19 @@ export class Activation {
     return this.#opening
   }
 
-  /** Settles when one that failed has given back what it took, with the state that it was to begin with, if it never has. */
+  /** Settles when a failed activation has released its resources. Returns the last committed state of a soft actor. */
   async over(): Promise<KeptState | undefined> {
     await patiently(this.#opening.catch(() => {}))
     await this.#finishing
-    return this.#open ? undefined : await this.#init.stashed
+    return this.#open ? this.#rescued : await this.#init.stashed
+  }
+
+  /** Returns the committed state and timers of an active actor without taking a turn. @throws FencedError, NoQuorumError */
+  async committed(): Promise<KeptState | undefined> {
+    const state = this.#outbox.committed()
+    // An empty commit waits for earlier ones and confirms that this node still owns the actor.
+    await this.#durable?.commit(undefined)
+    return state
   }
 
   get active(): boolean {
@@ -138,6 +167,7 @@ export class Activation {
   fail(error: Error): void {
     if (this.#ended) return
     this.#sealed = error
+    this.#rescued = this.#softState()
     this.#finishing = this.#finish(error)
     this.#init.onEnd?.(error)
   }
@@ -152,23 +182,48 @@ export class Activation {
     if (this.#ended) return undefined
     this.#ended = true
     this.#carryOut(mailboxStep(this.#mailbox, { type: 'closed' }))
-    if (!(await patiently(this.#opening.catch(() => {})))) {
+    const killed = new Promise<void>(resolve => (this.#stopWaiting = resolve))
+    // A failed start has already been reported to the callers.
+    if (!(await patiently(Promise.race([this.#opening.catch(() => {}), killed])))) {
       this.#sealed = new Moved()
       this.#refuseAll(this.#sealed)
     }
-    let whole: KeptState | undefined
+    let state: KeptState | undefined
     if (this.#open) {
-      const lost = (error: Error) => this.#init.logger.warn(`what ${this.#name} changed last may be lost: ${error.message}`)
-      const stopped = this.#behaviour.stop().catch(lost)
-      await Promise.all(this.#turns.all().map(turn => this.#ends(turn)))
-      if (!(await patiently(stopped))) lost(new DeadlineError('its loop does not end when its signal is aborted'))
-      await this.#outbox.settle(this.#name).catch(lost)
-      whole = this.#durable === undefined && !this.#erased ? await this.#behaviour.whole() : undefined
-      for (const [name, timer] of this.#timers.whole()) whole?.fields.set(name, timer)
+      const lost = (error: Error) => {
+        if (!this.#killed) this.#init.logger.warn(`the last changes of ${this.#name} may be lost: ${error.message}`)
+      }
+      await Promise.race([this.#drain(lost), killed])
+      if (!this.#killed) this.#outbox.keep(this.#name, false)
+      state = this.#softState()
+      await this.#outbox.settled().catch(lost)
       this.#refuseAll(new UnreachableError('it had to end'))
-    } else whole = await this.#init.stashed
+    } else state = await this.#init.stashed
     await this.#close()
-    return whole
+    return state
+  }
+
+  /**
+   * Abandons the turns in progress: their callers get OutcomeUnknownError and their changes are discarded. Call it after {@link end},
+   * which then returns without waiting for the actor's code.
+   */
+  kill(reason: string): void {
+    if (this.#killed) return
+    this.#killed = true
+    this.#sealed ??= new UnreachableError(reason)
+    this.#refuseAll(this.#open ? this.#sealed : new Moved())
+    this.#stopWaiting?.()
+  }
+
+  /** Waits for the turns in progress and for the `run` loop. */
+  async #drain(lost: (error: Error) => void): Promise<void> {
+    const stopped = this.#behaviour.stop().catch(lost)
+    await Promise.all(this.#turns.all().map(turn => this.#ends(turn)))
+    if (!(await patiently(stopped))) lost(new DeadlineError('its loop does not end when its signal is aborted'))
+  }
+
+  #softState(): KeptState | undefined {
+    return this.#durable === undefined && !this.#erased ? this.#outbox.committed() : undefined
   }
 
   sweep(now: number): boolean {
@@ -189,16 +244,16 @@ export class Activation {
       this.#durable = durable?.()
       this.#durable?.onLost(error => this.fail(error))
       const kept = await (this.#durable === undefined ? stashed : this.#durable.open())
-      const [state, timers] = this.#timers.split(kept)
-      // Timers alone are no state: the actor is new as far as its code knows.
-      await this.#behaviour.open(state?.fields.size === 0 ? undefined : state)
+      const { state, timers } = splitTimers(kept)
+      this.#outbox.open(kept)
+      await this.#openBehaviour(state)
       // Whoever failed meanwhile gives back what it has just taken.
       if (this.#sealed !== undefined) throw this.#sealed
       this.#timers.begin(timers)
     } catch (error) {
       this.#ended = true
       this.#durable?.close(false, true)
-      this.#refuseAll(error)
+      this.#refuseAll(this.#killed ? new Moved() : error)
       await this.#behaviour.close().catch(() => {})
       throw error
     }
@@ -210,6 +265,28 @@ export class Activation {
       () => this.#effect({ type: 'passivate' }),
       error => this.fail(new CrashedError(`${this.#name}: ${(error as Error).message}`, { cause: error }))
     )
+  }
+
+  /** Starts the actor's code, and logs what an operator needs to know about its stored state. */
+  async #openBehaviour(state: KeptState | undefined): Promise<void> {
+    const { logger } = this.#init
+    try {
+      const unknown = await this.#behaviour.open(state)
+      if (unknown.length === 0) return
+      logger.warn(
+        `the stored state of ${this.#name} has fields that its schema does not know: ${unknown.join(', ')}. They stay stored; ` +
+          'to rename or remove them, raise the state version and add a migration'
+      )
+    } catch (cause) {
+      let error = cause as Error
+      if (state !== undefined && error instanceof InvalidParametersError) {
+        const advice = `inspect it with mesh state get ${this.#name}, then repair it with mesh state set or remove it with mesh erase`
+        error = new InvalidParametersError(`${error.message}; ${advice}`)
+      }
+      // The instance has already logged an exception of the actor's code, with its stack.
+      if (!(error instanceof ActorError) && this.#sealed === undefined) logger.warn(`${this.#name} cannot be activated: ${error.message}`)
+      throw error
+    }
   }
 
   /** How a turn is named in chains of calls: no other one is, here or elsewhere. */
@@ -279,6 +356,8 @@ export class Activation {
       failed = true
       value = error
     }
+    // The caller has been told that the turn was abandoned, and its changes must not be committed.
+    if (this.#killed) return
     call.timer?.ended(failed ? (value as Error) : undefined)
     turn.executed = true
     const safe = this.#outbox.keep(turn.what)
@@ -303,7 +382,7 @@ export class Activation {
 
   /** Gives the caller an item of its stream, once what that rests on is safe. */
   async #give(turn: Turn, item: Uint8Array | undefined): Promise<boolean> {
-    if (item !== undefined) await this.#outbox.keep(turn.what)
+    if (item !== undefined && !this.#killed) await this.#outbox.keep(turn.what)
     return await turn.give(item)
   }
 
@@ -314,6 +393,7 @@ export class Activation {
   }
 
   #effect(effect: Effect): void {
+    if (this.#killed) return
     switch (effect.type) {
       case 'emit':
         this.#outbox.emit(effect.event, effect.value)
@@ -380,9 +460,9 @@ export class Activation {
     deadlines.unwatch(this)
     this.#timers.close()
     this.#subscriptions.close(this.#sealed ?? new UnreachableError(`${this.#name} has ended here: subscribe again and it is found`))
-    this.#durable?.close(this.#erased, failed)
+    this.#durable?.close(this.#erased, failed || this.#killed)
     try {
-      await this.#behaviour.close()
+      await this.#behaviour.close(this.#killed)
     } catch (error) {
       this.#init.logger.warn(`the end of ${this.#name}: ${(error as Error).message}`)
     }

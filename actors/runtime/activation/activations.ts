@@ -4,7 +4,7 @@ import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
 import type { Lease, Ledger } from '../placement/index.ts'
 import type { ActiveActor } from '../runtime-types.ts'
-import { type KeptState, Stash } from '../state/index.ts'
+import { type KeptState, Stash, versioned } from '../state/index.ts'
 import { Activation } from './activation.ts'
 import type { Behaviour, Durable, Traits } from './activation-types.ts'
 import { gated } from './gate.ts'
@@ -15,6 +15,9 @@ import { createSupervision, defaultRestart, type SupervisionState, supervisionSt
 const IDLE = 300_000
 /** Between two looks for idle actors, and for sleeping ones whose timers are due, ms. */
 const LOOK = 1000
+
+/** Erasing an actor or replacing its state waits this long for the turns in progress, and then kills the activation. */
+const GRACE_MS = 2000
 
 /** Actors that may be active on one node. */
 const MAX_ACTIVE = 50_000
@@ -30,6 +33,8 @@ export interface Kind {
   everywhere?: boolean
   /** CID of the bundle that its code is of; none of what this node's own program registered. */
   version?: string
+  /** Version of the state's schema; undefined if the actor has no persistent state. */
+  stateVersion?: number | undefined
   behaviour(services: InstanceServices): Behaviour
 }
 
@@ -47,6 +52,7 @@ export function kindOf(definition: AnyDefinition, fenced: boolean): Kind {
     },
     definition,
     fenced,
+    stateVersion: definition.state === undefined ? undefined : versioned(definition.state).version,
     behaviour: services => new Instance(definition, services)
   }
 }
@@ -86,6 +92,17 @@ interface Entry {
   choice: number
 }
 
+/** An activation that is ending, or an operation on the stored state. The next activation of the actor waits for it. */
+interface Ending {
+  /** Settles with the state that a soft actor leaves. */
+  over: Promise<KeptState | undefined>
+  /** Whether a later activation or operation has taken over the state and the lease. */
+  followed: boolean
+  lease: Lease | undefined
+  /** Activations of the actor that have not finished ending. */
+  activations: Set<Activation>
+}
+
 /** The actors that live on this node. */
 export class Activations {
   readonly #init: ActivationsInit
@@ -93,7 +110,7 @@ export class Activations {
   readonly #restarts = new Map<string, { state: SupervisionState; cancel: () => void }>()
   readonly #stash: Stash
   /** Activations that are ending, and whether the next one of that name goes on with what they leave. */
-  readonly #ending = new Map<string, { over: Promise<KeptState | undefined>; followed: boolean; lease: Lease | undefined }>()
+  readonly #ending = new Map<string, Ending>()
   /** States that other nodes are handing over, or may give back. */
   readonly #coming = new Map<string, Promise<KeptState | undefined>>()
   /** Soft actors that found no room here: each may live on the next node of its placement. */
@@ -197,18 +214,12 @@ export class Activations {
     }
     if (supervised?.phase === 'failed') throw new CrashedError(`${name} crashed too often and is given up for now`, { retryable: false })
     const { self, clock, callable, heard } = this.#init
-    const logger = this.#init.logger.child(name)
+    const logger = heard(target, this.#init.logger.child(name))
     const before = this.#ending.get(name)
     // What the one that ends has leased is the next one's.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
-    const asleep = this.#stash.take(name)
-    if (before !== undefined) before.followed = true
-    const arrives = before?.over ?? this.#coming.get(name)
-    const refused = this.#refused.delete(name)
-    const elsewhere = () => asleep ?? (kind.fenced || pinned ? undefined : this.#init.recall(target, refused || choice > 0))
-    const stashed = arrives === undefined ? elsewhere() : arrives.then(state => state ?? elsewhere())
-    this.#coming.delete(name)
-    const gate = kind.fenced ? gated(callable, () => activation.unsafe) : callable
+    const stashed = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
+    const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.unsafe)
     const activation: Activation = outsideTurns(
       () =>
         new Activation({
@@ -218,7 +229,7 @@ export class Activations {
           id: `${this.#init.life}.${++this.#sequence}`,
           self,
           behaviour: ({ address, epoch, effect }) =>
-            kind.behaviour({ address, epoch, effect, logger: heard(target, logger), callable: gate, devices: lease?.devices ?? [] }),
+            kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [] }),
           ...(kind.fenced ? { durable: () => this.#init.durable(target, kind) } : {}),
           after: stashed instanceof Promise ? stashed : undefined,
           ...(stashed === undefined ? {} : { stashed }),
@@ -232,6 +243,101 @@ export class Activations {
     // One that could not be made is made anew with the next call, and takes no place until then.
     activation.created.catch(() => this.#drop(name, activation))
     return activation
+  }
+
+  /**
+   * Takes the state of a soft actor from wherever it is: the activation before, the passivation store or another node.
+   *
+   * @param recall - whether to ask other nodes if this one has no state
+   * @param refused - whether a node has refused the actor, so that another one may have its state
+   * @returns a promise if an earlier activation must end first, or the state must arrive first
+   */
+  #takeState(target: Address, recall: boolean, refused: boolean): KeptState | undefined | Promise<KeptState | undefined> {
+    const name = formatAddress(target)
+    const before = this.#ending.get(name)
+    const asleep = this.#stash.take(name)
+    if (before !== undefined) before.followed = true
+    const arrives = before?.over ?? this.#coming.get(name)
+    this.#coming.delete(name)
+    const elsewhere = () => asleep ?? (recall ? this.#init.recall(target, refused) : undefined)
+    return arrives === undefined ? elsewhere() : arrives.then(state => state ?? elsewhere())
+  }
+
+  /**
+   * Runs `operation` while the actor has no activation on this node. Calls that arrive meanwhile wait for it.
+   *
+   * @param options.stop - end the current activation, and kill it if it does not end in time. Without it there must be none
+   * @param options.soft - whether the state is held by the node that hosts the actor, rather than by voters
+   * @param operation - receives the state of a soft actor and returns the state that the actor has afterwards
+   */
+  async exclusive(
+    target: Address,
+    { stop, soft, choice }: { stop: boolean; soft: boolean; choice: number },
+    operation: (state: KeptState | undefined) => Promise<KeptState | undefined>
+  ): Promise<void> {
+    const name = formatAddress(target)
+    const entry = this.#entries.get(name)
+    if (stop) {
+      this.#forgetCrashes(name)
+      this.endWithin(name, GRACE_MS, 'it was killed so that its state could be erased or replaced')
+    }
+    const earlier = this.#ending.get(name)
+    const lease = earlier?.followed === false ? earlier.lease : undefined
+    const before = Promise.resolve(this.#takeState(target, soft, this.#refused.has(name) || choice > 0))
+    const after = before.then(operation)
+    // If the operation fails, the actor keeps its state and the error is thrown below.
+    await this.#leave(
+      name,
+      { lease },
+      after.catch(() => before)
+    )
+    const state = await after
+    if (stop && entry?.activation.pinned === true && state !== undefined) this.#again(name, entry)
+  }
+
+  /**
+   * Ends the actor's activation without waiting for its turns. The committed state stays, and a `run` loop starts again.
+   *
+   * @returns whether the actor had an activation on this node
+   */
+  async kill(name: string, reason: string): Promise<boolean> {
+    const entry = this.#entries.get(name)
+    if (entry === undefined && !this.#ending.get(name)?.activations.size) return false
+    this.#forgetCrashes(name)
+    this.endWithin(name, 0, reason)
+    this.#init.crashed(name, reason)
+    await this.#ending.get(name)?.over
+    if (entry?.activation.pinned === true) this.#again(name, entry)
+    else if (entry?.kind.traits.runs === true) this.#init.wake(name)
+    return true
+  }
+
+  /** Starts to end the actor's activation in order, and kills it if it has not ended after `graceMs`. */
+  endWithin(name: string, graceMs: number, reason: string): void {
+    this.end(name).catch(error => this.#init.logger.warn(`${name} did not end cleanly: ${error.message}`))
+    const ending = this.#ending.get(name)
+    if (ending === undefined) return
+    const activations = [...ending.activations]
+    const kill = () => {
+      const stuck = activations.filter(activation => ending.activations.has(activation))
+      if (stuck.length > 0) this.#loggerOf(name).warn(`${name} has ended: ${reason}`)
+      for (const activation of stuck) activation.kill(reason)
+    }
+    if (graceMs === 0) kill()
+    else {
+      const cancel = this.#init.clock.setTimer(graceMs, kill)
+      ending.over.then(cancel, cancel)
+    }
+  }
+
+  #forgetCrashes(name: string): void {
+    this.#restarts.get(name)?.cancel()
+    this.#restarts.delete(name)
+  }
+
+  /** A logger whose lines also appear in `mesh logs`. */
+  #loggerOf(name: string): Logger {
+    return this.#init.heard(parseAddress(name), this.#init.logger)
   }
 
   /** Ends one in order. Its state, where no other nodes keep it, is set aside or given to `move`. */
@@ -248,14 +354,17 @@ export class Activations {
   /** A call that comes from now on waits for a new activation, and that for the end of this one: it has what this one leaves and had leased. */
   async #leave(
     name: string,
-    { lease }: Entry,
+    { lease, activation }: Pick<Entry, 'lease'> & Partial<Entry>,
     over: Promise<KeptState | undefined>,
     move = async (state: KeptState) => this.#stash.put(name, state)
   ): Promise<void> {
     this.#entries.delete(name)
-    const ending = { over, followed: false, lease }
+    const activations = this.#ending.get(name)?.activations ?? new Set<Activation>()
+    if (activation !== undefined) activations.add(activation)
+    const ending = { over, followed: false, lease, activations }
     this.#ending.set(name, ending)
     const state = await over
+    if (activation !== undefined) activations.delete(activation)
     if (this.#ending.get(name) === ending) this.#ending.delete(name)
     if (ending.followed) return
     lease?.release()
@@ -301,10 +410,10 @@ export class Activations {
     if (!this.#drop(name, activation) || entry === undefined) return
     // Fenced or without its voters: it did nothing wrong, and may go on elsewhere.
     if (!(crash instanceof CrashedError)) {
-      this.#init.logger.info(`${name} stopped here: ${crash.message}`)
+      this.#loggerOf(name).info(`${name} stopped here: ${crash.message}`)
       return
     }
-    this.#init.logger.warn(crash.message)
+    this.#loggerOf(name).warn(crash.message)
     this.#init.crashed(name, crash.message)
     this.#restart(name, entry, crash, now)
   }
@@ -338,7 +447,7 @@ export class Activations {
           again()
         })
       } else if (effect.type === 'giveUp') {
-        this.#init.logger.error(effect.reason)
+        this.#loggerOf(name).error(effect.reason)
         known.cancel = forget(again)
       }
     }
@@ -348,7 +457,7 @@ export class Activations {
     const target = parseAddress(name)
     // Its code may be another by now, or none.
     const kind = this.#init.kind(target.actor)
-    if (kind === undefined) return
+    if (kind === undefined || this.#entries.has(name)) return
     try {
       this.activate(target, kind, entry.choice, true)
     } catch (error) {

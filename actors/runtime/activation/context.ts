@@ -32,6 +32,8 @@ export interface Actions {
   callable: Callable
   state: unknown
   events: EventSchemas
+  /** The actor's handlers, by method name. */
+  calls: object
   /** Whether the state, and timers with it, outlive the activation. */
   keeps: boolean
   effect(effect: Effect): void
@@ -39,7 +41,7 @@ export interface Actions {
 
 const MAX_NAME = 128
 
-/** What a handler sees. One a turn, and one for the `run` loop. */
+/** The context of one turn, or of the `run` loop. Its functions are bound, so handlers can destructure them. */
 export class Context implements TurnContext<any, EventTable> {
   readonly #actions: Actions
   readonly #turn: TurnInput | undefined
@@ -89,15 +91,15 @@ export class Context implements TurnContext<any, EventTable> {
     return this.#turn!.signal()
   }
 
-  at<Calls extends CallTable, Events extends EventTable>(
+  readonly at = <Calls extends CallTable, Events extends EventTable>(
     type: ActorType<Calls, Events>,
     key: string,
     options?: HandleOptions
-  ): Handle<Calls, Events> {
+  ): Handle<Calls, Events> => {
     return createHandle(this.#actions.callable, type, key, options)
   }
 
-  emit(event: string, value: unknown): void {
+  readonly emit = (event: string, value: unknown): void => {
     if (!Object.hasOwn(this.#actions.events, event)) {
       throw new InvalidParametersError(`${this.actor} defines no event ${JSON.stringify(event)}`)
     }
@@ -109,38 +111,45 @@ export class Context implements TurnContext<any, EventTable> {
     this.#actions.effect({ type: 'emit', event, value: encodeValue(emitted, `event ${event}`, MAX_EVENT) })
   }
 
-  schedule(name: string, { after, call, argument }: TimerSpec): void {
+  readonly schedule = (name: string, { after, call, argument }: TimerSpec): void => {
     if (!this.#actions.keeps) throw new InvalidParametersError(`${this.actor} keeps no state, and timers are kept with it: define one`)
-    if (name === '' || name.length > MAX_NAME || !(after >= 0)) {
+    if (name === '' || name.length > MAX_NAME || !(Number.isFinite(after) && after >= 0)) {
       throw new InvalidParametersError(`timer ${JSON.stringify(name.slice(0, MAX_NAME))}: give a short name and milliseconds from now`)
+    }
+    const { calls } = this.#actions
+    if (typeof call !== 'string' || !Object.hasOwn(calls, call)) {
+      const methods = Object.keys(calls).join(', ').slice(0, 400)
+      throw new InvalidParametersError(
+        `timer ${name} calls ${JSON.stringify(String(call).slice(0, 80))}, which is not a method of ${this.actor}; use one of: ${methods}`
+      )
     }
     const encoded = encodeValue(argument, `argument of timer ${name}`, MAX_TIMER)
     this.#actions.effect({ type: 'timers', changes: [{ name, timer: { due: Date.now() + after, method: call, argument: encoded } }] })
   }
 
-  unschedule(name: string): void {
+  readonly unschedule = (name: string): void => {
     // No timer is called so.
     if (name.length > MAX_NAME) return
     this.#actions.effect({ type: 'timers', changes: [{ name }] })
   }
 
-  monitor({ actor, key }: Address): void {
+  readonly monitor = ({ actor, key }: Address): void => {
     this.#actions.effect({ type: 'monitor', target: address(actor, key), linked: false })
   }
 
-  link({ actor, key }: Address): void {
+  readonly link = ({ actor, key }: Address): void => {
     this.#actions.effect({ type: 'monitor', target: address(actor, key), linked: true })
   }
 
-  unmonitor({ actor, key }: Address): void {
+  readonly unmonitor = ({ actor, key }: Address): void => {
     this.#actions.effect({ type: 'unmonitor', target: address(actor, key) })
   }
 
-  passivate(): void {
+  readonly passivate = (): void => {
     this.#actions.effect({ type: 'passivate' })
   }
 
-  erase(): void {
+  readonly erase = (): void => {
     this.#actions.effect({ type: 'erase' })
   }
 }

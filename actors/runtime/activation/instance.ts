@@ -1,8 +1,30 @@
-import { InvalidParametersError, type Logger, NotDeliveredError, NotFoundError, OverloadedError } from '../../../common/index.ts'
+import { inspect } from 'node:util'
+import {
+  ActorError,
+  GradmeshError,
+  InvalidParametersError,
+  type Logger,
+  NotDeliveredError,
+  NotFoundError,
+  OutcomeUnknownError,
+  OverloadedError
+} from '../../../common/index.ts'
 import { type Address, formatAddress } from '../address.ts'
-import { type Callable, DOWN, ERASE, inTurn, Queue, type TraceHeaders, type TurnScope, traced } from '../calls/index.ts'
+import { type Callable, DOWN, inTurn, Queue, type TraceHeaders, type TurnScope, traced } from '../calls/index.ts'
 import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definition.ts'
-import { fieldsOf, Kept, type KeptState, openState, type Patch, readKept, type TimerChange, validate, versioned } from '../state/index.ts'
+import {
+  describeIssue,
+  type Kept,
+  type KeptState,
+  openState,
+  type Patch,
+  readKept,
+  type StandardResult,
+  type StandardSchema,
+  type TimerChange,
+  validate,
+  versioned
+} from '../state/index.ts'
 import { encodeValue, isolate, isStream } from '../values.ts'
 import { type Actions, Context, type Effect } from './context.ts'
 import { eventSize, MAX_EMITTED } from './outbox.ts'
@@ -42,6 +64,8 @@ export interface InstanceServices {
   /** Ids of the devices that were leased for the activation. */
   devices: readonly string[]
   effect(effect: Effect): void
+  /** Rewrites the message of an error that the actor's code threw, before it is logged or sent to the caller. */
+  explain?(error: unknown): void
 }
 
 /** Messages that a loop has asked for and not yet got; the mailbox sees to it that they are no more. */
@@ -77,12 +101,18 @@ export class Instance {
   #bytes = 0
   #state: unknown
   #kept: Kept | undefined
+  readonly #schema: StandardSchema | undefined
+  /** Settles when the latest commit that waits for an asynchronous schema is over. Later commits queue behind it. */
+  #committing: Promise<void> | undefined
+  /** Why the last refused commit was rolled back. Interleaved turns use it to notice that they lost changes. */
+  #rollback: Error | undefined
   #opened = false
 
   constructor(definition: AnyDefinition, services: InstanceServices) {
     this.#definition = definition
     this.#services = services
     this.#name = formatAddress(services.address)
+    this.#schema = definition.state === undefined ? undefined : versioned(definition.state).schema
     if (definition.run !== undefined) this.#inbox = new Queue(MAX_INBOX)
     const instance = this
     this.#actions = {
@@ -94,27 +124,36 @@ export class Instance {
         instance.#state = value
       },
       events: definition.events ?? {},
+      calls: definition.calls,
       keeps: definition.state !== undefined,
       effect: effect => this.#effect(effect)
     }
   }
 
-  /** Makes the state. @throws VersionError, InvalidParametersError, ActorError when the actor's own code throws, or its state cannot be kept */
-  async open(kept: KeptState | undefined): Promise<void> {
-    const { definition, key } = { definition: this.#definition, key: this.#services.address.key }
+  /**
+   * Loads or creates the state.
+   *
+   * @returns the paths of stored fields that the schema does not know
+   * @throws VersionError, InvalidParametersError, or ActorError if the actor's code throws or its state is not serializable
+   */
+  async open(kept: KeptState | undefined): Promise<string[]> {
+    const definition = this.#definition
+    const { key } = this.#services.address
+    let unknownPaths: string[] = []
     try {
       if (definition.state !== undefined) {
-        const { version } = versioned(definition.state)
-        const state = await openState(definition.state, this.#name, key, kept === undefined ? undefined : readKept(kept))
-        this.#kept = own(() => new Kept(version, kept, state))
-        this.#state = state
+        const opened = await openState(definition.state, { name: this.#name, key }, kept, own)
+        this.#kept = opened.kept
+        this.#state = opened.state
+        unknownPaths = opened.unknownPaths
       } else if (definition.create !== undefined) {
         this.#state = await definition.create({ key, logger: this.#services.logger, signal: this.#ended.signal })
       }
     } catch (error) {
-      throw thrown(`the making of ${this.#name}`, error)
+      throw this.#thrown(`the making of ${this.#name}`, error)
     }
     this.#opened = true
+    return unknownPaths
   }
 
   /**
@@ -124,9 +163,8 @@ export class Instance {
    * @throws ActorError, or what of the closed set the handler throws; changes of kept state are then undone, unless turns interleave
    */
   turn(t: TurnInput): unknown {
-    if (t.method === DOWN || t.method === ERASE) {
-      const own: CallHandler<any, any> =
-        t.method === ERASE ? context => context.erase() : (context, argument) => this.#definition.down?.(context as any, argument as Down)
+    if (t.method === DOWN) {
+      const own: CallHandler<any, any> = (context, argument) => this.#definition.down?.(context as any, argument as Down)
       return this.#inbox === undefined ? this.#execute(t, own) : this.#inOrder(async () => this.#execute(t, own))
     }
     const { calls } = this.#definition
@@ -162,7 +200,13 @@ export class Instance {
       trace: undefined,
       ended: false
     }
-    const loop = inTurn(scope, async () => run(context as any)).then(() => this.#giveBack())
+    const loop = inTurn(scope, async () => run(context as any)).then(
+      () => this.#giveBack(),
+      error => {
+        this.#log(`the run loop of ${this.#name}`, error)
+        throw error
+      }
+    )
     this.#loop = loop.catch(() => {})
     return loop
   }
@@ -172,11 +216,6 @@ export class Instance {
     return this.#kept?.patch()
   }
 
-  /** The whole of the kept state, as `patch` tells of it; undefined when there is none. */
-  whole(): KeptState | undefined {
-    return this.#kept?.whole()
-  }
-
   /** Ends the loop, once it has done what it still wants to do. What was changed outside of turns is then among what has changed. */
   async stop(): Promise<void> {
     this.#stopped = true
@@ -184,19 +223,19 @@ export class Instance {
     this.#inbox?.close()
     await this.#loop
     try {
-      if (this.#running === 0) this.#fix()
+      if (this.#running === 0) await this.#commit()
     } catch (error) {
-      this.#services.logger.warn(`what ${this.#name} changed last is lost: ${(error as Error).message}`)
+      this.#services.logger.warn(`the last changes of ${this.#name} are lost: ${(error as Error).message}`)
     }
   }
 
-  async close(): Promise<void> {
+  async close(killed = false): Promise<void> {
     this.#leaving.abort()
     this.#ended.abort()
     this.#inbox?.close()
     this.#giveBack()
     // Whoever has to end at once may be in mid-turn, and at work with what `destroy` takes away.
-    if (!this.#stopped) {
+    if (!this.#stopped && !killed) {
       if (this.#loop !== undefined) await patiently(this.#loop)
       if (this.#running > 0) await patiently(new Promise(resolve => (this.#quiet = resolve)))
     }
@@ -210,8 +249,11 @@ export class Instance {
     else if (effect.type === 'erase') this.#erased = true
     else this.#services.effect(effect)
     if (this.#running > 0 || !['emit', 'timers', 'erase'].includes(effect.type)) return
-    this.#fix()
-    this.#services.effect({ type: 'keep' })
+    const keep = () => this.#services.effect({ type: 'keep' })
+    const pending = this.#commit()
+    // A refused commit has been logged, and no caller waits for this one.
+    if (pending !== undefined) pending.then(keep).catch(() => {})
+    else keep()
   }
 
   /** @throws OverloadedError when there is no room for more */
@@ -222,25 +264,66 @@ export class Instance {
   }
 
   /**
-   * What has been done until here stays: a turn that fails later goes back to it.
+   * Validates the state and commits it together with the timers and events. A turn that fails later rolls back to this point.
    *
-   * @throws ActorError, TooLargeError, OverloadedError when it cannot be kept, and has been undone
+   * @returns a promise only if the schema is asynchronous
+   * @throws ActorError, TooLargeError, OverloadedError if the changes cannot be committed; they are then rolled back and logged
    */
-  #fix(): void {
-    try {
-      const fields = this.#kept === undefined ? undefined : this.#erased ? new Map() : own(() => fieldsOf(this.#state))
-      const [timers, emitted] = [this.#timers, this.#emitted]
-      if (timers.length > 0) this.#services.effect({ type: 'timers', changes: timers })
-      this.#kept?.fix(this.#state, fields)
-      for (const effect of emitted) this.#services.effect(effect)
-      if (timers.length > 0) this.#timers = []
-      if (emitted.length > 0) this.#emitted = []
+  #commit(): Promise<void> | undefined {
+    if (this.#committing !== undefined) return this.#committing.then(() => this.#commit())
+    const [state, kept, erased] = [this.#state, this.#kept, this.#erased]
+    // Interleaved turns may add more while an asynchronous schema runs. Those additions belong to the next commit.
+    const [timerCount, eventCount] = [this.#timers.length, this.#emitted.length]
+    let fields: Map<string, Uint8Array> | undefined
+    const apply = (result: StandardResult<unknown> | undefined) => {
+      if (result?.issues !== undefined) {
+        throw new ActorError(`${describeIssue(`invalid state of ${this.#name}`, result)}; the changes were rolled back`)
+      }
+      if (timerCount > 0) this.#services.effect({ type: 'timers', changes: this.#timers.splice(0, timerCount) })
+      if (erased) kept?.erase()
+      else kept?.commit(state, fields)
+      if (eventCount > 0) for (const effect of this.#emitted.splice(0, eventCount)) this.#services.effect(effect)
       this.#bytes = 0
-      if (this.#erased) this.#services.effect({ type: 'erase' })
-    } catch (error) {
-      this.#undo()
-      throw error
+      if (erased) this.#services.effect({ type: 'erase' })
     }
+    try {
+      fields = erased ? undefined : own(() => kept?.changes(state))
+      const result = fields === undefined ? undefined : this.#schema?.['~standard'].validate(state)
+      if (!(result instanceof Promise)) return void apply(result)
+      // The state may change while the schema runs, so the verdict must be about a copy of what is committed.
+      const snapshot = readKept({ version: 1, fields: fields! }).value
+      const pending = Promise.all([this.#schema!['~standard'].validate(snapshot), result])
+        .then(([verdict]) => apply(verdict))
+        .catch(error => this.#refuse(error))
+        .finally(() => (this.#committing = undefined))
+      // The caller of this commit gets its error; later commits only wait for it.
+      this.#committing = pending.catch(() => {})
+      return pending
+    } catch (error) {
+      this.#refuse(error)
+    }
+  }
+
+  /** Rolls back a commit that failed. */
+  #refuse(cause: unknown): never {
+    const error = this.#thrown(`the state schema of ${this.#name}`, cause)
+    if (cause === error) this.#services.logger.warn(error.message)
+    this.#rollback = error
+    this.#undo()
+    throw error
+  }
+
+  /** Logs an exception of the actor's code with its stack trace. Errors of this package are answers to the caller and are not logged. */
+  #log(what: string, error: unknown): void {
+    if (error instanceof GradmeshError) return
+    this.#services.explain?.(error)
+    this.#services.logger.error(`${what} threw ${inspect(error)}`)
+  }
+
+  /** Logs an exception of the actor's code and returns the error for the caller. */
+  #thrown(what: string, error: unknown): GradmeshError {
+    this.#log(what, error)
+    return thrown(what, error)
   }
 
   #undo(): void {
@@ -259,7 +342,7 @@ export class Instance {
     return validate(handler.schema, t.argument, what).then(
       argument => this.#execute({ ...t, argument }, handler),
       error => {
-        throw thrown(`the schema for ${what}`, error)
+        throw this.#thrown(`the schema for ${what}`, error)
       }
     )
   }
@@ -275,39 +358,42 @@ export class Instance {
     }
     const context = new Context(this.#actions, t)
     const run = () => inTurn(scope, () => this.#answer(t, handler(context, t.argument, t.input)))
+    const what = `${this.#name}.${t.method}`
+    const rollback = this.#rollback
+    const checkRollback = () => {
+      if (this.#rollback === rollback) return
+      throw new OutcomeUnknownError(`${what} may have lost changes because an interleaved turn was rolled back: ${this.#rollback?.message}`)
+    }
+    const commit = (answer: unknown) => {
+      checkRollback()
+      const pending = this.#commit()
+      return pending === undefined ? done(answer) : pending.then(checkRollback).then(() => done(answer))
+    }
+    const done = (answer: unknown) => {
+      this.#over(scope)
+      return answer
+    }
     this.#running++
     try {
-      const answer = t.trace === undefined ? run() : traced(`${this.#name}.${t.method}`, t.trace, async () => run())
-      return answer instanceof Promise ? this.#later(t, scope, answer) : this.#done(scope, answer)
+      const answer = t.trace === undefined ? run() : traced(what, t.trace, async () => run())
+      const committed = answer instanceof Promise ? answer.then(commit) : commit(answer)
+      return committed instanceof Promise ? committed.catch(error => this.#failed(what, scope, error)) : committed
     } catch (error) {
-      throw this.#failed(t, scope, error)
+      return this.#failed(what, scope, error)
     }
   }
 
-  async #later(t: TurnInput, scope: TurnScope, answer: Promise<unknown>): Promise<unknown> {
-    try {
-      return this.#done(scope, await answer)
-    } catch (error) {
-      throw this.#failed(t, scope, error)
-    }
-  }
-
-  #done(scope: TurnScope, answer: unknown): unknown {
-    this.#fix()
+  /** Ends a turn that failed. Throws the error for its caller, or returns a promise that rejects with it. */
+  #failed(what: string, scope: TurnScope, cause: unknown): Promise<never> {
     this.#over(scope)
-    return answer
-  }
-
-  #failed(t: TurnInput, scope: TurnScope, error: unknown): Error {
-    this.#over(scope)
-    if (this.#definition.reentrant !== true) this.#undo()
-    else {
-      // Other turns may have done some of it.
-      try {
-        this.#fix()
-      } catch {}
+    const error = this.#thrown(what, cause)
+    if (this.#definition.reentrant !== true) {
+      this.#undo()
+      throw error
     }
-    return thrown(`${this.#name}.${t.method}`, error)
+    // Some of the changes may be those of other turns, so they are committed if they are valid. A refused commit logs its own error.
+    const fail = () => Promise.reject(error)
+    return (async () => await this.#commit())().then(fail, fail)
   }
 
   #over(scope: TurnScope): void {
@@ -332,7 +418,7 @@ export class Instance {
     if (!(await give())) return
     for await (const item of items) {
       const encoded = own(() => encodeValue(item, `item of ${what}`))
-      this.#fix()
+      await this.#commit()
       if (!(await give(encoded))) return
     }
   }
@@ -351,7 +437,8 @@ export class Instance {
         signal.removeEventListener('abort', takeBack)
         await this.#inOrder(async () => {
           try {
-            this.#fix()
+            const pending = this.#commit()
+            if (pending !== undefined) await pending
           } catch (error) {
             reject(error)
             throw error

@@ -1,5 +1,5 @@
 import { OverloadedError } from '../../../common/index.ts'
-import { mergePatches, type Patch, type Timers } from '../state/index.ts'
+import { applyPatch, type KeptState, mergePatches, type Patch, type Timers } from '../state/index.ts'
 import { type Behaviour, type Durable, unsafe } from './activation-types.ts'
 import type { Subscriptions } from './subscriptions.ts'
 
@@ -23,6 +23,11 @@ export interface OutboxInit {
 export class Outbox {
   /** Keeps the state of a fenced actor, once that is open. */
   durable: Durable | undefined
+  /**
+   * The state and timers as of the last finished turn. The node holds them, rather than the actor's code, so that they can be read while
+   * a turn hangs, and so that a soft actor keeps them when it crashes or is killed.
+   */
+  #committed: KeptState | undefined
   readonly #init: OutboxInit
   #emitted: { event: string; value: Uint8Array }[] = []
   #bytes = 0
@@ -33,6 +38,16 @@ export class Outbox {
 
   constructor(init: OutboxInit) {
     this.#init = init
+  }
+
+  /** Sets the state that later changes apply to. */
+  open(stored: KeptState | undefined): void {
+    this.#committed = copyOf(stored)
+  }
+
+  /** Returns a copy of the state and timers as of the last finished turn. */
+  committed(): KeptState | undefined {
+    return copyOf(this.#committed)
   }
 
   /** @throws OverloadedError when more waits than may */
@@ -51,6 +66,10 @@ export class Outbox {
    */
   keep(what: string, always = true): Promise<void> | undefined {
     const patch = this.#patch()
+    if (patch !== undefined) {
+      this.#committed ??= { version: patch.version, fields: new Map() }
+      applyPatch(this.#committed, patch)
+    }
     const emitted = this.#emitted
     if (emitted.length > 0) this.#emitted = []
     this.#bytes = 0
@@ -78,9 +97,8 @@ export class Outbox {
     return this.#latest
   }
 
-  /** Makes the rest safe. Settles when everything is. */
-  async settle(what: string): Promise<void> {
-    this.keep(what, false)
+  /** Settles when everything that was passed to {@link keep} is safe. */
+  async settled(): Promise<void> {
     await this.#latest
   }
 
@@ -88,6 +106,11 @@ export class Outbox {
     const patch = this.#init.behaviour.patch()
     const timers = this.#init.timers.patch()
     if (timers === undefined) return patch
-    return mergePatches(patch, { ...timers, version: patch?.version ?? timers.version })
+    // Every patch sets the version of the whole state, so a change of timers alone must repeat the current one.
+    return mergePatches(patch, { ...timers, version: patch?.version ?? this.#committed?.version ?? 1 })
   }
+}
+
+function copyOf(state: KeptState | undefined): KeptState | undefined {
+  return state && { version: state.version, fields: new Map(state.fields) }
 }

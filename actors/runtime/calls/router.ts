@@ -174,7 +174,7 @@ export class Router implements Callable {
       if (reply.type === 'value') return decodeValue(reply.value, `result of ${to.actor}.${method}`)
       if (reply.type === 'failed') throw reply.error
       if (reply.type === 'refused') throw new OverloadedError(reply.reason)
-      throw new UnreachableError(`${formatAddress(to)} is not on ${node}`)
+      throw new UnreachableError(`${formatAddress(to)} is not on ${mesh.hostName(node)}`)
     } catch (error) {
       if (error instanceof Refused) throw new OverloadedError(error.message)
       if (error instanceof Moved)

@@ -139,7 +139,8 @@ export class Streams {
   /** The items of an input that `from` may read, once. */
   async *input(id: string, from: string): AsyncGenerator<Uint8Array> {
     const input = this.#inputs.get(id)
-    if (input === undefined) throw new NotFoundError(`${from} asks for an input that is not offered, or not any more`)
+    if (input === undefined)
+      throw new NotFoundError(`${this.#init.mesh.hostName(from)} asked for an input stream that is no longer offered`)
     this.#inputs.delete(id)
     for await (const item of input.items) yield encodeValue(item, `item for ${input.to}`)
   }
@@ -187,7 +188,7 @@ export class Streams {
       // As of a call: the node is about to go.
       throw error instanceof NotFoundError ? new UnreachableError(error.message) : error
     })
-    if (first.done === true) throw new MalformedError(`${node} answered ${what} with nothing`)
+    if (first.done === true) throw new MalformedError(`${this.#init.mesh.hostName(node)} answered ${what} with nothing`)
     const reply = decodeReply(first.value)
     if (reply.type !== 'value') {
       await iterator.return?.()

@@ -40,7 +40,7 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
   try {
     wire = ActorCall.decode(bytes, { limits: { chain: MAX_CHAIN } })
   } catch (error) {
-    throw new MalformedError(`an actor call that is none: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
+    throw new MalformedError(`malformed actor call: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
   }
   const { actor, key, method, caller, sequence, again, activation, sender, epoch, chain, choice, pinned, event, input } = wire
   if ([method, caller, activation, sender, event, input, ...chain].some(text => text.length > MAX_TEXT)) {
@@ -75,14 +75,17 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
 
 /**
  * Methods of the runtime itself that a peer may call: wakes an actor, monitors it, tells a monitoring one that it is gone, has it
- * monitor again what it did before one of the two moved, and ends it for good.
+ * monitor again what it did before one of the two moved. The last four are an operator's commands, which take no turn.
  */
 export const WAKE = '$wake'
 export const WATCH = '$watch'
 export const DOWN = '$down'
 export const TIES = '$ties'
 export const ERASE = '$erase'
-const own = new Set([WAKE, WATCH, DOWN, TIES, ERASE])
+export const KILL = '$kill'
+export const GET_STATE = '$get-state'
+export const SET_STATE = '$set-state'
+const own = new Set([WAKE, WATCH, DOWN, TIES, ERASE, KILL, GET_STATE, SET_STATE])
 
 /** This node would not take the actor: the next choice of its placement is asked. */
 export class Refused extends Error {}
@@ -125,7 +128,7 @@ export function decodeReply(bytes: Uint8Array): Reply {
   try {
     wire = ActorReply.decode(bytes)
   } catch (error) {
-    throw new MalformedError(`an actor's reply that is none: ${(error as Error).message.slice(0, 200)}`)
+    throw new MalformedError(`malformed actor reply: ${(error as Error).message.slice(0, 200)}`)
   }
   const { value, activation, elsewhere, refused, failure } = wire
   if (elsewhere !== undefined) return { type: 'elsewhere', node: elsewhere === '' ? undefined : elsewhere }

@@ -26,7 +26,7 @@ const KEEP_DEADLINE = 30_000
 /** A holder that has not given all of a bundle by then is passed over, ms. */
 const FETCH_DEADLINE = 120_000
 
-export type DeliveryMesh = Pick<Mesh, 'peer' | 'alive' | 'handle' | 'handleStream' | 'request' | 'stream' | 'verify'>
+export type DeliveryMesh = Pick<Mesh, 'peer' | 'hostName' | 'alive' | 'handle' | 'handleStream' | 'request' | 'stream' | 'verify'>
 
 const requestSchema = z.strictObject({ version: z.string().max(128) })
 
@@ -103,7 +103,7 @@ export class Delivery {
         await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_DEADLINE, ...more })
         holders.push(peer)
       } catch (error) {
-        this.#logger.warn(`${peer} does not keep bundle ${version}: ${(error as Error).message}`)
+        this.#logger.warn(`${this.#mesh.hostName(peer)} does not keep bundle ${version}: ${(error as Error).message}`)
         options.refused?.(error as Error)
       }
     }
@@ -124,7 +124,7 @@ export class Delivery {
       } catch (error) {
         if (!(error instanceof NotFoundError)) {
           last = error as Error
-          this.#logger.warn(`bundle ${version} of ${peer} was refused: ${last.message}`)
+          this.#logger.warn(`bundle ${version} from ${this.#mesh.hostName(peer)} was refused: ${last.message}`)
         }
       }
     }

@@ -25,12 +25,14 @@ import { CodeStore } from './code-store.ts'
 import { Delivery } from './delivery.ts'
 import { MAX_BUNDLE, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
 import { type DeployedVersion, type Deployment, Names } from './names.ts'
-import { policyOf } from './policy.ts'
+import { onPolicy, policyOf, policySequence } from './policy.ts'
 import { Sandboxes } from './sandboxes.ts'
 import type { Deployed, DeployOptions, RollBackOptions, Told } from './service-types.ts'
 
 /** Asks a member whether it knows a deployment that the asker has just written; one that does not compares its records first. */
 const KNOWN_PROTOCOL = '/gradmesh/deployment-known/1.0.0'
+/** The same for the policy. The request is the sequence number of its record. */
+const POLICY_KNOWN_PROTOCOL = '/gradmesh/actor-policy-known/1.0.0'
 const KNOWN_DEADLINE = 3000
 /** Members that a deployment is made sure of at; the others hear of it as of every record. */
 const TOLD = 64
@@ -87,12 +89,15 @@ export class Deployments {
         return { signed, bundle: await this.#store.open(signed) }
       },
       checkCall: to => this.checkTarget(to),
+      evict: (version, graceMs) => this.#evict(version, graceMs),
       onLine: (target, names, level, text) => {
         for (const name of target === undefined ? names : [formatAddress(target)]) this.logs.add(name, level, text)
       }
     })
     this.#offs = [
       mesh.handle(KNOWN_PROTOCOL, async (request, { from }) => await this.#known(request, from)),
+      mesh.handle(POLICY_KNOWN_PROTOCOL, async (request, { from }) => await this.#policyKnown(request, from)),
+      onPolicy(mesh.records, () => this.sandboxes.applyPolicy()),
       this.names.on(deployment => this.#changed(deployment)),
       mesh.onMembers(() => this.#schedule(SETTLE))
     ]
@@ -119,8 +124,12 @@ export class Deployments {
     return this.logs.heard(name, logger)
   }
 
+  unreadable(name: string): Error | undefined {
+    return this.names.unreadable(name)
+  }
+
   checkTarget({ actor }: Address): void {
-    if (this.#own.has(actor)) throw new AdmissionError(`${actor} is an actor of the nodes' own: nothing else calls, monitors or erases it`)
+    if (this.#own.has(actor)) throw new AdmissionError(`${actor} is one of the nodes' own actors, which only the nodes may use`)
   }
 
   /**
@@ -179,6 +188,12 @@ export class Deployments {
     return await this.#tell([this.names.undeploy(name)], signal)
   }
 
+  /** Waits until the other members have the policy that this node has just written, so that the next call runs under it. */
+  async spreadPolicy(): Promise<void> {
+    const { known, members } = await this.#confirm(POLICY_KNOWN_PROTOCOL, encode(policySequence(this.#init.mesh.records)), undefined)
+    if (known < members) this.#init.logger.info(`${known} of ${members} members have confirmed the new policy; the others receive it later`)
+  }
+
   /** Other members keep what this node kept, before it leaves. */
   async drain(options: { signal?: AbortSignal } = {}): Promise<void> {
     const members = this.#init.mesh.alive().filter(p => p !== this.#init.mesh.peer)
@@ -199,6 +214,7 @@ export class Deployments {
     return {
       version,
       fenced,
+      stateVersion: traits.state,
       definition: { ...has('needs', needs), ...has('placement', placement), ...has('replicas', replicas), ...has('restart', restart) },
       traits: {
         runs,
@@ -232,6 +248,7 @@ export class Deployments {
     const actors = described.map(({ defined, traits }) => ({ name: name ?? defined, defined, traits }))
     for (const actor of actors) {
       address(actor.name, 'x')
+      this.names.checkReadable(actor.name)
       if (this.#target?.registered.includes(actor.name)) {
         throw new InvalidParametersError(`${actor.name} is a name of this node's own program: deploy it under another, with --name`)
       }
@@ -241,12 +258,16 @@ export class Deployments {
 
   /** Makes sure that the members know what this node has just written. */
   async #tell(deployments: Deployment[], signal: AbortSignal | undefined): Promise<Told> {
+    return await this.#confirm(KNOWN_PROTOCOL, encode(deployments.map(({ name, sequence }) => ({ name, sequence }))), signal)
+  }
+
+  /** Sends a request to the other members and counts those that confirm it. */
+  async #confirm(protocol: string, request: Uint8Array, signal: AbortSignal | undefined): Promise<Told> {
     const { mesh } = this.#init
     const alive = mesh.alive()
     const asked = alive.filter(p => p !== mesh.peer).slice(0, TOLD)
-    const request = encode(deployments.map(({ name, sequence }) => ({ name, sequence })))
     const options = { deadline: KNOWN_DEADLINE, ...(signal === undefined ? {} : { signal }) }
-    const answers = await Promise.allSettled(asked.map(peer => mesh.request(peer, KNOWN_PROTOCOL, request, options)))
+    const answers = await Promise.allSettled(asked.map(peer => mesh.request(peer, protocol, request, options)))
     if (signal?.aborted) throw new AbortedError('members were not waited for: they hear of it as of every record')
     return { known: 1 + answers.filter(a => a.status === 'fulfilled').length, members: alive.length }
   }
@@ -259,6 +280,24 @@ export class Deployments {
     const missing = lacking()
     if (missing !== undefined) throw new NotFoundError(`deployment ${missing.name} is not known here`)
     return new Uint8Array(0)
+  }
+
+  async #policyKnown(request: Uint8Array, from: string): Promise<Uint8Array> {
+    const { records } = this.#init.mesh
+    const wanted = decode(request)
+    if (typeof wanted !== 'number') throw new MalformedError('a request to confirm the policy must be a sequence number')
+    if (policySequence(records) < wanted) await records.compare(from)
+    if (policySequence(records) < wanted) throw new NotFoundError('the new policy has not reached this node yet')
+    return new Uint8Array(0)
+  }
+
+  /** Ends the activations of a bundle whose process is being replaced. They continue in the new process with their state. */
+  async #evict(version: string, graceMs: number): Promise<void> {
+    const target = this.#target
+    if (target === undefined) return
+    const limit = { graceMs, reason: 'it was killed because its process had to restart under a new policy' }
+    const evicted = target.active().filter(active => active.version === version)
+    await Promise.all(evicted.map(active => this.#replace(target, active, this.names.get(parseAddress(active.name).actor)?.current, limit)))
   }
 
   /** Ends what the deployment replaces at once. */
@@ -275,10 +314,15 @@ export class Deployments {
     }
   }
 
-  async #replace(target: DeployTarget, { name, pinned }: ActiveActor, current: DeployedVersion | undefined): Promise<void> {
+  async #replace(
+    target: DeployTarget,
+    { name, pinned }: ActiveActor,
+    current: DeployedVersion | undefined,
+    limit?: Parameters<DeployTarget['deactivate']>[2]
+  ): Promise<void> {
     const { actor, key } = parseAddress(name)
     const type = { name: actor }
-    const ended = target.deactivate(type, key)
+    const ended = target.deactivate(type, key, limit)
     let stays = pinned
     try {
       // At once: nobody else gets its place, nor what it has leased.

@@ -5,6 +5,7 @@ import type { MemberSignature } from '../../../mesh/index.ts'
 import { contentId } from '../content.ts'
 import type { Traits } from '../sandbox/index.ts'
 import { traitsSchema } from '../sandbox/index.ts'
+import { DEPLOY_FORMAT, withoutFormat } from './format.ts'
 
 /** What bundles see of the runtime: rises when code that was written for it before would not run any more. */
 export const RUNTIME_API = 1
@@ -44,7 +45,6 @@ export interface SignedManifest {
 
 const text = z.string().min(1).max(128)
 const manifestSchema = z.strictObject({
-  format: z.literal(1),
   api: z.number().int().positive(),
   code: text,
   bytes: z.number().int().positive().max(MAX_BUNDLE),
@@ -58,7 +58,7 @@ const envelopeSchema = z.strictObject({ manifest: bytes, signer: text, signature
 
 /** @throws TooLargeError */
 export function sealManifest(manifest: Manifest, sign: (bytes: Uint8Array) => MemberSignature): SignedManifest {
-  const content = encode({ format: 1, ...manifest })
+  const content = encode({ format: DEPLOY_FORMAT, ...manifest })
   const signed = sign(content)
   const envelope = encode({ manifest: content, ...signed })
   if (envelope.byteLength > MAX_ENVELOPE)
@@ -84,7 +84,7 @@ export function openManifest(
   const actual = contentId(content, dagCbor)
   if (actual !== version) throw new MalformedError(`bundle ${version}: what arrived is ${actual}`)
   verify(content, signed)
-  const { format, ...manifest } = parse(manifestSchema, content, version)
+  const manifest = parse(manifestSchema, content, version)
   if (manifest.api > RUNTIME_API) {
     throw new VersionError(
       `bundle ${version} needs version ${manifest.api} of the runtime and this node offers ${RUNTIME_API}: update gradmesh here`
@@ -106,7 +106,7 @@ function parse<T>(schema: z.ZodType<T>, content: Uint8Array, version: string): T
   } catch (error) {
     throw new MalformedError(`bundle ${version}: its manifest is not dag-cbor: ${(error as Error).message.slice(0, 200)}`)
   }
-  const parsed = schema.safeParse(value)
+  const parsed = schema.safeParse(withoutFormat(`the manifest of bundle ${version}`, value))
   if (parsed.success) return parsed.data
   const [issue] = parsed.error.issues
   throw new MalformedError(`bundle ${version}: its manifest, ${issue?.path.join('.')}: ${issue?.message}`)

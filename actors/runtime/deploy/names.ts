@@ -5,6 +5,7 @@ import type { MeshRecord } from '../../../mesh/index.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import type { Traits } from '../sandbox/index.ts'
 import { traitsSchema } from '../sandbox/index.ts'
+import { formatError, withoutFormat } from './format.ts'
 
 /** Kind of the records that say what a name stands for. */
 const DEPLOYMENT = 'deployment'
@@ -63,6 +64,18 @@ export class Names {
     return record === undefined ? undefined : this.#parse(record)
   }
 
+  /** Returns the reason if the name has a record in a format that this release cannot read. */
+  unreadable(name: string): Error | undefined {
+    const record = this.#mesh.records.get(DEPLOYMENT, name)
+    return record && formatError(`the deployment record of ${name}`, record.payload)
+  }
+
+  /** Throws if a write to the name would replace a record that this release cannot read. */
+  checkReadable(name: string): void {
+    const error = this.unreadable(name)
+    if (error !== undefined) throw error
+  }
+
   list(): Deployment[] {
     const all = this.#mesh.records.list(DEPLOYMENT).flatMap(record => this.#parse(record) ?? [])
     return all.sort((a, b) => (a.name < b.name ? -1 : 1))
@@ -78,6 +91,7 @@ export class Names {
 
   /** `version` is what the name stands for from now on. */
   deploy(name: string, version: Omit<DeployedVersion, 'at' | 'by'>, now: boolean): Deployment {
+    this.checkReadable(name)
     const known = this.get(name)?.versions.filter(v => v.version !== version.version) ?? []
     const added = { ...version, at: Date.now(), by: this.#mesh.peer }
     return this.#put(name, [...known.slice(-(MAX_VERSIONS - 1)), added], { current: added.version, now })
@@ -114,6 +128,7 @@ export class Names {
   }
 
   #required(name: string): Deployment {
+    this.checkReadable(name)
     const deployment = this.get(name)
     if (deployment === undefined)
       throw new NotFoundError(`nothing was deployed under the name ${JSON.stringify(name.slice(0, 80))}; mesh ps lists what is`)
@@ -134,7 +149,7 @@ export class Names {
 
 function parse({ key, payload, sequence }: MeshRecord): Deployment | undefined {
   try {
-    const { versions, current, ended, now } = recordSchema.parse(decode(payload))
+    const { versions, current, ended, now } = recordSchema.parse(withoutFormat(`the deployment record of ${key}`, decode(payload)))
     const last = (versions as DeployedVersion[]).find(v => v.version === current)
     if (last === undefined) return undefined
     return { name: key, versions: versions as DeployedVersion[], current: ended ? undefined : last, last, now, sequence }

@@ -1,9 +1,10 @@
 import { isAbsolute } from 'node:path'
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { contains } from '../../../common/index.ts'
+import { contains, MalformedError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { defaultLimits, type Limits } from '../sandbox/index.ts'
+import { formatError, withoutFormat } from './format.ts'
 
 /** Kind and key of the record that says what deployed actors may do and use: one for the whole mesh, written by any member. */
 const POLICY = 'actor-policy'
@@ -68,19 +69,39 @@ const standard: Policy = policySchema.parse({
   stall: defaultLimits.stall / 1000
 })
 
+/** @throws MalformedError if the policy was written by a newer release or is damaged. Guessing could lift a limit that it sets. */
 export function readPolicy(records: Pick<Mesh['records'], 'get'>): Policy {
+  const policy = storedPolicy(records)
+  if (policy !== undefined) return policy
+  throw new MalformedError('the actor policy is damaged; set any value, such as mesh policy --memory 256, to start again from the defaults')
+}
+
+/** Returns undefined if the record is damaged. @throws MalformedError if its format is newer */
+function storedPolicy(records: Pick<Mesh['records'], 'get'>): Policy | undefined {
   const record = records.get(POLICY, KEY)
   if (record === undefined) return standard
+  const newer = formatError('the actor policy', record.payload)
+  if (newer !== undefined) throw newer
   try {
-    return policySchema.parse(decode(record.payload))
+    return policySchema.parse(withoutFormat('the actor policy', decode(record.payload)))
   } catch {
-    return standard
+    return undefined
   }
 }
 
-/** @throws InvalidParametersError */
+/** The sequence number of the policy's record on this node, which rises with every change; 0 if there is no record. */
+export function policySequence(records: Pick<Mesh['records'], 'get'>): number {
+  return records.get(POLICY, KEY)?.sequence ?? 0
+}
+
+/** Calls back when the policy changes. Returns a function that unsubscribes. */
+export function onPolicy(records: Pick<Mesh['records'], 'on'>, callback: () => void): () => void {
+  return records.on(POLICY, callback)
+}
+
+/** @throws ZodError if the change is invalid, MalformedError if the stored policy has a newer format */
 export function writePolicy(records: Pick<Mesh['records'], 'get' | 'put'>, change: Partial<Policy>): Policy {
-  const policy = policySchema.parse({ ...readPolicy(records), ...change })
+  const policy = policySchema.parse({ ...(storedPolicy(records) ?? standard), ...change })
   records.put(POLICY, KEY, encode(policy), { ttl: TTL, durable: true })
   return policy
 }

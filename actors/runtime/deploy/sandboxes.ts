@@ -1,4 +1,5 @@
 import { dirname, join } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
 import { type Clock, CrashedError, InvalidParametersError, type Logger, OverloadedError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Address } from '../address.ts'
@@ -14,6 +15,9 @@ const IDLE = 30_000
 /** Between two looks for such processes, ms. */
 const LOOK = 5000
 
+/** After a change of policy, turns in the old process may take this long to finish before they are killed. */
+const POLICY_GRACE_MS = 30_000
+
 export interface SandboxesInit {
   self: string
   /** Lies right in the node's state folder. */
@@ -25,6 +29,8 @@ export interface SandboxesInit {
   open(version: string): Promise<{ signed: SignedManifest; bundle: { url: string; read: string } }>
   /** @throws AdmissionError when deployed code may not call it */
   checkCall(to: Address): void
+  /** Ends the activations of a bundle, and kills those that take longer than `graceMs`. */
+  evict(version: string, graceMs: number): Promise<void>
   /** A line of an actor, or of a process where it is not known whose. @param names - what the bundle's actors are called */
   onLine(address: Address | undefined, names: string[], level: LogRequest['level'], text: string): void
 }
@@ -38,6 +44,8 @@ interface Running {
 export class Sandboxes {
   readonly #init: SandboxesInit
   readonly #running = new Map<string, Promise<Running>>()
+  /** Processes that were started under an earlier policy and are finishing their last turns. */
+  readonly #retiring = new Set<Sandbox>()
   /** Settles when what an earlier life of this node left is gone. */
   readonly #emptied: Promise<void>
   #assets: Promise<{ entry: string; read: string }> | undefined
@@ -65,6 +73,44 @@ export class Sandboxes {
     this.#running.set(version, starting)
     starting.catch(() => this.#running.delete(version))
     return await starting
+  }
+
+  /** Applies the current policy to the running processes. Grants and memory are fixed when a process starts, so changing them replaces it. */
+  applyPolicy(): void {
+    for (const [version, starting] of this.#running) {
+      // A failed start is reported to the activation that asked for the process.
+      const apply = async (running: Running) => this.#running.get(version) === starting && (await this.#applyPolicy(running))
+      starting
+        .then(apply, () => {})
+        .catch(error => this.#init.logger.error(`the new policy was not applied to bundle ${version}: ${error.message}`))
+    }
+  }
+
+  async #applyPolicy({ sandbox, signed }: Running): Promise<void> {
+    const { onLine, evict } = this.#init
+    const names = signed.manifest.actors.map(a => a.name)
+    const warnings: string[] = []
+    try {
+      const limits = this.#limits(names, why => warnings.push(why))
+      if (isDeepStrictEqual({ ...sandbox.limits, cpus: limits.cpus, stall: limits.stall }, limits)) {
+        sandbox.limits = limits
+        for (const warning of warnings) onLine(undefined, names, 'warn', warning)
+        return
+      }
+    } catch (error) {
+      // A policy that cannot be read may have withdrawn a grant, so the process must not continue.
+      onLine(undefined, names, 'error', (error as Error).message)
+    }
+    onLine(undefined, names, 'info', `the policy has changed, so the process of ${nameOf(signed)} is replaced`)
+    this.#running.delete(signed.version)
+    this.#retiring.add(sandbox)
+    try {
+      // Activations that were already ending, for example after an undeploy, get the same time.
+      await Promise.all([evict(signed.version, POLICY_GRACE_MS), sandbox.vacated(POLICY_GRACE_MS)])
+    } finally {
+      this.#retiring.delete(sandbox)
+      await sandbox.stop()
+    }
   }
 
   /** Makes what every process runs, if that has not been done: the first actor waits for less then. */
@@ -101,6 +147,7 @@ export class Sandboxes {
     this.#cancel()
     for (const { sandbox } of await this.list()) await sandbox.stop()
     this.#running.clear()
+    for (const sandbox of this.#retiring) await sandbox.stop()
     await this.#emptied
     await removeScratch(join(this.#init.folder, 'scratch'), this.#init.logger)
   }
@@ -117,10 +164,11 @@ export class Sandboxes {
     const assets = await this.prepare()
     return new Sandbox({
       name,
+      names,
       bundle,
       assets,
       scratch: join(folder, 'scratch'),
-      limits: () => this.#limits(names),
+      limits: () => this.#limits(names, why => onLine(undefined, names, 'warn', why)),
       self,
       clock,
       logger,
@@ -129,10 +177,10 @@ export class Sandboxes {
     })
   }
 
-  #limits(names: string[]): Limits {
-    const { records, folder, onLine } = this.#init
+  #limits(names: string[], withheld: (why: string) => void): Limits {
+    const { records, folder } = this.#init
     const limits = policyOf(records, names)
-    const here = (paths: string[]) => pathsHere(paths, dirname(folder), why => onLine(undefined, names, 'warn', why))
+    const here = (paths: string[]) => pathsHere(paths, dirname(folder), withheld)
     return { ...limits, read: here(limits.read), write: here(limits.write) }
   }
 
@@ -150,7 +198,7 @@ export class Sandboxes {
     for (const [version, starting] of this.#running) {
       const { sandbox } = await starting.catch(() => ({ sandbox: undefined }))
       if (sandbox?.emptySince === undefined || this.#init.clock.now() - sandbox.emptySince < after) continue
-      this.#running.delete(version)
+      if (this.#running.get(version) === starting) this.#running.delete(version)
       await sandbox.stop()
     }
   }

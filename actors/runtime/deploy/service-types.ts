@@ -1,4 +1,5 @@
 /** What a node offers of its mesh's actors to whoever stands on the same machine. */
+import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import type { Policy } from './policy.ts'
 
 export interface DeployOptions {
@@ -98,8 +99,25 @@ export interface ActorService {
   deployments(options?: { signal?: AbortSignal }): Promise<DeploymentStatus[]>
   /** @param address - `name/key` of a deployed actor, or of one that the node knows by its own program */
   call(address: string, method: string, argument: unknown, options?: ActorCallOptions): Promise<unknown>
-  /** Ends an actor for good: its state is gone, and so is its place among the fenced actors of the mesh after a week. */
+  /**
+   * Deletes an actor's state and timers without activating it. A turn in progress gets two seconds to finish and is then abandoned.
+   * A fenced actor stops counting towards the mesh's limit a week later.
+   */
   erase(address: string, options?: { signal?: AbortSignal }): Promise<void>
+  /** Reads an actor's state as it is stored. It works even if the actor is stuck or its state does not match the schema. */
+  getState(address: string, options?: { signal?: AbortSignal }): Promise<StoredState>
+  /**
+   * Replaces an actor's state and keeps its timers. The current activation ends as it does for {@link erase}.
+   *
+   * @throws InvalidParametersError if the new state does not match the actor's schema; nothing is changed then
+   */
+  setState(address: string, state: unknown, options?: SetStateOptions): Promise<SetStateResult>
+  /**
+   * Ends an actor's activation without waiting for its turns. The committed state stays, and the next call activates the actor again.
+   *
+   * @returns the peer ids of the nodes on which an activation was killed; empty if the actor was not active
+   */
+  kill(address: string, options?: { signal?: AbortSignal }): Promise<string[]>
   /** Active actors of every member that answers. */
   actors(options?: { signal?: AbortSignal }): Promise<ActorStatus[]>
   /** Processes of deployed actors, of every member that answers. */

@@ -1,7 +1,8 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { AbortedError, InvalidParametersError, MalformedError, NotFoundError, orAborted } from '../../../common/index.ts'
-import { formatAddress, parseAddress } from '../address.ts'
+import { type Address, formatAddress, parseAddress } from '../address.ts'
+import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import { Queue } from '../calls/index.ts'
 import type { Runtime } from '../runtime.ts'
 import type { Line } from './actor-logs.ts'
@@ -103,10 +104,40 @@ export class Actors implements ActorService {
   }
 
   async erase(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<void> {
+    await orAborted(this.#runtime.erase(this.#target(address, signal)), `erasing ${address}`, signal)
+  }
+
+  async getState(address: string, options: { signal?: AbortSignal } = {}): Promise<StoredState> {
+    return await this.#runtime.administration.getState(this.#target(address, options.signal), options)
+  }
+
+  async setState(address: string, state: unknown, options: SetStateOptions = {}): Promise<SetStateResult> {
+    return await this.#runtime.administration.setState(this.#target(address, options.signal), state, options)
+  }
+
+  async kill(address: string, options: { signal?: AbortSignal } = {}): Promise<string[]> {
+    const target = this.#target(address, options.signal)
+    const nodes = await this.#runtime.administration.kill(target, options)
+    unlessAborted(options.signal)
+    if (nodes.length === 0) this.#checkExists(target.actor)
+    return nodes
+  }
+
+  /** Parses the address of an operator's command. @throws AdmissionError for the nodes' own actors */
+  #target(address: string, signal: AbortSignal | undefined): Address {
     unlessAborted(signal)
     const target = parseAddress(address)
     this.#deployments.checkTarget(target)
-    await orAborted(this.#runtime.erase(target), `erasing ${address}`, signal)
+    return target
+  }
+
+  /** @throws NotFoundError if no member has registered an actor of this name and none was ever deployed */
+  #checkExists(actor: string): void {
+    const registered = this.#mesh.alive().some(node => this.#mesh.capabilities(node)?.actors?.includes(actor))
+    if (registered || this.#deployments.names.get(actor) !== undefined) return
+    throw (
+      this.#deployments.unreadable(actor) ?? new NotFoundError(`no actor is named ${actor}: neither registered by a program nor deployed`)
+    )
   }
 
   async actors(options: { signal?: AbortSignal } = {}): Promise<ActorStatus[]> {
@@ -124,9 +155,7 @@ export class Actors implements ActorService {
     const target = parseAddress(address)
     const name = formatAddress(target)
     const { live = false } = options
-    const registered = this.#mesh.alive().some(node => this.#mesh.capabilities(node)?.actors?.includes(target.actor))
-    if (!registered && this.#deployments.names.get(target.actor) === undefined)
-      throw new NotFoundError(`no actor is named ${target.actor}: neither registered by a program nor deployed`)
+    this.#checkExists(target.actor)
     const over = new AbortController()
     const signal = options.signal === undefined ? over.signal : AbortSignal.any([over.signal, options.signal])
     const request = encode({ address: name, live })
@@ -179,7 +208,9 @@ export class Actors implements ActorService {
     const { records } = this.#mesh
     if (change === undefined) return readPolicy(records)
     try {
-      return writePolicy(records, change)
+      const policy = writePolicy(records, change)
+      await orAborted(this.#deployments.spreadPolicy(), 'sending the policy to the other members', signal)
+      return policy
     } catch (error) {
       if (!(error instanceof z.ZodError)) throw error
       const [issue] = error.issues

@@ -8,7 +8,7 @@ export function checkMessage(from: string, message: unknown): asserts message is
   const body = request ?? reply
   const numbered = typeof body?.name === 'string' && Number.isSafeInteger(body.epoch) && Number.isSafeInteger(body.round)
   if (!numbered || (request === undefined ? reply?.kind === 'state' && !isCopy(reply) : !isWhole(request)))
-    throw new MalformedError(`${from} sent a message about a copy that is none`)
+    throw new MalformedError(`malformed replication message from ${from}`)
 }
 
 function isWhole(request: ReplicaRequest): boolean {

@@ -3,6 +3,7 @@ import type { KeyValue } from '../../../mesh/index.ts'
 import type { Durable, Kind } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
+import type { KeptState, Patch } from '../state/index.ts'
 import { decodeValue } from '../values.ts'
 import { checkMessage } from './checks.ts'
 import { Early } from './early.ts'
@@ -138,10 +139,42 @@ export class Fenced {
     this.#epochs.giveUp(name)
   }
 
+  /**
+   * Reads or changes the stored state of an actor that has no activation, without running its code.
+   *
+   * @param kind - undefined if this node does not have the actor's code
+   * @param change - returns the patch to commit, or nothing to leave the state as it is. With `erase` the actor's record is retired too
+   * @throws NoQuorumError, FencedError, Elsewhere
+   */
+  async edit(
+    name: string,
+    kind: Kind | undefined,
+    erase: boolean,
+    change: (stored: KeptState | undefined) => Patch | undefined
+  ): Promise<void> {
+    const before = this.#epochs.get(name)
+    const replicas = kind === undefined ? Math.max(REPLICAS, before?.voters.length ?? 0) : (kind.definition.replicas ?? REPLICAS)
+    // A loop that ended by itself stays asleep, and any other loop is woken afterwards.
+    const asleep = this.#resting.has(name) && !this.#failed.has(name)
+    const owner = this.#own(name, replicas, kind?.traits.runs ?? before?.runs ?? false)
+    let erased = false
+    try {
+      const patch = change(await owner.open())
+      await owner.commit(patch)
+      // Reading an actor that does not exist must not create it.
+      const absent = (before === undefined || before.erased === true) && owner.epoch === (before?.epoch ?? 0) + 1
+      erased = erase || (absent && patch === undefined)
+    } finally {
+      owner.close(erased, !asleep)
+    }
+    if (kind === undefined) this.#epochs.giveUp(name)
+  }
+
   #own(name: string, replicas: number, runs: boolean): Owner {
     const owner = new Owner({
       name,
       clock: this.#init.clock,
+      hostName: peer => this.#init.mesh.hostName(peer),
       claim: () => this.#claim(name, replicas, runs),
       recovered: () => this.#epochs.settle(name),
       send: (to, request) => this.#send(to, { request }),
@@ -339,7 +372,9 @@ export class Fenced {
     owner.missing = missing.length * 2 >= record.voters.length ? owner.missing + 1 : 0
     if (owner.missing >= 4)
       owner.lose(
-        new NoQuorumError(`${name} stops here: ${missing.length} of its ${record.voters.length} voters are gone: ${missing.join(', ')}`)
+        new NoQuorumError(
+          `${name} stops here: ${missing.length} of its ${record.voters.length} voters are gone: ${missing.map(peer => this.#init.mesh.hostName(peer)).join(', ')}`
+        )
       )
   }
 

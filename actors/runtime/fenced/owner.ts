@@ -12,6 +12,7 @@ const MAX_ENTRY = 128 * 1024
 export interface OwnerInit {
   name: string
   clock: Clock
+  hostName(peer: string): string
   /** Has this node own the actor; `round` is that of its last question in the same epoch, if there was one. */
   claim(): Promise<{ record: EpochRecord; round?: number }>
   /** The voters have all that there is. */
@@ -129,7 +130,7 @@ export class Owner implements Durable {
         this.#writers.delete(effect.id)
         break
       case 'lost': {
-        const missing = effect.missing.join(', ')
+        const missing = effect.missing.map(this.#init.hostName).join(', ')
         this.lose(
           effect.reason === 'fenced'
             ? new FencedError(`${state.name} has a newer epoch than ${state.record.epoch}`)

@@ -1,4 +1,4 @@
-import { type Logger, MalformedError, UnreachableError } from '../../../common/index.ts'
+import { checkFormatVersion, type Logger, MalformedError, UnreachableError } from '../../../common/index.ts'
 import type { KeyValue } from '../../../mesh/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import {
@@ -17,6 +17,8 @@ import {
 } from './replica-core.ts'
 import { fold, nextDue } from './snapshot.ts'
 
+/** Format version of a replica on disk. It is the fifth element of its metadata, which release 0.1.0 neither writes nor reads. */
+const REPLICA_FORMAT = 1
 /** Changes after which a log is folded into its snapshot. */
 export const FOLD = 128
 /** Actors whose states one node keeps copies of. */
@@ -98,7 +100,13 @@ export class Replicas {
     if (copy === undefined) return undefined
     const { base, log, held } = copy.state
     if (copy.timer?.held.epoch !== held.epoch || copy.timer.held.seq !== held.seq) {
-      copy.timer = { held: { ...held }, due: nextDue(base, log) }
+      copy.timer = { held: { ...held }, due: undefined }
+      try {
+        copy.timer.due = nextDue(base, log)
+      } catch (error) {
+        // One unreadable state must not stop the timers of other actors.
+        this.#init.logger.warn(`the timers of ${name} cannot be read: ${(error as Error).message}`)
+      }
     }
     return copy.timer.due
   }
@@ -266,7 +274,8 @@ export class Replicas {
       this.#copies.delete(name)
       return
     }
-    const [fence, epoch, seq, length] = decodeValue(bytes, 'copy') as [number, number, number, number]
+    const [fence, epoch, seq, length, format] = decodeValue(bytes, 'copy') as [number, number, number, number, unknown]
+    checkFormatVersion(`the replica of ${name} in the state folder`, format, REPLICA_FORMAT)
     const log: Uint8Array[] = []
     for (let i = length - 1; i >= 0; i--) {
       const entry = store.get(logKey(name, seq - i))
@@ -323,5 +332,5 @@ function blockKey(name: string, cid: string): string {
 }
 
 function metaOf(name: string, fence: number, held: Position, length: number): [string, Uint8Array] {
-  return [`m/${name}`, encodeValue([fence, held.epoch, held.seq, length], 'copy')]
+  return [`m/${name}`, encodeValue([fence, held.epoch, held.seq, length, REPLICA_FORMAT], 'copy')]
 }

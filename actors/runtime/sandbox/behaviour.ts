@@ -1,10 +1,9 @@
 import { CrashedError, fromWireError, OutcomeUnknownError, OverloadedError, UnreachableError } from '../../../common/index.ts'
 import type { Behaviour, InstanceServices, TurnInput } from '../activation/index.ts'
 import { noInput } from '../activation/index.ts'
-import { formatAddress } from '../address.ts'
-import { decodePatch, decodeState, encodeState, type KeptState, mergePatches, type Patch } from '../state/index.ts'
+import { decodePatch, encodeState, type KeptState, mergePatches, type Patch } from '../state/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
-import { checkReply } from './checks.ts'
+import { checkReply, checkUnknownPaths } from './checks.ts'
 import type { OpenRequest, TurnRequest } from './messages.ts'
 import type { Sandbox } from './sandbox.ts'
 import { ToldState } from './told-state.ts'
@@ -42,7 +41,7 @@ export class SandboxBehaviour implements Behaviour {
     this.#init = init
   }
 
-  async open(kept: KeptState | undefined): Promise<void> {
+  async open(kept: KeptState | undefined): Promise<string[]> {
     const { defined, fenced, services } = this.#init
     const { address, epoch, callable, logger, devices } = services
     this.#told.change({ set: [...(kept?.fields ?? [])], del: [] })
@@ -71,10 +70,9 @@ export class SandboxBehaviour implements Behaviour {
       address,
       epoch: epoch(),
       devices,
-      kept: kept === undefined ? undefined : encodeState(kept),
-      fenced
+      kept: kept === undefined ? undefined : encodeState(kept)
     }
-    await sandbox.ask('open', request, OPEN)
+    return checkUnknownPaths(await sandbox.ask('open', request, OPEN))
   }
 
   async turn(t: TurnInput): Promise<unknown> {
@@ -121,20 +119,6 @@ export class SandboxBehaviour implements Behaviour {
     return patch
   }
 
-  async whole(): Promise<KeptState | undefined> {
-    const { address, logger } = this.#init.services
-    try {
-      const state = await this.#sandbox?.ask('whole', this.#id, CLOSE)
-      if (!(state instanceof Uint8Array)) return undefined
-      const whole = decodeState(state)
-      new ToldState().change({ set: [...whole.fields], del: [] })
-      return whole
-    } catch (error) {
-      logger.warn(`the state of ${formatAddress(address)} is lost: ${(error as Error).message}`)
-      return undefined
-    }
-  }
-
   run(): Promise<void> | undefined {
     if (!this.#init.runs) return undefined
     return this.#sandbox!.ask('run', this.#id) as Promise<void>
@@ -145,12 +129,12 @@ export class SandboxBehaviour implements Behaviour {
     await this.#sandbox?.ask('stop', this.#id)
   }
 
-  async close(): Promise<void> {
+  async close(killed = false): Promise<void> {
     const sandbox = this.#sandbox
     if (sandbox === undefined) return
     this.#sandbox = undefined
     try {
-      if (sandbox.pid !== undefined) await sandbox.ask('close', this.#id, CLOSE)
+      if (sandbox.pid !== undefined) await sandbox.ask(killed ? 'kill' : 'close', this.#id, CLOSE)
     } finally {
       sandbox.leave(this.#id)
     }

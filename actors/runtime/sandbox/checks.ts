@@ -3,6 +3,7 @@ import { MalformedError } from '../../../common/index.ts'
 import { type Effect, MAX_EVENT, MAX_TIMER } from '../activation/index.ts'
 import { address } from '../address.ts'
 import { MAX_CHAIN } from '../calls/index.ts'
+import { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from '../state/index.ts'
 import { MAX_VALUE } from '../values.ts'
 import type { CallRequest, Described, EffectRequest, GiveRequest, LogRequest, TurnReply } from './messages.ts'
 
@@ -93,6 +94,8 @@ const describedSchema = z
   .min(1)
   .max(64)
 
+const unknownPathsSchema = z.array(z.string().max(MAX_PATH_LENGTH)).max(MAX_UNKNOWN_PATHS)
+
 function checked<T>(schema: z.ZodType<unknown>, value: unknown, what: string): T {
   const parsed = schema.safeParse(value)
   if (parsed.success) return parsed.data as T
@@ -105,5 +108,6 @@ export const checkEffect = (value: unknown) =>
   checked<EffectRequest & { effect: Effect }>(effectSchema, value, 'a wish of a deployed actor')
 export const checkGive = (value: unknown) => checked<GiveRequest>(giveSchema, value, 'an item of a deployed actor')
 export const checkLog = (value: unknown) => checked<LogRequest>(logSchema, value, 'a line of a deployed actor')
+export const checkUnknownPaths = (value: unknown): string[] => checked(unknownPathsSchema, value, 'the unknown fields of a deployed actor')
 export const checkReply = (value: unknown) => checked<TurnReply>(replySchema, value, 'an answer of a deployed actor')
 export const checkDescribed = (value: unknown) => checked<Described[]>(describedSchema, value, 'what the bundle says of its actors')

@@ -18,7 +18,7 @@ export function harden(): () => never {
     throw new Error('ended')
   }
   for (const name of ['kill', '_kill', '_debugProcess', '_debugEnd', 'execve', 'report']) deny(process, name, `process.${name}`)
-  if (!process.execArgv.includes('--allow-addons')) deny(process, 'dlopen', 'addons: the policy grants it none')
+  if (!process.execArgv.includes('--allow-addons')) deny(process, 'dlopen', 'addons: the policy grants it none', 'Addon')
   for (const name of ['setuid', 'setgid', 'seteuid', 'setegid', 'setgroups', 'initgroups']) deny(process, name, `process.${name}`)
   deny(os, 'setPriority', 'os.setPriority')
   for (const name of ['setFlagsFromString', 'startupSnapshot', 'setHeapSnapshotNearHeapLimit', 'setHeapProfileNearHeapLimit'])
@@ -38,13 +38,14 @@ export function harden(): () => never {
 export function withoutSockets(pipe: Socket): void {
   const { _handle: handle } = pipe as unknown as { _handle: object }
   const prototype = Object.getPrototypeOf(handle)
-  for (const name of ['connect', 'bind', 'listen']) deny(prototype, name, 'sockets: the policy grants it no network')
+  for (const name of ['connect', 'bind', 'listen']) deny(prototype, name, 'sockets: the policy grants it no network', 'Net')
 }
 
-function deny(target: object, name: string, what: string): void {
+/** @param permission - the name in Node's permission model of the grant that allows it, if there is one */
+function deny(target: object, name: string, what: string, permission?: string): void {
   if (!(name in target)) return
   const refuse = () => {
-    throw Object.assign(new Error(`a deployed actor has no ${what}`), { code: 'ERR_ACCESS_DENIED' })
+    throw Object.assign(new Error(`a deployed actor has no ${what}`), { code: 'ERR_ACCESS_DENIED', ...(permission && { permission }) })
   }
   Object.defineProperty(target, name, { value: refuse, writable: false, configurable: false, enumerable: true })
 }

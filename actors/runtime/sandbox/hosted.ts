@@ -1,3 +1,4 @@
+import { inspect } from 'node:util'
 import { InvalidParametersError, type Logger, NotFoundError, toWireError } from '../../../common/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { Instance, noInput } from '../activation/index.ts'
@@ -6,7 +7,7 @@ import type { Callable, StreamOptions } from '../calls/index.ts'
 import { currentTurn, DEFAULT_DEADLINE, outgoingTrace } from '../calls/index.ts'
 import { type ActorType, type AnyDefinition, identityOf, type Placement } from '../definition.ts'
 import type { IpcPeer } from '../process/index.ts'
-import { decodeState, encodePatch, encodeState, versioned } from '../state/index.ts'
+import { decodeState, encodePatch, versioned } from '../state/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { Offers, taken } from './iterables.ts'
 import type {
@@ -34,12 +35,13 @@ export class Hosted {
   readonly #self: string
   readonly #instances = new Map<number, Instance>()
   readonly #byName = new Map<string, number>()
-  readonly #fenced = new Set<number>()
+  readonly #explain: (error: unknown) => void
   readonly #turns = new Map<number, AbortController>()
   readonly #offers = new Offers()
 
   /** @param exported - what the bundle's module exports @throws InvalidParametersError when it is no bundle of actors */
-  constructor(exported: Record<string, unknown>, peer: IpcPeer, self: string) {
+  constructor(exported: Record<string, unknown>, peer: IpcPeer, self: string, explain: (error: unknown) => void = () => {}) {
+    this.#explain = explain
     this.#peer = peer
     this.#self = self
     this.#types = new Map(Object.values(exported).flatMap(value => (isActor(value) ? [[value.name, value]] : [])))
@@ -64,17 +66,13 @@ export class Hosted {
       case 'stop':
         await this.#instance(argument).stop()
         return this.#effect(argument, { type: 'changed' })
-      case 'whole': {
-        const state = this.#instance(argument).whole()
-        return state === undefined ? undefined : encodeState(state)
-      }
+      case 'kill':
       case 'close': {
         const instance = this.#instances.get(argument)
         this.#instances.delete(argument)
-        this.#fenced.delete(argument)
         this.#offers.close(argument)
         for (const [name, id] of this.#byName) if (id === argument) this.#byName.delete(name)
-        return await instance?.close()
+        return await instance?.close(method === 'kill')
       }
       case 'next':
         return await this.#offers.next(argument)
@@ -91,7 +89,7 @@ export class Hosted {
     this.#ask('log', { id, level, text: text.slice(0, 2000) } satisfies LogRequest).catch(() => {})
   }
 
-  async #open({ id, defined, address, epoch, devices, kept, fenced }: OpenRequest): Promise<void> {
+  async #open({ id, defined, address, epoch, devices, kept }: OpenRequest): Promise<string[]> {
     const definition = this.#types.get(defined)?.definition
     if (definition === undefined) throw new NotFoundError(`the bundle defines no actor named ${defined}`)
     const instance: Instance = new Instance(definition, {
@@ -100,20 +98,21 @@ export class Hosted {
       devices,
       logger: this.#logger(id),
       callable: this.#callable(id),
-      effect: effect => this.#effect(id, effect)
+      effect: effect => this.#effect(id, effect),
+      explain: this.#explain
     })
     // Whoever gives up on it meanwhile is to find it.
     this.#instances.set(id, instance)
     try {
-      await instance.open(kept === undefined ? undefined : decodeState(kept))
+      const unknownPaths = await instance.open(kept === undefined ? undefined : decodeState(kept))
       this.#instance(id)
+      this.#byName.set(formatAddress(address), id)
+      return unknownPaths
     } catch (error) {
       this.#instances.delete(id)
       await instance.close().catch(() => {})
       throw error
     }
-    if (fenced) this.#fenced.add(id)
-    this.#byName.set(formatAddress(address), id)
   }
 
   async #turn(request: TurnRequest): Promise<TurnReply> {
@@ -162,7 +161,7 @@ export class Hosted {
   /** What was changed since the last time, for the node that has it kept. */
   #patch(id: number): Uint8Array | undefined {
     const patch = this.#instances.get(id)?.patch()
-    return patch === undefined || !this.#fenced.has(id) ? undefined : encodePatch(patch)
+    return patch === undefined ? undefined : encodePatch(patch)
   }
 
   #callable(id: number): Callable {
@@ -234,7 +233,10 @@ export class Hosted {
 
   #logger(id: number): Logger {
     const say = (level: LogRequest['level']) => (message: string, fields?: Record<string, unknown>) => {
-      const text = fields === undefined ? message : `${message} ${JSON.stringify(fields)}`
+      // Untyped code may pass an error as the message.
+      this.#explain(message)
+      const said = typeof message === 'string' ? message : inspect(message)
+      const text = fields === undefined ? said : `${said} ${fields instanceof Error ? inspect(fields) : JSON.stringify(fields)}`
       this.#ask('log', { id, level, text: text.slice(0, 2000) } satisfies LogRequest).catch(() => {})
     }
     const logger: Logger = { debug: say('debug'), info: say('info'), warn: say('warn'), error: say('error'), child: () => logger }

@@ -35,6 +35,8 @@ export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
   network: boolean
+  /** The names under which the bundle's actors are deployed; empty while `mesh deploy` loads it to learn them. */
+  names: string[]
 }
 
 /** What a node asks of the process, by method. Activations have numbers. */
@@ -45,8 +47,6 @@ export interface OpenRequest {
   epoch: number
   devices: readonly string[]
   kept: Uint8Array | undefined
-  /** What turns change is told with their answers. */
-  fenced: boolean
 }
 
 export interface TurnRequest {

@@ -37,6 +37,8 @@ export interface Guest {
 export interface SandboxOptions {
   /** What it is called in messages: the bundle's name and version. */
   name: string
+  /** The names under which the bundle's actors are deployed. */
+  names?: string[]
   bundle: { url: string; read: string }
   assets: { entry: string; read: string }
   /** Each process has a folder of its own in this one. */
@@ -65,6 +67,7 @@ export class Sandbox {
   #scratch = ''
   /** Settles when those of earlier ones are gone. */
   #cleared: Promise<unknown> = Promise.resolve()
+  #onVacated: (() => void) | undefined
   /** `clock.now()` since which nobody has lived here. */
   emptySince: number | undefined
 
@@ -74,9 +77,9 @@ export class Sandbox {
     this.emptySince = clock.now()
     this.#host = new ProcessHost({
       start: () => {
+        this.#watch = new Watch(limits())
         mkdirSync(scratch, { recursive: true, mode: 0o700 })
         this.#scratch = mkdtempSync(join(scratch, 'process-'))
-        this.#watch = new Watch(limits())
         const started = launch({
           entry: assets.entry,
           read: [assets.read, bundle.read],
@@ -93,7 +96,7 @@ export class Sandbox {
       actor: 'bundle',
       key: name,
       self,
-      argument: () => ({ bundle: bundle.url, network: this.limits.network }) satisfies SandboxInit,
+      argument: () => ({ bundle: bundle.url, network: this.limits.network, names: options.names ?? [] }) satisfies SandboxInit,
       clock,
       logger,
       route: (call, signal) => this.#serve(call, signal),
@@ -117,6 +120,11 @@ export class Sandbox {
     return this.#watch.limits
   }
 
+  /** Only the processor limits take effect in a running process. */
+  set limits(limits: Limits) {
+    this.#watch.limits = limits
+  }
+
   get usage(): Usage {
     return this.#usage
   }
@@ -138,7 +146,22 @@ export class Sandbox {
 
   leave(id: number): void {
     this.#offers.close(id)
-    if (this.#guests.delete(id) && this.#guests.size === 0) this.emptySince = this.#options.clock.now()
+    if (this.#guests.delete(id) && this.#guests.size === 0) this.#vacate()
+  }
+
+  /** Resolves when the last activation has left, or after `timeoutMs`. */
+  async vacated(timeoutMs: number): Promise<void> {
+    if (this.#guests.size === 0) return
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const cancel = this.#options.clock.setTimer(timeoutMs, resolve)
+    this.#onVacated = resolve
+    await promise
+    cancel()
+  }
+
+  #vacate(): void {
+    this.emptySince = this.#options.clock.now()
+    this.#onVacated?.()
   }
 
   ask(method: string, argument: unknown, deadline = Number.POSITIVE_INFINITY): Promise<unknown> {
@@ -171,7 +194,7 @@ export class Sandbox {
   #exited(reason: string): void {
     const guests = [...this.#guests.values()]
     this.#guests.clear()
-    this.emptySince = this.#options.clock.now()
+    this.#vacate()
     this.#offers.close()
     this.#clear()
     // Whoever reads the lines of one of its actors sees this one, too.

@@ -47,7 +47,7 @@ const MINUTE = 60_000
 
 /** Finds out when a process is to be killed: what it uses goes in at every look. */
 export class Watch {
-  readonly limits: Limits
+  limits: Limits
   #asked: { at: number; cpu: number } | undefined
   /** Processor time by its last answer; the first look asks for one, and until it comes the process loads its code. */
   #answered = Number.NEGATIVE_INFINITY

@@ -5,7 +5,7 @@
  *
  * @example
  * const kept = new Kept(1, undefined, { n: 0 })
- * kept.fix({ n: 1 })
+ * kept.commit({ n: 1 }, kept.changes({ n: 1 }))
  * kept.patch() // { version: 1, set: [['sn', …]], del: [] }
  */
 export { fieldsOf, Kept, MAX_STATE, readKept } from './kept.ts'
@@ -20,6 +20,15 @@ export {
   type Patch,
   patchOf
 } from './kept-state.ts'
-export { openState, type StandardSchema, type StateSpec, type VersionedState, validate, versioned } from './schema.ts'
+export { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS, openState } from './open-state.ts'
+export {
+  describeIssue,
+  type StandardResult,
+  type StandardSchema,
+  type StateSpec,
+  type VersionedState,
+  validate,
+  versioned
+} from './schema.ts'
 export { Stash } from './stash.ts'
-export { isTimer, nextTimer, type TimerChange, Timers, type TimerTurn } from './timers.ts'
+export { isTimer, listTimers, nextTimer, splitTimers, type TimerChange, Timers, type TimerTurn } from './timers.ts'

@@ -1,5 +1,11 @@
-import { MalformedError } from '../../../common/index.ts'
+import { checkFormatVersion, MalformedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
+
+/**
+ * Format version of patches, and so of everything that is built from them: logs, snapshots and passivated states. It is the fourth
+ * element of a patch. Release 0.1.0 neither writes nor reads that element.
+ */
+const PATCH_FORMAT = 1
 
 /** A state as it is kept: each field of the object in CBOR. */
 export interface KeptState {
@@ -39,7 +45,7 @@ export function mergePatches(first: Patch | undefined, second: Patch): Patch {
 }
 
 export function encodePatch(patch: Patch): Uint8Array {
-  return encodeValue([patch.version, patch.set, patch.del], 'change of state', Number.POSITIVE_INFINITY)
+  return encodeValue([patch.version, patch.set, patch.del, PATCH_FORMAT], 'change of state', Number.POSITIVE_INFINITY)
 }
 
 /** @throws MalformedError */
@@ -49,8 +55,9 @@ export function decodePatch(bytes: Uint8Array): Patch {
 
 /** @throws MalformedError */
 export function patchOf(value: unknown): Patch {
+  if (Array.isArray(value)) checkFormatVersion('the stored state of an actor', value[3], PATCH_FORMAT)
   if (!Array.isArray(value) || !Number.isSafeInteger(value[0]) || !isPairs(value[1]) || !isTexts(value[2])) {
-    throw new MalformedError('a change of state is no list of a version, fields and names')
+    throw new MalformedError('malformed actor state: expected a version, changed fields and deleted fields')
   }
   return { version: value[0], set: value[1], del: value[2] }
 }

@@ -6,70 +6,103 @@ import type { KeptState, Patch } from './kept-state.ts'
 export const MAX_STATE = 32 * 1024 * 1024
 
 /**
- * The kept state of one activation, field by field as it was fixed last: what has changed is found by comparing bytes, so that handlers
- * may change the state in place.
+ * The persistent state of one activation, field by field as it was last committed. Changes are found by comparing encoded bytes, so
+ * handlers may change the state in place.
+ *
+ * The state in memory can differ from the stored state from the start, because the schema adds defaults and migrations run when the
+ * actor is activated. Those differences are written only together with a real change, so a read leaves the stored state untouched.
  */
 export class Kept {
   readonly #version: number
-  /** Names of the fields that are kept in another version, or undefined once all are written in this one. */
-  #foreign: string[] | undefined
+  /** Stored fields that the schema does not know. Handlers do not see them, and every write carries them along. */
+  readonly #unknown: Map<string, Uint8Array>
+  /** The encoded fields of the state in memory at the last commit. */
   #fields: Map<string, Uint8Array>
-  /** As `patch` has told it. */
-  #told: Map<string, Uint8Array>
-  /** What was fixed last; a loop may hold on to it. */
+  /** The stored state, as of the last patch. */
+  #stored: KeptState | undefined
+  #dirty: boolean
+  /** The state object of the last commit. A `run` loop may hold a reference to it. */
   #state: unknown
 
-  /** @param state - what the activation begins with, in the present version */
-  constructor(version: number, kept: KeptState | undefined, state: unknown) {
-    this.#version = version
-    this.#foreign = kept?.version === version ? undefined : [...(kept?.fields.keys() ?? [])]
-    this.#fields = this.#foreign === undefined ? kept!.fields : fieldsOf(state)
-    // What a schema or a migration has made may be another the next time: it is kept though nobody changes it.
-    this.#told = this.#foreign === undefined ? this.#fields : new Map()
-    // The schema may have added to it.
-    this.fix(state)
-  }
-
   /**
-   * Takes `state` as what is kept from here on.
-   *
-   * @param now - its fields
-   * @throws InvalidParametersError when it holds what cannot be kept, TooLargeError
+   * @param state - the state that the activation starts with, in the current version
+   * @param options.unknown - stored top-level fields that are missing from `state` and must survive writes
+   * @param options.save - whether to store `state` even if no turn changes it; by default only a new actor's state is stored
    */
-  fix(state: unknown, now = fieldsOf(state)): void {
-    let changed = now.size !== this.#fields.size
-    for (const [name, bytes] of now) {
-      const before = this.#fields.get(name)
-      // What is equal stays the same object, by which `patch` knows it.
-      if (before !== undefined && Buffer.compare(before, bytes) === 0) now.set(name, before)
-      else changed = true
-    }
-    if (changed) this.#fields = now
+  constructor(
+    version: number,
+    stored: KeptState | undefined,
+    state: unknown,
+    { unknown = {}, save = stored === undefined }: { unknown?: Record<string, unknown>; save?: boolean } = {}
+  ) {
+    this.#version = version
+    this.#unknown = fieldsOf(unknown)
+    this.#fields = fieldsOf(state)
+    this.#stored = stored
+    this.#dirty = save
     this.#state = state
   }
 
-  /** The state as it was fixed last: that very object, where it is one, with its fields put back. */
+  /** Returns the encoded fields of `state`, or undefined if they equal the last commit. Throws as {@link fieldsOf} does. */
+  changes(state: unknown): Map<string, Uint8Array> | undefined {
+    const fields = fieldsOf(state)
+    let changed = fields.size !== this.#fields.size
+    for (const [name, bytes] of fields) {
+      const before = this.#fields.get(name)
+      // Reusing the buffer lets `patch` skip the field without comparing it again.
+      if (sameBytes(before, bytes)) fields.set(name, before)
+      else changed = true
+    }
+    if (!changed) return undefined
+    if (this.#unknown.size > 0) checkSize(new Map([...this.#unknown, ...fields]))
+    return fields
+  }
+
+  /** Commits `state`. @param fields - the result of {@link changes} for it */
+  commit(state: unknown, fields: Map<string, Uint8Array> | undefined): void {
+    this.#state = state
+    if (fields === undefined) return
+    // A field that a handler has written belongs to the handler from now on.
+    for (const name of this.#unknown.keys()) if (fields.has(name)) this.#unknown.delete(name)
+    this.#fields = fields
+    this.#dirty = true
+  }
+
+  /** Commits the removal of every field. */
+  erase(): void {
+    this.#unknown.clear()
+    this.#fields = new Map()
+    this.#dirty = true
+  }
+
+  /** Rolls back to the last commit. The state object is reused where possible, so references to it stay valid. */
   restore(): unknown {
     this.#state = join(this.#fields, this.#state)
     return this.#state
   }
 
-  /** What was fixed since it was asked last. */
+  /** Returns what has been committed since the last call. */
   patch(): Patch | undefined {
-    const [now, told, foreign] = [this.#fields, this.#told, this.#foreign]
-    if (now === told) return undefined
-    this.#told = now
-    this.#foreign = undefined
+    if (!this.#dirty) return undefined
+    const before = this.#stored?.fields ?? new Map<string, Uint8Array>()
+    const fields = this.#unknown.size === 0 ? this.#fields : new Map([...this.#unknown, ...this.#fields])
+    this.#stored = { version: this.#version, fields }
+    this.#dirty = false
     return {
       version: this.#version,
-      set: [...now].filter(([name, bytes]) => foreign !== undefined || told.get(name) !== bytes),
-      del: (foreign ?? [...told.keys()]).filter(name => !now.has(name))
+      set: [...fields].filter(([name, bytes]) => !sameBytes(before.get(name), bytes)),
+      del: [...before.keys()].filter(name => !fields.has(name))
     }
   }
+}
 
-  whole(): KeptState {
-    return { version: this.#version, fields: new Map(this.#fields) }
-  }
+function sameBytes(a: Uint8Array | undefined, b: Uint8Array): a is Uint8Array {
+  return a === b || (a !== undefined && Buffer.compare(a, b) === 0)
+}
+
+/** Whether two sets of encoded fields hold the same value. */
+export function sameFields(a: Map<string, Uint8Array>, b: Map<string, Uint8Array>): boolean {
+  return a.size === b.size && [...b].every(([name, bytes]) => sameBytes(a.get(name), bytes))
 }
 
 /** The value of a kept state. */
@@ -88,10 +121,14 @@ export function fieldsOf(state: unknown): Map<string, Uint8Array> {
   for (const [name, value] of isPlain(state) ? Object.entries(state) : []) {
     if (value !== undefined) fields.set(`s${name}`, encodeValue(value, `state's field ${name}`, MAX_STATE))
   }
+  checkSize(fields)
+  return fields
+}
+
+function checkSize(fields: Map<string, Uint8Array>): void {
   let bytes = 0
   for (const [name, value] of fields) bytes += name.length + value.length
-  if (bytes > MAX_STATE) throw new TooLargeError(`the state may hold ${MAX_STATE} bytes, not ${bytes}: make several actors of it`)
-  return fields
+  if (bytes > MAX_STATE) throw new TooLargeError(`the state may hold ${MAX_STATE} bytes, not ${bytes}: split it across several actors`)
 }
 
 /** @param into - an object to be made that state, if it can be changed */

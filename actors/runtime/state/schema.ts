@@ -1,4 +1,4 @@
-import { InvalidParametersError, VersionError } from '../../../common/index.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
 
 /** What any validator library offers (zod, valibot, arktype …): Standard Schema, version 1. */
 export interface StandardSchema<Input = unknown, Output = Input> {
@@ -10,7 +10,7 @@ export interface StandardSchema<Input = unknown, Output = Input> {
   }
 }
 
-type StandardResult<Output> =
+export type StandardResult<Output> =
   | { readonly value: Output; readonly issues?: undefined }
   | { readonly issues: readonly { readonly message: string; readonly path?: readonly unknown[] | undefined }[] }
 
@@ -40,33 +40,12 @@ export function versioned<S>(spec: StateSpec<S>): VersionedState<S> & { version:
 export async function validate<T>(schema: StandardSchema<any, T>, value: unknown, what: string): Promise<T> {
   const result = await schema['~standard'].validate(value)
   if (result.issues === undefined) return result.value
-  const [issue] = result.issues
-  const path = issue?.path?.map(part => String(typeof part === 'object' && part !== null ? (part as { key: unknown }).key : part)).join('.')
-  throw new InvalidParametersError(`${what}${path ? `, ${path}` : ''}: ${issue?.message ?? 'does not fit its schema'}`)
+  throw new InvalidParametersError(describeIssue(what, result))
 }
 
-/**
- * The state an activation begins with: that which was kept, brought to the present version, or a new actor's.
- *
- * @throws VersionError when what was kept is newer than this code, or no migration leads from it
- * @throws InvalidParametersError when it does not fit the schema
- */
-export async function openState<S>(
-  spec: StateSpec<S>,
-  name: string,
-  key: string,
-  kept: { version: number; value: unknown } | undefined
-): Promise<S> {
-  const { schema, version, initial, migrations = {} } = versioned(spec)
-  if (kept === undefined) return await validate(schema, initial === undefined ? {} : initial(key), `the first state of ${name}`)
-  if (kept.version > version) {
-    throw new VersionError(`the state of ${name} has version ${kept.version} and this code knows ${version}: deploy the newer code again`)
-  }
-  let { value } = kept
-  for (let v = kept.version; v < version; v++) {
-    const migrate = Object.hasOwn(migrations, v) ? migrations[v] : undefined
-    if (migrate === undefined) throw new VersionError(`the state of ${name} has version ${v} and no migration leads from it to ${v + 1}`)
-    value = migrate(value)
-  }
-  return await validate(schema, value, `the state of ${name}`)
+/** Describes the first issue of a failed validation, such as `the state of counter/a, n: expected number`. */
+export function describeIssue(what: string, { issues }: StandardResult<unknown>): string {
+  const issue = issues?.[0]
+  const path = issue?.path?.map(part => String(typeof part === 'object' && part !== null ? (part as { key: unknown }).key : part)).join('.')
+  return `${what}${path ? `, ${path}` : ''}: ${issue?.message ?? 'does not match its schema'}`
 }

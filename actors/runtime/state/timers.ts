@@ -1,4 +1,4 @@
-import { OverloadedError } from '../../../common/index.ts'
+import { DeadlineError, OverloadedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import type { KeptState, Patch } from './kept-state.ts'
 
@@ -43,7 +43,8 @@ export interface TimerTurn {
 export interface TimersInit {
   /** Takes a turn of the actor's own; rejects when it could not be taken, its handler failed, or nobody waits for that any more. */
   take(method: string, argument: unknown, turn: TimerTurn): Promise<unknown>
-  failed(name: string, error: Error): void
+  /** @param retryMs - the delay until the timer fires again; undefined if its handler is still running */
+  failed(name: string, error: Error, retryMs: number | undefined): void
 }
 
 /**
@@ -56,21 +57,11 @@ export class Timers {
   readonly #changed = new Set<string>()
   /** Those whose turn has begun: its end takes them away. */
   readonly #running = new Set<Armed>()
-  #version = 1
   #wait: NodeJS.Timeout | undefined
   #closed = false
 
   constructor(init: TimersInit) {
     this.#init = init
-  }
-
-  /** Parts what is kept into state and timers. */
-  split(kept: KeptState | undefined): [KeptState | undefined, Map<string, Uint8Array>] {
-    if (kept === undefined) return [undefined, new Map()]
-    this.#version = kept.version
-    const entries = [...kept.fields]
-    const state = new Map(entries.filter(([name]) => !isTimer(name)))
-    return [{ version: kept.version, fields: state }, new Map(entries.filter(([name]) => isTimer(name)))]
   }
 
   begin(fields: Map<string, Uint8Array>): void {
@@ -102,9 +93,9 @@ export class Timers {
   }
 
   /** What changed, as fields of the kept state. */
-  patch(): Patch | undefined {
+  patch(): Omit<Patch, 'version'> | undefined {
     if (this.#changed.size === 0) return undefined
-    const patch: Patch = { version: this.#version, set: [], del: [] }
+    const patch: Omit<Patch, 'version'> = { set: [], del: [] }
     for (const name of this.#changed) {
       const timer = this.#timers.get(name)
       if (timer === undefined) patch.del.push(PREFIX + name)
@@ -112,11 +103,6 @@ export class Timers {
     }
     this.#changed.clear()
     return patch
-  }
-
-  /** All of them, as fields of the kept state. */
-  whole(): [string, Uint8Array][] {
-    return [...this.#timers].map(([name, timer]) => kept(name, timer))
   }
 
   close(): void {
@@ -156,8 +142,9 @@ export class Timers {
       ended: error => {
         this.#running.delete(timer)
         if (error !== undefined) {
-          this.#init.failed(name, error)
-          again(Math.min(LONGEST_RETRY, RETRY * 2 ** timer.failures++))
+          const retryMs = Math.min(LONGEST_RETRY, RETRY * 2 ** timer.failures++)
+          this.#init.failed(name, error, retryMs)
+          again(retryMs)
           return
         }
         // Its handler may have set it anew.
@@ -167,8 +154,9 @@ export class Timers {
       }
     }
     // Once it has begun only its end tells what became of it, however late that is.
-    this.#init.take(timer.method, decodeValue(timer.argument, 'argument of a timer'), turn).catch(() => {
+    this.#init.take(timer.method, decodeValue(timer.argument, 'argument of a timer'), turn).catch(error => {
       if (!begun) again(RETRY)
+      else if (error instanceof DeadlineError && this.#running.has(timer)) this.#init.failed(name, error, undefined)
     })
   }
 }
@@ -180,6 +168,22 @@ function kept(name: string, { due, method, argument }: Timer): [string, Uint8Arr
 /** Whether a field of a kept state is a timer. */
 export function isTimer(field: string): boolean {
   return field.startsWith(PREFIX)
+}
+
+/** Separates stored fields into the actor's state and its timers. Timers alone are no state: the actor's code sees a new actor. */
+export function splitTimers(kept: KeptState | undefined): { state: KeptState | undefined; timers: Map<string, Uint8Array> } {
+  const entries = [...(kept?.fields ?? [])]
+  const fields = new Map(entries.filter(([name]) => !isTimer(name)))
+  const state = kept === undefined || fields.size === 0 ? undefined : { version: kept.version, fields }
+  return { state, timers: new Map(entries.filter(([name]) => isTimer(name))) }
+}
+
+/** Decodes the timers that {@link splitTimers} returns. `due` is in milliseconds since 1970. */
+export function listTimers(timers: Map<string, Uint8Array>): { name: string; call: string; due: number }[] {
+  return [...timers].map(([field, bytes]) => {
+    const { method, due } = decodeValue(bytes, 'timer') as Timer
+    return { name: field.slice(PREFIX.length), call: method, due }
+  })
 }
 
 /** When the next timer of a kept state is due, milliseconds since 1970; undefined when it has none. */

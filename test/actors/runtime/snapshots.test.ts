@@ -44,7 +44,7 @@ t.test('a change leaves the blocks of other fields as they are', async t => {
 
 t.test('a state over the limit is refused before it is kept', async t => {
   const part = new Uint8Array(20 * 1024 * 1024)
-  t.throws(() => new Kept(1, undefined, {}).fix({ a: part, b: part }), TooLargeError)
+  t.throws(() => new Kept(1, undefined, {}).changes({ a: part, b: part }), TooLargeError)
 })
 
 t.test('a state larger than any message moves with its voters, and what has not changed does not travel again', async t => {

@@ -141,7 +141,7 @@ t.test('a timer whose turn takes longer than anybody waits for it fires once', a
   turns[1]!.ended()
   await wait(3_600_000)
   t.equal(turns.length, 2)
-  t.same(timers.whole(), [])
+  t.same(timers.patch(), { set: [], del: ['tsoon'] })
   t.same(failed, ['whom it calls is away'])
 })
 
@@ -165,7 +165,7 @@ t.test('the timer that fires leaves its place to another, and those set after th
   set('next', 1e6)
   t.throws(() => set('more', 1e6), OverloadedError)
   turns[0]!.ended()
-  t.equal(timers.whole().length, 256)
+  t.equal(timers.patch()?.set.length, 256)
   timers.close()
   set('late', 2)
   mock.timers.tick(1e6)

@@ -26,9 +26,9 @@ export interface ActorCall {
 }
 
 export const ActorCall = (() => {
-  let _codec: Codec<ActorCall>
+  let _codec: Codec<ActorCall, ActorCall>
 
-  const codec = (): Codec<ActorCall> => {
+  const codec = (): Codec<ActorCall, ActorCall> => {
     if (_codec == null) {
       _codec = message<ActorCall>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -258,9 +258,9 @@ export interface ActorReply {
 }
 
 export const ActorReply = (() => {
-  let _codec: Codec<ActorReply>
+  let _codec: Codec<ActorReply, ActorReply>
 
-  const codec = (): Codec<ActorReply> => {
+  const codec = (): Codec<ActorReply, ActorReply> => {
     if (_codec == null) {
       _codec = message<ActorReply>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {
@@ -361,9 +361,9 @@ export interface ActorFailure {
 }
 
 export const ActorFailure = (() => {
-  let _codec: Codec<ActorFailure>
+  let _codec: Codec<ActorFailure, ActorFailure>
 
-  const codec = (): Codec<ActorFailure> => {
+  const codec = (): Codec<ActorFailure, ActorFailure> => {
     if (_codec == null) {
       _codec = message<ActorFailure>((obj, w, opts = {}) => {
         if (opts.lengthDelimited !== false) {

@@ -1,0 +1,36 @@
+import { decode } from '@ipld/dag-cbor'
+import { checkFormatVersion } from '../../../common/index.ts'
+import { isPlain } from '../values.ts'
+
+/**
+ * Format version of the policy, of deployment records, and of manifests and their envelopes. It is stored under the key `format`.
+ *
+ * Release 0.1.0 rejects unknown keys in all of them, and only its manifests have this key. The others therefore omit it while the version
+ * is 1; a missing key means version 1.
+ */
+export const DEPLOY_FORMAT = 1
+
+/** Checks the format version of a decoded value, and returns the value without it. @throws MalformedError if the version is newer */
+export function withoutFormat(what: string, value: unknown): unknown {
+  if (!isPlain(value)) return value
+  const { format, ...rest } = value
+  checkFormatVersion(what, format, DEPLOY_FORMAT)
+  return rest
+}
+
+/** Returns the error of {@link withoutFormat} for an encoded record, if there is one. */
+export function formatError(what: string, payload: Uint8Array): Error | undefined {
+  let value: unknown
+  try {
+    value = decode(payload)
+  } catch {
+    // Bytes that cannot be decoded have no version. The record's reader reports them as damaged.
+    return undefined
+  }
+  try {
+    withoutFormat(what, value)
+    return undefined
+  } catch (error) {
+    return error as Error
+  }
+}

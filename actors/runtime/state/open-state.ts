@@ -1,0 +1,101 @@
+import { VersionError } from '../../../common/index.ts'
+import { isPlain } from '../values.ts'
+import { fieldsOf, Kept, readKept, sameFields } from './kept.ts'
+import type { KeptState } from './kept-state.ts'
+import { type StateSpec, validate, versioned } from './schema.ts'
+
+/** At most this many unknown fields are reported, each with a path of at most this length. */
+export const MAX_UNKNOWN_PATHS = 20
+export const MAX_PATH_LENGTH = 200
+
+/** The state that an activation starts with. */
+export interface OpenedState {
+  state: unknown
+  kept: Kept
+  /** Paths of stored fields that the schema does not know, such as `profile.name`. */
+  unknownPaths: string[]
+}
+
+/**
+ * Migrates and validates the stored state, or creates the state of a new actor.
+ *
+ * Validators strip fields that they do not know, which would delete stored data after a field is renamed without a migration. Such
+ * fields are therefore put back: nested ones into the state itself, so that they follow their object when a handler moves or copies it,
+ * and top-level ones into `Kept`, so that they also survive a handler that replaces the whole state.
+ *
+ * @param encode - wraps the encoding of the state, so that the caller can choose the error for a state that is not serializable
+ * @throws VersionError if the stored state is newer than the code, or a migration is missing
+ * @throws InvalidParametersError if the state does not match the schema
+ */
+export async function openState(
+  spec: StateSpec<unknown>,
+  { name, key }: { name: string; key: string },
+  stored: KeptState | undefined,
+  encode: <T>(run: () => T) => T
+): Promise<OpenedState> {
+  const { schema, version, initial } = versioned(spec)
+  if (stored === undefined) {
+    const state = await validate(schema, initial === undefined ? {} : initial(key), `the first state of ${name}`)
+    return { state, kept: encode(() => new Kept(version, undefined, state)), unknownPaths: [] }
+  }
+  const { state, unknown, unknownPaths } = await load(spec, name, stored)
+  const fields = encode(() => fieldsOf(state))
+  let save = false
+  if (!sameFields(stored.fields, new Map([...encode(() => fieldsOf(unknown)), ...fields]))) {
+    // A default or a migration may generate a value, such as a random id or a timestamp. A caller that has read it must get the same
+    // value next time, so it has to be stored. Loading twice detects that; the pause lets the clock advance in between.
+    await new Promise(resolve => setTimeout(resolve, 2))
+    const again = await load(spec, name, stored)
+    save = !encode(() => sameFields(fields, fieldsOf(again.state)))
+  }
+  return { state, kept: encode(() => new Kept(version, stored, state, { unknown, save })), unknownPaths }
+}
+
+async function load(
+  spec: StateSpec<unknown>,
+  name: string,
+  stored: KeptState
+): Promise<{ state: unknown; unknown: Record<string, unknown>; unknownPaths: string[] }> {
+  const { schema, version, migrations = {} } = versioned(spec)
+  if (stored.version > version) {
+    throw new VersionError(`the state of ${name} has version ${stored.version} and this code knows ${version}: deploy the newer code again`)
+  }
+  let { value } = readKept(stored)
+  for (let v = stored.version; v < version; v++) {
+    const migrate = Object.hasOwn(migrations, v) ? migrations[v] : undefined
+    if (migrate === undefined) throw new VersionError(`the state of ${name} has version ${v} and no migration leads from it to ${v + 1}`)
+    value = migrate(value)
+  }
+  // Some validators strip fields from their input in place.
+  const before = copy(value)
+  const parsed = await validate(schema, value, `the state of ${name}`)
+  const unknownPaths: string[] = []
+  const state = withUnknownFields(before, parsed, '', unknownPaths)
+  if (unknownPaths.length === 0) return { state: parsed, unknown: {}, unknownPaths }
+  if (!isPlain(parsed) || !isPlain(state)) return { state, unknown: {}, unknownPaths }
+  const entries = (known: boolean) => Object.entries(state).filter(([field]) => Object.hasOwn(parsed, field) === known)
+  return { state: Object.fromEntries(entries(true)), unknown: Object.fromEntries(entries(false)), unknownPaths }
+}
+
+/** Copies objects and arrays, and shares everything else. */
+function copy(value: unknown): unknown {
+  if (Array.isArray(value)) return value.map(copy)
+  return isPlain(value) ? Object.fromEntries(Object.entries(value).map(([field, item]) => [field, copy(item)])) : value
+}
+
+/** Returns `parsed` with the fields of `stored` that validation removed, and adds their paths to `paths`. */
+function withUnknownFields(stored: unknown, parsed: unknown, prefix: string, paths: string[]): unknown {
+  if (Array.isArray(stored) && Array.isArray(parsed) && stored.length === parsed.length) {
+    return parsed.map((item, i) => withUnknownFields(stored[i], item, `${prefix}${i}.`, paths))
+  }
+  if (!isPlain(stored) || !isPlain(parsed)) return parsed
+  const fields = new Map(Object.entries(parsed))
+  for (const [field, value] of Object.entries(stored)) {
+    if (fields.has(field)) fields.set(field, withUnknownFields(value, fields.get(field), `${prefix}${field}.`, paths))
+    else if (value !== undefined) {
+      fields.set(field, value)
+      if (paths.length < MAX_UNKNOWN_PATHS) paths.push(`${prefix}${field}`.slice(0, MAX_PATH_LENGTH))
+    }
+  }
+  return Object.fromEntries(fields)
+}
