@@ -5,7 +5,8 @@ import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { interruptible } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
-import { plain, short } from '../terminal/format.ts'
+import { plain } from '../terminal/format.ts'
+import { HostLookup } from '../terminal/hosts.ts'
 
 export function logsCommand(context: Context): Command {
   return nodeCommand('logs', "follow a job's progress, or what an actor says, from whichever node; Ctrl-C stops the following only")
@@ -33,12 +34,13 @@ export function logsCommand(context: Context): Command {
     })
 }
 
-async function showActor(context: Context, { actors }: ControlClient, address: string, live: boolean, signal: AbortSignal): Promise<void> {
-  for await (const { node, host = short(node), time, level, text } of actors.logs(address, { live, signal })) {
+async function showActor(context: Context, client: ControlClient, address: string, live: boolean, signal: AbortSignal): Promise<void> {
+  const hosts = new HostLookup(client)
+  for await (const { node, time, level, text } of client.actors.logs(address, { live, signal })) {
     context.output.record({ type: 'line', address, node, time, level, text })
     // Further lines, such as those of a stack trace, are indented so that they cannot be mistaken for entries of their own.
     const [first, ...rest] = text.split('\n').map(plain)
-    context.output.line(`${new Date(time).toISOString()} ${plain(host)} ${level === 'info' ? '' : `${level}: `}${first}`)
+    context.output.line(`${new Date(time).toISOString()} ${await hosts.name(node)} ${level === 'info' ? '' : `${level}: `}${first}`)
     for (const line of rest) context.output.line(`  ${line}`)
   }
 }

@@ -197,6 +197,7 @@ export class Fenced {
 
   /** Gives up what this node owns: the next call finds another owner. */
   async drain(options: { signal?: AbortSignal }): Promise<void> {
+    this.#epochs.electorate.retire()
     for (const [name, record] of this.#epochs.entries()) {
       if (options.signal?.aborted || record.owner !== this.#init.mesh.peer) continue
       await this.#init.passivate(name)
@@ -215,7 +216,10 @@ export class Fenced {
       const now = clock.now()
       if (mine.length === 0) return
       if (mine.length < left) end = now + RELEASE_PATIENCE
-      else if (now > end) return this.#init.logger.warn(`${left} actors lose the copy of their state that this node kept`)
+      else if (now > end)
+        return this.#init.logger.warn(
+          `${left} actors still have a voter on this node; they may have no quorum until it is started again or you run mesh recover`
+        )
       left = mine.length
       // Whoever owns it then sees that its voters are not those that it should have.
       const asleep = mine.filter(([name]) => now - (woken.get(name) ?? Number.NEGATIVE_INFINITY) > WAKE_STEP)
@@ -325,6 +329,7 @@ export class Fenced {
       const { mesh } = this.#init
       const alive = new Set(mesh.alive())
       this.#runnable.clear()
+      this.#epochs.electorate.update(this.#init.clock.now())
       for (const name of this.#epochs.forget()) this.#replicas.drop(name)
       for (const [name, record] of this.#epochs.entries()) {
         if (record.erased === true) {

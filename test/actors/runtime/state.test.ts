@@ -140,7 +140,8 @@ for (const identity of ['soft', 'fenced'] as const) {
       }),
       calls: {
         get: ({ state }: any) => state.count,
-        change: (c: any) => void Object.assign(c, { state: { count: 1, profile: { ...c.state.profile, age: 2 }, items: c.state.items.slice(1) } })
+        change: (c: any) =>
+          void Object.assign(c, { state: { count: 1, profile: { ...c.state.profile, age: 2 }, items: c.state.items.slice(1) } })
       }
     })
     t.equal(await w.call('get'), 0)
