@@ -212,7 +212,7 @@ t.test('a bundle whose code or signature is wrong runs nowhere: its callers are 
 
 t.test('a process keeps to its scratch folder, and nothing leaves it', async t => {
   const key = path(world.folder, '0', 'control.token')
-  const denied = { message: /restricted|a deployed actor has no|not a constructor/ }
+  const denied = { message: /the policy denies|a deployed actor has no|not a constructor/ }
   await t.rejects(ask(0, 'rogue/a', 'read', key), denied)
   await t.rejects(ask(0, 'rogue/a', 'kill'), denied)
   await t.rejects(ask(0, 'rogue/a', 'database', path(world.folder, 'made.sqlite')), denied)
@@ -224,7 +224,6 @@ t.test('a process keeps to its scratch folder, and nothing leaves it', async t =
   await Promise.all(servers.map(server => once(server, 'listening')))
   const ways = [{ host, port: (servers[0]!.address() as AddressInfo).port }, { path: servers[1]!.address() }]
   for (const way of ways) t.not(await ask(0, 'rogue/a', 'network', way).catch(error => error.name), 'connected')
-  // A policy holds for processes that start from then on.
   await world.running[0]!.actors.policy({ stall: 0.8, memory: 160, network: ['counter', 'rogue'] })
   await world.deploy(counter(1).replace("hello'", "hello again'"), { now: true })
   for (const way of ways) t.equal(await ask(0, 'rogue/a', 'network', way), 'connected', 'unless the policy grants it')
@@ -253,9 +252,9 @@ t.test("the policy grants files, child processes and addons, but never the node'
   const copy = (from: string, to: string) => ask(0, 'trusted/a', 'copy', [from, to])
   await copy(at('in', 'text'), at('out', 'text'))
   t.equal(await readFile(at('out', 'text'), 'utf8'), 'given')
-  await t.rejects(copy(at('out', 'text'), at('in', 'text')), { message: /restricted/ })
+  await t.rejects(copy(at('out', 'text'), at('in', 'text')), { message: /the policy denies/ })
   for (const way of [at(), at('link'), `/proc/self/root${at()}`]) {
-    await t.rejects(copy(path(way, '0', 'control.token'), at('out', 'token')), { message: /restricted/ })
+    await t.rejects(copy(path(way, '0', 'control.token'), at('out', 'token')), { message: /the policy denies/ })
   }
   const lines = await list(world.running[0]!.actors.logs('trusted/a'))
   t.equal(lines.filter(({ text }) => text.includes('is not granted on this node')).length, 4, 'each path that is withheld is named')
