@@ -318,7 +318,10 @@ export class NodeAgent {
       decided: group => this.#learnGroup(group),
       emit: event => job.add(event),
       fail: message => this.#endings.fail(job, message),
-      start0: () => this.files.beginning(job)
+      start0: async () => {
+        this.voters.checkMayResume(job)
+        return await this.files.beginning(job)
+      }
     }
   }
 

@@ -1,4 +1,4 @@
-import { type Clock, type Logger, pause } from '../../../common/index.ts'
+import { type Clock, type Logger, orAborted, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
 import { Crew, Node } from '../actors.ts'
@@ -6,7 +6,7 @@ import { majority } from '../job/group.ts'
 import type { Endings } from './endings.ts'
 import type { Files } from './file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
-import { partsOf } from './offers.ts'
+import { offersOf, partsOf, wholeCheckpoints } from './offers.ts'
 import type { JobVoters } from './voters.ts'
 
 /** Nodes that are ended together hear of it one after the other: so much later, ms, each knows of the others, and all save what they have. */
@@ -17,6 +17,9 @@ const PATIENCE = 1500
 
 /** How long the end of a node may wait for a checkpoint, ms: what supervises it ends it by force a little later. */
 const SAVING_PATIENCE = 60_000
+
+/** How long a stopping node waits until another node has the files of a job that it does not train. */
+const COPY_TIMEOUT_MS = 5000
 
 export interface SavingInit {
   mesh: Mesh
@@ -73,6 +76,22 @@ export async function saveBeforeEnd(
     logger.warn(`job ${id} could not be saved and will resume from its last checkpoint: ${(error as Error).message}`)
   }
   return undefined
+}
+
+/** Has a node that stays copy the model and the newest checkpoint of a job that is not trained here, if no such node has them yet. */
+export async function copyBeforeEnd(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
+  if (job.result !== undefined || job.trainers.size > 0 || staying.length === 0) return
+  const offers = offersOf(mesh, job.record.job).filter(({ holder }) => staying.includes(holder))
+  const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
+  const [newest] = wholeCheckpoints([...job.files.keys(), ...elsewhere])
+  const inputs = [...(job.record.model ?? []), ...(job.record.resume ?? [])].map(block => block.name)
+  const names = [...inputs, ...(newest === undefined ? [] : partsOf(newest))].filter(name => job.files.has(name) && !elsewhere.has(name))
+  if (names.length === 0) return
+  // Nodes copy files when they are announced, so a node that joined later needs another announcement.
+  const copying = files.offer(job, []).then(() => files.copied(job, names, staying))
+  // Whatever kept the copy from being made, the warning is the same.
+  const isCopied = await orAborted(copying, 'the copy', AbortSignal.timeout(COPY_TIMEOUT_MS)).catch(() => false)
+  if (!isCopied) logger.warn(`no other node has a copy of ${names.join(', ')} of job ${job.record.job}`)
 }
 
 /** Describes the nodes that must run again before a job with these voters resumes. */

@@ -12,9 +12,9 @@ import { orAborted, pause } from '../../../common/index.ts'
 import { Crew } from '../actors.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalTrainers } from './local-trainers.ts'
-import { type SavingInit, saveBeforeEnd, stayingNodes } from './saving.ts'
+import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from './saving.ts'
 
-/** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` has no limit. */
+/** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` waits for trainers and actors without a limit. */
 const STOP_TRAINERS_TIMEOUT_MS = 8000
 const HANDOVER_TIMEOUT_MS = 12_000
 const POLL_INTERVAL_MS = 100
@@ -36,7 +36,10 @@ export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void
   const staying = await stayingNodes(init)
   // A node that leaves an otherwise empty mesh has nobody to save its jobs for.
   const saving = leave && mesh.alive().length === 1 ? [] : jobs
-  const saved = await Promise.all(saving.map(job => saveBeforeEnd(job, staying, init)))
+  const [saved] = await Promise.all([
+    Promise.all(saving.map(job => saveBeforeEnd(job, staying, init))),
+    Promise.all(saving.map(job => copyBeforeEnd(job, staying, init)))
+  ])
   if (staying.length === 0 && !leave) return
 
   await orAborted(stopTrainers(init), 'stopping the trainers', leave ? undefined : AbortSignal.timeout(STOP_TRAINERS_TIMEOUT_MS)).catch(
@@ -67,7 +70,8 @@ async function stopTrainers({ jobs, trainers, runtime, logger }: ShutdownInit): 
 async function handOver(init: ShutdownInit, staying: () => string[], leave: boolean): Promise<Set<LocalJob>> {
   const { mesh, runtime, clock, logger, jobs, voters } = init
   const done = new AbortController()
-  const signal = leave ? done.signal : AbortSignal.any([done.signal, AbortSignal.timeout(HANDOVER_TIMEOUT_MS)])
+  const limited = AbortSignal.any([done.signal, AbortSignal.timeout(HANDOVER_TIMEOUT_MS)])
+  const signal = leave ? done.signal : limited
   const watch = async (): Promise<void> => {
     while (leave || staying().length > 0) await pause(clock, POLL_INTERVAL_MS, signal)
     done.abort()
@@ -85,7 +89,7 @@ async function handOver(init: ShutdownInit, staying: () => string[], leave: bool
     for (let job = queue.shift(); job !== undefined; job = queue.shift()) {
       const id = job.record.job
       try {
-        await voters.handOver(job, staying, signal)
+        await voters.handOver(job, staying, limited)
       } catch (error) {
         failed.add(job)
         const cause = (error as Error).message

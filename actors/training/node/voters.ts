@@ -72,6 +72,21 @@ export class JobVoters {
     return nextRegister(job.record, this.latest(job)).voters
   }
 
+  /**
+   * Keeps an asynchronous job, which has no generations, from resuming on a restarted node while the nodes that ran it last are down. Those
+   * nodes hold the job's actor, and they may have a checkpoint that this node has not heard of.
+   *
+   * @throws NoQuorumError that names the nodes to wait for
+   */
+  checkMayResume(job: LocalJob): void {
+    const { mesh, runtime } = this.#init
+    const id = job.record.job
+    const holders = runtime.voters(address(Job.name, id))
+    const missing = mesh.missing()
+    if (this.of(job).length > 0 || holders.length === 0 || !holders.every(peer => missing.includes(peer))) return
+    throw new NoQuorumError(`it last ran on ${this.#hosts(holders)}; start what is missing, or run: mesh recover ${id} --force`)
+  }
+
   /** Replaces voters that have been gone for a while. The node that hosts the job's coordinator calls this periodically. */
   renew(job: LocalJob): void {
     const { clock, logger } = this.#init

@@ -1,9 +1,11 @@
 // What becomes of a job whose node ends: others go on with it, or it is saved. Mesh and runtime answer as the test says.
+import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { Endings } from '../../../../actors/training/node/endings.ts'
 import type { Files } from '../../../../actors/training/node/file-exchange.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
-import { type SavingInit, saveBeforeEnd, stayingNodes } from '../../../../actors/training/node/saving.ts'
+import { partsOf } from '../../../../actors/training/node/offers.ts'
+import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from '../../../../actors/training/node/saving.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'
 
@@ -48,4 +50,21 @@ t.test('when the whole mesh stops, the log names the nodes that the job needs in
   t.match(await end(t, { staying: [], voters: ['a'] }), /resumes when this node is started again$/)
   t.match(await end(t, { staying: [], voters: ['a', 'b'] }), /resumes when this node and host-b are running again$/)
   t.match(await end(t, { staying: [], voters: ['a', 'b', 'c'] }), /resumes when this node and 1 of host-b, host-c are running again$/)
+})
+
+t.test('the newest checkpoint of a job that is not training is copied, unless a node that stays has it or a newer one', async t => {
+  const blocksOf = (checkpoint: string) => partsOf(checkpoint).map(name => ({ name, cid: 'c', bytes: 1 }))
+  const awaited = async (elsewhere: string): Promise<string[]> => {
+    const job = new LocalJob(jobOf(), t.testdir())
+    for (const block of blocksOf('00000007')) job.files.set(block.name, block)
+    const names: string[] = []
+    await copyBeforeEnd(job, ['b'], {
+      mesh: { records: { list: () => [{ key: 'j1/b', author: 'b', payload: encode(blocksOf(elsewhere)) }] } },
+      logger: silentLogger,
+      files: { offer: async () => {}, copied: async (_job: LocalJob, wanted: string[]) => names.push(...wanted) > 0 }
+    } as unknown as SavingInit)
+    return names
+  }
+  t.same(await awaited('00000003'), partsOf('00000007'))
+  t.same([await awaited('00000007'), await awaited('00000009')], [[], []])
 })
