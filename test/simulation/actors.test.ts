@@ -13,7 +13,7 @@ import { callsUnderFaults } from './scenarios/calls.ts'
 import { actorsThatSleep, forcedRecovery, ownersUnderFaults, votersThatChange } from './scenarios/fenced.ts'
 import { actorsOnTheMove } from './scenarios/placement.ts'
 import { processesThatEnd } from './scenarios/supervision.ts'
-import { trainersComeAndGo } from './scenarios/training.ts'
+import { trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 t.test('calls are in order, executed once and end, whatever fails', async t => void passes(t, callsUnderFaults(), 25))
 
@@ -30,6 +30,8 @@ t.test('actors move with the mesh and are found in one place, whatever fails', a
 t.test('processes are started again as their policy says', async t => void passes(t, processesThatEnd(), 20))
 
 t.test('trainers of a job enrol, are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 4))
+
+t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 3))
 
 t.test('a mailbox that forgets what it has executed is seen', async t => {
   const mailbox: typeof mailboxStep = (state, event) => {

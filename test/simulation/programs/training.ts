@@ -2,9 +2,10 @@ import { type CrewEvent, type CrewState, createCrew, crewStep } from '../../../a
 import { slotName } from '../../../actors/training/job/crew-members.ts'
 import { composeGroup } from '../../../actors/training/job/group.ts'
 import type { GroupMember, GroupRecord, JobRecord } from '../../../actors/training/job/records.ts'
+import { composeVoterChange } from '../../../actors/training/job/voter-change.ts'
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
-import { type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
+import { type AgreementEffect, type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
 import { MemberPart } from './member-part.ts'
@@ -63,6 +64,8 @@ class TrainingNode {
   readonly #members: MemberPart
   readonly #agreement
   readonly #proposals = new Map<string, Extract<ReturnType<typeof crewStep>[number], { type: 'propose' }> | 'learn'>()
+  /** The group that each of this node's handovers follows, by the id of its proposal. */
+  readonly #handovers = new Map<string, GroupRecord>()
   #crew: CrewState | undefined
   #view = ''
   #group: GroupRecord | undefined
@@ -125,8 +128,9 @@ class TrainingNode {
     this.#members.run({ type: 'hint', peer })
   }
 
-  /** The trainer's process is killed; its supervision starts another. */
-  command(): void {
+  /** On `kill`, the trainer's process is killed and its supervisor starts another. On `hand over`, the node gives up its vote. */
+  command(name: string): void {
+    if (name === 'hand over') return void this.#handOver()
     const trainer = this.#trainer
     if (trainer === undefined) return
     trainer.end()
@@ -135,6 +139,30 @@ class TrainingNode {
     this.#host.later(200, () => {
       if (this.#trainer === undefined) this.#start()
     })
+  }
+
+  #handOver(): void {
+    const latest = this.#group
+    if (latest === undefined || !latest.voters.includes(this.#host.name)) return
+    const id = `h${++this.#sequence}`
+    this.#handovers.set(id, latest)
+    const { voters, generation } = latest
+    const quorum = majority(voters.length)
+    this.#agree({ type: 'propose', id, key: `${JOB}/${generation + 1}`, voters, learners: this.#names, quorum, grace: 300, deadline: 3000 })
+  }
+
+  #chooseHandover({ id, ballot, reports }: Extract<AgreementEffect, { type: 'choose' }>): void {
+    const staying = [...this.#members.alive].filter(node => node !== this.#host.name)
+    let event: AgreementEvent = { type: 'abort', id }
+    try {
+      const answers = new Map(reports.map(({ peer, report }) => [peer, decode(report)]))
+      const change = { job: this.#record, latest: this.#handovers.get(id), staying, reports: answers, forced: false, reason: 'handover' }
+      const start = { step: 0, epoch: 0, position: 0 }
+      if (staying.length > 0) event = { type: 'chosen', id, ballot, value: encode(composeVoterChange({ ...change, start })) }
+    } catch (error) {
+      if (!(error instanceof UnreachableError)) throw error
+    }
+    this.#host.later(1, () => this.#agree(event))
   }
 
   #watcher(): string {
@@ -276,6 +304,7 @@ class TrainingNode {
           break
         }
         case 'choose': {
+          if (this.#handovers.has(effect.id)) this.#chooseHandover(effect)
           const proposal = this.#proposals.get(effect.id)
           if (proposal === undefined || proposal === 'learn') break
           const before = this.#crew?.group
@@ -319,6 +348,7 @@ class TrainingNode {
           break
         }
         case 'failed': {
+          if (this.#handovers.has(effect.id)) break
           const proposal = this.#proposals.get(effect.id)
           this.#proposals.delete(effect.id)
           if (proposal !== 'learn') this.#step({ type: 'undecided', missing: effect.missing, message: effect.reason })

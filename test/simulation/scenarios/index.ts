@@ -5,7 +5,7 @@ import { actorsThatSleep, forcedRecovery, ownersUnderFaults, votersThatChange } 
 import { busyForLong, healing, oneGoes } from './membership.ts'
 import { actorsOnTheMove } from './placement.ts'
 import { processesThatEnd } from './supervision.ts'
-import { trainersComeAndGo } from './training.ts'
+import { trainersComeAndGo, votersHandOver } from './training.ts'
 
 /** Every scenario, with its share of the seeds of a run. */
 export const scenarios: { scenario: Scenario; share: number }[] = [
@@ -18,6 +18,7 @@ export const scenarios: { scenario: Scenario; share: number }[] = [
   { scenario: actorsOnTheMove(), share: 0.1 },
   { scenario: processesThatEnd(), share: 0.05 },
   { scenario: trainersComeAndGo(), share: 0.06 },
+  { scenario: votersHandOver(), share: 0.04 },
   { scenario: healing(), share: 0.15 },
   { scenario: oneGoes(), share: 0.19 },
   { scenario: busyForLong(), share: 0.01 }

@@ -35,3 +35,19 @@ export function trainersComeAndGo(options: TrainingProgramOptions = {}): Scenari
     checkers: () => [new StepsOnce(), new TrainsOn(37_000)]
   }
 }
+
+/** The same faults, while voters give up their votes at random moments and compete with the coordinator's own proposals. */
+export function votersHandOver(options: TrainingProgramOptions = {}): Scenario {
+  const base = trainersComeAndGo(options)
+  return {
+    ...base,
+    name: 'voters-hand-over',
+    script(world, random, names, core) {
+      base.script?.(world, random, names, core)
+      for (let at = 2000; at < 20_000; at += 2000 * random.float()) {
+        const node = names[random.int(names.length)]!
+        world.at(at, () => world.command(node, 'hand over', {}))
+      }
+    }
+  }
+}
