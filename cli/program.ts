@@ -14,6 +14,7 @@ import { inviteCommand } from './commands/invite.ts'
 import { jobsCommand } from './commands/jobs.ts'
 import { joinCommand } from './commands/join.ts'
 import { keyCommand } from './commands/key.ts'
+import { killCommand } from './commands/kill.ts'
 import { leaveCommand } from './commands/leave.ts'
 import { logsCommand } from './commands/logs.ts'
 import { modelCommand } from './commands/model.ts'
@@ -22,6 +23,7 @@ import { psCommand } from './commands/ps.ts'
 import { recoverCommand } from './commands/recover.ts'
 import { revokeCommand } from './commands/revoke.ts'
 import { simulateCommand } from './commands/simulate.ts'
+import { stateCommand } from './commands/state.ts'
 import { statusCommand } from './commands/status.ts'
 import { stopCommand } from './commands/stop.ts'
 import { topCommand } from './commands/top.ts'
@@ -48,6 +50,8 @@ const commands = [
   psCommand,
   topCommand,
   undeployCommand,
+  stateCommand,
+  killCommand,
   eraseCommand,
   policyCommand,
   inviteCommand,
