@@ -1,7 +1,8 @@
 import type { Command } from 'commander'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { plain, short, table, time } from '../terminal/format.ts'
+import { plain, table, time } from '../terminal/format.ts'
+import { HostLookup } from '../terminal/hosts.ts'
 
 export function actorsCommand(context: Context): Command {
   return nodeCommand('actors', 'list the actors that are active on the nodes of the mesh').action(async ({ node }) => {
@@ -9,15 +10,17 @@ export function actorsCommand(context: Context): Command {
     const actors = await client.actors.actors()
     for (const actor of actors) context.output.record({ type: 'actor', ...actor })
     if (actors.length === 0) context.output.line('no actor is active; a call activates one')
-    else {
+    else if (!context.output.json) {
+      const host = await new HostLookup(client).namesOf(actors.map(actor => actor.node))
       const rows = actors.map(({ address, node: at, version, epoch, busy, idle }) => [
         plain(address),
-        short(at),
+        host(at),
         version === null ? '-' : version.slice(-8),
         epoch === 0 ? '-' : String(epoch),
         busy ? 'busy' : `idle ${time(idle)}`
       ])
-      for (const line of table(['ACTOR', 'NODE', 'VERSION', 'EPOCH', 'STATE'], rows)) context.output.line(line)
+      const layout = { columns: context.output.columns, fold: ['EPOCH', 'VERSION'] }
+      for (const line of table(['ACTOR', 'HOST', 'VERSION', 'EPOCH', 'STATE'], rows, layout)) context.output.line(line)
     }
   })
 }

@@ -10,11 +10,11 @@ export function jobsCommand(context: Context): Command {
     const jobs = await client.jobs()
     for (const job of jobs) context.output.record({ type: 'job', ...job })
     if (jobs.length === 0) context.output.line(`no jobs; hand one in with ${context.mesh} train`)
-    else for (const line of jobTable(jobs)) context.output.line(line)
+    else for (const line of jobTable(jobs, context.output.columns)) context.output.line(line)
   })
 }
 
-export function jobTable(jobs: JobStatus[]): string[] {
+export function jobTable(jobs: JobStatus[], columns: number): string[] {
   const rows = jobs.map(job => [
     plain(job.job),
     plain(job.spec.name ?? `${job.spec.model} on ${job.spec.data}`),
@@ -29,7 +29,8 @@ export function jobTable(jobs: JobStatus[]): string[] {
     `${count(job.deviceSeconds)} s`,
     plain(job.message ?? '')
   ])
-  return table(['JOB', 'NAME', 'STATE', 'EPOCH', 'STEP', 'LOSS', 'ACCURACY', 'SAMPLES/S', 'TRAINERS', 'PRIORITY', 'DEVICES', ''], rows)
+  const head = ['JOB', 'NAME', 'STATE', 'EPOCH', 'STEP', 'LOSS', 'ACCURACY', 'SAMPLES/S', 'TRAINERS', 'PRIORITY', 'DEVICE TIME', '']
+  return table(head, rows, { columns, fold: ['', 'DEVICE TIME', 'PRIORITY', 'TRAINERS', 'EPOCH', 'LOSS'] })
 }
 
 function trainers({ trainers }: JobSpec): string {

@@ -1,7 +1,7 @@
 import { basename, resolve } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
-import type { FabricChoice, StartNodeOptions } from '../../actors/training/service-types.ts'
+import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
@@ -10,12 +10,15 @@ import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
 import { plain } from '../terminal/format.ts'
+import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 
 const INTERRUPTED = 130
 /** A node that starts at the same time has so long to answer, ms, and is looked for so often. */
 const NEIGHBOUR = 15_000
 const LOOK = 250
+/** The longest pause between two checks of whether a waiting node has found its mesh. */
+const MAX_POLL_MS = 3000
 
 interface JoinFlags {
   gpus?: number
@@ -91,10 +94,17 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
         await node?.close()
         throw error
       })
+      const closing = new AbortController()
       try {
-        await announce(context, node)
+        const { waiting } = await announce(context, node, flags)
+        if (waiting) {
+          announceJoining(context, node, closing.signal).catch(error => {
+            if (!closing.signal.aborted) context.output.warn(`cannot tell whether this node has joined: ${(error as Error).message}`)
+          })
+        }
         await Promise.race([stopped, node.closed])
       } finally {
+        closing.abort()
         await control.close()
         await node.close()
       }
@@ -143,7 +153,8 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
   }
 }
 
-async function announce(context: Context, node: LocalNode): Promise<void> {
+/** Prints how the node has started, and returns the status that this was based on. */
+async function announce(context: Context, node: LocalNode, flags: JoinFlags): Promise<NodeStatus> {
   const { output } = context
   const { taken, founded, stateDir } = node
   const status = await node.status()
@@ -155,6 +166,7 @@ async function announce(context: Context, node: LocalNode): Promise<void> {
     stateDir,
     taken: [...taken],
     founded,
+    waiting: status.waiting ?? false,
     mesh: status.mesh,
     peer: status.peer,
     addresses: status.addresses,
@@ -162,11 +174,42 @@ async function announce(context: Context, node: LocalNode): Promise<void> {
     invite: invite ?? null
   })
   if (taken.length > 0) output.line(`this node is called ${basename(stateDir)}, beside ${taken.join(', ')} on this machine`)
-  output.line(`node ${plain(status.node)} ${founded ? 'has founded' : 'has joined'} mesh ${status.mesh}`)
+  if (status.waiting) for (const line of waitingLines(status, flags)) output.line(line)
+  else output.line(`node ${plain(status.node)} ${founded ? 'has founded' : 'has joined'} mesh ${status.mesh}`)
   output.line(`peer ${status.peer}`)
   for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
   for (const device of status.devices.filter(d => d.providers.length > 0)) output.line(`trains on ${device.kind} ${plain(device.name)}`)
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${context.mesh} join --invite ${invite}`)
   else output.line(`${context.mesh} invite prints an invite for others`)
   for (const warning of node.warnings) output.warn(warning)
+  return status
+}
+
+/** Explains what a node that has reached no member is waiting for. */
+function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen }: JoinFlags): string[] {
+  const onLoopback = listen?.every(address => /^\/ip4\/127\.|^\/ip6\/::1\//.test(address)) ?? false
+  const ways = [
+    ...(peer.length > 0 ? [`dials ${peer.map(address => address.split('/p2p/')[0]).join(', ')}`] : []),
+    ...(mdns && !onLoopback ? ['searches the local network by mDNS'] : []),
+    'dials any members that it remembers'
+  ]
+  return [
+    `node ${plain(node)} is waiting for other members of mesh ${mesh}: it has reached none so far`,
+    `it ${ways.join(', ')} and accepts connections; until then, new jobs use only this node`,
+    `if other members are running, name one with --peer and check firewalls${key === undefined ? '' : ' and that all have the same key'}`
+  ]
+}
+
+/** Prints a line as soon as a node that was waiting has found its mesh. */
+async function announceJoining({ output }: Context, node: LocalNode, signal: AbortSignal): Promise<void> {
+  for (let pause = LOOK; ; pause = Math.min(MAX_POLL_MS, 1.25 * pause)) {
+    await setTimeout(pause, undefined, { signal })
+    const status = await node.status({ signal })
+    const others = status.members.filter(member => !member.self && member.state === 'alive')
+    if (status.waiting || others.length === 0) continue
+    output.record({ type: 'connected', node: status.node, mesh: status.mesh, members: others.map(member => member.peer) })
+    const more = others.length > 3 ? ` and ${others.length - 3} more` : ''
+    output.line(`node ${plain(status.node)} has joined mesh ${status.mesh} with ${others.slice(0, 3).map(hostOf).join(', ')}${more}`)
+    return
+  }
 }

@@ -41,7 +41,8 @@ export function modelCommand(context: Context): Command {
       context.output.record({ type: 'zoo', name, input: input.shape, classes: input.classes, layers, parameters: total })
       return [name, input.shape.join('×'), count(input.classes), count(layers), count(total)]
     })
-    for (const line of table(['NAME', 'INPUT', 'CLASSES', 'LAYERS', 'PARAMETERS'], rows)) context.output.line(line)
+    for (const line of table(['NAME', 'INPUT', 'CLASSES', 'LAYERS', 'PARAMETERS'], rows, { columns: context.output.columns }))
+      context.output.line(line)
   })
   const show = asking(subcommand('show', 'layers, shapes, parameters and multiply-adds of a model'))
     .argument('<model>', 'a name of the zoo, or an ONNX, YAML, JSON or prototxt file')
@@ -83,7 +84,8 @@ async function showModel({ cwd, output }: Context, model: string, flags: Flags):
     return summary.inputs.length === 1 ? each : `${plain(name)} ${each}`
   })
   output.line(`${plain(summary.name)}, samples ${samples.join(', ')}`)
-  for (const text of table(['LAYER', 'OPERATOR', 'SHAPE', 'PARAMETERS', 'MULTIPLY-ADDS'], rows.map(line))) output.line(text)
+  for (const text of table(['LAYER', 'OPERATOR', 'SHAPE', 'PARAMETERS', 'MULTIPLY-ADDS'], rows.map(line), { columns: output.columns }))
+    output.line(text)
   const products = summary.multiplyAdds === undefined ? 'an unknown number of' : count(summary.multiplyAdds)
   output.line(`${count(summary.parameters)} parameters, ${products} multiply-adds a sample`)
 }

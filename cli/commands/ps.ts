@@ -2,7 +2,8 @@ import type { Command } from 'commander'
 import type { DeploymentStatus, ProcessStatus } from '../../actors/runtime/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, short, table, time } from '../terminal/format.ts'
+import { bytes, plain, table, time } from '../terminal/format.ts'
+import { HostLookup } from '../terminal/hosts.ts'
 
 export function psCommand(context: Context): Command {
   return nodeCommand('ps', 'list what is deployed, and the processes that run it').action(async ({ node }) => {
@@ -12,12 +13,13 @@ export function psCommand(context: Context): Command {
     for (const deployment of deployments) output.record({ type: 'deployment', ...deployment })
     for (const process of processes) output.record({ type: 'process', ...process })
     if (deployments.length === 0) output.line(`nothing is deployed; bring a module with ${context.mesh} deploy`)
-    else for (const line of deploymentTable(deployments)) output.line(line)
-    if (processes.length > 0) for (const line of ['', ...processTable(processes)]) output.line(line)
+    else for (const line of deploymentTable(deployments, output.columns)) output.line(line)
+    if (processes.length === 0 || output.json) return
+    for (const line of ['', ...(await processTable(processes, new HostLookup(client), output.columns))]) output.line(line)
   })
 }
 
-function deploymentTable(deployments: DeploymentStatus[]): string[] {
+function deploymentTable(deployments: DeploymentStatus[], columns: number): string[] {
   const rows = deployments.map(({ name, current, versions, methods }) => [
     plain(name),
     current === null ? '-' : current.slice(-8),
@@ -29,18 +31,24 @@ function deploymentTable(deployments: DeploymentStatus[]): string[] {
       .join(' ') || '-',
     current === null ? 'undeployed' : plain(methods.join(', '))
   ])
-  return table(['NAME', 'VERSION', 'OTHERS', 'METHODS'], rows)
+  return table(['NAME', 'VERSION', 'OTHERS', 'METHODS'], rows, { columns })
 }
 
 /** @param shares - processors that each has used of late, where that is known */
-export function processTable(processes: ProcessStatus[], shares?: Map<ProcessStatus, number>): string[] {
+export async function processTable(
+  processes: ProcessStatus[],
+  hosts: HostLookup,
+  columns: number,
+  shares?: Map<ProcessStatus, number>
+): Promise<string[]> {
+  const host = await hosts.namesOf(processes.map(process => process.node))
   const rows = processes.map(process => {
     const { names, version, node, pid, state, actors, memory, memoryLimit, cpu, network } = process
     const share = shares?.get(process)
     return [
       plain(names.join(', ')),
       version.slice(-8),
-      short(node),
+      host(node),
       pid === null ? '-' : String(pid),
       state,
       String(actors),
@@ -49,5 +57,6 @@ export function processTable(processes: ProcessStatus[], shares?: Map<ProcessSta
       network ? 'yes' : 'no'
     ]
   })
-  return table(['PROCESS OF', 'VERSION', 'NODE', 'PID', 'STATE', 'ACTORS', 'MEMORY', 'CPU', 'NETWORK'], rows)
+  const head = ['PROCESS OF', 'VERSION', 'HOST', 'PID', 'STATE', 'ACTORS', 'MEMORY', 'CPU', 'NETWORK']
+  return table(head, rows, { columns, fold: ['NETWORK', 'VERSION', 'PID', 'ACTORS', 'STATE'] })
 }

@@ -1,8 +1,9 @@
 import type { Command } from 'commander'
-import type { DeviceStatus, NodeStatus } from '../../actors/training/service-types.ts'
+import type { DeviceStatus, MemberStatus, NodeStatus } from '../../actors/training/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, short, table } from '../terminal/format.ts'
+import { bytes, plain, table, wrap } from '../terminal/format.ts'
+import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
 
 export function statusCommand(context: Context): Command {
@@ -10,32 +11,30 @@ export function statusCommand(context: Context): Command {
     const { client } = await context.node(node)
     const status = await client.status()
     context.output.record({ type: 'status', ...status })
-    for (const line of statusLines(status)) context.output.line(line)
+    for (const line of statusLines(status, context.output.columns)) context.output.line(line)
   })
 }
 
-export function statusLines(status: NodeStatus): string[] {
+export function statusLines(status: NodeStatus, columns: number): string[] {
   const { p50, p99, max } = status.eventLoopDelay
+  const self = status.members.find(member => member.self)
+  const summary = [
+    `node ${plain(status.node)}${self === undefined ? '' : ` on ${hostOf(self)}`}, release ${plain(status.version)}`,
+    `mesh ${status.mesh}`,
+    // --peer does not need the id at the end of an address.
+    ...status.addresses.map(address => `listening on ${plain(address.replace(/\/p2p\/\w+$/, ''))}`),
+    `event loop delay (2 min): median ${p50.toFixed(1)} ms, p99 ${p99.toFixed(1)} ms, max ${max.toFixed(1)} ms`
+  ]
+  const notes = [
+    ...(status.waiting ? ['this node is waiting for other members: it is connected to none'] : []),
+    ...releaseMix(status.members),
+    ...(status.problems ?? []).map(problem => `warning: ${plain(problem)}`)
+  ]
   const lines = [
-    `node ${plain(status.node)}, mesh ${status.mesh}, version ${plain(status.version)}`,
-    `peer ${status.peer}`,
-    ...status.addresses.map(address => `listening on ${plain(address)}`),
-    `event loop delay, last two minutes: median ${p50.toFixed(1)} ms, p99 ${p99.toFixed(1)} ms, most ${max.toFixed(1)} ms`,
+    ...summary.flatMap(line => wrap(line, columns)),
     '',
-    ...table(
-      ['MEMBER', 'STATE', 'DEVICES', 'FABRICS', 'LABELS'],
-      status.members.map(member => [
-        short(member.peer) + (member.self ? ' (this node)' : ''),
-        member.state,
-        devices(member.devices),
-        member.fabrics
-          .map(fabric => plain(fabric.kind === fabric.device || fabric.kind === 'shm' ? fabric.kind : `${fabric.kind} ${fabric.device}`))
-          .join(', ') || '-',
-        Object.entries(member.labels)
-          .map(([key, value]) => plain(`${key}=${value}`))
-          .join(' ') || '-'
-      ])
-    )
+    ...memberTable(status.members, columns),
+    ...notes.flatMap(note => ['', ...wrap(note, columns)])
   ]
   if (status.trainers.length > 0) {
     const rows = status.trainers.map(trainer => [
@@ -50,10 +49,40 @@ export function statusLines(status: NodeStatus): string[] {
         .join(', ') || '-',
       trainer.eventLoopDelay === undefined ? '-' : `${trainer.eventLoopDelay.p99.toFixed(1)} ms`
     ])
-    lines.push('', ...table(['TRAINER OF', 'SLOT', 'PROCESS', 'STATE', 'STEP', 'CHANNELS', 'DELAY P99'], rows))
+    const head = ['TRAINER OF', 'SLOT', 'PROCESS', 'STATE', 'STEP', 'CHANNELS', 'DELAY P99']
+    lines.push('', ...table(head, rows, { columns, fold: ['DELAY P99', 'CHANNELS'] }))
   }
-  if (status.jobs.length > 0) lines.push('', ...jobTable(status.jobs))
+  if (status.jobs.length > 0) lines.push('', ...jobTable(status.jobs, columns))
   return lines
+}
+
+function memberTable(members: MemberStatus[], columns: number): string[] {
+  const rows = members.map(member => [
+    hostOf(member),
+    member.self ? `${member.state} (self)` : member.state,
+    plain(member.release ?? '-'),
+    devices(member.devices),
+    member.fabrics
+      .map(fabric => plain(fabric.kind === fabric.device || fabric.kind === 'shm' ? fabric.kind : `${fabric.kind} ${fabric.device}`))
+      .join(', ') || '-',
+    Object.entries(member.labels)
+      .map(([key, value]) => plain(`${key}=${value}`))
+      .join(' ') || '-'
+  ])
+  rows.sort(([a = ''], [b = '']) => a.localeCompare(b, 'en', { numeric: true }))
+  return table(['HOST', 'STATE', 'RELEASE', 'DEVICES', 'FABRICS', 'LABELS'], rows, { columns, fold: ['LABELS', 'FABRICS', 'DEVICES'] })
+}
+
+/** Returns a note if the running members do not all have the same release. */
+function releaseMix(members: MemberStatus[]): string[] {
+  const counts = new Map<string, number>()
+  for (const { state, release } of members) {
+    if (release !== undefined && (state === 'alive' || state === 'suspect')) counts.set(release, (counts.get(release) ?? 0) + 1)
+  }
+  if (counts.size < 2) return []
+  const releases = [...counts].sort(([a], [b]) => b.localeCompare(a, 'en', { numeric: true }))
+  const list = releases.map(([release, n]) => `${plain(release)} on ${n} ${n === 1 ? 'node' : 'nodes'}`).join(', ')
+  return [`this mesh runs a mix of releases (${list}); a job runs only on the nodes whose release supports it`]
 }
 
 function devices(list: DeviceStatus[]): string {

@@ -5,6 +5,7 @@ import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { integer } from '../parse.ts'
+import { HostLookup } from '../terminal/hosts.ts'
 import { processTable } from './ps.ts'
 
 /** Between two looks, ms. */
@@ -21,6 +22,7 @@ export function topCommand(context: Context): Command {
         abort => abort(),
         async signal => {
           const { output } = context
+          const hosts = new HostLookup(client)
           let before = new Map<string, number>()
           let last = context.now()
           for (let look = 1; ; look++) {
@@ -36,7 +38,8 @@ export function topCommand(context: Context): Command {
             before = new Map(processes.map(p => [keyOf(p), p.cpu]))
             processes.sort((a, b) => (shares.get(b) ?? 0) - (shares.get(a) ?? 0) || b.memory - a.memory)
             for (const process of processes) output.record({ type: 'process', ...process, share: shares.get(process) ?? null })
-            const lines = processes.length === 0 ? ['no process of deployed actors runs'] : processTable(processes, shares)
+            const lines =
+              processes.length === 0 ? ['no process of deployed actors runs'] : await processTable(processes, hosts, output.columns, shares)
             output.line(`${output.live ? CLEAR : ''}${lines.join('\n')}`)
             if (look >= times) return
             await wait(signal)

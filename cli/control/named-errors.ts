@@ -3,14 +3,10 @@ import { ActorError, fromWireError, GradmeshError, toWireError } from '../../com
 import type { Route } from './answer.ts'
 
 /** Returns routes whose errors name hosts instead of peer ids. The errors of an actor's own code are the user's text and are not changed. */
-export function withNamedErrors(routes: Iterable<[string, Route]>, service: Pick<NodeService, 'status'> & HostNaming): Map<string, Route> {
+export function withNamedErrors(routes: Iterable<[string, Route]>, service: NodeService): Map<string, Route> {
   const rethrow = (error: unknown): never => {
     if (!(error instanceof GradmeshError) || error instanceof ActorError || service.withHostNames === undefined) throw error
     throw fromWireError({ ...toWireError(error), message: service.withHostNames(error.message) })
   }
   return new Map(Array.from(routes, ([pattern, route]) => [pattern, args => route(args).catch(rethrow)]))
-}
-
-interface HostNaming {
-  withHostNames?(message: string): string
 }

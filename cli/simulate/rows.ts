@@ -37,7 +37,7 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
         ...(row.unfinished ? ['unfinished'] : [])
       ].join(', ')
     ])
-    return table(head, cells)
+    return table(head, cells, { columns: wide ? Number.POSITIVE_INFINITY : columns, fold: ['by'] })
   }
   const below = () => [
     '',
@@ -50,7 +50,8 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
         bar(row.samplesPerSecond / fastest),
         bar(row.efficiency),
         bar(row.bytesPerStep / largest)
-      ])
+      ]),
+      { columns }
     )
   ]
   const wide = lines(true)

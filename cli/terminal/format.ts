@@ -1,5 +1,7 @@
 import { stripVTControlCharacters } from 'node:util'
 
+export { table, width, wrap } from './table.ts'
+
 /** `1.2 MB`: powers of 1000, as disks and networks count. */
 export function bytes(n: number): string {
   const units = ['B', 'kB', 'MB', 'GB', 'TB', 'PB']
@@ -40,23 +42,6 @@ export function figure(x: number): string {
 /** `97.31 %` of a share in [0, 1]. */
 export function percent(share: number, digits = 2): string {
   return `${(share * 100).toFixed(digits)} %`
-}
-
-/** Columns as wide as their widest cell, two spaces between; the last one unpadded. */
-export function table(head: string[], rows: string[][]): string[] {
-  const all = [head, ...rows]
-  const widths = head.map((_, i) => Math.max(...all.map(row => width(row[i] ?? ''))))
-  return all.map(row =>
-    row
-      .map((cell, i) => (i === row.length - 1 ? cell : cell + ' '.repeat((widths[i] as number) - width(cell))))
-      .join('  ')
-      .trimEnd()
-  )
-}
-
-/** Printed width, colours left out. */
-export function width(text: string): number {
-  return stripVTControlCharacters(text).length
 }
 
 /** The end of a peer id, which tells peers apart; their beginnings are alike. */

@@ -2,7 +2,7 @@ import type { MemberStatus, NodeService } from '../../actors/training/service-ty
 import { plain, short } from './format.ts'
 
 /** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id is the fallback. */
-export function hostOf({ host, peer }: MemberStatus & { host?: string }): string {
+export function hostOf({ host, peer }: MemberStatus): string {
   return plain(host ?? short(peer))
 }
 

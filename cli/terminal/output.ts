@@ -45,7 +45,7 @@ export class Output {
 
   /** Width that text for people should keep to. */
   get columns(): number {
-    return this.#init.stdout.columns ?? 80
+    return this.#init.stdout.columns || 80
   }
 
   /** Text for people; nothing with `--json`. */

@@ -121,24 +121,52 @@ t.test('status shows members, devices, trainers and jobs', async t => {
   const { w, node } = await working(t)
   t.equal(await w.mesh('status'), 0)
   t.same(w.stdout.lines, [
-    'node node, mesh zMesh, version 0.1.0',
-    'peer 12D3KooWFakeFakeA',
+    'node node on alpha (10.0.0.1), release 0.1.0',
+    'mesh zMesh',
     'listening on /ip4/127.0.0.1/tcp/4001',
-    'event loop delay, last two minutes: median 1.0 ms, p99 2.5 ms, most 11.0 ms',
+    'event loop delay (2 min): median 1.0 ms, p99 2.5 ms, max 11.0 ms',
     '',
-    'MEMBER                 STATE  DEVICES                         FABRICS   LABELS',
-    '…akeFakeA (this node)  alive  2 × cpu Processor 8.0 GB (cpu)  tcp eth0  room=attic',
-    '…akeFakeB              alive  2 × cpu Processor 8.0 GB (cpu)  tcp eth0  -',
+    'HOST              STATE         RELEASE  DEVICES',
+    'alpha (10.0.0.1)  alive (self)  0.1.0    2 × cpu Processor 8.0 GB (cpu)',
+    '  fabrics: tcp eth0  labels: room=attic',
+    'beta (10.0.0.2)   alive         0.1.0    2 × cpu Processor 8.0 GB (cpu)',
+    '  fabrics: tcp eth0',
     '',
     'TRAINER OF  SLOT   PROCESS  STATE    STEP  CHANNELS  DELAY P99',
     'job-1       cpu-0  4242     running  17    1 shm     3.3 ms',
     '',
-    'JOB    NAME             STATE    EPOCH  STEP  LOSS    ACCURACY  SAMPLES/S  TRAINERS  PRIORITY  DEVICES',
-    'job-1  lenet on digits  running  1/3    17    0.5000  97.31 %   2,345      1/all     5         90 s'
+    'JOB    NAME             STATE    EPOCH  STEP  LOSS    ACCURACY  SAMPLES/S',
+    'job-1  lenet on digits  running  1/3    17    0.5000  97.31 %   2,345',
+    '  trainers: 1/all  priority: 5  device time: 90 s'
   ])
   w.stdout.text = ''
   t.equal(await w.mesh('status', '--json', '--node', 'node'), 0)
   t.same(w.stdout.records, [{ type: 'status', ...(await node.status()) }])
+})
+
+t.test('status fits 80 columns with long names, and points out a mix of releases and a wrong clock', async t => {
+  const { w, node } = await working(t)
+  const status = await node.status()
+  const host = 'ip-172-31-22-101.us-west-2.compute.internal (172.31.22.101)'
+  Object.assign(status.members[1]!, { host, release: '0.10.0', labels: { zone: 'z'.repeat(100) } })
+  status.members.push({ ...status.members[0]!, self: false, host: 'old', state: 'dead', release: '0.0.1' })
+  status.addresses = [`/ip4/172.31.22.100/tcp/40001/p2p/${'x'.repeat(52)}`]
+  status.problems = [`the clock of ${host} is 1 day ahead of this machine's clock`]
+  status.jobs[0] = {
+    ...status.jobs[0]!,
+    message: `${host} did not answer `.repeat(3),
+    spec: { ...status.jobs[0]!.spec, name: 'n'.repeat(60) }
+  }
+  node.status = async () => status
+  t.equal(await w.mesh('status'), 0)
+  t.same(
+    w.stdout.lines.filter(line => line.length > 80),
+    []
+  )
+  const text = w.stdout.lines.join(' ')
+  t.match(text, /mix of releases \(0\.10\.0 on 1 node, 0\.1\.0 on 1 node\)/)
+  t.match(text, /warning: the clock of ip-172/)
+  t.match(w.stdout.text, /^ip-172-31-22-101\.us-west-2\.compute\.internal .* alive +0\.10\.0$/m)
 })
 
 t.test('jobs lists what there is', async t => {
@@ -203,7 +231,7 @@ t.test('stop, invite, revoke and leave', async t => {
     'job job-1 has stopped without a checkpoint: the disk is full',
     'invite-1800000',
     '{"type":"invite","invite":"invite-86400000","ttl":86400000}',
-    '12D3KooWLost is no member any more; whoever still has an invite or the shared key can join under another id',
+    '12D3KooWLost is no longer a member; anyone with a valid invite or the shared key can still join as a new node',
     'node node has left its mesh'
   ])
   t.same(node.calls, ['stop', 'stop', 'stop', 'stop', 'leave'])

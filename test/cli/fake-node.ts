@@ -78,6 +78,8 @@ export class FakeNode implements LocalNode {
     const fabrics = [{ kind: 'tcp' as const, device: 'eth0' }]
     const member = (peer: string, self: boolean) => ({
       peer,
+      host: self ? 'alpha (10.0.0.1)' : 'beta (10.0.0.2)',
+      release: '0.1.0',
       state: 'alive' as const,
       addresses: [`/ip4/127.0.0.1/tcp/4001/p2p/${peer}`],
       self,

@@ -119,6 +119,24 @@ t.test('a second node on the machine says its name, and one that joined prints n
   t.equal(await done, 130)
 })
 
+t.test('a node that has reached no member says what it waits for, and says when it has joined', async t => {
+  const { world, node } = joining(t, { founded: false })
+  const status = await node.status()
+  let waiting = true
+  node.status = async () => ({ ...status, waiting, members: status.members.filter(member => member.self || !waiting) })
+  const done = world.mesh('join', '--key', 'k', '--peer', '/ip4/10.0.0.2/tcp/4001')
+  await world.stdout.shows('prints an invite')
+  t.notMatch(world.stdout.text, /has joined/)
+  t.match(world.stdout.lines, [
+    /^node node is waiting for other members of mesh zMesh/,
+    /dials \/ip4\/10.0.0.2\/tcp\/4001, searches .* mDNS/
+  ])
+  waiting = false
+  await world.stdout.shows('node node has joined mesh zMesh with beta (10.0.0.2)')
+  world.interrupt()
+  t.equal(await done, 130)
+})
+
 t.test('with --json one record says all of it', async t => {
   const { world, node } = joining(t)
   const done = world.mesh('join', '--json')

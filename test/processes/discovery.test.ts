@@ -51,7 +51,7 @@ t.test('nodes of one network find each other without an address', { skip }, asyn
   const key = join(cluster.folder, 'key')
   writeKeyFile(key)
   const a = start(here, 'a', '--key', key)
-  await until('the first to be up', () => /has joined mesh/.test(a.output()) || undefined)
+  await until('the first to be up', () => /is waiting for other members/.test(a.output()) || undefined)
   const members = async (count: number) =>
     await until(`${count} members`, async () => (await a.client.status()).members.filter(m => m.state === 'alive').length === count)
   start(there, 'b', '--key', key)
