@@ -251,6 +251,21 @@ t.test('a wrong, malformed or expired invite gets one line, on the other side to
   await together(a, hasty)
 })
 
+t.test('a node with the wrong key is waiting and is told why', async t => {
+  const [right, wrong] = [join(folder(t), 'key'), join(folder(t), 'key')]
+  for (const path of [right, wrong]) writeKeyFile(path)
+  const a = await node(t, { keyFile: right })
+  t.ok(a.mesh.isWaiting(), 'the first node with a key has joined nobody')
+  const [b, stranger] = await Promise.all([right, wrong].map(keyFile => node(t, { keyFile, peers: a.mesh.addresses() })))
+  await together(a, b!)
+  await until(() => stranger!.mesh.problems().length > 0, 'the refusal has arrived')
+  t.match(stranger!.mesh.problems(), [`127.0.0.1 belongs to mesh ${a.mesh.name}, not to mesh ${stranger!.mesh.name}`])
+  t.same(
+    [a, b!, stranger!].map(({ mesh }) => mesh.isWaiting()),
+    [false, false, true]
+  )
+})
+
 t.test('a joiner says where it looked when nobody answers, and a peer without an invite is no way in', async t => {
   const a = await node(t)
   const invite = a.mesh.invite()

@@ -1,0 +1,98 @@
+// Every format that the mesh stores or sends has a version. A missing version means 1, and a newer one is refused with the reason.
+import { chmodSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
+import { decode, encode } from '@ipld/dag-cbor'
+import t from 'tap'
+import { CAPABILITIES, decodeCapabilities, newKey, openFirstFree, openState, parseInvite, readKeyFile } from '../../mesh/index.ts'
+import { Record as Wire } from '../../mesh/records/pb/records.ts'
+import { folder, newAuthority, node, recorder, together, until } from './fixtures.ts'
+
+const newer = { exitCode: 2, message: /has format version 2, but this release reads up to version 1; upgrade gradmesh/ }
+
+/** Runs one statement on the state file in `directory` and returns its first row. */
+function sql(directory: string, statement: string): unknown {
+  const database = new DatabaseSync(join(directory, 'state.sqlite'))
+  try {
+    return database.prepare(statement).get()
+  } finally {
+    database.close()
+  }
+}
+
+t.test('a state folder without a version opens whole and gets one', async t => {
+  const directory = folder(t)
+  const state = openState(directory)
+  state.kv('x').put('key', new Uint8Array([7]))
+  state.close()
+  sql(directory, 'PRAGMA user_version = 0')
+  const again = openState(directory)
+  t.same([...again.kv('x').get('key')!], [7])
+  again.close()
+  t.match(sql(directory, 'PRAGMA user_version'), { user_version: 1 })
+})
+
+t.test('a newer state folder is refused and left as it is', async t => {
+  const base = folder(t)
+  const directory = join(base, 'node')
+  openState(directory).close()
+  sql(directory, 'PRAGMA user_version = 2')
+  chmodSync(directory, 0o750)
+  const contents = () => [statSync(directory).mode, readdirSync(directory).map(name => [name, readFileSync(join(directory, name), 'hex')])]
+  const before = contents()
+  t.throws(() => openState(directory), newer)
+  t.throws(() => openFirstFree(base), newer, 'the node does not start under a new identity beside it')
+  t.same(contents(), before)
+})
+
+t.test('newer key files, invites and certificates are refused, even if they have more fields', async t => {
+  const path = join(folder(t), 'key')
+  writeFileSync(path, newKey().replace('-1:', '-2:'))
+  t.throws(() => readKeyFile(path), newer)
+
+  const raised = (payload: Uint8Array) => encode([2, ...decode<unknown[]>(payload).slice(1), 'a new field'])
+  const authority = newAuthority()
+  const token = authority.invite([])
+  t.throws(() => parseInvite(token.replace('gm1', 'gm2'), Date.now()), newer)
+  const [grant, ...rest] = decode<Uint8Array[]>(Buffer.from(token.slice(3), 'base64url'))
+  const [payload, ...signed] = decode<Uint8Array[]>(grant!)
+  const edited = `gm1${Buffer.from(encode([encode([raised(payload!), ...signed]), ...rest])).toString('base64url')}`
+  t.throws(() => parseInvite(edited, Date.now()), newer)
+
+  const [[link, signature]] = decode<[Uint8Array[]]>(authority.chain()!.bytes)
+  t.throws(() => authority.verify(encode([[raised(link!), signature]]), authority.identity.peer), newer)
+})
+
+t.test('a node with newer capabilities is listed with its release but offers no devices, and that is logged once', async t => {
+  t.match(decodeCapabilities('p', encode({ devices: [], fabrics: [], labels: { a: 'b' }, free: [] })), { labels: { a: 'b' } })
+  const logger = recorder()
+  const a = await node(t, { logger })
+  const b = await node(t, { invite: a.mesh.invite() })
+  await together(a, b)
+  for (const release of ['9.0.0', '9.0.1']) {
+    b.mesh.records.put(CAPABILITIES, b.mesh.peer, encode({ format: 2, hostname: 'beta', release, devices: 'in a new form' }))
+    await until(() => a.mesh.capabilities(b.mesh.peer)?.release === release, 'the record has arrived')
+  }
+  t.same(a.mesh.capabilities(b.mesh.peer)?.devices, [])
+  t.equal(logger.lines.filter(line => newer.message.test(line)).length, 1)
+})
+
+t.test('a saved record without a version is read, and a newer one is reported and kept', async t => {
+  const first = await node(t)
+  const saved = first.state.kv(`records/${first.mesh.name}`)
+  for (const [key, format] of [['old', undefined] as const, ['new', 2] as const]) {
+    first.mesh.records.put('job', key, new Uint8Array(0))
+    const record = Wire.decode(saved.get(`job\n${key}`)!)
+    t.equal(record.format, 1)
+    saved.put(`job\n${key}`, Wire.encode({ ...record, format }))
+  }
+  await first.end()
+  const logger = recorder()
+  const { mesh, state } = await node(t, { directory: first.directory, logger })
+  t.same(
+    mesh.records.list('job').map(record => record.key),
+    ['old']
+  )
+  t.match(logger.lines, [newer.message])
+  t.ok(state.kv(`records/${mesh.name}`).get('job\nnew'))
+})
