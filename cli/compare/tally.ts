@@ -31,6 +31,8 @@ export class Tally {
   #diverged = false
   /** Whether the job failed by diverging, and so ended before its last sample. */
   #cutShort = false
+  /** The samples that each epoch committed. */
+  readonly #committed = new Map<number, number>()
   #worst: number | undefined
 
   constructor(job: string, spec: RunSpec) {
@@ -59,6 +61,9 @@ export class Tally {
       }
       case 'metrics':
         this.#step(event)
+        break
+      case 'epoch':
+        this.#committed.set(event.epoch, event.committed)
         break
       case 'state':
         if (event.state === 'failed' && isDivergence(event.message)) this.#diverged = this.#cutShort = true
@@ -96,7 +101,7 @@ export class Tally {
     const reached = timeToTarget(points, this.#spec.target)
     return {
       time: end.time,
-      samples: this.#cutShort ? end.samples : this.#spec.samples,
+      samples: this.#cutShort ? end.samples : sum([...this.#committed.values()]),
       updates: end.updates,
       bytes: end.bytes,
       ...(last === undefined || this.#diverged

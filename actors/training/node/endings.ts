@@ -50,8 +50,8 @@ export class Endings {
       message = `stopped without a checkpoint: ${(error as Error).message}`
     }
     const reached = await this.#reached(job)
-    // What its trainers last told is a moment older than the checkpoint.
-    const last = written && { step: written.step, samples: Math.max(written.samples, reached.samples), checkpoint: written.name }
+    // The checkpoint counts: the last heartbeats are older, and may include local steps that were rolled back.
+    const last = written && { step: written.step, samples: written.samples, checkpoint: written.name }
     await this.conclude(job, { ...ended('stopped', message), ...reached, ...last })
   }
 

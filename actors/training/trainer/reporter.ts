@@ -51,8 +51,6 @@ export class Reporter {
   #window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
   /** What the job's crew is told with each sign of life, once there is any. */
   readonly told: { work?: Work; score?: Score } = {}
-  /** Set when a step ended epoch `epoch`, until the border is dealt with, which may be that of several epochs from `first` on. */
-  epochOver: { first: number; epoch: number; committed: number } | undefined
 
   constructor(init: {
     run: TrainingRun

@@ -1,5 +1,6 @@
 import { readFile } from 'node:fs/promises'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { STRATEGY_STATE_VERSION } from '../exchange/index.ts'
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../job/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 
@@ -31,7 +32,7 @@ export interface CheckpointExtra {
 
 /** What a synchronous job saves beside its run. */
 export function extraOf({ generation, founders, algorithm }: GroupRecord): CheckpointExtra {
-  return { generation, founders, strategy: { name: algorithm } }
+  return { generation, founders, strategy: { name: algorithm, version: STRATEGY_STATE_VERSION } }
 }
 
 /** A checkpoint, as its manifest tells. */
@@ -89,6 +90,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   const progress = parseProgress(manifest)
   if (progress === undefined) throw new InvalidParametersError(`${path} is no checkpoint's manifest`)
   const { ledger, strategy, founders, taken, optimizer, seed, data } = manifest as Partial<Omit<SavedRun, 'ledger'>> & { ledger?: unknown }
+  checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
     progress,
     strategy: strategy ?? {},
