@@ -22,7 +22,8 @@ export function standstill(pace: Pace, members: readonly GroupMember[], trainers
   if (step !== pace.step) Object.assign(pace, { step, since: now })
   // Heartbeats that have stopped are a matter for the failure detector, so only what the trainers last reported counts here.
   const busy = enrolled.filter(e => e.seen - e.activeAt < STALLED_AFTER_MS)
-  if (busy.length === 0 && step > 0) return `stalled after step ${step}: the trainers are waiting for each other and no data is arriving`
+  const stalled = busy.length === 0 && step > 0 && now - pace.since >= STALLED_AFTER_MS
+  if (stalled) return `stalled after step ${step}: the trainers are waiting for each other and no data is arriving`
   const lastStepAt = Math.max(pace.since, ...enrolled.map(e => e.steppedAt))
   if (now - lastStepAt < SLOW_AFTER_MS) return ''
   const nodes = [...new Set((busy.length > 0 ? busy : enrolled).map(e => e.member.node))].join(', ')

@@ -1,24 +1,16 @@
 import { multiaddr } from '@multiformats/multiaddr'
-import {
-  createRng,
-  FencedError,
-  GradmeshError,
-  type Logger,
-  pause,
-  systemClock,
-  TooLargeError,
-  UnreachableError
-} from '../../../common/index.ts'
-import { type BulkEndpoint, createBulkEndpoint, fastWays } from '../../../mesh/bulk/index.ts'
+import { createRng, FencedError, GradmeshError, type Logger, pause, systemClock, TooLargeError } from '../../../common/index.ts'
+import { type BulkEndpoint, createBulkEndpoint, fastWays, STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
 import { createHost, createIdentity, type Host, savedAuthority } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import { type Handle, host, type ProcessContext } from '../../runtime/index.ts'
 import { Crew, Node } from '../actors.ts'
 import { strategyNamed } from '../exchange/index.ts'
 import type { CrewCalls, EnrolReply } from '../job/definition.ts'
-import { type GroupRecord, groupRecord, type JobRecord, jobRecord, MAX_ENDPOINTS, MAX_REASON, samplesOf } from '../job/records.ts'
+import { type GroupRecord, groupRecord, type JobRecord, jobRecord, MAX_ENDPOINTS, MAX_REASON } from '../job/records.ts'
 import type { NodeCalls } from '../node/definition.ts'
 import { RecentDelay } from '../recent-delay.ts'
+import { Activity } from './activity.ts'
 import { AsynchronousSession } from './asynchronous.ts'
 import { onFreePort, onThoseLeft } from './bulk-ports.ts'
 import { keepCertified } from './certified.ts'
@@ -26,6 +18,7 @@ import type { FrozenState, LastCheckpoint, Remedy, TrainerInit, TrainerNotice, T
 import { holdDevice } from './device-hold.ts'
 import { Dismissal } from './dismissal.ts'
 import { evaluatorOn } from './evaluator.ts'
+import { type Diagnosis, type JobPeer, PeerFaults } from './peer-faults.ts'
 import { Peers } from './peers.ts'
 import { processLogger } from './process-logger.ts'
 import { Reporter } from './reporter.ts'
@@ -40,6 +33,7 @@ const ENROL_INTERVAL = 500
 const IDLE_INTERVAL = 100
 /** Its node reads files whole before it offers them, and may have to fetch them first, ms. */
 const FILES_DEADLINE = 300_000
+const STALL_REASON = `a transfer made no progress for ${STALL_TIMEOUT_MS / 1000} s`
 
 /** One trainer: holds a device, a training run, and its part in the group. */
 export class Trainer {
@@ -54,6 +48,8 @@ export class Trainer {
   readonly #closed = new AbortController()
   readonly #delay = new RecentDelay()
   readonly #dismissal = new Dismissal(systemClock, () => process.exit(1))
+  readonly #activity = new Activity()
+  readonly #faults: PeerFaults
   readonly #synchronous: boolean
   /** Replicas in the same state may differ in their optimizers. */
   readonly #rounds: boolean
@@ -71,6 +67,8 @@ export class Trainer {
   /** Of the state that it stands still with, since the fence was raised. */
   #hash: Promise<string> | undefined
   #phase = 'opening'
+  /** Whether the initial weights or a checkpoint are being loaded. */
+  #loading = false
   /** What the job's crew last said of an asynchronous job. */
   #told: EnrolReply = {}
   /** The checkpoint this job goes on from. */
@@ -95,6 +93,14 @@ export class Trainer {
     const { synchronous, rounds } = strategyNamed(record.spec.strategy)
     this.#synchronous = synchronous
     this.#rounds = rounds ?? false
+    this.#faults = new PeerFaults({
+      endpoint,
+      clock: systemClock,
+      node: context.self,
+      peers: () => this.#otherTrainers(),
+      complain: diagnosis => this.#sendComplaint(diagnosis),
+      signal: this.#closed.signal
+    })
   }
 
   /** Brings the trainer's endpoint up and lets the rest follow in the background. */
@@ -177,7 +183,7 @@ export class Trainer {
     const record = this.#group?.record
     const extra = this.#asynchronous?.checkpoint() ?? (record ? extraOf(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#dismissal.after(() => this.#reporter!.checkpoint(extra))
-    return { ...written, samples: samplesOf(this.#progress(), this.#record.fingerprint.count) }
+    return { ...written, samples: this.#asynchronous?.samples ?? this.#run.samples }
   }
 
   /** Of a synchronous job every rank holds the same. */
@@ -198,6 +204,12 @@ export class Trainer {
 
   #progress() {
     return this.#asynchronous?.progress() ?? this.#run?.progress ?? { step: 0, epoch: 0, position: 0 }
+  }
+
+  #isWorking(): boolean {
+    // After the last epoch, the trainers wait for the final evaluation and checkpoint.
+    const finishing = this.#phase === 'stopped' || this.#progress().epoch >= this.#record.spec.epochs
+    return finishing || this.#loading || (this.#session ?? this.#asynchronous)?.busy === true
   }
 
   async #work(): Promise<void> {
@@ -221,7 +233,12 @@ export class Trainer {
       logger: this.#logger,
       channels: () => this.#peers?.ways() ?? {},
       send: notice => this.#notice(notice),
-      initial: (checkpoint, signal) => this.#initial(run, checkpoint, signal)
+      initial: (checkpoint, signal) => {
+        this.#loading = true
+        return this.#initial(run, checkpoint, signal).finally(() => {
+          this.#loading = false
+        })
+      }
     })
     this.#peers = new Peers({
       endpoint: this.#endpoint,
@@ -235,10 +252,8 @@ export class Trainer {
         this.#asynchronous?.channelChanged(peer, connected)
         if (!connected) this.#session?.channelLost(peer)
       },
-      onAlone: () => {
-        const others = this.#told.peers?.map(p => p.trainer).filter(t => t !== this.#self) ?? []
-        if (others.length > 0) this.#sessionInit().unreachable(others)
-      }
+      onAlone: () => this.#cannotConnect(this.#otherTrainers().map(peer => peer.trainer)),
+      onStall: peer => this.#faults.report([peer], STALL_REASON)
     })
     this.#run = run
     this.#phase = 'ready'
@@ -266,7 +281,14 @@ export class Trainer {
             progress: this.#progress(),
             ready: this.#run !== undefined && this.#phase !== 'failed',
             ...(this.#told.version === undefined ? {} : { version: this.#told.version }),
-            ...this.#reporter?.told
+            probed: this.#faults.probationPassed,
+            ...this.#reporter?.told,
+            ...this.#activity.report(systemClock.now(), {
+              step: this.#progress().step,
+              working: this.#isWorking(),
+              bytesReceived: this.#peers?.payloadBytesReceived() ?? 0,
+              ...this.#reporter?.told
+            })
           },
           { signal, deadline: 2000 }
         )
@@ -280,6 +302,7 @@ export class Trainer {
   }
 
   #follow(news: EnrolReply): void {
+    this.#faults.followProbation(news.probe)
     if (news.group !== undefined) this.group(news.group)
     const reply = news.version === this.#told.version ? { ...this.#told, ...news } : news
     if (reply.version !== undefined) this.#told = reply
@@ -308,10 +331,7 @@ export class Trainer {
       sharesMemory: this.#sharesMemory,
       roundCounts: this.#roundCounts!,
       fault: (trainer, error) => this.#complain(trainer, error),
-      unreachable: trainers => {
-        const problem = trainers.map(trainer => this.#peers?.problem(trainer)).find(problem => problem !== undefined)
-        this.#complain(trainers.join(', '), new UnreachableError(problem ?? 'nothing answers'), trainers)
-      }
+      unreachable: trainers => this.#cannotConnect(trainers)
     }
   }
 
@@ -352,13 +372,40 @@ export class Trainer {
     })
   }
 
-  #complain(trainer: string, error: Error, unreachable: string[] = []): void {
-    const generation = this.#synchronous ? this.#group?.record.generation : 1
+  /** Tells the coordinator that this generation cannot continue, so that it forms another one. */
+  #complain(trainer: string, error: Error): void {
+    const generation = this.#generation()
     if (generation === undefined || error instanceof FencedError) return
-    this.#logger.warn(`generation ${generation} cannot go on${trainer === '' ? '' : ` with ${trainer}`}: ${error.message}`)
-    if (unreachable.length === 0) this.#broken = generation
-    const complaint = { generation, trainer: this.#self, unreachable, reason: error.message.slice(0, MAX_REASON) }
-    this.#crew.call('complain', complaint, { signal: this.#closed.signal }).catch(() => {})
+    this.#logger.warn(`generation ${generation} cannot continue${trainer === '' ? '' : ` with ${trainer}`}: ${error.message}`)
+    if (error instanceof StalledError) this.#faults.report([trainer], STALL_REASON)
+    this.#broken = generation
+    this.#sendComplaint({ unreachable: [], reachable: [], reason: error.message })
+  }
+
+  #cannotConnect(trainers: string[]): void {
+    if (trainers.length === 0) return
+    const problem = trainers.map(trainer => this.#peers?.problem(trainer)).find(problem => problem !== undefined) ?? 'nothing answers'
+    this.#logger.warn(`cannot connect to ${trainers.join(', ')}: ${problem}`)
+    this.#faults.report(trainers, problem)
+  }
+
+  #sendComplaint(diagnosis: Diagnosis): void {
+    const generation = this.#generation()
+    if (generation === undefined) return
+    const complaint = { ...diagnosis, generation, trainer: this.#self, reason: diagnosis.reason.slice(0, MAX_REASON) }
+    // A fault that lasts is reported again, and a broken generation is part of every heartbeat.
+    this.#crew
+      .call('complain', complaint, { signal: this.#closed.signal })
+      .catch(error => this.#logger.debug(`the coordinator did not receive a fault report: ${error.message}`))
+  }
+
+  #generation(): number | undefined {
+    return this.#synchronous ? this.#group?.record.generation : 1
+  }
+
+  #otherTrainers(): JobPeer[] {
+    const all: JobPeer[] = (this.#synchronous ? this.#group?.record.members : this.#told.peers) ?? []
+    return all.filter(peer => peer.trainer !== this.#self)
   }
 
   /** Brings a run to where its job begins: the checkpoint it goes on from, or the seed. */

@@ -45,3 +45,12 @@ t.test('a job whose group forms again and again without a step is said to stand 
   t.equal(paused.state.phase, 'running')
   t.equal(paused.state.message, '')
 })
+
+t.test('a job that resumes after a pause is not reported as stalled', async t => {
+  const world = running(['a', 'b'])
+  for (let i = 0; i < 20; i++) {
+    world.step({ type: 'undecided', missing: ['c'], message: 'no majority' })
+    wait(world, 500, 7)
+  }
+  t.same(wait(world, 3000, 7), [''])
+})
