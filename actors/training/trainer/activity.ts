@@ -7,7 +7,8 @@ const IDLE_AFTER_MS = 3000
 export class Activity {
   #step: number | undefined
   #steppedAt = 0
-  #stepMs = 0
+  /** The last two intervals between steps. The shorter one counts, because a single long one may have been a stall. */
+  #intervals = [0, 0]
   #bytesReceived = 0
 
   /**
@@ -22,11 +23,11 @@ export class Activity {
     const busy = working || bytesReceived !== this.#bytesReceived
     this.#bytesReceived = bytesReceived
     if (step !== this.#step) {
-      if (this.#step !== undefined) this.#stepMs = now - this.#steppedAt
+      if (this.#step !== undefined) this.#intervals = [this.#intervals[1]!, now - this.#steppedAt]
       this.#step = step
       this.#steppedAt = now
     }
-    const idle = now - this.#steppedAt > Math.max(IDLE_AFTER_MS, 3 * this.#stepMs)
+    const idle = now - this.#steppedAt > Math.max(IDLE_AFTER_MS, 3 * Math.min(...this.#intervals))
     return { busy, ...(work && { work: idle ? { ...work, samplesPerSecond: 0 } : work }) }
   }
 }

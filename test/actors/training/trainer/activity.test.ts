@@ -8,7 +8,8 @@ t.test('the rate falls to 0 when steps stop, but not between steps that always t
   const rate = (seconds: number, step: number) =>
     activity.report(seconds * 1000, { step, working: false, bytesReceived: 0, work }).work?.samplesPerSecond
   t.same([rate(0, 1), rate(0.5, 9), rate(3, 9), rate(4, 9)], [922, 922, 922, 0])
-  t.same([rate(20.5, 10), rate(40, 10), rate(80, 10), rate(81, 10)], [922, 922, 922, 0])
+  t.same([rate(20.5, 10), rate(24, 10)], [922, 0], 'one stall does not hide the next')
+  t.same([rate(40.5, 11), rate(100, 11), rate(101, 11)], [922, 922, 0])
 })
 
 t.test('a trainer is busy while it works or receives data', async t => {
