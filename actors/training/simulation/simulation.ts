@@ -78,8 +78,9 @@ class Simulation {
       commit: (trainer, time) => {
         trainer.commit()
         this.#maybeSave(trainer)
-        // the last round's end is the run's
+        // The run ends with its last round, however long the slowest rank takes for its local steps.
         if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
+        else if (samplesUntil(trainer) >= init.budget) this.#over(time)
       },
       report: (trainer, name, value) => {
         if (name !== 'staleness') return
@@ -119,9 +120,10 @@ class Simulation {
     for (const trainer of population.alive) trainer.accounts.settle(this.#timeline.now)
     const sum = (of: (accounts: Accounts) => number) => population.all.reduce((total, t) => total + of(t.accounts), 0)
     const final = population.alive.length > 0 ? await this.#evaluate(time, true) : undefined
+    const samples = this.#applied()
     return {
       time,
-      samples: this.#committed,
+      samples,
       updates: Math.round(this.#updates),
       payload: sum(a => a.payload),
       wire: sum(a => a.wire),
@@ -129,11 +131,22 @@ class Simulation {
       events: this.#timeline.events,
       hash: this.#timeline.hash,
       diverged: this.#diverged,
-      incomplete: this.#committed < budget,
+      incomplete: samples < budget,
       trainers: population.all.map(t => ({ name: t.name, slot: t.slot, steps: t.accounts.steps, accounts: t.accounts })),
       ...(final === undefined ? {} : { final }),
       churned: population.churned
     }
+  }
+
+  /**
+   * The samples that the live replicas have applied. Within an averaging round the run's position is that of the fastest rank, which
+   * includes samples that slower ranks have not reached and local steps that were undone, so each rank's own samples are added up.
+   */
+  #applied(): number {
+    const ranks = this.#population.alive.filter(t => t.committed !== undefined)
+    if (ranks.length === 0) return this.#committed
+    const agreed = Math.max(...ranks.map(t => samplesUntil(t.committed!)))
+    return ranks.reduce((sum, t) => sum + (samplesUntil(t.committed!) === agreed ? t.uncommitted : 0), agreed)
   }
 
   // --- steps ---
@@ -224,8 +237,10 @@ class Simulation {
       this.#furthest = this.#committed
       this.#diedSince = 0
     }
-    if (this.#init.strategy.rounds !== true) this.#maybeSave(trainer)
-    if (this.#committed >= budget && this.#endTime === undefined) this.#over(time)
+    if (this.#init.strategy.rounds !== true) {
+      this.#maybeSave(trainer)
+      if (this.#committed >= budget && this.#endTime === undefined) this.#over(time)
+    }
     return this.#maybeEvaluate(step, time)
   }
 
@@ -233,6 +248,7 @@ class Simulation {
   #commit(trainer: SimulatedTrainer, ranks?: readonly number[]): void {
     if (this.#synchronous) {
       Object.assign(trainer, this.#after(trainer, ranks))
+      if (trainer.slice !== undefined) trainer.uncommitted += trainer.slice.end - trainer.slice.start
       const committed = samplesUntil(trainer)
       if (committed <= this.#committed) return
       this.#committed = committed
@@ -305,9 +321,9 @@ class Simulation {
   // --- evaluations ---
 
   #maybeEvaluate(step: number, time: number): void | Promise<void> {
-    const { evaluateEvery } = this.#init
+    const { evaluateEvery, budget } = this.#init
     if (evaluateEvery === undefined) return
-    if (this.#due === undefined && this.#committed >= (this.#evaluated + 1) * evaluateEvery && this.#endTime === undefined) {
+    if (this.#due === undefined && this.#committed >= (this.#evaluated + 1) * evaluateEvery && this.#committed < budget) {
       this.#evaluated = Math.floor(this.#committed / evaluateEvery)
       this.#due = { step, samples: this.#committed }
     }

@@ -62,6 +62,8 @@ export class SimulatedTrainer {
   /** Who trains what, in the present generation and epoch. */
   shares: { generation: number; epoch: number; of: Shares } | undefined
   committed: Snapshot | undefined
+  /** The samples of this trainer's own local steps since that commit. */
+  uncommitted = 0
   /** Until when its main thread does arithmetic, ms. */
   busyUntil = 0
   readonly inbox: StrategyEvent[] = []
@@ -93,7 +95,7 @@ export class SimulatedTrainer {
 
   /** Goes on from a state, this trainer's own or another's. */
   restore({ step, position, returned, arenas: saved }: Snapshot): void {
-    Object.assign(this, { step, position, returned })
+    Object.assign(this, { step, position, returned, uncommitted: 0 })
     const { arenas } = this.work
     if (arenas === undefined || saved === undefined) return
     const { outgoing, landing } = arenas
@@ -104,6 +106,7 @@ export class SimulatedTrainer {
   /** The state as it now is is what all ranks have agreed on. */
   commit(): void {
     this.committed = this.snapshot()
+    this.uncommitted = 0
   }
 
   /** Local steps since the last commit are nobody's: back to it. */

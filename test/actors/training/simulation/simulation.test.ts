@@ -207,3 +207,17 @@ t.test('ssp: the last gradients are in the model, though not everybody was given
   }
   t.not(await lossAfter(22), await lossAfter(20))
 })
+
+t.test('a run that ends within an averaging round reports the samples that its ranks trained, not those of the fastest rank', async t => {
+  const result = await modelled('local-sgd', { options: { h: 20 }, delay: parseDelay('straggler:5'), maxTime: 150 })
+  t.ok(result.incomplete)
+  t.equal(result.samples, 32 * result.trainers.reduce((steps, trainer) => steps + trainer.steps, 0))
+})
+
+t.test('a run waits for the last local steps of its slowest rank', async t => {
+  // Each rank has 25 steps in one round, and the straggler takes 1,000 ms for each.
+  const result = await modelled('diloco', { delay: parseDelay('straggler:100') })
+  t.same([result.samples, result.incomplete], [6400, false])
+  t.same(new Set(result.trainers.map(trainer => trainer.steps)), new Set([25]))
+  t.ok(result.time >= 25_000, `${result.time} ms`)
+})

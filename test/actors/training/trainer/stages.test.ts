@@ -11,7 +11,7 @@ import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { type SessionInit, SynchronousSession } from '../../../../actors/training/trainer/synchronous.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
-import { createPair, until } from '../../../mesh/bulk/hosts.ts'
+import { createTrainer, until } from '../../../mesh/bulk/hosts.ts'
 import { defaults } from '../../../processes/embedded.ts'
 
 const STEPS = 4
@@ -25,6 +25,7 @@ interface Way {
   held?: boolean
   /** One trainer leaves the last sample of each of its shares out. */
   loses?: boolean
+  model?: string
   strategy?: string
   /** The default is `{ stages }`. */
   options?: JobRecord['spec']['strategyOptions']
@@ -46,12 +47,21 @@ interface Trained {
 /** Trains the {@link STEPS} steps of an epoch in this process. */
 async function train(t: Test, way: Way): Promise<Trained> {
   const { stages, sharesMemory, held = false, loses = false, strategy = 'allreduce', options = { stages }, counts = true } = way
-  const pair = await createPair()
+  const { model = defaults.model } = way
+  const pair = await Promise.all([createTrainer(), createTrainer()])
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
-  const spec = { ...defaults, data: `digits?train=${SAMPLES}&test=20`, trainers: 2, batch: BATCH, strategy, strategyOptions: options }
+  const spec = {
+    ...defaults,
+    data: `digits?train=${SAMPLES}&test=20`,
+    trainers: 2,
+    batch: BATCH,
+    model,
+    strategy,
+    strategyOptions: options
+  }
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
-  const trainers = [pair.a, pair.b].sort((a, b) => (a.peer < b.peer ? -1 : 1))
+  const trainers = pair.toSorted((a, b) => (a.peer < b.peer ? -1 : 1))
   const group: GroupRecord = {
     ...{ job: job.job, generation: 1, algorithm: strategy, founders: 2, voters: ['n'], forced: false, reason: '' },
     members: trainers.map(({ peer, endpoint }, i) => ({ trainer: peer, node: `n${i}`, slot: '0', endpoints: endpoint.endpoints() })),
@@ -117,7 +127,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
     t.not(new SynchronousSession(init, group).exchange, session.exchange)
   }
   for (const { run } of ran) await run.close()
-  await pair.stop()
+  await Promise.all(pair.map(trainer => trainer.stop()))
   await rm(folder, { recursive: true, force: true })
   t.equal(ahead.length, 2 * ran[0]!.run.progress.step)
   return { hashes, ahead, committed: told[0]!, totals, warnings }
@@ -141,6 +151,8 @@ t.test('the model after some steps is that of one stage bit for bit, over stream
   }
 })
 
+const small = { stages: 1, sharesMemory: false, model: 'mlp?hidden=8' }
+
 t.test('every synchronous strategy reports the samples behind its updates, not those that were assigned', async t => {
   const cases: [strategy: string, options: NonNullable<Way['options']>, lost?: number][] = [
     ['allreduce', {}],
@@ -155,7 +167,7 @@ t.test('every synchronous strategy reports the samples behind its updates, not t
     ['diloco', {}]
   ]
   for (const [strategy, options, lost = STEPS] of cases) {
-    const { committed, totals, warnings } = await train(t, { stages: 1, sharesMemory: false, loses: true, strategy, options })
+    const { committed, totals, warnings } = await train(t, { ...small, loses: true, strategy, options })
     const applied = SAMPLES - lost
     const warning = `epoch 1 applied ${applied} samples, but the training set has ${SAMPLES}`
     t.same([committed, ...totals, ...warnings], [applied, applied, applied, warning], `${strategy} ${JSON.stringify(options)}`)
@@ -163,7 +175,7 @@ t.test('every synchronous strategy reports the samples behind its updates, not t
 })
 
 t.test('rounds with a trainer that cannot send counts say that their numbers are not counted', async t => {
-  const { committed, warnings } = await train(t, { stages: 1, sharesMemory: false, strategy: 'local-sgd', options: {}, counts: false })
+  const { committed, warnings } = await train(t, { ...small, strategy: 'local-sgd', options: {}, counts: false })
   t.equal(committed, SAMPLES)
   t.match(warnings, [/release 0.1.0 cannot count samples/])
 })
