@@ -117,3 +117,8 @@ t.test('a node that counts on from an older number after a power cut is heard', 
   }
   t.same(heard, ['1', '2', '3', 'new', 'newer'])
 })
+
+t.test('an epoch that a returning trainer announces again is shown once', async t => {
+  const [first, second] = [0, 1].map(epoch => ({ type: 'epoch', job: 'job-1', epoch, committed: 10, duplicated: 0 }))
+  t.same(await followed(entries([first, first, second, first])), [first, second])
+})
