@@ -17,7 +17,7 @@ import type { SessionInit } from './synchronous.ts'
 
 /** An asynchronous job has one generation: nobody has to agree on who takes part. */
 const GENERATION = 1
-/** How long a newcomer waits for channels to all that live, ms. */
+/** How long a trainer waits for channels to all others before its first step, in milliseconds. */
 const CONNECT_PATIENCE = 10_000
 /** What is on its way when the epochs are over is waited for so long, ms. */
 const DRAIN_PATIENCE = 3000
@@ -122,8 +122,9 @@ export class AsynchronousSession {
     const rank = this.#founders.indexOf(self)
     // Founders begin from the same parameters; a joiner takes a neighbour's before its first step.
     if (rank >= 0) await reporter.initial()
-    // A newcomer that cannot be heard would take ranges that others are at.
-    else await this.#meet()
+    await this.#connect()
+    // A newcomer continues the learning rate schedule of the others.
+    if (rank < 0) run.progress = { ...run.progress, step: this.#steps.furthest }
     if (this.#ended.signal.aborted) return
     this.#started = true
     this.#stepped = this.#init.clock.now()
@@ -149,12 +150,14 @@ export class AsynchronousSession {
     this.#tellPeers([])
   }
 
-  async #meet(): Promise<void> {
-    const { run, peers } = this.#init
+  /**
+   * Waits for channels to the other trainers. Without them this trainer would act as one side of a partition: it would train ranges that
+   * others train too, and own all shards, whose updates are discarded when the sides meet.
+   */
+  async #connect(): Promise<void> {
+    const { peers, logger } = this.#init
     const signal = AbortSignal.any([this.#ended.signal, AbortSignal.timeout(CONNECT_PATIENCE)])
-    await peers.connect([...this.#known.values()], signal).catch(() => {})
-    // The rate is that of the others, whatever the schedule.
-    run.progress = { ...run.progress, step: this.#steps.furthest }
+    await peers.connect([...this.#known.values()], signal).catch(() => logger.debug('starts without channels to some trainers'))
   }
 
   /** Who lives, as the job's actor says, and the steps of the one that is furthest. */
@@ -179,8 +182,12 @@ export class AsynchronousSession {
   /** The ledger cannot know how far a lost trainer got, or which of its updates had reached the others, so the user is told. */
   #warnOfLoss(dead: string[]): void {
     const lost = dead.filter(trainer => this.#ledgerDriver.isBusy(trainer)).length
-    if (lost === 0 || !this.#evaluates()) return
-    this.#init.reporter.warn(
+    if (lost === 0) return
+    // One trainer warns. It must have trained already, because a newcomer may never have heard from the lost ones.
+    const { run, self, reporter } = this.#init
+    const witnesses = this.#alive().filter(trainer => this.#ledger.indices.has(trainer))
+    if ((evaluatorOf(run.job.job, witnesses) ?? self) !== self) return
+    reporter.warn(
       `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: up to ${lost * this.#ledger.spec.rangeSize} samples ` +
         'may be applied twice, and samples whose updates had not reached another trainer count as committed but are not in the model'
     )

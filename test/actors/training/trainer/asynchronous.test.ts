@@ -15,7 +15,7 @@ import { jobOf } from '../job/jobs.ts'
 const progress = { step: 40, epoch: 0, position: 0 }
 
 /** A trainer that comes to a job whose only founder has parameters, and hears nothing of it; or one of two founders. */
-async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = ['founder']) {
+async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = ['founder'], onConnect = (_gradients: number) => {}) {
   let waited = 0
   const told: TrainerMessage[] = []
   const asked = { gradients: 0 }
@@ -35,7 +35,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   const peers = {
     allow() {},
     dial() {},
-    connect: async () => {},
+    connect: async () => onConnect(asked.gradients),
     channel: () => ({
       statistics: { bytesSent: 0 },
       send: async () => founders.includes('new') || t.fail('it has nothing to give'),
@@ -75,6 +75,12 @@ t.test('a newcomer to a job that went on from a checkpoint waits for parameters 
     t.notOk(session.holdsState, name)
     t.equal(asked.gradients, 0, name)
   }
+})
+
+t.test('an initial trainer connects to the others before its first step', async t => {
+  const before: number[] = []
+  const { asked } = await newcomer(t, 'softsync', undefined, ['founder', 'new'], gradients => before.push(gradients))
+  t.same([before, asked.gradients], [[0], 1])
 })
 
 t.test('one that was given no parameters says so when the model is collected', async t => {
