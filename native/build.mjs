@@ -159,6 +159,8 @@ function compile(command, args, output) {
 if (process.argv[1] !== undefined && import.meta.url === pathToFileURL(process.argv[1]).href) {
   const optional = process.argv.includes('--optional')
   if (process.env.GRADMESH_NATIVE === 'off') process.exit(0)
+  // npm sets this variable in the temporary clone of a git dependency. It runs this script again where the package is finally installed.
+  if (optional && process.env._PACOTE_NO_PREPARE_) process.exit(0)
   let failed = false
   try {
     for (const { part, problem } of await buildAll({ say: text => console.error(text) })) {

@@ -1,14 +1,20 @@
 // `npm run build`: compiles the package into dist/. This is plain JavaScript because an installation from a git URL runs it under the
 // user's own Node, which may not strip types.
 import { spawnSync } from 'node:child_process'
-import { copyFileSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { root } from '../native/artifact.mjs'
 
 const dist = join(root, 'dist')
+const tsc = join(root, 'node_modules', 'typescript', 'bin', 'tsc')
+if (!existsSync(tsc)) {
+  console.error(
+    `cannot build gradmesh because TypeScript is not installed in ${root}; run npm ci there, and install the file that npm pack makes`
+  )
+  process.exit(1)
+}
 // Starting from nothing keeps the output of deleted sources out of the package.
 rmSync(dist, { recursive: true, force: true })
-const tsc = join(root, 'node_modules', 'typescript', 'bin', 'tsc')
 const { status } = spawnSync(process.execPath, [tsc, '-p', 'tsconfig.build.json'], { cwd: root, stdio: 'inherit' })
 if (status !== 0) process.exit(status ?? 1)
 
