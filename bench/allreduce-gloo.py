@@ -1,4 +1,4 @@
-"""Peer of bench/allreduce.ts: RANKS REPEATS BYTES...; prints bytes and the median in milliseconds, on rank 0."""
+"""Peer of bench/allreduce.ts: RANKS REPEATS BYTES...; rank 0 prints "result BYTES MILLISECONDS" with the median of each size."""
 import os
 import sys
 import tempfile
@@ -23,7 +23,8 @@ def run(rank, ranks, repeats, sizes, store):
             if i >= warm:
                 times.append((time.perf_counter() - begun) * 1000)
         if rank == 0:
-            print(size, "%.6f" % sorted(times)[repeats // 2], flush=True)
+            # One write, so that the output of other ranks cannot split the line.
+            os.write(1, b"result %d %.6f\n" % (size, sorted(times)[repeats // 2]))
     # PyTorch 2 may abort a rank that ends with its group alive.
     dist.barrier()
     dist.destroy_process_group()

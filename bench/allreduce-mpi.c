@@ -1,4 +1,4 @@
-/* Peer of bench/allreduce.ts: REPEATS BYTES...; prints bytes and the median in milliseconds, on rank 0. */
+/* Peer of bench/allreduce.ts: REPEATS BYTES...; rank 0 prints "result BYTES MILLISECONDS" with the median of each size. */
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -26,7 +26,7 @@ int main(int argc, char **argv) {
       if (i >= 0) times[i] = (MPI_Wtime() - begun) * 1000;
     }
     qsort(times, repeats, sizeof(double), ascending);
-    if (rank == 0) printf("%zu %.6f\n", bytes, times[repeats / 2]);
+    if (rank == 0) printf("result %zu %.6f\n", bytes, times[repeats / 2]);
     free(array);
   }
   MPI_Finalize();

@@ -247,15 +247,12 @@ async function gloo(ranks: number): Promise<Row[] | string> {
   return parse('gloo tcp', ranks, stdout)
 }
 
-/** Lines of bytes and milliseconds. */
+/** Reads the result lines of another program. Libraries print to the same stream, sometimes in the middle of a line. */
 function parse(who: string, ranks: number, text: string): Row[] {
-  return text
-    .trim()
-    .split('\n')
-    .map(line => {
-      const [bytes, milliseconds] = line.split(' ').map(Number)
-      return row(who, ranks, bytes!, milliseconds!)
-    })
+  const rows = Array.from(text.matchAll(/result (\d+) (\d+\.\d+)/g), ([, bytes, ms]) => row(who, ranks, Number(bytes), Number(ms)))
+  const expected = numbers(values.sizes!).length
+  if (rows.length !== expected) throw new Error(`${who} printed ${rows.length} results instead of ${expected}:\n${text}`)
+  return rows
 }
 
 function show(rows: Row[] | string): void {
