@@ -1,7 +1,7 @@
 // `npm run test:repeat`: runs test files over and over, to find those that fail sometimes. Files that start processes run 30 times, each
 // time in a new process; the others 100 times, many in one process. It may be broken off: what a file has behind it stands until its code changes.
 import { spawn } from 'node:child_process'
-import { globSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { globSync, mkdirSync, writeFileSync } from 'node:fs'
 import { availableParallelism, cpus } from 'node:os'
 import { dirname, join } from 'node:path'
 import { setTimeout as pause } from 'node:timers/promises'
@@ -9,6 +9,7 @@ import { parseArgs } from 'node:util'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { Repeated } from './repeated.ts'
 import { root } from './steps.ts'
+import { startsProcesses } from './test-files.ts'
 
 const usage = `usage: npm run test:repeat -- [--times N] [--process-times N] [--jobs N] [--keep-going] [--anew] [--list] [PATTERN …]
   PATTERN            only files whose path contains one of these, in their order
@@ -124,13 +125,6 @@ function run(file: string, times: number): Promise<string | undefined> {
       resolve(code === 0 ? undefined : `${output}\n(exit ${signal ?? code})`)
     })
   })
-}
-
-/** It lies among those that do, or says so itself: by what it uses, or by the words `starts processes` in a comment. */
-function startsProcesses(file: string): boolean {
-  if (file.startsWith('test/processes/')) return true
-  const uses = /node:child_process|node:worker_threads|\bprocessActor\b|(?<!\.)\bstart(Embedded|Node)\(|\/\/ starts processes/
-  return uses.test(readFileSync(join(root, file), 'utf8'))
 }
 
 /** What a process said as it crashed may stand far from any assertion, and may not come again for hours. @returns where it lies */
