@@ -324,9 +324,13 @@ export class Service implements NodeService {
       if (state === 'paused') status.samplesPerSecond = 0
       else if (state !== 'running') delete status.samplesPerSecond
     } catch {
-      // The job's crew is on its way to another node: what this one knows has to do.
+      // The coordinator is unreachable or is moving to another node, so the status comes from what this node knows.
       const waits = this.#init.agent.queue.waits(job)
       if (waits !== undefined) Object.assign(status, { state: 'waiting', message: this.withHostNames(waits) })
+      else if (!job.stopping && (group !== undefined || job.standing?.account.begun)) {
+        const coordinator = this.#init.mesh.hostName(this.#init.runtime.owner(Crew.name, record.job))
+        Object.assign(status, { state: 'running', samplesPerSecond: 0, message: `the job's coordinator on ${coordinator} does not answer` })
+      }
     }
     return status
   }
