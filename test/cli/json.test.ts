@@ -39,6 +39,9 @@ t.test('records have the keys that the documentation promises', async t => {
     ['logs', 'counter/a'],
     ['policy'],
     ['recover', 'counter/a', '--force'],
+    ['state', 'get', 'counter/a'],
+    ['state', 'set', 'counter/a', '{}'],
+    ['kill', 'counter/a'],
     ['erase', 'counter/a'],
     ['undeploy', 'counter'],
     ['key', 'new', 'shared.key'],
@@ -76,10 +79,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'process',
     'plot',
     'run',
-    'report',
-    'actor-state',
-    'actor-state-set',
-    'killed'
+    'report'
   ]
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
