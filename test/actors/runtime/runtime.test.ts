@@ -374,3 +374,12 @@ t.test("a process that is its node's own business takes no calls from elsewhere"
   await t.rejects(b!.at(own, 'e', { node: 'a' }).call('echo', 'x'), AdmissionError)
   t.equal(await host.call('echo', 'x', 'a', soon), 'hello x')
 })
+
+t.test('killing an actor that has its own process restarts the process', async t => {
+  const [a, b] = (await Meshes.of(t, ['a', 'b'])).runtimes
+  a!.register(Echo)
+  const host = a!.spawn(Echo, 'e', { greeting: 'hello' })
+  const pid = await host.call('pid', null, 'a', soon)
+  t.same(await b!.administration.kill(address('echo', 'e')), ['a'])
+  await until('a new process', () => host.ready && host.pid !== pid)
+})
