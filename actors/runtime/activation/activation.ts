@@ -283,8 +283,9 @@ export class Activation {
         const advice = `inspect it with mesh state get ${this.#name}, then repair it with mesh state set or remove it with mesh erase`
         error = new InvalidParametersError(`${error.message}; ${advice}`)
       }
-      // The instance has already logged an exception of the actor's code, with its stack.
-      if (!(error instanceof ActorError) && this.#sealed === undefined) logger.warn(`${this.#name} cannot be activated: ${error.message}`)
+      // The instance has already logged an exception of the actor's code. Without stored state, other errors are answers to the caller.
+      const level = state === undefined || error instanceof ActorError || this.#sealed !== undefined ? 'debug' : 'warn'
+      logger[level](`${this.#name} cannot be activated: ${error.message}`)
       throw error
     }
   }
