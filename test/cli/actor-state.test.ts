@@ -24,7 +24,14 @@ t.test('what mesh state get prints, mesh state set reads back unchanged', async 
 t.test('wrong input to mesh state set exits with 2 and changes nothing', async t => {
   const { world, actors } = await setUp(t)
   const before = actors.state
-  for (const args of [[], ['{n'], ['{}', '--file', 'x'], ['--file', 'absent.json'], ['{"raw":{"$bytes":"!"}}'], ['{}', '--state-version', '0']]) {
+  for (const args of [
+    [],
+    ['{n'],
+    ['{}', '--file', 'x'],
+    ['--file', 'absent.json'],
+    ['{"raw":{"$bytes":"!"}}'],
+    ['{}', '--state-version', '0']
+  ]) {
     t.equal(await world.mesh('state', 'set', 'counter/a', ...args), 2, args.join(' '))
   }
   t.equal(actors.state, before)

@@ -70,17 +70,7 @@ t.test('records have the keys that the documentation promises', async t => {
     )
   }
   // Those of the others take a mesh, a terminal or minutes.
-  const elsewhere = [
-    'joined',
-    'paused',
-    'resumed',
-    'log',
-    'deployed',
-    'process',
-    'plot',
-    'run',
-    'report'
-  ]
+  const elsewhere = ['joined', 'connected', 'job-recovered', 'paused', 'resumed', 'log', 'deployed', 'process', 'plot', 'run', 'report']
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
     []
