@@ -8,7 +8,7 @@ import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { integer, number } from '../parse.ts'
-import { plain, quote, time } from '../terminal/format.ts'
+import { plain, quote, table, time } from '../terminal/format.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface CompareFlags {
@@ -69,10 +69,9 @@ async function compareAction(context: Context, file: string | undefined, flags: 
   const { output } = context
   const { presets } = await import('../compare/presets.ts')
   if (flags.list) {
-    for (const [name, { about }] of Object.entries(presets)) {
-      output.record({ type: 'preset', name, about })
-      output.line(`${name.padEnd(14)}${about}`)
-    }
+    for (const [name, { about }] of Object.entries(presets)) output.record({ type: 'preset', name, about })
+    const rows = Object.entries(presets).map(([name, { about }]) => [name, about])
+    for (const line of table(['', ''], rows, { columns: output.columns }).slice(1)) output.line(line)
     return
   }
   const experiment = await experimentFrom(context, file, flags)
