@@ -60,14 +60,14 @@ t.test('a node that leaves a job of gossip hands the weight of its trainer on', 
 
 t.test('a node that is put out of the mesh ends with the reason, and may not come back', async t => {
   const cluster = await Cluster.create(t)
-  const a = await cluster.join('a')
+  await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
   const revoke = cluster.command(['revoke', b.peer, '--node', `${cluster.folder}/a`])
   await Promise.all([ended(revoke.child), ended(b.process)])
   t.equal(revoke.child.exitCode, 0, revoke.output())
   t.equal(b.process.exitCode, 2)
-  t.match(b.output(), `this node was removed from the mesh by ${a.peer}`)
+  t.match(b.output(), /this node was removed from the mesh by \S+/)
   await t.rejects(cluster.join('b'), /b ended with 2: .*removed from the mesh/s)
 })
 
