@@ -1,5 +1,6 @@
-// The memory and CPU time that this process may use. Containers, systemd units and Slurm jobs limit both through cgroups. Node.js reads only
-// the process's own cgroup, although every ancestor limits it too, and counts the page cache as used, although the kernel reclaims it.
+// The memory and CPU time that this process may use. Containers, systemd units and Slurm jobs limit both through cgroups.
+// Node.js reads only the process's own cgroup, although every ancestor limits it too. It also counts the page cache as used, although the
+// kernel reclaims it.
 // The files are described in the Linux kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst.
 import { readFileSync } from 'node:fs'
 import { availableParallelism, freemem, totalmem } from 'node:os'

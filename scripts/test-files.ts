@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { root } from './steps.ts'
 
-/** Returns whether a test file starts processes or threads, judging by its folder, by what it uses, or by a `// starts processes` comment. */
+/** Returns whether a test file starts processes or threads, judging by its folder, its code, or a `// starts processes` comment. */
 export function startsProcesses(file: string): boolean {
   if (file.startsWith('test/processes/') || file.startsWith('test/faults/')) return true
   const uses = /node:child_process|node:worker_threads|\bprocessActor\b|(?<!\.)\bstart(Embedded|Node)\(|\/\/ starts processes/

@@ -51,7 +51,7 @@ function checkDiscovery({ devices, problem }: GpuQuery): Finding[] {
   const check = 'device gpu'
   if (devices.length > 0) return problem === undefined ? [] : [{ check, standing: 'lacks', message: problem }]
   const message = `no NVIDIA GPU: ${problem ?? 'nvidia-smi is not installed'}; trainers run on CPUs`
-  const mend = `if this machine has one, install NVIDIA's driver ${MIN_DRIVER} or newer; start a container with access to it (docker run --gpus all)`
+  const mend = `if this machine has one, install NVIDIA's driver ${MIN_DRIVER} or newer; in Docker, add --gpus all`
   return [{ check, standing: 'lacks', message, mend }]
 }
 

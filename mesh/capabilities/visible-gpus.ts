@@ -55,7 +55,7 @@ async function select(gpus: Gpu[], visible: string, options: CudaOptions): Promi
     !entries.some(isIndex) || inBusOrder.length === 0 || (!partitioned && (sameOrder || inBusOrder.length === gpus.length))
   if (orderIsIrrelevant) return { devices: inBusOrder }
   const unknown = (reason: string): string =>
-    `cannot tell which GPUs CUDA_VISIBLE_DEVICES=${visible} selects, because CUDA and nvidia-smi may number them differently (${reason}); ` +
+    `cannot tell which GPUs CUDA_VISIBLE_DEVICES=${visible} selects, because nvidia-smi may number them differently (${reason}); ` +
     `list UUIDs from nvidia-smi -L instead${partitioned ? '' : ', or set CUDA_DEVICE_ORDER=PCI_BUS_ID'}`
   try {
     const uuids = await cudaDeviceUuids(visible, options)
