@@ -4,7 +4,7 @@ import { type Clock, invariant } from '../common/index.ts'
 /** The mDNS service name. All meshes share it, so that a new node can be told that there is a mesh on its network. */
 const SERVICE = '_gradmesh._udp.local'
 const MIN_INTERVAL_MS = 10_000
-const MAX_INTERVAL_MS = 300_000
+const MAX_INTERVAL_MS = 60_000
 /** The longest delay that a timer accepts, about 25 days. */
 const NEVER_MS = 2 ** 31 - 1
 
@@ -21,7 +21,7 @@ export interface QueryScheduleInit {
  * Decides when a node sends an mDNS query.
  *
  * Every node answers every query, so N nodes that each query at a fixed rate send N² packets per interval. Two rules of RFC 6762 avoid
- * that. The interval doubles (section 5.2), here from 10 seconds to 5 minutes, unless the node is still waiting for its mesh. And a node
+ * that. The interval doubles (section 5.2), here from 10 seconds to a minute, unless the node is still waiting for its mesh. And a node
  * treats another node's query as its own (section 7.3), because the answers are multicast. The whole network then sends about one query
  * per interval. Queries never stop, because two parts of a mesh that have never met have no other way to find each other.
  */

@@ -115,14 +115,14 @@ export class HostNames {
   }
 }
 
-/** Returns a logger that passes messages through `rewrite`. Debug messages keep their peer ids. */
+/** Returns a logger that passes messages and component names through `rewrite`. Debug messages keep their peer ids. */
 export function rewritingLogger(logger: Logger, rewrite: (text: string) => string): Logger {
   return {
     debug: (message, fields) => logger.debug(message, fields),
     info: (message, fields) => logger.info(rewrite(message), fields),
     warn: (message, fields) => logger.warn(rewrite(message), fields),
     error: (message, fields) => logger.error(rewrite(message), fields),
-    child: component => rewritingLogger(logger.child(component), rewrite)
+    child: component => rewritingLogger(logger.child(rewrite(component)), rewrite)
   }
 }
 

@@ -26,6 +26,8 @@ import { forgetStanding, saveStanding, takeStanding } from './standing.ts'
 const READDRESS_INTERVAL = 2000
 /** How long a leave may take to be on its way, ms. */
 const LEAVE_TIME = 2000
+/** How long a start waits for a connected node to become a member. */
+const FIRST_SYNC_MS = 1000
 /** Members that are waited for. */
 const LEAVE_WITNESSES = 8
 const GOODBYE_PROTOCOL = '/gradmesh/goodbye/1.0.0'
@@ -61,6 +63,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   }
   for (const address of peers) checkAddress(address)
   const names = new HostNames(state.kv(`hosts/${standing.authority.mesh}`), plainLogger)
+  const withHostNames = (error: Error): Error => Object.assign(error, { message: names.rewrite(error.message) })
   const warnings = [...standing.warnings]
   for (const warning of warnings) logger.warn(warning)
   const warn = (line: string) => {
@@ -117,7 +120,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     return await run()
   } catch (error) {
     await stopAll()
-    if (error instanceof GradmeshError) error.message = names.rewrite(error.message)
+    if (error instanceof GradmeshError) withHostNames(error)
     if (invited === undefined || !(error instanceof UnreachableError) || membershipKv.get('mesh') !== undefined) throw error
     // It has just ended, or is in a container that shares no network with this node.
     logger.warn(`founds a mesh of its own: ${error.message}`)
@@ -285,12 +288,14 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       })
     )
 
-    let hasMet = host.peers().length > 0
-    isWaiting = () =>
-      host.peers().length === 0 && (connections.remembered().length > 0 || (!hasMet && (standing.source === 'key' || peers.length > 0)))
+    // A member has admitted a node that came with an invite. A node with a key has certified itself, so nobody may know of it yet.
+    let expectsFirstContact = standing.source !== 'invite' && (standing.source === 'key' || peers.length + standing.addresses.length > 0)
+    // A connection is not enough: the other node may be unable to exchange membership messages with this one.
+    const hasCompany = () =>
+      host.peers().some(peer => membership.member(peer)?.state === 'alive' || membership.member(peer)?.state === 'suspect')
+    isWaiting = () => !hasCompany() && (expectsFirstContact || connections.remembered().length > 0)
     const met = (peer: string) => {
       if (host.certificate(peer)?.leaf.role !== 'node') return
-      hasMet = true
       membership.join([peer])
       records.compare(peer).catch(error => logger.debug(`records were not compared with ${peer}: ${(error as Error).message}`))
     }
@@ -304,6 +309,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }),
       membership.onChange(({ change, member }) => {
         if (member.peer === identity.peer) return
+        if (member.state === 'alive') expectsFirstContact = false
         if (change === 'left') connections.forget(member.peer)
         else if (change === 'forgotten') connections.lose(member.peer)
         else if (member.state === 'alive') connections.remember(member.peer, member.addresses)
@@ -326,7 +332,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       agreement,
       records,
       warnings,
-      removed: revocations.removed,
+      removed: revocations.removed.then(withHostNames),
       handle: control.handle,
       handleStream: control.handleStream,
       onNotify: control.onNotify,
@@ -400,6 +406,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     undo.push(() => cancelForgetting())
     if (standing.source !== 'founded')
       await firstContact(host, [...peers, ...standing.addresses], connections.remembered().length > 0, signal)
+    // The first membership messages follow the connection by a moment, and the caller should not report that the node is waiting.
+    for (let waited = 0; isWaiting() && host.peers().length > 0 && waited < FIRST_SYNC_MS; waited += 10)
+      await new Promise(resolve => setTimeout(resolve, 10))
     return mesh
 
     /** Our own addresses, then one of each of some others: the invite serves when we are gone. */

@@ -13,7 +13,8 @@ export function actorsCommand(context: Context): Command {
     else if (!context.output.json) {
       const host = await new HostLookup(client).namesOf(actors.map(actor => actor.node))
       const rows = actors.map(({ address, node: at, version, epoch, busy, idle }) => [
-        plain(address),
+        // The keys of built-in actors contain the id of their node.
+        plain(version === null ? address.replace(at, () => host(at).split(' ')[0] as string) : address),
         host(at),
         version === null ? '-' : version.slice(-8),
         epoch === 0 ? '-' : String(epoch),

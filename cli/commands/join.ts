@@ -190,13 +190,14 @@ function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen
   const onLoopback = listen?.every(address => /^\/ip4\/127\.|^\/ip6\/::1\//.test(address)) ?? false
   const ways = [
     ...(peer.length > 0 ? [`dials ${peer.map(address => address.split('/p2p/')[0]).join(', ')}`] : []),
-    ...(mdns && !onLoopback ? ['searches the local network by mDNS'] : []),
-    'dials any members that it remembers'
+    ...(mdns && !onLoopback ? ['searches the local network by mDNS'] : [])
   ]
+  const search =
+    ways.length > 0 ? `it ${ways.join(' and ')}` : 'without mDNS or --peer, it finds only members that it remembers or that dial it'
   return [
-    `node ${plain(node)} is waiting for other members of mesh ${mesh}: it has reached none so far`,
-    `it ${ways.join(', ')} and accepts connections; until then, new jobs use only this node`,
-    `if other members are running, name one with --peer and check firewalls${key === undefined ? '' : ' and that all have the same key'}`
+    `node ${plain(node)} is waiting for other members of mesh ${mesh}`,
+    `${search}; until it reaches a member, new jobs use only this node`,
+    `if members are running, give one's address with --peer and check the firewall${key === undefined ? '' : ' and the key file'}`
   ]
 }
 
@@ -205,7 +206,8 @@ async function announceJoining({ output }: Context, node: LocalNode, signal: Abo
   for (let pause = LOOK; ; pause = Math.min(MAX_POLL_MS, 1.25 * pause)) {
     await setTimeout(pause, undefined, { signal })
     const status = await node.status({ signal })
-    const others = status.members.filter(member => !member.self && member.state === 'alive')
+    // A member's release and hostname arrive with its capabilities.
+    const others = status.members.filter(member => !member.self && member.state === 'alive' && member.release !== undefined)
     if (status.waiting || others.length === 0) continue
     output.record({ type: 'connected', node: status.node, mesh: status.mesh, members: others.map(member => member.peer) })
     const more = others.length > 3 ? ` and ${others.length - 3} more` : ''

@@ -1,9 +1,10 @@
 import type { MemberStatus, NodeService } from '../../actors/training/service-types.ts'
 import { plain, short } from './format.ts'
 
-/** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id is the fallback. */
-export function hostOf({ host, peer }: MemberStatus): string {
-  return plain(host ?? short(peer))
+/** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id stands in. */
+export function hostOf({ host, peer, addresses }: MemberStatus): string {
+  const address = addresses[0]?.split('/')[2]
+  return plain(host ?? (address === undefined ? short(peer) : `${short(peer)} (${address})`))
 }
 
 /** Names the hosts of peer ids for a command. It asks the node only when it meets an id for the first time. */

@@ -129,7 +129,7 @@ t.test('a node that has reached no member says what it waits for, and says when 
   t.notMatch(world.stdout.text, /has joined/)
   t.match(world.stdout.lines, [
     /^node node is waiting for other members of mesh zMesh/,
-    /dials \/ip4\/10.0.0.2\/tcp\/4001, searches .* mDNS/
+    /dials \/ip4\/10.0.0.2\/tcp\/4001 and searches .* mDNS/
   ])
   waiting = false
   await world.stdout.shows('node node has joined mesh zMesh with beta (10.0.0.2)')

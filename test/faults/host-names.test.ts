@@ -2,7 +2,7 @@
 // What the commands print when a host dies during a job.
 import { once } from 'node:events'
 import t from 'tap'
-import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
+import { Cluster, jsonLines, spec, until, Watch } from '../processes/cluster.ts'
 import { Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(240_000)
@@ -26,15 +26,15 @@ t.test('a dead host is named by hostname and address, and can be revoked by that
   const paused = await watch.event('the job to pause', event => event.type === 'paused' && event.missing.length > 0)
   t.match(paused, { missing: [b.peer], message: /beta \(10\.77\.0\.2\)/ }, 'the key keeps the id and the message names the host')
 
-  const [status, logs] = await Promise.all([mesh('status'), mesh('logs', job, '--no-follow')])
+  const [status, actors, logs] = await Promise.all([mesh('status'), mesh('actors'), mesh('logs', job, '--no-follow')])
   t.match(status, /^beta \(10\.77\.0\.2\) +(dead|suspect) +\d+\.\d+\.\d+/m)
   t.same(
     status.split('\n').filter(line => line.length > 80),
     []
   )
-  const logLines = a.output().match(/^\{"type":"log".*"message":".*$/gm) ?? []
-  const messages = logLines.map(line => JSON.parse(line).message).join('\n')
+  const logged = jsonLines(a.output()).filter(record => record.type === 'log')
+  const messages = logged.map(({ component, message }) => `${component} ${message}`).join('\n')
   t.match(messages, /beta \(10\.77\.0\.2\)/)
-  for (const text of [status, logs, messages]) t.notMatch(text, /12D3KooW/)
+  for (const text of [status, actors, logs, messages]) t.notMatch(text, /12D3KooW/)
   t.match(await mesh('revoke', 'beta'), /^beta \(10\.77\.0\.2\) is no longer a member/)
 })

@@ -43,12 +43,15 @@ function network(count: number, isWaiting: () => boolean = () => false) {
   return { nodes, run }
 }
 
-t.test('members send about one query in five minutes between them, however many they are, and never stop', async t => {
+t.test('members send about one query a minute between them, however many they are, and never stop', async t => {
   for (const count of [1, 4, 64]) {
     const { run } = network(count)
     run(10 * MINUTE)
     const queries = run(60 * MINUTE)
-    t.ok(queries >= 9 && queries <= 14, `${count} nodes sent ${queries} queries in an hour; at a fixed rate they would send ${360 * count}`)
+    t.ok(
+      queries >= 48 && queries <= 66,
+      `${count} nodes sent ${queries} queries in an hour; at a fixed rate they would send ${360 * count}`
+    )
   }
 })
 
@@ -61,6 +64,7 @@ t.test('a node that is waiting for its mesh keeps querying every few seconds', a
 t.test('a reset brings the next query forward, also if resets keep coming', async t => {
   const { nodes, run } = network(3)
   run(60 * MINUTE)
+  while (run(1000) === 0);
   let queries = 0
   for (let second = 0; second < 13; second++) {
     nodes[0]!.reset()
