@@ -1,5 +1,5 @@
 import { intAttribute } from './graph/attributes.ts'
-import { convolveBlocks, fitsBlocks, intoBlocks, onBlocks, outOfBlocks, weightBlocks, wholeBlocks } from './graph/blocked.ts'
+import { convolveBlocks, fitsBlocks, intoBlocks, onBlocks, outOfBlocks, roundUpToBlocks, weightBlocks } from './graph/blocked.ts'
 import { isStatic } from './graph/dims.ts'
 import { Emitter } from './graph/emitter.ts'
 import { createGraph, type Graph, type GraphNode } from './graph/types.ts'
@@ -7,29 +7,29 @@ import { windowOf } from './graph/window.ts'
 import { encodeGraph } from './onnx/encode.ts'
 
 /**
- * Brings the convolutions of a graph into onnxruntime's blocked layout (graph/blocked.ts) where that is faster, each between its own
- * rearrangements, and takes in a Relu that alone reads one. Measured at batch 64: 15 to 35 % less time a convolution.
+ * Converts convolutions to ONNX Runtime's blocked layout (see graph/blocked.ts) where that is faster. Each convolution gets its own reorder
+ * nodes, and a Relu that is its only consumer is fused into it. At batch size 64, a convolution was measured to take 15 to 35% less time.
  *
- * @param block - channels a block, 1 where the machine has no such layout
+ * @param block - the number of channels per block, or 1 if the machine has no blocked layout
  */
 export function blockConvolutions(graph: Graph, block: number): void {
   if (block === 1) return
   const nodes = graph.nodes
   graph.nodes = []
   const e = new Emitter(graph, 'b/', block)
-  const readers = new Map<string, GraphNode[]>()
-  for (const node of nodes) for (const x of node.inputs) readers.set(x, [...(readers.get(x) ?? []), node])
-  const taken = new Set<GraphNode>()
+  const consumers = new Map<string, GraphNode[]>()
+  for (const node of nodes) for (const x of node.inputs) consumers.set(x, [...(consumers.get(x) ?? []), node])
+  const fusedNodes = new Set<GraphNode>()
   for (const node of nodes) {
-    if (taken.has(node)) continue
-    const [relu, ...others] = graph.outputs.includes(node.outputs[0]) ? [] : (readers.get(node.outputs[0]) ?? [])
+    if (fusedNodes.has(node)) continue
+    const [relu, ...others] = graph.outputs.includes(node.outputs[0]) ? [] : (consumers.get(node.outputs[0]) ?? [])
     const fused = relu?.op === 'Relu' && others.length === 0 ? relu : undefined
-    if (!blocked(e, node, fused)) graph.nodes.push(node)
-    else if (fused !== undefined) taken.add(fused)
+    if (!emitBlocked(e, node, fused)) graph.nodes.push(node)
+    else if (fused !== undefined) fusedNodes.add(fused)
   }
 }
 
-function blocked(e: Emitter, node: GraphNode, relu: GraphNode | undefined): boolean {
+function emitBlocked(e: Emitter, node: GraphNode, relu: GraphNode | undefined): boolean {
   if (node.op !== 'Conv' || node.domain !== '' || intAttribute(node, 'group', 1) !== 1) return false
   const [x, w, bias = ''] = node.inputs
   const [, inputs, ...spatial] = e.shape(x)
@@ -38,10 +38,10 @@ function blocked(e: Emitter, node: GraphNode, relu: GraphNode | undefined): bool
   const window = windowOf(node, spatial, kernel)
   if (window === undefined || kernel.every(k => k === 1) || !fitsBlocks(e, inputs, outputs)) return false
   const fewer = inputs < e.block
-  const filled = wholeBlocks(e, outputs)
+  const paddedOutputs = roundUpToBlocks(e, outputs)
   const y = convolveBlocks(e, fewer ? x : intoBlocks(e, x), weightBlocks(e, w, fewer), {
     ...window,
-    ...(bias === '' ? {} : { bias: filled === outputs ? bias : e.op('Pad', [bias, e.ints([0, filled - outputs])]) }),
+    ...(bias === '' ? {} : { bias: paddedOutputs === outputs ? bias : e.op('Pad', [bias, e.ints([0, paddedOutputs - outputs])]) }),
     relu: relu !== undefined
   })
   e.graph.types.delete((relu ?? node).outputs[0])
@@ -49,7 +49,10 @@ function blocked(e: Emitter, node: GraphNode, relu: GraphNode | undefined): bool
   return true
 }
 
-/** An ONNX file whose output [1, channels, 1, 1] has as many channels as `input` [1, 4, 1, 1] is filled up to: the block of the machine that runs it. */
+/**
+ * Builds an ONNX model that reveals the block size of the machine that runs it. It reorders an input of shape [1, 4, 1, 1], so its output
+ * has the shape [1, block size, 1, 1].
+ */
 export function blockProbe(): Uint8Array {
   const graph = createGraph('block')
   graph.inputs.push('input')

@@ -5,27 +5,30 @@ import { floats, sizeOf } from './graph/tensors.ts'
 import { copyGraph, type DataType, type Graph } from './graph/types.ts'
 import { typeNumbers } from './onnx/constants.ts'
 
-/** How values were made from bytes: (byte − mean[channel])·scale. */
+/** How the data was converted from bytes: (byte − mean[channel])·scale. */
 export interface Scaling {
-  /** One a channel, which is a sample's first dimension. */
+  /** The mean of each channel. Channels are the first dimension of a sample. */
   mean: readonly number[]
   scale: number
 }
 
-/** Element types that a fraction is lost in. */
+/** The integer input types, which cannot represent scaled values. */
 export const integers: ReadonlySet<DataType> = new Set(['int32', 'int64', 'uint8'])
 
-/** A graph that is fed scaled values where the model's first input takes the bytes that they were made from. Others stay as they are. */
-export function bytesAgain(whole: Graph, scaling?: Scaling): Graph {
-  const [input] = whole.inputs
-  const { type, shape } = whole.types.get(input)!
-  const each = shape.slice(1)
-  if (scaling === undefined || !integers.has(type) || !isStatic(each)) return whole
+/**
+ * If the model's first input takes integer bytes, returns a graph that accepts scaled floats instead and converts them back to bytes. Any
+ * other graph is returned unchanged.
+ */
+export function withByteInput(original: Graph, scaling?: Scaling): Graph {
+  const [input] = original.inputs
+  const { type, shape } = original.types.get(input)!
+  const sampleShape = shape.slice(1)
+  if (scaling === undefined || !integers.has(type) || !isStatic(sampleShape)) return original
   const { mean, scale } = scaling
-  const plane = sizeOf(each) / mean.length
-  // Such samples are none of the data's, which is for others to say.
-  if (!Number.isInteger(plane)) return whole
-  const graph = copyGraph(whole)
+  const plane = sizeOf(sampleShape) / mean.length
+  // The input shape does not match the data. That error is reported elsewhere.
+  if (!Number.isInteger(plane)) return original
+  const graph = copyGraph(original)
   const bytes = `${input}/bytes`
   rename(graph, new Map([[input, bytes]]))
   graph.inputs[0] = input
@@ -34,7 +37,7 @@ export function bytesAgain(whole: Graph, scaling?: Scaling): Graph {
   e.ahead(graph.nodes[0], () => {
     const channels = e.op('Reshape', [input, e.ints([-1, mean.length, plane])])
     const sums = e.op('Add', [e.op('Div', [channels, e.scalar(scale)]), e.constant(floats(mean, [mean.length, 1]))])
-    e.op('Reshape', [e.op('Cast', [e.op('Round', [sums])], { to: typeNumbers[type] }), e.ints([-1, ...each])], {}, bytes)
+    e.op('Reshape', [e.op('Cast', [e.op('Round', [sums])], { to: typeNumbers[type] }), e.ints([-1, ...sampleShape])], {}, bytes)
   })
   return graph
 }

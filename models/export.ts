@@ -2,18 +2,19 @@ import { InvalidParametersError } from '../common/index.ts'
 import { plainStatistics } from './caffe/statistics.ts'
 import { prune } from './graph/prune.ts'
 import { copyGraph, type Graph, type ParameterLayout, type Tensor } from './graph/types.ts'
-import { type Aside, encodeGraph } from './onnx/encode.ts'
+import { type ExternalDataFile, encodeGraph } from './onnx/encode.ts'
 import { initialise, stateLayout } from './parameters.ts'
 
 /**
- * The model as plain inference ONNX: the graph's own inputs, its outputs but the auxiliary ones, the parameters as initializers.
+ * Exports a model as ONNX for inference. The file has the graph's inputs, its outputs except the auxiliary ones, and the parameters as
+ * initializers.
  *
- * @param parameters - the flat arena, `layout.total` floats
- * @param metadata - what to write into the file's metadata, by key
- * @param layout - of the graph that was trained, which may have more parameters than this one
- * @param states - the arena of running statistics and its layout; those that the model came with where it is left out
- * @param aside - where the values of a large model go
- * @returns ONNX bytes
+ * @param layout - the layout of the trained graph, which may have more parameters than `graph`
+ * @param parameters - the flat parameter arena of `layout.total` floats
+ * @param metadata - key-value pairs for the file's metadata
+ * @param states - the running statistics and their layout; if omitted, the model's initial statistics are used
+ * @param aside - where to store the tensors of a large model as external data
+ * @returns the bytes of the ONNX file
  */
 export function exportModel(
   graph: Graph,
@@ -21,10 +22,10 @@ export function exportModel(
   parameters: Float32Array,
   metadata: Record<string, string> = {},
   states?: { layout: ParameterLayout; values: Float32Array },
-  aside?: Aside
+  aside?: ExternalDataFile
 ): Uint8Array<ArrayBuffer> {
   if (parameters.length < layout.total) {
-    throw new InvalidParametersError(`${parameters.length} parameters were given and the model has ${layout.total}`)
+    throw new InvalidParametersError(`${parameters.length} parameters were given, but the model has ${layout.total}`)
   }
   const values = new Map<string, Tensor>()
   for (const p of layout.parameters) {

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { copyGraph, type Graph } from './graph/types.ts'
 
-/** A pattern over names: * stands for any characters, ? for one. */
+/** Compiles a glob pattern for names, in which `*` matches any characters and `?` matches one character. */
 export function nameMatcher(glob: string): RegExp {
   const text = glob
     .replace(/[.+^${}()|[\]\\]/g, '\\$&')
@@ -11,32 +11,32 @@ export function nameMatcher(glob: string): RegExp {
 }
 
 /**
- * The graph with the parameters that a pattern matches made constants, at the values that they came with.
+ * Returns a copy of the graph in which the matching parameters are constants with their loaded values.
  *
- * @param globs - names of parameters, with * for any characters and ? for one
- * @throws InvalidParametersError when a pattern matches no parameter, or one that has no values yet
+ * @param globs - patterns for parameter names, in which `*` matches any characters and `?` matches one character
+ * @throws InvalidParametersError if a pattern matches nothing, if a match has no loaded values, or if every parameter would be frozen
  */
 export function freezeParameters(graph: Graph, globs: string[]): Graph {
   const frozen = copyGraph(graph)
-  const held = new Set(graph.frozen)
+  const frozenNames = new Set(graph.frozen)
   for (const glob of globs) {
     const pattern = nameMatcher(glob)
     const names = [...graph.parameters.keys()].filter(name => pattern.test(name))
     if (names.length === 0) {
-      const some = [...graph.parameters.keys()].slice(0, 5).map(n => `'${n}'`)
+      const examples = [...graph.parameters.keys()].slice(0, 5).map(n => `'${n}'`)
       throw new InvalidParametersError(
-        `'${glob}' matches no parameter to freeze; there are ${some.join(', ')}${graph.parameters.size > 5 ? ', …' : ''}`
+        `'${glob}' matches no parameter to freeze; the parameters are ${examples.join(', ')}${graph.parameters.size > 5 ? ', …' : ''}`
       )
     }
     for (const name of names) {
       const { shape, filler } = graph.parameters.get(name)!
       if (filler.type !== 'given')
-        throw new InvalidParametersError(`parameter '${name}' has no values to be frozen at; load a trained model`)
-      held.add(name)
+        throw new InvalidParametersError(`parameter '${name}' cannot be frozen because it has no trained values; load a trained model`)
+      frozenNames.add(name)
       frozen.parameters.delete(name)
       frozen.constants.set(name, { type: 'float32', shape, data: filler.values })
     }
   }
   if (frozen.parameters.size === 0) throw new InvalidParametersError('every parameter is frozen; leave one to train')
-  return { ...frozen, frozen: held }
+  return { ...frozen, frozen: frozenNames }
 }

@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Models: ONNX graphs in memory (loaded from a file, built layer by layer, or out of the zoo), automatic differentiation into training
- * graphs that onnxruntime runs, and export.
+ * Models as in-memory ONNX graphs. A graph is loaded from a file, built layer by layer, or taken from the model zoo. Automatic
+ * differentiation turns it into a training graph that ONNX Runtime executes, and the trained model can be exported again.
  *
  * @example
  * import { buildModel, exportModel, initialise, trainingGraph } from './models/index.ts'

@@ -3,15 +3,15 @@ import { sizeOf } from './graph/tensors.ts'
 import type { Graph, Parameter, ParameterInfo, ParameterLayout } from './graph/types.ts'
 
 /**
- * Places of the parameters of `graph` in a flat arena, in the order in which its nodes first read them.
+ * Assigns each parameter a range in a flat arena, in the order in which the nodes first read them.
  *
- * @throws TooLargeError above 2³¹ floats
+ * @throws TooLargeError if there are more than 2³¹ floats
  */
 export function parameterLayout(graph: Graph): ParameterLayout {
   return layoutOf(graph, graph.parameters)
 }
 
-/** Places of the states of `graph`, likewise. */
+/** Like {@link parameterLayout}, for the graph's states (running statistics). */
 export function stateLayout(graph: Graph): ParameterLayout {
   return layoutOf(graph, graph.states)
 }
@@ -28,24 +28,24 @@ function layoutOf(graph: Graph, tensors: ReadonlyMap<string, Parameter>): Parame
     parameters.push({ ...parameter, offset: total, size })
     total += size
   }
-  if (total > MAX_PARAMETERS) throw new TooLargeError(`the model has ${total} parameters, and at most ${MAX_PARAMETERS} can be trained`)
+  if (total > MAX_PARAMETERS) throw new TooLargeError(`the model has ${total} parameters, but at most ${MAX_PARAMETERS} can be trained`)
   return { total, parameters }
 }
 
 /**
- * Writes the first values of all parameters: each from its filler and a generator that depends on the seed and the parameter's
- * name only, so that adding a layer leaves the others' values as they were.
+ * Writes the initial values of all parameters. Each parameter's filler uses a random generator that depends only on the seed and the
+ * parameter's name, so adding a layer does not change the values of the others.
  *
- * @param into - at least `layout.total` floats
+ * @param into - an array of at least `layout.total` floats
  */
 export function initialise(layout: ParameterLayout, seed: number | string, into: Float32Array): void {
   if (into.length < layout.total)
-    throw new InvalidParametersError(`the arena holds ${into.length} floats and the model needs ${layout.total}`)
+    throw new InvalidParametersError(`the arena holds ${into.length} floats, but the model needs ${layout.total}`)
   const rng = createRng(seed)
   for (const p of layout.parameters) fill(p, rng.fork(`parameter ${p.name}`), into.subarray(p.offset, p.offset + p.size))
 }
 
-/** Inputs or outputs that meet in one element, as Caffe counts them: the tensor's size over its first or second dimension. */
+/** Computes fan-in or fan-out as Caffe does: the tensor's size divided by its first or second dimension. */
 function fan(p: Parameter, norm: 'fan_in' | 'fan_out' | 'average'): number {
   const count = sizeOf(p.shape)
   const fanIn = count / (p.shape[0] ?? 1)
@@ -106,7 +106,7 @@ function fill(p: ParameterInfo, rng: Rng, into: Float32Array): void {
     }
     case 'given':
       if (filler.values.length !== into.length) {
-        throw new InvalidParametersError(`parameter '${p.name}' has ${into.length} floats and ${filler.values.length} values were given`)
+        throw new InvalidParametersError(`parameter '${p.name}' has ${into.length} floats, but ${filler.values.length} values were given`)
       }
       into.set(filler.values)
   }

@@ -5,30 +5,30 @@ import { windowOf } from './graph/window.ts'
 import { InferContext } from './shapes/context.ts'
 import { transposedOutput } from './shapes/convolution.ts'
 
-/** The last operator set for which onnxruntime 1.30's CUDA provider has MaxPool, Elu, Selu and InstanceNormalization. */
+/** The last opset for which the CUDA provider of ONNX Runtime 1.30 implements MaxPool, Elu, Selu and InstanceNormalization. */
 const GPU_OPSET = 21
 
 /**
- * Brings a graph into forms that onnxruntime's CUDA provider has kernels for; its results stay as they are. Any other node runs on the CPU, with copies
- * of its tensors there and back in every step.
+ * Rewrites a graph into equivalent forms that ONNX Runtime's CUDA provider has kernels for. A node without a kernel would run on the CPU,
+ * and its tensors would be copied to the host and back in every step.
  */
 export function keepOnGpu(graph: Graph): void {
   const nodes = graph.nodes
   graph.nodes = []
   const e = new Emitter(graph, 'p/')
-  for (const node of nodes) if (!padsAlike(e, node)) graph.nodes.push(node)
-  // All that operator set 22 changed.
+  for (const node of nodes) if (!emitSymmetricPads(e, node)) graph.nodes.push(node)
+  // These are the only features that need opset 22.
   const needsNewest = nodes.some(node => dropsWindow(e, node)) || [...graph.types.values()].some(({ type }) => type === 'bfloat16')
   if (!needsNewest) graph.opset = GPU_OPSET
 }
 
 /**
- * Emits a transposed convolution whose pads differ at the two ends of an axis, as the gradients of most strided windows do, with equal ones: output
- * padding makes up for a smaller one at the end where it can, and what else is too much is cut off afterwards.
+ * Rewrites a transposed convolution with asymmetric padding, which the gradients of most strided windows have, to use symmetric padding.
+ * Output padding compensates for a smaller end pad where possible. Any remaining excess is sliced off afterwards.
  *
- * @returns whether the node was such a one
+ * @returns whether the node was rewritten
  */
-function padsAlike(e: Emitter, node: GraphNode): boolean {
+function emitSymmetricPads(e: Emitter, node: GraphNode): boolean {
   if (node.op !== 'ConvTranspose' || node.domain !== '') return false
   const types = node.inputs.map(x => (x === '' ? undefined : e.type(x)))
   const { padsBegin, padsEnd, extra } = transposedOutput(new InferContext(node, types))
@@ -52,7 +52,7 @@ function padsAlike(e: Emitter, node: GraphNode): boolean {
   return true
 }
 
-/** Whether a pooling that rounds up leaves out a last window, which shapes of older operator sets count. */
+/** Whether a pooling node in ceil mode drops its last window, which shape inference in older opsets would count. */
 function dropsWindow(e: Emitter, node: GraphNode): boolean {
   if (intAttribute(node, 'ceil_mode', 0) === 0 || node.domain !== '') return false
   const sizes = e.shape(node.inputs[0]).slice(2)

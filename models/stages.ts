@@ -2,31 +2,31 @@ import { orderOutputs } from './graph/order.ts'
 import { copyGraph, type Graph, type GraphNode, type ParameterLayout } from './graph/types.ts'
 import { encodeGraph } from './onnx/encode.ts'
 
-/** One of the graphs that a training graph was cut into; they run one after the other. */
+/** One part of a training graph that was cut into stages. The stages run in sequence, and each produces one gradient bucket. */
 export interface TrainingStage {
   /**
-   * ONNX bytes. Its inputs are some of the whole graph's and outputs of earlier stages; its outputs some of the whole graph's, and what later
-   * stages read.
+   * The ONNX model. Its inputs are inputs of the full graph and outputs of earlier stages. Its outputs are outputs of the full graph and
+   * the values that later stages need.
    */
   graph: Uint8Array
-  /** First float of the parameters whose gradients are there when it has run: those from here on. */
+  /** An offset in the parameter arena. After this stage has run, all gradients from this offset onwards are available. */
   from: number
 }
 
-/** Operators that only move or name what they are given: a later stage does it again, as ONNX Runtime makes them part of what reads them. */
-const moving = new Set(['Transpose', 'Reshape', 'Squeeze', 'Unsqueeze', 'Flatten', 'Identity'])
+/** Operators that only rearrange or rename data. A later stage repeats them, because ONNX Runtime can fuse them into their consumers. */
+const layoutOps = new Set(['Transpose', 'Reshape', 'Squeeze', 'Unsqueeze', 'Flatten', 'Identity'])
 
 /**
- * Where the parameters are cut into at most `count` buckets of whole tensors, the largest of which is as small as can be.
+ * Divides the parameters into at most `count` buckets of whole tensors, minimizing the size of the largest bucket.
  *
- * @returns the first float of each bucket, that of the last layers first; the last one is 0
+ * @returns the start offset of each bucket, beginning with the last layers, so the final offset is 0
  */
 export function bucketsOf({ parameters, total }: ParameterLayout, count: number): number[] {
-  const cut = (most: number) => {
+  const cut = (maxSize: number) => {
     const starts: number[] = []
     let end = total
     for (let i = parameters.length - 1; i > 0; i--) {
-      if (end - parameters[i - 1].offset <= most) continue
+      if (end - parameters[i - 1].offset <= maxSize) continue
       starts.push(parameters[i].offset)
       end = parameters[i].offset
     }
@@ -43,13 +43,13 @@ export function bucketsOf({ parameters, total }: ParameterLayout, count: number)
 }
 
 /**
- * Cuts a training graph between gradients. Each stage computes what its outputs need and no earlier one has, with the same operators on
- * the same values, so that the bits are those of the whole graph.
+ * Cuts a training graph into stages. Each stage computes whatever its outputs need that no earlier stage has computed. It uses the same
+ * operators on the same values, so the results are bit-identical to those of the full graph.
  *
- * @param outputs - those of each stage; together all of the graph's
+ * @param outputs - the outputs of each stage, which together must be all outputs of the graph
  */
 export function cutGraph(whole: Graph, outputs: readonly string[][]): Graph[] {
-  const made = new Map<string, number>()
+  const producerStage = new Map<string, number>()
   const stages = outputs.map((own, stage) => {
     const imports = new Set<string>()
     const needed = new Set(own)
@@ -58,22 +58,23 @@ export function cutGraph(whole: Graph, outputs: readonly string[][]): Graph[] {
       const node = whole.nodes[i]
       const read = node.outputs.filter(o => needed.has(o))
       if (read.length === 0) continue
-      if (made.has(node.outputs[0]) && !(moving.has(node.op) && node.domain === '')) {
+      if (producerStage.has(node.outputs[0]) && !(layoutOps.has(node.op) && node.domain === '')) {
         for (const value of read) imports.add(value)
         continue
       }
-      // an operand that is left out has no name
+      // An omitted optional input has an empty name.
       for (const input of node.inputs) if (input !== '') needed.add(input)
       nodes.push(node)
     }
-    for (const node of nodes) for (const output of node.outputs) if (output !== '' && !made.has(output)) made.set(output, stage)
+    for (const node of nodes)
+      for (const output of node.outputs) if (output !== '' && !producerStage.has(output)) producerStage.set(output, stage)
     return { own: [...own], imports, needed, nodes: nodes.reverse() }
   })
-  const given = new Set(whole.outputs)
+  const graphOutputs = new Set(whole.outputs)
   for (const { imports } of stages) {
     for (const value of imports) {
-      const { own } = stages[made.get(value)!]
-      const name = given.has(value) ? carried(value) : value
+      const { own } = stages[producerStage.get(value)!]
+      const name = graphOutputs.has(value) ? carried(value) : value
       if (!own.includes(name)) own.push(name)
     }
   }
@@ -85,7 +86,7 @@ export function cutGraph(whole: Graph, outputs: readonly string[][]): Graph[] {
     for (const kind of ['parameters', 'states', 'constants'] as const) {
       for (const name of graph[kind].keys()) if (!needed.has(name)) graph[kind].delete(name)
     }
-    // A gradient is summed with others' as soon as it is there: who reads it later reads a copy.
+    // A gradient is allreduced in place as soon as it is available, so later stages must read a copy.
     for (const name of own) {
       if (whole.types.has(name)) continue
       const value = name.slice(CARRIED.length)
@@ -93,7 +94,7 @@ export function cutGraph(whole: Graph, outputs: readonly string[][]): Graph[] {
       graph.types.set(name, whole.types.get(value)!)
     }
     for (const value of imports) {
-      const name = given.has(value) ? carried(value) : value
+      const name = graphOutputs.has(value) ? carried(value) : value
       graph.inputs.push(name)
       graph.types.set(name, whole.types.get(value)!)
       if (name !== value) for (const node of graph.nodes) node.inputs = node.inputs.map(x => (x === value ? name : x))
@@ -107,11 +108,10 @@ const CARRIED = 'carried/'
 const carried = (value: string) => CARRIED + value
 
 /**
- * The stages of a training graph.
+ * Cuts a training graph into at most `count` stages, one per gradient bucket.
  *
- * @param first - outputs that the first stage has beside its gradients
- * @param gradients - in the order of `layout.parameters`
- * @returns at most `count`
+ * @param first - the outputs of the first stage other than its gradients
+ * @param gradients - the names of the gradients, in the order of `layout.parameters`
  */
 export function trainingStages(
   train: Graph,

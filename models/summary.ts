@@ -2,7 +2,7 @@ import { intAttribute } from './graph/attributes.ts'
 import { isStatic } from './graph/dims.ts'
 import { sizeOf } from './graph/tensors.ts'
 import type { Dim, Graph, GraphNode, ValueType } from './graph/types.ts'
-import { SAMPLES } from './lowering/index.ts'
+import { SAMPLES } from './lowering/types.ts'
 import { inferNode, isKnownOperator } from './shapes/index.ts'
 import { einsumTerms } from './shapes/linear.ts'
 
@@ -10,30 +10,30 @@ import { einsumTerms } from './shapes/linear.ts'
 export interface SummaryRow {
   name: string
   op: string
-  /** Of its first output for one sample, the batch included; dimensions that stay open are texts. */
+  /** The shape of its first output for a batch of one. Unknown dimensions are strings. */
   shape: Dim[]
-  /** Trained numbers that it is the first to read. */
+  /** The number of trainable values that it reads, excluding those that an earlier operator reads. */
   parameters: number
-  /** Products that are summed, for one sample; 0 for what only adds, compares or moves; undefined where sizes stay open. */
+  /** Multiply-adds per sample. It is 0 if the operator only adds, compares or moves data, and undefined if sizes are unknown. */
   multiplyAdds: number | undefined
 }
 
 export interface ModelSummary {
   name: string
-  /** What it is fed, with the shape of one sample. */
+  /** The model's inputs, each with the shape of one sample. */
   inputs: { name: string; shape: Dim[] }[]
   rows: SummaryRow[]
   parameters: number
-  /** Of one sample; undefined where that of a row is. */
+  /** Multiply-adds per sample, or undefined if the count of any row is undefined. */
   multiplyAdds: number | undefined
 }
 
 /** Operators that only compute shapes and indices. */
 const shapeOnly = new Set(['Shape', 'Size', 'ConstantOfShape', 'Constant', 'Range', 'NonZero'])
 
-/** What a model consists of: its operators with their shapes, parameters and multiply-adds, for one sample. */
+/** Lists a model's operators with their output shapes, parameter counts and multiply-adds for one sample. */
 export function summarise(graph: Graph): ModelSummary {
-  const types = ofOneSample(graph)
+  const types = typesForOneSample(graph)
   const counted = new Set<string>()
   const rows = graph.nodes
     .filter(node => !shapeOnly.has(node.op))
@@ -64,8 +64,8 @@ export function summarise(graph: Graph): ModelSummary {
   }
 }
 
-/** Types of all values for a batch of one. */
-function ofOneSample(graph: Graph): Map<string, ValueType> {
+/** Infers the types of all values for a batch of one. */
+function typesForOneSample(graph: Graph): Map<string, ValueType> {
   const batch = graph.types.get(graph.inputs[0])!.shape[0]
   const types = new Map(graph.types)
   for (const input of graph.inputs) {
@@ -73,7 +73,7 @@ function ofOneSample(graph: Graph): Map<string, ValueType> {
     types.set(input, { ...type, shape: type.shape.map(d => (d === batch && typeof d === 'string' ? 1 : d)) })
   }
   for (const node of graph.nodes) {
-    // What is known of other results is what the model's file says.
+    // For an unknown operator, keep the types that the model file declares.
     if (!isKnownOperator(node)) continue
     const inferred = inferNode(node, types)
     node.outputs.forEach((output, i) => {
@@ -103,7 +103,7 @@ function multiplyAdds(node: GraphNode, types: ReadonlyMap<string, ValueType>): n
     case 'LSTM':
     case 'GRU': {
       const r = shape(2)
-      // A step of each direction: the gates of the input and of the state.
+      // Each time step in each direction multiplies the input and the hidden state by the gate weights.
       return a !== undefined && b !== undefined && r !== undefined ? a[0] * a[1] * (sizeOf(b) + sizeOf(r)) : undefined
     }
     case 'Einsum':
@@ -113,7 +113,7 @@ function multiplyAdds(node: GraphNode, types: ReadonlyMap<string, ValueType>): n
   }
 }
 
-/** The product of all subscripts' sizes. */
+/** Returns the product of the sizes of all subscripts. */
 function einsum(node: GraphNode, types: ReadonlyMap<string, ValueType>): number | undefined {
   const sizes = new Map<string, Dim>()
   einsumTerms(node.attributes['equation'] as string).operands.forEach((subscripts, i) => {

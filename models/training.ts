@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { blockConvolutions } from './blocking.ts'
-import { bytesAgain, type Scaling } from './byte-input.ts'
+import { type Scaling, withByteInput } from './byte-input.ts'
 import { freezeParameters } from './freeze.ts'
 import { backward } from './gradients/index.ts'
 import { isStatic } from './graph/dims.ts'
@@ -9,77 +9,81 @@ import { orderOutputs } from './graph/order.ts'
 import { prune, rename } from './graph/prune.ts'
 import { copyGraph, type DataType, type Graph, type ParameterLayout } from './graph/types.ts'
 import { joinInputs } from './join-inputs.ts'
-import { type LossDefinition, type LossName, type LossOutputs, losses, parseLoss } from './losses/index.ts'
+import { type LossName, losses, parseLoss } from './losses/index.ts'
 import { withLogits } from './losses/logits.ts'
-import { ownOutput } from './losses/own-output.ts'
-import { lower, SAMPLES, scoring } from './lowering/index.ts'
+import { modelOutputLoss } from './losses/model-output.ts'
+import type { LossDefinition, LossOutputs } from './losses/types.ts'
+import { evaluationLowerings, lower } from './lowering/index.ts'
+import { SAMPLES } from './lowering/types.ts'
 import { encodeGraph } from './onnx/encode.ts'
 import { parameterLayout, stateLayout } from './parameters.ts'
 import { keepOnGpu } from './portable.ts'
 import { type TrainingStage, trainingStages } from './stages.ts'
 
-/** A model made ready for training: two ONNX files and what their inputs and outputs are called. */
+/** A model that is ready for training: two ONNX models and the names of their inputs and outputs. */
 export interface TrainingGraph {
   /**
-   * ONNX bytes: inputs are the data, the labels and every parameter by name; outputs are lossSum, denominator and correct (float32
-   * scalars) and a gradient of lossSum for each parameter, last layer first.
+   * The ONNX model for a training step. Its inputs are the data, the labels and every parameter by name. Its outputs are the float32
+   * scalars `lossSum`, `denominator` and `correct`, and the gradient of `lossSum` for each parameter, starting with the last layer.
    */
   train: Uint8Array
-  /** The same in stages, where more than one was asked for: the bits are the same, and the last layers' gradients are there first. */
+  /**
+   * `train` cut into stages, if more than one was requested. The results are bit-identical, but the last layers' gradients arrive early.
+   */
   stages?: TrainingStage[]
-  /** ONNX bytes, forward only: the same inputs; outputs lossSum, denominator, correct. */
+  /** The forward-only ONNX model. It has the same inputs, and the outputs `lossSum`, `denominator` and `correct`. */
   evaluate: Uint8Array
   inputs: {
-    /** `shape` without the batch, which may have any size from 1 on. */
+    /** `shape` excludes the batch dimension, which may have any positive size. */
     data: { name: string; type: DataType; shape: number[] }
-    /** `shape` without the batch: [] for one label a sample. */
+    /** `shape` excludes the batch dimension, so it is [] for one label per sample. */
     labels: { name: string; type: DataType; shape: number[] }
-    /** One number a sample, a hash of (seed, epoch, sample id), for what is random in either graph; absent where nothing is. */
+    /** One hash of (seed, epoch, sample id) per sample, which seeds the random operators. It is absent if neither graph has any. */
     samples?: { name: string; type: 'int32' }
   }
   outputs: {
     lossSum: string
     denominator: string
     correct: string
-    /** Whether `correct` of `evaluate` counts anything: a loss of numbers, not classes, knows no hits. */
+    /** Whether the `correct` output of `evaluate` is meaningful. A regression loss has no notion of a correct prediction. */
     counts: boolean
     /** In the order of `layout.parameters`. */
     gradients: string[]
-    /** New values of the states after a step, in the order of `state.parameters`. */
+    /** The updated states after a step, in the order of `state.parameters`. */
     states: string[]
   }
   layout: ParameterLayout
-  /** Running statistics: inputs by name of both graphs, changed by a step without a gradient. Most models have none. */
+  /** Running statistics, which are named inputs of both graphs and are updated without a gradient. Most models have none. */
   state: ParameterLayout
 }
 
 export interface TrainingOptions {
-  /** Parameters that stay as they are: names, with * for any characters and ? for one; they must have values. */
+  /** Glob patterns (`*`, `?`) for the parameters to freeze. The matching parameters must have loaded values. */
   freeze?: string[]
-  /** A loss to append, or the model's own output that is one. @default 'softmax-ce' */
+  /** The loss to append, or the model output that already is a loss. @default 'softmax-ce' */
   loss?: LossName | LossDefinition
-  /** What scores the test data, where that is another graph or another loss; its parameters and states are among the model's. */
+  /** A different graph or loss for evaluation. Its parameters and states must be a subset of the trained model's. */
   evaluation?: { graph: Graph; loss?: LossName | LossDefinition }
   /**
-   * Channels a block of onnxruntime's blocked layout on the machine that trains, which makes convolutions faster there.
+   * The number of channels per block in ONNX Runtime's blocked layout on the training machine. It makes convolutions faster there.
    *
-   * @default 1: a graph for any machine
+   * @default 1, which gives a graph that runs on any machine
    */
   block?: number
-  /** For a provider other than onnxruntime's for CPUs, some of whose forms of operators others lack. @default false */
+  /** Set this for execution providers other than the CPU provider, because they lack some forms of operators. @default false */
   portable?: boolean
-  /** How the data's values were made from bytes, (byte − mean[channel])·scale: an input of integers gets the bytes again. */
+  /** How the data was converted from bytes: (byte − mean[channel])·scale. An integer input receives the original bytes. */
   scaling?: Scaling
-  /** Stages to cut the training graph into, at most: see {@link TrainingGraph.stages}. @default 1 */
+  /** The maximum number of stages to cut the training graph into. See {@link TrainingGraph.stages}. @default 1 */
   stages?: number
 }
 
-/** {@link TrainingGraph} before it is written: for tests and tools that look inside. */
+/** A {@link TrainingGraph} before serialization, for tests and tools that inspect the graphs. */
 export interface TrainingParts {
   train: Graph
   evaluate: Graph
   outputs: TrainingGraph['outputs']
-  /** The input that samples are fed to, and the one for their labels. */
+  /** The names of the data input and the label input. */
   data: string
   labels: string
   layout: ParameterLayout
@@ -89,10 +93,10 @@ export interface TrainingParts {
 const LABELS = 'labels'
 
 /**
- * Appends the loss to a copy of a model.
+ * Appends the loss to the emitter's graph, which must be a copy of the model.
  *
- * @param auxiliaries - whether the losses of auxiliary outputs are added
- * @returns its outputs and the input that labels are fed to
+ * @param auxiliaries - whether to add the losses of the auxiliary outputs
+ * @returns the names of the loss outputs and of the label input
  */
 function withLoss(
   e: Emitter,
@@ -100,30 +104,30 @@ function withLoss(
   auxiliaries: boolean
 ): { outputs: LossOutputs & { correct: string; counts: boolean }; labels: string } {
   const copy = e.graph
-  const own = typeof loss === 'string' && loss.startsWith('output:') ? loss.slice('output:'.length) : undefined
+  const lossOutput = typeof loss === 'string' && loss.startsWith('output:') ? loss.slice('output:'.length) : undefined
   const appended = typeof loss === 'string' ? losses[loss as keyof typeof losses] : loss
-  // A model that ends in its own loss may read its labels itself.
+  // A model that computes its own loss may already have a label input.
   const extra = copy.inputs.filter((name, i) => i > 0 && name !== SAMPLES)
   const labels = extra[0] ?? LABELS
   if (extra.length === 0) {
     if (copy.types.has(LABELS)) throw new InvalidParametersError(`the model has a value called '${LABELS}'; give it another name`)
     const scores = copy.outputs[0]
-    const given = own === undefined ? appended.labels(copy.types.get(scores)!.shape, scores) : undefined
+    const given = lossOutput === undefined ? appended.labels(copy.types.get(scores)!.shape, scores) : undefined
     copy.inputs.push(LABELS)
     const batch = copy.types.get(copy.inputs[0])!.shape[0] ?? 'N'
     copy.types.set(LABELS, { type: given?.type ?? 'int32', shape: [batch, ...(given?.shape ?? [])] })
   }
-  // The losses' own numbers are float32.
-  const single = (scores: string) => (copy.types.get(scores)!.type === 'float64' ? e.op('Cast', [scores], { to: 1 }) : scores)
-  const made = own === undefined ? appended.build(e, single(copy.outputs[0]), labels) : ownOutput(e, own, labels)
-  if (own === undefined && auxiliaries) {
+  // The losses compute in float32.
+  const toFloat32 = (scores: string) => (copy.types.get(scores)!.type === 'float64' ? e.op('Cast', [scores], { to: 1 }) : scores)
+  const result = lossOutput === undefined ? appended.build(e, toFloat32(copy.outputs[0]), labels) : modelOutputLoss(e, lossOutput, labels)
+  if (lossOutput === undefined && auxiliaries) {
     for (const [output, weight] of copy.auxiliary) {
-      const { lossSum } = appended.build(e, single(output), labels)
-      made.lossSum = e.op('Add', [made.lossSum, e.op('Mul', [lossSum, e.scalar(weight)])])
+      const { lossSum } = appended.build(e, toFloat32(output), labels)
+      result.lossSum = e.op('Add', [result.lossSum, e.op('Mul', [lossSum, e.scalar(weight)])])
     }
   }
   copy.outputs = []
-  const outputs = { ...made, correct: made.correct ?? e.scalar(0), counts: made.correct !== undefined }
+  const outputs = { ...result, correct: result.correct ?? e.scalar(0), counts: result.correct !== undefined }
   for (const key of ['lossSum', 'denominator', 'correct'] as const) {
     if (copy.types.has(key)) throw new InvalidParametersError(`the model has a value called '${key}'; give it another name`)
     outputs[key] = e.op('Identity', [outputs[key]], {}, key)
@@ -136,7 +140,7 @@ function lossOf(loss: LossName | LossDefinition = 'softmax-ce'): LossName | Loss
   return typeof loss === 'string' ? parseLoss(loss) : loss
 }
 
-/** A copy of what scores the test data, with the parameters and states of the graph that is trained. */
+/** Returns a copy of the evaluation graph that uses the parameters and states of the training graph. */
 function evaluationGraph(graph: Graph, { evaluation, freeze }: TrainingOptions): Graph {
   if (evaluation === undefined) return copyGraph(graph)
   const evaluate = copyGraph(evaluation.graph)
@@ -149,10 +153,8 @@ function evaluationGraph(graph: Graph, { evaluation, freeze }: TrainingOptions):
       }
       const trained = graph[kind].get(name)
       if (trained?.shape.join() === shape.join()) continue
-      const how = trained === undefined ? 'is not in the graph that is trained' : `has the shape [${trained.shape.join(', ')}] in training`
-      throw new InvalidParametersError(
-        `parameter '${name}' of the graph that scores the test data ${how}; give both graphs the same layers`
-      )
+      const how = trained === undefined ? 'is not in the training graph' : `has the shape [${trained.shape.join(', ')}] in training`
+      throw new InvalidParametersError(`parameter '${name}' of the evaluation graph ${how}; give both graphs the same layers`)
     }
     evaluate[kind] = new Map(graph[kind])
     for (const [name, { shape }] of graph[kind]) evaluate.types.set(name, { type: 'float32', shape })
@@ -160,27 +162,27 @@ function evaluationGraph(graph: Graph, { evaluation, freeze }: TrainingOptions):
   return evaluate
 }
 
-/** Forward, loss and backward of `graph` as graphs in memory. */
+/** Builds the forward pass, the loss and the backward pass as in-memory graphs. */
 export function trainingParts(whole: Graph, options: TrainingOptions = {}): TrainingParts {
   const loss = lossOf(options.loss)
   const labelled = typeof loss === 'string' && loss.startsWith('output:') ? 1 : 0
   const frozen = options.freeze === undefined ? whole : freezeParameters(whole, options.freeze)
-  const graph = bytesAgain(joinInputs(frozen, labelled, options.scaling), options.scaling)
+  const graph = withByteInput(joinInputs(frozen, labelled, options.scaling), options.scaling)
   const layout = parameterLayout(graph)
   const names = layout.parameters.map(p => p.name)
-  const scored = lossOf(options.evaluation?.loss ?? loss)
-  const scorer = lower(withLogits(evaluationGraph(graph, options), scored), 'g/', { table: scoring }).e
-  const evaluate = scorer.graph
-  const { counts } = withLoss(scorer, scored, false).outputs
+  const evaluationLoss = lossOf(options.evaluation?.loss ?? loss)
+  const evaluator = lower(withLogits(evaluationGraph(graph, options), evaluationLoss), 'g/', { table: evaluationLowerings }).e
+  const evaluate = evaluator.graph
+  const { counts } = withLoss(evaluator, evaluationLoss, false).outputs
   prune(evaluate)
   fitToProvider(evaluate, options)
 
   const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable })
   const train = e.graph
   const { outputs, labels } = withLoss(e, loss, true)
-  // As in Caffe, a parameter that learns at no rate has no gradient: it neither costs time nor counts in a norm.
-  const learning = layout.parameters.filter(p => p.lrMult !== 0).map(p => p.name)
-  const found = backward(e, outputs.lossSum, learning)
+  // As in Caffe, no gradient is computed for a parameter whose learning rate multiplier is 0, so it costs no time and adds to no norm.
+  const trainable = layout.parameters.filter(p => p.lrMult !== 0).map(p => p.name)
+  const found = backward(e, outputs.lossSum, trainable)
   const gradients = new Map<string, string>()
   const renamed = new Map<string, string>()
   const taken = new Set<string>([...train.outputs, ...train.inputs, ...names, ...train.constants.keys()])
@@ -188,7 +190,7 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
     const gradient = found.get(name)
     const output = `gradient/${name}`
     if (gradient === undefined) {
-      // It learns nothing, or the loss does not depend on it: its gradient is zero, not absent.
+      // The parameter is not trained, or the loss does not depend on it. Output a zero gradient instead of omitting it.
       const zeros = e.op('Mul', [name, e.scalarLike(name, 0)])
       gradients.set(name, e.op('Identity', [zeros], {}, output))
     } else if (taken.has(gradient)) {
@@ -226,20 +228,25 @@ function fitToProvider(graph: Graph, { block = 1, portable = false }: TrainingOp
   else blockConvolutions(graph, block)
 }
 
-/** What a graph wants fed as `name`, the batch left out. @throws InvalidParametersError when its size is not known */
-function fed(graph: Graph, name: string): { name: string; type: DataType; shape: number[] } {
+/**
+ * Describes the input `name`, without its batch dimension.
+ *
+ * @throws InvalidParametersError if its other dimensions are not fixed
+ */
+function inputSpec(graph: Graph, name: string): { name: string; type: DataType; shape: number[] } {
   const { type, shape } = graph.types.get(name)!
-  const each = shape.slice(1)
-  if (isStatic(each)) return { name, type, shape: each }
-  throw new InvalidParametersError(`input '${name}' has the shape [${shape.join(', ')}]; all but the batch must be numbers`)
+  const sampleShape = shape.slice(1)
+  if (isStatic(sampleShape)) return { name, type, shape: sampleShape }
+  throw new InvalidParametersError(`input '${name}' has the shape [${shape.join(', ')}]; all dimensions except the batch must be fixed`)
 }
 
 /**
- * The training graph of a forward model: its first output is what the loss is taken of, unless the loss is another output.
+ * Builds the training graph of a forward model. The loss is applied to the first output, unless `options.loss` names an output that already
+ * is a loss.
  *
- * Gradients are of the sum of the samples' losses; the mean is taken where gradients of several ranks meet.
+ * The gradients are those of the summed per-sample losses. The mean is taken later, when the gradients of all ranks are combined.
  *
- * @throws InvalidParametersError naming the node when an operator on a gradient's path has no rule
+ * @throws InvalidParametersError with the node's name if an operator on a gradient's path has no gradient rule
  */
 export function trainingGraph(graph: Graph, options: TrainingOptions = {}): TrainingGraph {
   const { train, evaluate, outputs, data, labels, layout, state } = trainingParts(graph, options)
@@ -250,8 +257,8 @@ export function trainingGraph(graph: Graph, options: TrainingOptions = {}): Trai
     ...(count > 1 ? { stages: trainingStages(train, { layout, gradients: outputs.gradients, first, count }) } : {}),
     evaluate: encodeGraph(evaluate),
     inputs: {
-      data: fed(train, data),
-      labels: fed(train, labels),
+      data: inputSpec(train, data),
+      labels: inputSpec(train, labels),
       ...([train, evaluate].some(g => g.inputs.includes(SAMPLES)) ? { samples: { name: SAMPLES, type: 'int32' as const } } : {})
     },
     outputs,

@@ -1,37 +1,37 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { Emitter } from '../graph/emitter.ts'
 import { createGraph, type Graph } from '../graph/types.ts'
-import type { LossDefinition } from '../losses/index.ts'
+import type { LossDefinition } from '../losses/types.ts'
 import { filterLayers, type NetState } from './filter.ts'
 import { applyRule, arityOf, type CaffeInput, dataLayers, layerTypes, losses, type NetContext, ruleOf, transform } from './layers/index.ts'
 import type { Message } from './message.ts'
 import { type Blob, type Head, type LateLayer, objective } from './objective.ts'
 
-/** A net in one state, as a graph. */
+/** A net converted to a graph, for one phase, level and set of stages. */
 export interface ConvertedNet {
-  /** What does not depend on labels; its first output is what the heaviest loss is taken of. */
+  /** The part of the net that does not depend on the labels. Its first output is the input of the loss with the highest weight. */
   graph: Graph
-  /** The rest: losses and accuracies. */
+  /** The rest of the net: its losses and accuracies. */
   loss: LossDefinition
-  /** What losses are taken of, the heaviest first. */
+  /** The inputs of the losses, in order of decreasing loss weight. */
   heads: readonly Head[]
-  /** Names of parameters and states by layer, in the order of Caffe's blobs. */
+  /** The names of each layer's parameters and states, in the order of Caffe's blobs. */
   blobs: ReadonlyMap<string, readonly string[]>
-  /** The layers that are in. */
+  /** The layers that are included in this state. */
   layers: readonly Message[]
 }
 
-/** The data layers' tops: the first is the data, the second the labels. */
+/** The maximum number of tops of the data layers. The first top is the data, and the second is the labels. */
 const DATA_TOPS = 2
 
 /**
- * Converts a net as it is in `state`.
+ * Converts the layers of a net that are included in `state`.
  *
- * A blob that is read after it was written in place is what was written last before it is read. Layers behind the labels are left for the
- * loss, which is built where the labels are known.
+ * A blob may be overwritten in place, so each read refers to the most recent write. Layers that depend on the labels are deferred to the
+ * loss, which is built once the label input exists.
  *
- * @param net - upgraded
- * @throws MalformedError, InvalidParametersError naming file, position and layer
+ * @param net - a net that has been upgraded to the current format
+ * @throws MalformedError or InvalidParametersError, with the file name, position and layer
  */
 export function convertNet(net: Message, state: NetState, input: CaffeInput): ConvertedNet {
   const layers = filterLayers(net, state)
@@ -40,13 +40,13 @@ export function convertNet(net: Message, state: NetState, input: CaffeInput): Co
   const blobs = new Map<string, Blob>()
   const late: LateLayer[] = []
   const data = layers.filter(l => dataLayers.has(l.string('type')))
-  if (data.length === 0) throw new InvalidParametersError(`${net.source.file}: no layer brings data in phase ${state.phase}`)
+  if (data.length === 0) throw new InvalidParametersError(`${net.source.file}: there is no data layer in phase ${state.phase}`)
   readData(context, data, input, blobs)
   for (const layer of layers) {
     const type = layer.string('type')
     if (dataLayers.has(type)) continue
     const bottoms = bottomsOf(layer, blobs, state)
-    if (state.phase === 'TRAIN') refuseStopped(layer, bottoms, graph)
+    if (state.phase === 'TRAIN') checkPropagateDown(layer, bottoms, graph)
     if (Object.hasOwn(losses, type) || type === 'Accuracy' || bottoms.some(b => b.value === undefined)) {
       const tops = layer.strings('top').map((name): Blob => ({ name, read: false }))
       late.push({ layer, bottoms, tops })
@@ -81,7 +81,9 @@ function readData(context: NetContext, data: Message[], input: CaffeInput, blobs
   if (tops.length === 0) data[0].fail(`layer '${data[0].string('name')}' has no top`)
   if (tops.length > DATA_TOPS) {
     const { layer, name } = tops[DATA_TOPS]
-    throw new InvalidParametersError(`${layer.at}: layer '${layer.string('name')}': '${name}' is a third input; a net has data and labels`)
+    throw new InvalidParametersError(
+      `${layer.at}: layer '${layer.string('name')}': '${name}' is a third input; only data and labels are supported`
+    )
   }
   const [{ layer, name }] = tops
   const { e } = context
@@ -95,42 +97,43 @@ function readData(context: NetContext, data: Message[], input: CaffeInput, blobs
 
 function bottomsOf(layer: Message, blobs: ReadonlyMap<string, Blob>, { phase }: NetState): Blob[] {
   const type = layer.string('type')
-  const called = `layer '${layer.string('name')}'`
+  const layerLabel = `layer '${layer.string('name')}'`
   const refuse = (why: string): never => {
-    throw new InvalidParametersError(`${layer.at}: ${called} ${why}`)
+    throw new InvalidParametersError(`${layer.at}: ${layerLabel} ${why}`)
   }
   if (ruleOf(type) === undefined && !layerTypes.includes(type)) {
-    refuse(`is of type '${type.slice(0, 60)}', which cannot be trained; known are ${layerTypes.join(', ')}`)
+    refuse(`is of type '${type.slice(0, 60)}', which cannot be trained; the supported types are ${layerTypes.join(', ')}`)
   }
   const names = layer.strings('bottom')
-  const [least, most] = arityOf(type)
-  if (names.length < least || names.length > most) {
-    const takes = least === most ? `${least}` : most === Number.POSITIVE_INFINITY ? `${least} or more` : `${least} to ${most}`
-    refuse(`of type ${type} has ${names.length} bottoms and takes ${takes}`)
+  const [min, max] = arityOf(type)
+  if (names.length < min || names.length > max) {
+    const takes = min === max ? `${min}` : max === Number.POSITIVE_INFINITY ? `${min} or more` : `${min} to ${max}`
+    refuse(`of type ${type} has ${names.length} bottoms, but takes ${takes}`)
   }
   return names.map(name => {
-    const blob = blobs.get(name) ?? refuse(`reads '${name}', which no layer before it makes in phase ${phase}`)
+    const blob = blobs.get(name) ?? refuse(`reads '${name}', which no earlier layer produces in phase ${phase}`)
     blob.read = true
     return blob
   })
 }
 
-/** `propagate_down: false` says nothing new of labels and data; in front of what learns it would keep it from learning. */
-function refuseStopped(layer: Message, bottoms: readonly Blob[], graph: Graph): void {
+/** `propagate_down: false` has no effect on labels and data. It is rejected if it would block the gradient of a trainable parameter. */
+function checkPropagateDown(layer: Message, bottoms: readonly Blob[], graph: Graph): void {
   const passes = layer.bools('propagate_down')
-  const called = `layer '${layer.string('name')}'`
+  const layerLabel = `layer '${layer.string('name')}'`
   if (passes.length > 0 && passes.length !== bottoms.length) {
-    layer.fail(`${called} has ${passes.length} 'propagate_down' and ${bottoms.length} bottoms`)
+    layer.fail(`${layerLabel} has ${passes.length} 'propagate_down' values, but ${bottoms.length} bottoms`)
   }
-  const stopped = bottoms.find((bottom, i) => passes[i] === false && bottom.value !== undefined && learns(graph, bottom.value))
+  const stopped = bottoms.find((bottom, i) => passes[i] === false && bottom.value !== undefined && dependsOnTrainable(graph, bottom.value))
   if (stopped === undefined) return
   throw new InvalidParametersError(
-    `${layer.at}: ${called} passes no gradient to '${stopped.name}' (propagate_down: false), which is not known here; give the layers before it 'lr_mult: 0'`
+    `${layer.at}: ${layerLabel} passes no gradient to '${stopped.name}' (propagate_down: ` +
+      "false), which is not supported; give the layers before it 'lr_mult: 0'"
   )
 }
 
-/** Whether a value depends on parameters that are trained. */
-function learns(graph: Graph, value: string): boolean {
+/** Whether a value depends on a trainable parameter. */
+function dependsOnTrainable(graph: Graph, value: string): boolean {
   const needed = new Set([value])
   for (const node of graph.nodes.toReversed()) {
     if (node.outputs.some(o => needed.has(o))) for (const input of node.inputs) needed.add(input)
@@ -138,10 +141,10 @@ function learns(graph: Graph, value: string): boolean {
   return [...graph.parameters.values()].some(p => p.lrMult !== 0 && needed.has(p.name))
 }
 
-/** What losses are taken of, the heaviest first; in a net without losses what nothing reads. */
+/** Returns the inputs of the losses, in order of decreasing weight. In a net without losses, it returns the blobs that no layer reads. */
 function outputsOf(graph: Graph, scores: string[], blobs: ReadonlyMap<string, Blob>): string[] {
   const open = [...blobs.values()].filter(b => !b.read && b.value !== undefined).map(b => b.value!)
   const outputs = [...new Set(scores.length > 0 ? scores : open)].filter(name => !graph.inputs.includes(name))
-  if (outputs.length === 0) throw new InvalidParametersError(`net '${graph.name}' computes nothing that a loss could be taken of`)
+  if (outputs.length === 0) throw new InvalidParametersError(`net '${graph.name}' has no output that a loss could be applied to`)
   return outputs
 }

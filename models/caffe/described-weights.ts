@@ -4,12 +4,12 @@ import type { ConvertedNet } from './convert.ts'
 import { writeWeights } from './weights.ts'
 
 /**
- * A `.caffemodel` for the net that {@link netOf} makes of a description: what the description's graph calls `norm.weight` is the scale of
- * Caffe's layer `norm`, and `norm.mean` lies in `norm.statistics`.
+ * Writes a `.caffemodel` for the net that {@link netOf} creates from a description. For example, `norm.weight` in the description's graph
+ * becomes the scale of the Caffe layer `norm`, and `norm.mean` goes into the layer `norm.statistics`.
  *
- * @param net - in phase TRAIN
- * @param graph - of the description; what has no values gets first ones
- * @returns parts that are to be written one behind the other
+ * @param net - the net in phase TRAIN
+ * @param graph - the graph of the description; parameters without loaded values are initialized from `seed`
+ * @returns the chunks of the file, in order
  */
 export function describedWeights(net: ConvertedNet, graph: Graph, seed: number): Uint8Array[] {
   const values = new Map<string, Float32Array>()
@@ -20,7 +20,7 @@ export function describedWeights(net: ConvertedNet, graph: Graph, seed: number):
   }
   return writeWeights(graph.name, net, name => {
     const { shape } = net.graph.parameters.get(name) ?? net.graph.states.get(name)!
-    // The running sums are those of one step.
+    // Caffe stores running sums and their total weight. With a weight of 1, the sums equal the statistics.
     if (name.endsWith('.statistics.factor')) return { shape, data: Float32Array.of(1) }
     const own = name.replace(/\.(scale|slope)$/, '.weight').replace(/\.statistics\.(mean|variance)$/, '.$1')
     return { shape, data: values.get(own)! }

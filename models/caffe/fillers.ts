@@ -4,7 +4,11 @@ import type { Message } from './message.ts'
 
 const norms = { FAN_IN: 'fan_in', FAN_OUT: 'fan_out', AVERAGE: 'average' } as const
 
-/** First values as a FillerParameter has them; one that says nothing is constant 0. @throws InvalidParametersError for an unknown type */
+/**
+ * Converts a FillerParameter. An empty one means constant 0.
+ *
+ * @throws InvalidParametersError for an unknown type
+ */
 export function fillerOf(message: Message): Filler {
   const type = message.string('type')
   switch (type) {
@@ -24,7 +28,8 @@ export function fillerOf(message: Message): Filler {
       return { type }
     default:
       throw new InvalidParametersError(
-        `${message.at}: there is no filler '${type.slice(0, 60)}'; there are constant, uniform, gaussian, xavier, msra, positive_unitball, bilinear`
+        `${message.at}: unknown filler '${type.slice(0, 60)}'; ` +
+          'choose one of constant, uniform, gaussian, xavier, msra, positive_unitball, bilinear'
       )
   }
 }

@@ -2,17 +2,17 @@ import type { Message } from './message.ts'
 
 export type Phase = 'TRAIN' | 'TEST'
 
-/** What decides which layers of a net are in. */
+/** The state that determines which layers of a net are included. */
 export interface NetState {
   phase: Phase
   level: number
   stages: string[]
 }
 
-/** The state of a net in `phase`: the defaults, then the net's own `state`, then those of `over` (a solver's), the later ones counting. */
-export function stateOf(phase: Phase, ...over: Message[]): NetState {
+/** Builds the state of a net in `phase`. Each message (the net's own `state`, then the solver's) overrides the earlier values. */
+export function stateOf(phase: Phase, ...overrides: Message[]): NetState {
   const state: NetState = { phase, level: 0, stages: [] }
-  for (const message of over) {
+  for (const message of overrides) {
     if (message.has('phase')) state.phase = message.string('phase') as Phase
     if (message.has('level')) state.level = message.number('level')
     state.stages.push(...message.strings('stage'))
@@ -21,17 +21,17 @@ export function stateOf(phase: Phase, ...over: Message[]): NetState {
 }
 
 /**
- * The layers of a net that are in under `state`: without rules a layer is in; with `include` rules when any of them matches, with `exclude`
- * rules when none does.
+ * Returns the layers that are included in `state`. A layer without rules is always included. A layer with `include` rules is included if
+ * any of them matches, and a layer with `exclude` rules if none of them does.
  *
- * @throws MalformedError when a layer has rules of both kinds
+ * @throws MalformedError if a layer has both kinds of rules
  */
 export function filterLayers(net: Message, state: NetState): Message[] {
   return net.messages('layer').filter(layer => {
     const include = layer.messages('include')
     const exclude = layer.messages('exclude')
     if (include.length > 0 && exclude.length > 0) {
-      layer.fail(`layer '${layer.string('name')}' has 'include' and 'exclude' rules; a layer may have one kind`)
+      layer.fail(`layer '${layer.string('name')}' has 'include' and 'exclude' rules; a layer may have only one kind`)
     }
     return include.length > 0 ? include.some(rule => matches(rule, state)) : !exclude.some(rule => matches(rule, state))
   })

@@ -12,7 +12,7 @@ import {
 import { Message, message, type Scalar } from './message.ts'
 import { type MessageType, messageType } from './schema.ts'
 
-/** Batch that a data layer names; whoever trains the net says its own. */
+/** The batch size in the generated data layer. It is a placeholder that the user of the net can override. */
 const BATCH = 64
 
 type Named = Layer & { name: string; inputs: string[] }
@@ -27,14 +27,14 @@ function layer(type: string, name: string, bottom: string[], top: string, fields
   return fill(message('LayerParameter'), { name, type, bottom, top, ...fields })
 }
 
-/** The message in a layer's field, filled. */
+/** Creates a layer field that contains a message with the given fields. */
 function settings(field: string, fields: Fields): Fields {
   const { type } = messageType('LayerParameter').fields.get(field)!
   return { [field]: fill(new Message(type as MessageType), fields) }
 }
 
 function refuse({ name, type }: Named, why: string): never {
-  throw new InvalidParametersError(`layer '${name}' (${type}) cannot be written as Caffe's: ${why}`)
+  throw new InvalidParametersError(`layer '${name}' (${type}) cannot be written as a Caffe layer: ${why}`)
 }
 
 function filler(of: ParameterOptions['filler']): Message | undefined {
@@ -44,8 +44,8 @@ function filler(of: ParameterOptions['filler']): Message | undefined {
   return fill(message('FillerParameter'), { type, ...numbers, variance_norm: norm?.toUpperCase() })
 }
 
-/** A layer's `param` blocks; none where every rate is 1. */
-function rates(of: { lrMult?: number; decayMult?: number }, parameters: (ParameterOptions | undefined)[]): Fields {
+/** Creates a layer's `param` blocks, or none if all multipliers are 1. */
+function multipliers(of: { lrMult?: number; decayMult?: number }, parameters: (ParameterOptions | undefined)[]): Fields {
   const all = parameters.map(p => [(of.lrMult ?? 1) * (p?.lrMult ?? 1), (of.decayMult ?? 1) * (p?.decayMult ?? 1)])
   if (all.every(([lr, decay]) => lr === 1 && decay === 1)) return {}
   return { param: all.map(([lr, decay]) => fill(message('ParamSpec'), { lr_mult: lr, decay_mult: decay })) }
@@ -53,7 +53,7 @@ function rates(of: { lrMult?: number; decayMult?: number }, parameters: (Paramet
 
 const XAVIER = { type: 'xavier' } as const
 
-/** Number for both axes, or a height and a width. */
+/** Writes a setting as one number for both axes, or as a separate height and width. */
 function sides(l: Named, given: number | number[] | undefined, name: string, [h, w]: [string, string]): Fields {
   if (given === undefined) return {}
   if (typeof given === 'number') return { [name]: given }
@@ -68,7 +68,7 @@ function convolution(l: Sliding): Fields {
   if (l.outputPad !== undefined) refuse(l, 'it has outputPad')
   if (pad === 'same') {
     const even = typeof l.kernel === 'number' && typeof (l.dilation ?? 1) === 'number' && (l.stride ?? 1) === 1 && l.kernel % 2 === 1
-    if (!even) refuse(l, "its pad 'same' is not the same at both ends everywhere; give a number")
+    if (!even) refuse(l, "its pad 'same' may not be symmetric; specify the padding as a number")
     pad = (((l.kernel as number) - 1) / 2) * ((l.dilation as number | undefined) ?? 1)
   }
   const dilation = typeof l.dilation === 'object' ? l.dilation : l.dilation === undefined ? undefined : [l.dilation]
@@ -76,7 +76,7 @@ function convolution(l: Sliding): Fields {
   const kernel = sides(l, l.kernel, 'kernel_size', ['kernel_h', 'kernel_w'])
   const rest = { ...sides(l, l.stride, 'stride', ['stride_h', 'stride_w']), ...sides(l, pad, 'pad', ['pad_h', 'pad_w']) }
   return {
-    ...rates(l, l.bias === false ? [l.weight] : [l.weight, bias]),
+    ...multipliers(l, l.bias === false ? [l.weight] : [l.weight, bias]),
     ...settings('convolution_param', {
       num_output: l.outputs as number,
       bias_term: l.bias === false ? false : undefined,
@@ -93,7 +93,7 @@ function convolution(l: Sliding): Fields {
 function innerProduct(l: LayerOf<'innerProduct'> & Named): Fields {
   const bias = l.bias === false ? undefined : l.bias
   return {
-    ...rates(l, l.bias === false ? [l.weight] : [l.weight, bias]),
+    ...multipliers(l, l.bias === false ? [l.weight] : [l.weight, bias]),
     ...settings('inner_product_param', {
       num_output: l.outputs as number,
       bias_term: l.bias === false ? false : undefined,
@@ -127,8 +127,8 @@ const activations: Partial<Record<Activation, [type: string, fields: Fields]>> =
   identity: ['Power', {}]
 }
 
-/** The layers of Caffe's that one layer is. */
-function written(l: Named): Message[] {
+/** Returns the Caffe layers that correspond to one described layer. */
+function caffeLayersOf(l: Named): Message[] {
   const one = (type: string, fields: Fields = {}) => [layer(type, l.name, l.inputs, l.name, fields)]
   const eltwise = (operation: string) => one('Eltwise', settings('eltwise_param', { operation }))
   switch (l.type) {
@@ -139,10 +139,10 @@ function written(l: Named): Message[] {
     case 'innerProduct':
       return one('InnerProduct', innerProduct(l))
     case 'embedding': {
-      if (l.vocabulary === 'classes') refuse(l, 'it knows as many tokens as there are classes; say how many')
+      if (l.vocabulary === 'classes') refuse(l, 'its vocabulary is the number of classes, which is unknown; specify it')
       const weights = { bias_term: false, weight_filler: filler(l.weight?.filler ?? { type: 'gaussian', std: 0.02 }) }
       const table = { num_output: l.size, input_dim: l.vocabulary as number, ...weights }
-      return one('Embed', { ...rates(l, [l.weight]), ...settings('embed_param', table) })
+      return one('Embed', { ...multipliers(l, [l.weight]), ...settings('embed_param', table) })
     }
     case 'maxPool':
     case 'averagePool':
@@ -155,7 +155,7 @@ function written(l: Named): Message[] {
       const fillers = { filler: filler(l.weight?.filler), bias_term: true, bias_filler: filler(l.bias?.filler) }
       return [
         layer('BatchNorm', `${l.name}.statistics`, l.inputs, l.name, statistics),
-        layer('Scale', l.name, [l.name], l.name, { ...rates(l, [l.weight, l.bias]), ...settings('scale_param', fillers) })
+        layer('Scale', l.name, [l.name], l.name, { ...multipliers(l, [l.weight, l.bias]), ...settings('scale_param', fillers) })
       ]
     }
     case 'lrn': {
@@ -166,7 +166,7 @@ function written(l: Named): Message[] {
     case 'dropout':
       return one('Dropout', settings('dropout_param', { dropout_ratio: l.ratio ?? 0.5 }))
     case 'prelu':
-      return one('PReLU', { ...rates(l, [l.weight]), ...settings('prelu_param', { filler: filler(l.weight?.filler) }) })
+      return one('PReLU', { ...multipliers(l, [l.weight]), ...settings('prelu_param', { filler: filler(l.weight?.filler) }) })
     case 'leakyRelu':
       return one('ReLU', settings('relu_param', { negative_slope: l.alpha ?? 0.01 }))
     case 'elu':
@@ -186,7 +186,8 @@ function written(l: Named): Message[] {
     case 'reshape':
       return one('Reshape', settings('reshape_param', { shape: fill(message('BlobShape'), { dim: [0, ...l.shape] }) }))
     case 'affine':
-      if (typeof l.scale === 'object' || typeof l.shift === 'object') refuse(l, 'it has a number a channel, which only data has there')
+      if (typeof l.scale === 'object' || typeof l.shift === 'object')
+        refuse(l, 'it has one value per channel, which Caffe supports only for the input data')
       return one('Power', settings('power_param', { scale: l.scale as number | undefined, shift: l.shift as number | undefined }))
     default: {
       const known = activations[l.type as Activation]
@@ -196,10 +197,9 @@ function written(l: Named): Message[] {
 }
 
 /**
- * Layers that scale and shift the data before anything else reads it, with a shift a channel, are Caffe's transformation of the data:
- * (x − mean)·scale.
+ * Converts affine layers at the very start of a model into Caffe's data transformation, (x − mean)·scale, if they have a per-channel shift.
  *
- * @returns its settings, and the layers that they stand for; none where no shift is one a channel
+ * @returns the transformation's settings and the layers that it replaces, which are both empty if no shift is per channel
  */
 function transformation(input: string, named: readonly Named[]): { fields: Fields; layers: readonly Named[] } {
   let [scale, shifts] = [1, [0]]
@@ -224,9 +224,10 @@ function transformation(input: string, named: readonly Named[]): { fields: Field
 }
 
 /**
- * A description as a net of Caffe's, with data and labels from a layer of its own, a softmax loss for each output and an accuracy for the first.
+ * Converts a description into a Caffe net, with a layer for the data and labels, a softmax loss for each output and an accuracy layer for
+ * the first output.
  *
- * @throws InvalidParametersError naming the layer that Caffe cannot express
+ * @throws InvalidParametersError with the name of a layer that Caffe cannot express
  */
 export function netOf(model: Model): Message {
   const shape = inputShape(model)
@@ -243,9 +244,10 @@ export function netOf(model: Model): Message {
   const layers = [fill(message('LayerParameter'), { name: input, type, top: tops, ...transform, ...data })]
   for (const l of named) {
     if (transforms.includes(l)) continue
-    if ((l as { outputs?: unknown }).outputs === 'classes') refuse(l, 'it has as many outputs as there are classes; say how many')
-    if (l.name === 'label') refuse(l, "'label' is what a net calls its labels; rename it")
-    layers.push(...written(l))
+    if ((l as { outputs?: unknown }).outputs === 'classes')
+      refuse(l, 'it has one output per class, but the number of classes is unknown; specify it')
+    if (l.name === 'label') refuse(l, "the name 'label' is reserved for the net's labels; rename the layer")
+    layers.push(...caffeLayersOf(l))
     const { activation } = l as { activation?: Activation }
     if (activation === undefined || activation === 'identity') continue
     const known = activations[activation]

@@ -1,5 +1,5 @@
 /**
- * Caffe's files: nets and solvers in protobuf's text format, weights and snapshots in its binary one, and nets as graphs.
+ * Caffe support: nets and solvers in protobuf text format, weights and snapshots in binary format, and the conversion of nets to graphs.
  *
  * @example
  * const net = parseNet(await readFile('lenet_train_test.prototxt', 'utf8'), 'lenet_train_test.prototxt')
@@ -7,7 +7,7 @@
  * const model = trainingGraph(graph, training)
  */
 import type { Graph } from '../graph/types.ts'
-import { SAMPLES } from '../lowering/index.ts'
+import { SAMPLES } from '../lowering/types.ts'
 import type { TrainingOptions } from '../training.ts'
 import { type ConvertedNet, convertNet } from './convert.ts'
 import { filterLayers, type Phase, stateOf } from './filter.ts'
@@ -37,7 +37,7 @@ export {
 } from './weights.ts'
 export type { CaffeInput, ConvertedNet }
 
-/** The shape of a sample that the net's data layers declare; undefined where none does. */
+/** Returns the sample shape that the net's data layers declare, or undefined if none does. */
 export function declaredShape(net: CaffeNet): number[] | undefined {
   return net
     .messages('layer')
@@ -45,70 +45,77 @@ export function declaredShape(net: CaffeNet): number[] | undefined {
     .find(shape => shape !== undefined)
 }
 
-/** What a net says of the data that it takes in a phase. */
+/** The settings of a net's data layers in one phase. */
 export interface CaffeData {
-  /** Samples a batch. */
+  /** The batch size. */
   batch?: number
-  /** What it reads, which `--data` takes the place of. */
+  /** The data source, which `--data` replaces. */
   source?: string
-  /** What a second data layer reads, such as labels. */
+  /** The source of a second data layer, which may contain the labels. */
   secondSource?: string
-  /** How the images are read that the source lists, where it is a list. */
+  /** How to read the images, if the source is a list of image files. */
   images?: ListedImages
-  /** File of a mean that is subtracted. */
+  /** The file with the mean to subtract. */
   meanFile?: string
 }
 
-/** What the data layers of a net say in one phase. @param over - state of a solver that counts over the net's own */
-export function caffeData(net: CaffeNet, phase: Phase, over?: Message): CaffeData {
-  const state = stateOf(phase, net.message('state'), ...(over === undefined ? [] : [over]))
+/**
+ * Returns the settings of a net's data layers in one phase.
+ *
+ * @param solverState - a state from the solver, which overrides the net's own
+ */
+export function caffeData(net: CaffeNet, phase: Phase, solverState?: Message): CaffeData {
+  const state = stateOf(phase, net.message('state'), ...(solverState === undefined ? [] : [solverState]))
   const [layer, ...others] = filterLayers(net, state).filter(l => dataLayers.has(l.string('type')))
   if (layer === undefined) return {}
   const transform = layer.message('transform_param')
-  const said = {
+  const settings = {
     batch: batchSize(layer),
     source: sourceOf(layer),
     secondSource: others.map(sourceOf).find(source => source !== undefined),
     images: listedImages(layer),
     meanFile: transform.has('mean_file') ? transform.string('mean_file') : undefined
   }
-  return Object.fromEntries(Object.entries(said).filter(([, value]) => value !== undefined))
+  return Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== undefined))
 }
 
 export interface CaffeModelOptions {
-  /** States of a solver that count over the nets' own. */
+  /** The net states from a solver, which override the nets' own. */
   train?: Message
   test?: Message
-  /** The net that scores the test data, where it is another file. @default the net itself */
+  /** The net to use for evaluation, if it is in a separate file. @default the net itself */
   testNet?: CaffeNet
 }
 
 export interface CaffeModel {
-  /** The net in phase TEST, without what is random there, with the parameters that are trained: what is exported. */
+  /** The graph to export: the net in phase TEST, without its random operators, and with the trained parameters. */
   graph: Graph
   /** The net in phase TRAIN. */
   train: ConvertedNet
   test: ConvertedNet
-  /** How {@link ConvertedNet.graph} of `train` is made a training graph. */
+  /** The options that turn {@link ConvertedNet.graph} of `train` into a training graph. */
   training: TrainingOptions
 }
 
 /**
- * A net as it is trained and as it is tested.
+ * Converts a net for both training and testing.
  *
- * @throws MalformedError, InvalidParametersError naming file, position and layer
+ * @throws MalformedError or InvalidParametersError, with the file name, position and layer
  */
 export function caffeModel(net: CaffeNet, input: CaffeInput, options: CaffeModelOptions = {}): CaffeModel {
-  const states = (own: Message, over: Message | undefined) => [own.message('state'), ...(over === undefined ? [] : [over])]
+  const states = (own: Message, solverState: Message | undefined) => [
+    own.message('state'),
+    ...(solverState === undefined ? [] : [solverState])
+  ]
   const testNet = options.testNet ?? net
   const train = convertNet(net, stateOf('TRAIN', ...states(net, options.train)), input)
   const tested = stateOf('TEST', ...states(testNet, options.test))
   const test = convertNet(testNet, tested, input)
   const { graph } = test.graph.inputs.includes(SAMPLES) ? convertNet(testNet, tested, { ...input, still: true }) : test
-  // Lighter heads help in training only; they are left out of what is exported.
-  const [heaviest] = test.heads
+  // Heads with a lower loss weight are auxiliary: they only help training and are omitted on export.
+  const [mainHead] = test.heads
   for (const { value, weight } of test.heads) {
-    if (weight < heaviest.weight && graph.outputs.includes(value)) graph.auxiliary.set(value, weight)
+    if (weight < mainHead.weight && graph.outputs.includes(value)) graph.auxiliary.set(value, weight)
   }
   return { graph, train, test, training: { loss: train.loss, evaluation: { graph: test.graph, loss: test.loss } } }
 }

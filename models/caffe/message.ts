@@ -1,18 +1,18 @@
 import { MalformedError } from '../../common/index.ts'
 import { type Field, type MessageType, messageType } from './schema.ts'
 
-/** Enum values are their names. */
+/** Enum values are represented by their names. */
 export type Scalar = number | boolean | string
 
-/** Where a message was read from; positions are worked out when somebody asks. */
+/** The file that a message was read from. Line and column numbers are computed on demand. */
 export interface Source {
-  /** What messages call it: a path. */
+  /** The path to show in error messages. */
   file: string
-  /** The text, where it was text. */
+  /** The contents of the file, if it is in text format. */
   text?: string
 }
 
-/** `file:line:column` of an offset into a text, both counted from 1; the file alone where it was binary. */
+/** Formats an offset as `file:line:column`, counting from 1. For a binary file, it returns only the file name. */
 export function positionIn({ file, text }: Source, offset: number): string {
   if (text === undefined) return file
   let line = 1
@@ -25,14 +25,15 @@ export function positionIn({ file, text }: Source, offset: number): string {
 }
 
 /**
- * A message of Caffe's: fields by name, absent ones with their defaults. Repeated floats from a binary file are one `Float32Array`.
+ * A Caffe protobuf message. Fields are accessed by name, and absent fields have their default values. Repeated floats from a binary file
+ * are stored as one `Float32Array`.
  */
 export class Message {
   readonly type: MessageType
   readonly source: Source
   readonly offset: number
   readonly values = new Map<string, Scalar[] | Message[] | Float32Array>()
-  /** Where fields of a text begin. */
+  /** The offset of each field in the source text. */
   readonly offsets = new Map<string, number>()
 
   constructor(type: MessageType, source: Source = { file: type.name }, offset = 0) {
@@ -46,12 +47,12 @@ export class Message {
     return positionIn(this.source, this.offset)
   }
 
-  /** `file:line:column` of a field; of the message where it is absent. */
+  /** Returns `file:line:column` of a field, or of the message if the field is absent. */
   atField(name: string): string {
     return positionIn(this.source, this.offsets.get(name) ?? this.offset)
   }
 
-  /** @throws MalformedError with the position in front, that of a field where one is named */
+  /** @throws MalformedError that starts with the position of `field`, or of the message if no field is given */
   fail(why: string, field = ''): never {
     throw new MalformedError(`${this.atField(field)}: ${why}`)
   }
@@ -69,7 +70,7 @@ export class Message {
     return this.#scalar(name, false) as boolean
   }
 
-  /** A string, or the name of an enum's value. */
+  /** Returns a string field, or the name of an enum field's value. */
   string(name: string): string {
     return this.#scalar(name, '') as string
   }
@@ -95,7 +96,7 @@ export class Message {
     return values instanceof Float32Array ? values : Float32Array.from(values as number[])
   }
 
-  /** The message in a field; one with all defaults where it is absent. */
+  /** Returns the message in a field, or an empty message with default values if the field is absent. */
   message(name: string): Message {
     const { type } = this.#field(name)
     const value = this.values.get(name)?.[0]
@@ -107,7 +108,7 @@ export class Message {
     return (this.values.get(name) ?? []) as Message[]
   }
 
-  /** Sets a field, or with nothing clears it. */
+  /** Sets a field, or clears it if `value` is undefined. */
   set(name: string, value?: Scalar | Message | Scalar[] | Message[] | Float32Array): this {
     this.#field(name)
     if (value === undefined) this.values.delete(name)
@@ -115,7 +116,7 @@ export class Message {
     return this
   }
 
-  /** A copy that shares the messages within. */
+  /** Returns a shallow copy, which shares the nested messages. */
   copy(): Message {
     const copy = new Message(this.type, this.source, this.offset)
     for (const [name, offset] of this.offsets) copy.offsets.set(name, offset)
@@ -127,7 +128,7 @@ export class Message {
     const field = this.#field(name)
     const value = this.values.get(name)?.[0]
     if (value !== undefined) return value as Scalar
-    if (field.otherwise !== undefined) return field.otherwise
+    if (field.fallback !== undefined) return field.fallback
     return typeof field.type === 'object' && field.type.kind === 'enum' ? [...field.type.names.values()][0] : zero
   }
 
@@ -138,7 +139,7 @@ export class Message {
   }
 }
 
-/** An empty message. */
+/** Creates an empty message. */
 export function message(type: string): Message {
   return new Message(messageType(type))
 }

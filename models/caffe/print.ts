@@ -2,7 +2,8 @@ import { Message, type Scalar } from './message.ts'
 import type { Field } from './schema.ts'
 
 /**
- * A message in protobuf's text format, fields in the order of the schema, two spaces a level: what {@link parseText} reads back as it is.
+ * Formats a message in protobuf text format, with fields in schema order and two-space indentation. {@link parseText} reads it back
+ * unchanged.
  */
 export function printText(message: Message): string {
   const lines: string[] = []

@@ -1,11 +1,11 @@
 /**
- * The messages of caffe.proto that nets, solvers, weights and snapshots are made of: names, numbers, types and defaults of their fields,
- * for the text format and the binary one alike. A message that is named here without fields is known to be no part of what can be
- * trained; a layer that uses it is refused by its type, not by its field.
+ * The messages of caffe.proto that make up nets, solvers, weights and snapshots, with the name, type, number and default of each field.
+ * Both the text format and the binary format use this table. It includes the parameters of layers that cannot be trained, so that such a
+ * layer is rejected because of its type and not because of an unknown field.
  *
- * A line is a message, its fields separated by semicolons: name, type (* repeated), number, default. Number 0: the text format only, for
- * fields of CaffeOnSpark whose numbers differ between its versions; in some they are those of other fields, so that of a file of weights
- * only the Trained messages are read.
+ * Each entry is a message, with its fields separated by semicolons. A field is written as name, type (with * if repeated), number and
+ * default. Number 0 means text format only. It is used for the fields of CaffeOnSpark, whose numbers differ between its versions and
+ * sometimes collide with other fields. For that reason, only the Trained* messages are read from a weights file.
  */
 const messages = `
 BlobShape: dim int* 1
@@ -127,7 +127,7 @@ WindowDataParameter: source string 1; scale float 2 1; mean_file string 3; batch
   cache_images bool 12; root_folder string 13
 `
 
-/** Values of enums, counted from 0 where no number is given. */
+/** The values of each enum. They are numbered from 0 unless a number is given. */
 const enums = `
 Phase: TRAIN TEST
 VarianceNorm: FAN_IN FAN_OUT AVERAGE
@@ -157,10 +157,10 @@ export interface Field {
   name: string
   type: ScalarType | EnumType | MessageType
   repeated: boolean
-  /** 0: not in the binary format. */
+  /** The field number, or 0 if the field exists only in the text format. */
   number: number
-  /** Value of an absent field. */
-  otherwise?: number | boolean | string
+  /** The value of the field if it is absent. */
+  fallback?: number | boolean | string
 }
 
 export interface EnumType {
@@ -206,12 +206,12 @@ function readSchema(): Map<string, MessageType> {
   for (const [message, content] of entries(messages)) {
     const type = types.get(message)!
     for (const entry of content.split('; ')) {
-      const [name, kind, number, otherwise] = entry.split(' ')
+      const [name, kind, number, fallback] = entry.split(' ')
       const plain = kind.replace('*', '')
       const found = scalars.has(plain) ? (plain as ScalarType) : (enumTypes.get(plain) ?? types.get(plain))
       if (found === undefined) throw new Error(`field ${message}.${name} has the unknown type ${plain}`)
       const field: Field = { name, type: found, repeated: kind.endsWith('*'), number: Number(number) }
-      if (otherwise !== undefined) field.otherwise = defaultOf(found, otherwise)
+      if (fallback !== undefined) field.fallback = defaultOf(found, fallback)
       type.fields.set(name, field)
       if (field.number > 0) type.numbers.set(field.number, field)
     }
@@ -226,12 +226,12 @@ function defaultOf(type: Field['type'], text: string): number | boolean | string
 
 const schema = readSchema()
 
-/** The message called `name`. */
+/** Returns the message type called `name`. */
 export function messageType(name: string): MessageType {
   const type = schema.get(name)
   if (type === undefined) throw new Error(`there is no message ${name}`)
   return type
 }
 
-/** Every message there is. */
+/** All message types. */
 export const messageTypes: readonly MessageType[] = [...schema.values()]

@@ -4,10 +4,10 @@ import { messageType } from './schema.ts'
 import { parseText } from './text.ts'
 import { upgradeNet } from './upgrade.ts'
 
-/** A net that a solver names: by its file, or written into the solver. */
+/** A net that a solver refers to, either by file name or inline. */
 export type NetReference = { file: string; at: string } | { net: CaffeNet }
 
-/** What Caffe's momentum and its kin are called, one solver type a kind. */
+/** The solver type and its hyperparameters, with Caffe's names. */
 export type SolverUpdate =
   | { type: 'SGD' | 'Nesterov'; momentum: number }
   | { type: 'AdaGrad'; delta: number }
@@ -15,7 +15,7 @@ export type SolverUpdate =
   | { type: 'AdaDelta'; momentum: number; delta: number }
   | { type: 'Adam'; momentum: number; momentum2: number; delta: number }
 
-/** Caffe's rate policies, with what each takes. */
+/** Caffe's learning rate policies and their parameters. */
 export type SolverPolicy =
   | { policy: 'fixed' }
   | { policy: 'step'; gamma: number; stepSize: number }
@@ -25,12 +25,12 @@ export type SolverPolicy =
   | { policy: 'poly'; power: number; maxSteps: number }
   | { policy: 'sigmoid'; gamma: number; stepSize: number }
 
-/** A solver, checked. Counts are of iterations. */
+/** A validated solver. Counts and intervals are in iterations. */
 export interface CaffeSolver {
   train: NetReference
-  /** The net that is tested, where it is another. */
+  /** The test net, if it differs from the training net. */
   test?: NetReference
-  /** States that count over the nets' own. */
+  /** Net states that override the nets' own. */
   trainState?: Message
   testState?: Message
   update: SolverUpdate
@@ -38,28 +38,28 @@ export interface CaffeSolver {
   baseRate: number
   weightDecay: number
   regularization: 'L1' | 'L2'
-  /** Largest norm of the gradient of an iteration, that of `iterSize` batches added up; absent: none. */
+  /** The maximum norm of an iteration's gradient, which is the sum over `iterSize` batches. If absent, gradients are not clipped. */
   clip?: number
   maxIter: number
   iterSize: number
-  /** Batches of one test; absent: no tests. */
+  /** The number of batches per test. If absent, no tests are run. */
   testIter?: number
-  /** Iterations between two tests; absent: none but at the beginning and the end. */
+  /** The number of iterations between tests. If absent, tests run only at the beginning and the end. */
   testInterval?: number
-  /** Test before the first iteration. */
+  /** Whether to test before the first iteration. */
   testFirst: boolean
-  /** Iterations between two reports; absent: none. */
+  /** The number of iterations between progress reports. If absent, there are none. */
   display?: number
   snapshot?: number
   snapshotPrefix?: string
   seed?: number
-  /** Files of weights to begin with. */
+  /** The files with the initial weights. */
   weights: string[]
-  /** What of the file has no effect here, one line each. */
+  /** One line for each setting in the file that has no effect in gradmesh. */
   notes: string[]
 }
 
-const older: Record<string, string> = {
+const legacyTypes: Record<string, string> = {
   SGD: 'SGD',
   NESTEROV: 'Nesterov',
   ADAGRAD: 'AdaGrad',
@@ -68,7 +68,7 @@ const older: Record<string, string> = {
   ADAM: 'Adam'
 }
 
-/** Whether a text is a solver's and not a net's: by the first field that only one of the two has. */
+/** Whether a text is a solver rather than a net. The first field that only one of the two has decides. */
 export function isSolver(text: string): boolean {
   const [solver, net] = [messageType('SolverParameter').fields, messageType('NetParameter').fields]
   for (const [, name] of text.matchAll(/^[ \t]*([a-z_0-9]+)[ \t]*[:{<]/gm)) {
@@ -78,25 +78,25 @@ export function isSolver(text: string): boolean {
 }
 
 /**
- * Reads a solver.
+ * Parses and validates a solver.
  *
- * @param file - what errors call the text
- * @throws MalformedError naming file and position
+ * @param file - the name of the text in error messages
+ * @throws MalformedError with the file name and position
  */
 export function parseSolver(text: string, file: string): CaffeSolver {
   const s = parseText(text, 'SolverParameter', file)
-  const maxIter = positive(s, 'max_iter') ?? s.fail("'max_iter' is missing: how many iterations are trained")
-  const baseRate = above(s, 'base_lr')
-  const clip = s.number('clip_gradients') < 0 ? undefined : above(s, 'clip_gradients')
+  const maxIter = positive(s, 'max_iter') ?? s.fail("'max_iter' is missing; set it to the number of iterations to train")
+  const baseRate = aboveZero(s, 'base_lr')
+  const clip = s.number('clip_gradients') < 0 ? undefined : aboveZero(s, 'clip_gradients')
   const regularization = s.string('regularization_type')
   if (regularization !== 'L1' && regularization !== 'L2')
-    s.fail(`'regularization_type' is L1 or L2, not '${regularization}'`, 'regularization_type')
+    s.fail(`'regularization_type' must be L1 or L2, not '${regularization}'`, 'regularization_type')
   const solver: CaffeSolver = {
     ...nets(s),
     update: update(s),
     policy: policy(s, maxIter),
     baseRate,
-    weightDecay: least(s, 'weight_decay'),
+    weightDecay: nonNegative(s, 'weight_decay'),
     regularization: regularization as 'L1' | 'L2',
     maxIter,
     iterSize: positive(s, 'iter_size') ?? 1,
@@ -106,18 +106,18 @@ export function parseSolver(text: string, file: string): CaffeSolver {
   }
   if (clip !== undefined) solver.clip = clip
   const [testIter] = s.numbers('test_iter')
-  // Zero batches at no interval are no tests.
+  // If both `test_iter` and `test_interval` are 0, testing is disabled.
   if (testIter !== undefined && (testIter !== 0 || s.number('test_interval') !== 0)) {
     if (testIter < 1) s.fail("'test_iter' must be 1 or more", 'test_iter')
     solver.testIter = testIter
   }
   const counts = { testInterval: 'test_interval', display: 'display', snapshot: 'snapshot' } as const
   for (const [key, field] of Object.entries(counts)) {
-    const value = least(s, field)
+    const value = nonNegative(s, field)
     if (value > 0) solver[key as keyof typeof counts] = value
   }
   if (solver.testInterval !== undefined && testIter === undefined)
-    s.fail("'test_interval' needs 'test_iter': how many batches a test takes", 'test_interval')
+    s.fail("'test_interval' needs 'test_iter', the number of batches per test", 'test_interval')
   if (s.has('snapshot_prefix')) solver.snapshotPrefix = s.string('snapshot_prefix')
   if (s.number('random_seed') >= 0) solver.seed = s.number('random_seed')
   return solver
@@ -134,25 +134,27 @@ function checked(s: Message, field: string, fits: (value: number) => boolean, mu
   return Number.isFinite(value) && fits(value) ? value : s.fail(`'${field}' must be ${must}, not ${value}`, field)
 }
 
-const above = (s: Message, field: string) => checked(s, field, x => x > 0, 'above 0')
-const least = (s: Message, field: string) => checked(s, field, x => x >= 0, 'at least 0')
+const aboveZero = (s: Message, field: string) => checked(s, field, x => x > 0, 'above 0')
+const nonNegative = (s: Message, field: string) => checked(s, field, x => x >= 0, 'at least 0')
 const finite = (s: Message, field: string) => checked(s, field, () => true, 'finite')
-const share = (s: Message, field: string) => checked(s, field, x => x >= 0 && x < 1, 'at least 0 and below 1')
+const fraction = (s: Message, field: string) => checked(s, field, x => x >= 0 && x < 1, 'at least 0 and below 1')
 
 function nets(s: Message): Pick<CaffeSolver, 'train' | 'test' | 'trainState' | 'testState'> {
   const given = ['train_net_param', 'train_net', 'net_param', 'net'].filter(field => s.has(field))
   if (given.length !== 1)
     s.fail(
-      `a solver names its net once, as 'net', 'net_param', 'train_net' or 'train_net_param'; here ${given.length === 0 ? 'none does' : `${given.join(' and ')} do`}`
+      "a solver needs exactly one of 'net', 'net_param', 'train_net' and 'train_net_param', but this one has " +
+        `${given.length === 0 ? 'none' : given.join(' and ')}`
     )
   const train = reference(s, given[0])
   const tests = ['test_net_param', 'test_net'].filter(field => s.has(field))
-  const many = tests.reduce((n, field) => n + (field === 'test_net' ? s.strings(field).length : s.messages(field).length), 0)
-  if (many > 1 || s.messages('test_state').length > 1 || s.numbers('test_iter').length > 1) s.fail('only one net can be tested; leave one')
+  const testNetCount = tests.reduce((n, field) => n + (field === 'test_net' ? s.strings(field).length : s.messages(field).length), 0)
+  if (testNetCount > 1 || s.messages('test_state').length > 1 || s.numbers('test_iter').length > 1)
+    s.fail('only one net can be tested; remove the others')
   const [trainState, testState] = [s.messages('train_state')[0], s.messages('test_state')[0]]
   return {
     train,
-    ...(many === 1 ? { test: reference(s, tests[0]) } : {}),
+    ...(testNetCount === 1 ? { test: reference(s, tests[0]) } : {}),
     ...(trainState === undefined ? {} : { trainState }),
     ...(testState === undefined ? {} : { testState })
   }
@@ -164,31 +166,31 @@ function reference(s: Message, field: string): NetReference {
 
 function update(s: Message): SolverUpdate {
   if (s.has('type') && s.has('solver_type')) s.fail("it has 'type' and the older 'solver_type'; give one of the two", 'solver_type')
-  const type = s.has('solver_type') ? older[s.string('solver_type')] : s.string('type')
-  const momentum = share(s, 'momentum')
-  const none = () => momentum !== 0 && s.fail(`momentum cannot be used with ${type}; leave it out`, 'momentum')
+  const type = s.has('solver_type') ? legacyTypes[s.string('solver_type')] : s.string('type')
+  const momentum = fraction(s, 'momentum')
+  const checkNoMomentum = () => momentum !== 0 && s.fail(`momentum cannot be used with ${type}; remove it`, 'momentum')
   switch (type) {
     case 'SGD':
     case 'Nesterov':
       return { type, momentum }
     case 'AdaGrad':
-      none()
-      return { type, delta: share(s, 'delta') }
+      checkNoMomentum()
+      return { type, delta: fraction(s, 'delta') }
     case 'RMSProp':
-      none()
-      return { type, decay: share(s, 'rms_decay'), delta: share(s, 'delta') }
+      checkNoMomentum()
+      return { type, decay: fraction(s, 'rms_decay'), delta: fraction(s, 'delta') }
     case 'AdaDelta':
-      return { type, momentum, delta: share(s, 'delta') }
+      return { type, momentum, delta: fraction(s, 'delta') }
     case 'Adam':
-      return { type, momentum, momentum2: share(s, 'momentum2'), delta: share(s, 'delta') }
+      return { type, momentum, momentum2: fraction(s, 'momentum2'), delta: fraction(s, 'delta') }
     default:
-      return s.fail(`there is no solver type '${type.slice(0, 60)}'; there are ${Object.values(older).join(', ')}`, 'type')
+      return s.fail(`unknown solver type '${type.slice(0, 60)}'; choose one of ${Object.values(legacyTypes).join(', ')}`, 'type')
   }
 }
 
 function policy(s: Message, maxIter: number): SolverPolicy {
   const name = s.has('lr_policy') ? s.string('lr_policy') : s.fail('\'lr_policy\' is missing; for a constant rate write lr_policy: "fixed"')
-  const needed = (field: string, check = above) =>
+  const needed = (field: string, check = aboveZero) =>
     s.has(field) ? check(s, field) : s.fail(`lr_policy "${name}" needs '${field}'`, 'lr_policy')
   switch (name) {
     case 'fixed':
@@ -205,21 +207,21 @@ function policy(s: Message, maxIter: number): SolverPolicy {
     case 'exp':
       return { policy: name, gamma: needed('gamma') }
     case 'inv':
-      return { policy: name, gamma: needed('gamma', least), power: needed('power', least) }
+      return { policy: name, gamma: needed('gamma', nonNegative), power: needed('power', nonNegative) }
     case 'poly':
-      return { policy: name, power: needed('power', least), maxSteps: maxIter }
+      return { policy: name, power: needed('power', nonNegative), maxSteps: maxIter }
     case 'sigmoid':
-      return { policy: name, gamma: needed('gamma', finite), stepSize: needed('stepsize', least) }
+      return { policy: name, gamma: needed('gamma', finite), stepSize: needed('stepsize', nonNegative) }
     default:
-      return s.fail(`there is no lr_policy '${name.slice(0, 60)}'; there are fixed, step, multistep, exp, inv, poly, sigmoid`, 'lr_policy')
+      return s.fail(`unknown lr_policy '${name.slice(0, 60)}'; choose one of fixed, step, multistep, exp, inv, poly, sigmoid`, 'lr_policy')
   }
 }
 
 function notes(s: Message): string[] {
   const found: string[] = []
-  if (s.number('average_loss') > 1) found.push('average_loss: the loss is shown of single steps')
+  if (s.number('average_loss') > 1) found.push('average_loss: the loss is reported for single steps')
   if (s.string('snapshot_format') === 'HDF5') found.push('snapshot_format HDF5: snapshots are written as .caffemodel and .solverstate')
-  if (s.bool('snapshot_diff')) found.push('snapshot_diff: snapshots hold no gradients')
+  if (s.bool('snapshot_diff')) found.push('snapshot_diff: snapshots do not contain gradients')
   if (s.bool('debug_info')) found.push('debug_info: gradients are not printed')
   return found
 }

@@ -3,13 +3,13 @@ import { sizeOf } from '../graph/tensors.ts'
 import type { Graph, GraphNode } from '../graph/types.ts'
 
 /**
- * Replaces Caffe's running sums in a net of phase TEST by the mean and variance that they stand for, Σλᵏ·x / Σλᵏ, so that whoever reads
- * the graph finds batch normalisation's statistics where they are looked for. Those of a net that was never trained are 0 and 1.
+ * Replaces Caffe's running sums in a TEST net with the mean and variance that they represent, Σλᵏ·x / Σλᵏ, so that other tools find the
+ * batch normalization statistics in the standard inputs. An untrained net gets a mean of 0 and a variance of 1.
  */
 export function plainStatistics(graph: Graph): void {
   const producers = new Map(graph.nodes.flatMap(node => node.outputs.map(output => [output, node] as const)))
   const factors = new Set<string>()
-  /** Layers may share their statistics. */
+  /** The states that have already been converted. Layers may share their statistics. */
   const done = new Set<string>()
   for (const node of graph.nodes) {
     if (node.op !== 'BatchNormalization') continue
@@ -35,7 +35,7 @@ export function plainStatistics(graph: Graph): void {
   prune(graph)
 }
 
-/** The states that sum·(factor = 0 ? 0 : 1/factor) is computed from. */
+/** Matches the expression sum·(factor = 0 ? 0 : 1/factor), and returns the names of the two states. */
 function sumsBehind(value: string, producers: ReadonlyMap<string, GraphNode>): { sum: string; factor: string } | undefined {
   const product = producers.get(value)
   const inverse = producers.get(product?.inputs[1] ?? '')

@@ -1,17 +1,18 @@
+import { editDistance } from '../description/nearest.ts'
 import { Message, type Scalar } from './message.ts'
 import { type Field, type MessageType, messageType } from './schema.ts'
-import { shown, type Token, Tokens } from './tokens.ts'
+import { describeToken, type Token, Tokens } from './tokens.ts'
 
-/** Messages within messages; Caffe's own go five deep. */
+/** The maximum nesting depth of messages. Caffe's own messages need five levels. */
 const MAX_DEPTH = 32
 
 /**
- * Reads a message in protobuf's text format.
+ * Parses a message in protobuf text format.
  *
- * @param type - a message of the schema, such as `NetParameter`
- * @param file - what errors call the text
- * @throws MalformedError `file:line:column: …` at the first thing that is wrong: an unknown field or enum value, a value of another type, a
- * field given twice, unbalanced braces
+ * @param type - the name of a message in the schema, such as `NetParameter`
+ * @param file - the name of the text in error messages
+ * @throws MalformedError in the form `file:line:column: …` for the first problem, such as an unknown field or enum value, a value of the
+ * wrong type, a duplicate field or unbalanced braces
  * @throws TooLargeError
  */
 export function parseText(text: string, type: string, file: string): Message {
@@ -29,7 +30,7 @@ function readFields(t: Tokens, into: Message, close: string | undefined, depth: 
       if (close === undefined) return
       t.fail(`the file ends before the '${close}' that closes this ${into.type.name}`, open)
     }
-    if (t.next.kind !== 'name') t.fail(`a field of ${into.type.name} must come here, not ${shown(t.next)}`)
+    if (t.next.kind !== 'name') t.fail(`expected a field of ${into.type.name}, not ${describeToken(t.next)}`)
     readField(t, into, depth)
     if (!t.accept(',')) t.accept(';')
   }
@@ -40,12 +41,12 @@ function readField(t: Tokens, into: Message, depth: number): void {
   const field = into.type.fields.get(name.text) ?? t.fail(unknownField(into, name.text), name.offset)
   const colon = t.accept(':')
   const isMessage = typeof field.type === 'object' && field.type.kind === 'message'
-  if (!colon && !isMessage) t.fail(`a ':' must follow '${field.name}', not ${shown(t.next)}`)
+  if (!colon && !isMessage) t.fail(`a ':' must follow '${field.name}', not ${describeToken(t.next)}`)
   if (field.repeated && colon && t.accept('[')) {
     if (t.accept(']')) return
     do add(t, into, field, name, readValue(t, field, depth))
     while (t.accept(','))
-    if (!t.accept(']')) t.fail(`',' or ']' must follow in the list of '${field.name}', not ${shown(t.next)}`)
+    if (!t.accept(']')) t.fail(`',' or ']' must follow in the list of '${field.name}', not ${describeToken(t.next)}`)
     return
   }
   add(t, into, field, name, readValue(t, field, depth))
@@ -71,8 +72,8 @@ function readValue(t: Tokens, field: Field, depth: number): Scalar | Message {
 function readMessage(t: Tokens, field: Field, type: MessageType, depth: number): Message {
   const open = t.next
   const close = open.kind === 'symbol' ? { '{': '}', '<': '>' }[open.text] : undefined
-  if (close === undefined) t.fail(`'{' must follow '${field.name}', not ${shown(open)}`)
-  if (depth >= MAX_DEPTH) t.fail(`messages may be nested ${MAX_DEPTH} deep`)
+  if (close === undefined) t.fail(`'{' must follow '${field.name}', not ${describeToken(open)}`)
+  if (depth >= MAX_DEPTH) t.fail(`messages may be nested at most ${MAX_DEPTH} deep`)
   t.take()
   const message = new Message(type, t.source, open.offset)
   readFields(t, message, close, depth + 1)
@@ -80,7 +81,7 @@ function readMessage(t: Tokens, field: Field, type: MessageType, depth: number):
 }
 
 function readString(t: Tokens, field: Field): string {
-  if (t.next.kind !== 'string') t.fail(`'${field.name}' takes a string in quotes, not ${shown(t.next)}`)
+  if (t.next.kind !== 'string') t.fail(`'${field.name}' takes a string in quotes, not ${describeToken(t.next)}`)
   let value = ''
   while (t.next.kind === 'string') value += t.take().text
   return value
@@ -91,7 +92,7 @@ const bools: Record<string, boolean> = { true: true, t: true, True: true, '1': t
 function readBool(t: Tokens, field: Field): boolean {
   const token = t.next
   if ((token.kind !== 'name' && token.kind !== 'number') || !Object.hasOwn(bools, token.text)) {
-    t.fail(`'${field.name}' takes true or false, not ${shown(token)}`)
+    t.fail(`'${field.name}' takes true or false, not ${describeToken(token)}`)
   }
   return bools[t.take().text]
 }
@@ -103,7 +104,7 @@ function readNumber(t: Tokens, field: Field, integer: boolean): number {
   const value = integer ? integerOf(token) : floatOf(token)
   if (value === undefined) {
     t.fail(
-      `'${field.name}' takes ${integer ? 'a whole number' : 'a number'}, not ${negative ? "'-' and " : ''}${shown(token)}`,
+      `'${field.name}' takes ${integer ? 'a whole number' : 'a number'}, not ${negative ? "'-' and " : ''}${describeToken(token)}`,
       start.offset
     )
   }
@@ -136,35 +137,28 @@ function readEnum(t: Tokens, field: Field): string {
   if (value === undefined || !type.numbers.has(value) || (token.kind !== 'name' && token.kind !== 'number')) {
     const names = [...type.numbers.keys()]
     const some = names.slice(0, 8).join(', ') + (names.length > 8 ? ', …' : '')
-    t.fail(`'${field.name}' takes one of ${some}, not ${shown(token)}`, start.offset)
+    t.fail(`'${field.name}' takes one of ${some}, not ${describeToken(token)}`, start.offset)
   }
   t.take()
   return value
 }
 
-/** Why a layer of the oldest format is refused; of its fields only those are known that name it. */
+/** Returns the error message for a layer in the oldest format (V0), of which only the name and the type are parsed. */
 export function oldestFormat(layer: Message): string {
   const [name, type] = [layer.string('name'), layer.string('type')]
-  return `layer '${name}' of type '${type}' is of the oldest format (V0); write it as 'layer' is today`
+  return `layer '${name}' of type '${type}' is in the oldest format (V0); rewrite it in the current 'layer' format`
 }
 
 function unknownField(message: Message, name: string): string {
   const { type } = message
   if (type.name === 'V0LayerParameter') return oldestFormat(message)
-  const apart = (known: string) => distance(known, name)
-  const [near] = [...type.fields.keys()].sort((a, b) => apart(a) - apart(b))
-  const hint = near === undefined || apart(near) > 2 ? '; remove it' : `; did you mean '${near}'?`
+  const distanceTo = (known: string) => distance(known, name)
+  const [near] = [...type.fields.keys()].sort((a, b) => distanceTo(a) - distanceTo(b))
+  const hint = near === undefined || distanceTo(near) > 2 ? '; remove it' : `; did you mean '${near}'?`
   return `${type.name} has no field '${name.slice(0, 60)}'${hint}`
 }
 
-/** Edits between two names, counted up to 3. */
+/** Returns the edit distance between two names, or 3 if their lengths alone show that it is more than 2. */
 function distance(a: string, b: string): number {
-  if (Math.abs(a.length - b.length) > 2) return 3
-  let row = Array.from({ length: b.length + 1 }, (_, j) => j)
-  for (let i = 1; i <= a.length; i++) {
-    const next = [i]
-    for (let j = 1; j <= b.length; j++) next[j] = Math.min(row[j] + 1, next[j - 1] + 1, row[j - 1] + Number(a[i - 1] !== b[j - 1]))
-    row = next
-  }
-  return row[b.length]
+  return Math.abs(a.length - b.length) > 2 ? 3 : editDistance(a, b)
 }

@@ -1,30 +1,30 @@
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 import { positionIn, type Source } from './message.ts'
 
-/** Longest text, characters: a net of a thousand layers has some 300,000. */
+/** The maximum length of a text, in characters. A net with 1,000 layers has about 300,000. */
 export const MAX_TEXT = 16 * 1024 * 1024
 
 export interface Token {
   kind: 'name' | 'number' | 'string' | 'symbol' | 'end'
-  /** The content of a string, the text of anything else. */
+  /** The unescaped contents of a string token, or the source text of any other token. */
   text: string
   offset: number
 }
 
-/** So many at a time: each takes a place on the regular expression's stack. */
+/** Matches at most 1,000 items at a time, because each one takes space on the regular expression engine's stack. */
 const SPACE = /(?:[\s\0]|#[^\n]*){1,1000}/y
 const NAME = /[A-Za-z_][A-Za-z0-9_]*/y
 const NUMBER = /[0-9.][0-9A-Za-z_.]*(?:(?<=[eE])[+-][0-9]+[fF]?)?/y
 const ESCAPES: Record<string, string> = { a: '\x07', b: '\b', f: '\f', n: '\n', r: '\r', t: '\t', v: '\v' }
 
-/** Cuts protobuf's text format into tokens, one ahead. */
+/** A tokenizer for protobuf text format, with one token of lookahead. */
 export class Tokens {
   readonly #source: Source & { text: string }
   #at = 0
   next: Token
 
   constructor(text: string, file: string) {
-    if (text.length > MAX_TEXT) throw new TooLargeError(`${file} has ${text.length} characters; at most ${MAX_TEXT} are read`)
+    if (text.length > MAX_TEXT) throw new TooLargeError(`${file} has ${text.length} characters; at most ${MAX_TEXT} are supported`)
     this.#source = { file, text }
     this.next = this.#read()
   }
@@ -39,14 +39,14 @@ export class Tokens {
     return token
   }
 
-  /** Takes the next token when it is this symbol. */
+  /** Consumes the next token if it is this symbol, and returns whether it did. */
   accept(symbol: string): boolean {
     if (this.next.kind !== 'symbol' || this.next.text !== symbol) return false
     this.take()
     return true
   }
 
-  /** @throws MalformedError naming file, line and column of `offset` */
+  /** @throws MalformedError with the file name, line and column of `offset` */
   fail(why: string, offset = this.next.offset): never {
     throw new MalformedError(`${positionIn(this.#source, offset)}: ${why}`)
   }
@@ -95,12 +95,12 @@ export class Tokens {
     if (pair !== '') return String.fromCharCode(Number.parseInt(pair.slice(1), 16))
     const c = text[this.#at++]
     if (c !== undefined && '\\\'"?'.includes(c)) return c
-    return ESCAPES[c] ?? this.fail('the string holds an escape that is not known', start)
+    return ESCAPES[c] ?? this.fail('the string contains an unknown escape sequence', start)
   }
 }
 
-/** How messages show a token. */
-export function shown({ kind, text }: Token): string {
+/** Formats a token for an error message. */
+export function describeToken({ kind, text }: Token): string {
   if (kind === 'end') return 'the end of the file'
   return `'${text.replace(/\p{C}/gu, '\ufffd').slice(0, 40)}'`
 }

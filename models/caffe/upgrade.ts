@@ -2,7 +2,7 @@ import { Message, message, type Scalar } from './message.ts'
 import { messageType } from './schema.ts'
 import { oldestFormat } from './text.ts'
 
-/** Layer types of V1 nets, by their present names. */
+/** Maps the layer types of V1 nets to their current names. */
 const types: Record<string, string> = {
   ABSVAL: 'AbsVal',
   ACCURACY: 'Accuracy',
@@ -45,9 +45,9 @@ const types: Record<string, string> = {
   WINDOW_DATA: 'WindowData'
 }
 
-const elsewhere = new Set(['layer', 'type', 'param', 'blob_share_mode', 'blobs_lr', 'weight_decay'])
+const convertedSeparately = new Set(['layer', 'type', 'param', 'blob_share_mode', 'blobs_lr', 'weight_decay'])
 
-/** Fields of data layers that moved to `transform_param`, and what held them. */
+/** The fields of data layers that have moved to `transform_param`, and the messages that used to contain them. */
 const moved = ['scale', 'mean_file', 'crop_size', 'mirror']
 const holders = new Map([
   ['Data', 'data_param'],
@@ -56,10 +56,10 @@ const holders = new Map([
 ])
 
 /**
- * The net as today's Caffe writes it: V1 `layers` become `layer`, `input` fields become Input layers, and what data layers said of
- * transformations moves to `transform_param`.
+ * Upgrades a net to the current Caffe format. V1 `layers` become `layer`, `input` fields become Input layers, and the transformation
+ * settings of data layers move to `transform_param`.
  *
- * @throws MalformedError naming the place, for V0 layers and for nets that mix both kinds
+ * @throws MalformedError with the position, for a V0 layer or for a net that mixes `layer` and `layers`
  */
 export function upgradeNet(net: Message): Message {
   const upgraded = net.copy()
@@ -73,9 +73,9 @@ export function upgradeNet(net: Message): Message {
 function upgradeLayer(old: Message): Message {
   if (old.has('layer')) old.fail(oldestFormat(old.message('layer')))
   const layer = new Message(messageType('LayerParameter'), old.source, old.offset)
-  for (const [name, values] of old.values) if (!elsewhere.has(name)) layer.values.set(name, values)
+  for (const [name, values] of old.values) if (!convertedSeparately.has(name)) layer.values.set(name, values)
   const type = types[old.string('type')]
-  if (type === undefined) old.fail(`layer '${old.string('name')}' has no type that is known today`)
+  if (type === undefined) old.fail(`layer '${old.string('name')}' has no valid type`)
   layer.set('type', type)
   const lists = { name: old.strings('param'), share_mode: old.strings('blob_share_mode'), lr_mult: old.numbers('blobs_lr') }
   const all: Record<string, readonly Scalar[]> = { ...lists, decay_mult: old.numbers('weight_decay') }
@@ -88,13 +88,13 @@ function upgradeLayer(old: Message): Message {
   return params.length > 0 ? layer.set('param', params) : layer
 }
 
-/** Input layers for the fields `input`, `input_shape` and `input_dim` of a net. */
+/** Creates Input layers for a net's `input`, `input_shape` and `input_dim` fields. */
 function inputs(net: Message): Message[] {
   const names = net.strings('input')
   const shapes = net.messages('input_shape').map(s => s.numbers('dim'))
   const dims = net.numbers('input_dim')
-  if (shapes.length > 0 && dims.length > 0) net.fail(`a net has either 'input_shape' or 'input_dim'`)
-  if (dims.length > 0 && dims.length !== 4 * names.length) net.fail(`'input_dim' takes four numbers an input, not ${dims.length}`)
+  if (shapes.length > 0 && dims.length > 0) net.fail("a net cannot have both 'input_shape' and 'input_dim'")
+  if (dims.length > 0 && dims.length !== 4 * names.length) net.fail(`'input_dim' takes four numbers per input, not ${dims.length}`)
   if (shapes.length > 0 && shapes.length !== names.length) net.fail(`${names.length} inputs have ${shapes.length} 'input_shape's`)
   return names.map((name, i) => {
     const layer = new Message(messageType('LayerParameter'), net.source, net.offset)
@@ -106,7 +106,7 @@ function inputs(net: Message): Message[] {
 }
 
 function upgradeTransform(layer: Message): Message {
-  // Of CaffeOnSpark's layer each top has a transformation of its own; the first is the data.
+  // In CaffeOnSpark's data layer, each top has its own transformation. The first top is the data.
   const [top] = layer.string('type') === 'CoSData' ? layer.message('cos_data_param').messages('top') : []
   if (top?.has('transform_param')) return layer.copy().set('transform_param', top.message('transform_param'))
   const holder = holders.get(layer.string('type'))

@@ -5,21 +5,21 @@ import type { ConvertedNet } from './convert.ts'
 import { type Message, message } from './message.ts'
 import { decodeMessage, encodeMessage } from './wire.ts'
 
-/** A tensor of a layer, or of a solver's history. */
+/** A tensor of a layer or of a solver's history. */
 export interface CaffeBlob {
   shape: number[]
   data: Float32Array
 }
 
-/** A `.solverstate`. */
+/** The contents of a `.solverstate` file. */
 export interface SolverState {
-  /** Iterations done. */
+  /** The number of completed iterations. */
   iter: number
-  /** The file of the weights that belong to it. */
+  /** The file that contains the matching weights. */
   learnedNet: string
-  /** Rate steps passed, of policy multistep. */
+  /** The number of learning rate steps that the `multistep` policy has passed. */
   currentStep: number
-  /** Of SGD the momentum of each parameter; of others several rounds of all parameters. */
+  /** For SGD, the momentum of each parameter. Other solvers may store several such lists, one after another. */
   history: CaffeBlob[]
 }
 
@@ -42,7 +42,7 @@ function blobOf(blob: Message, file: string, what: string): CaffeBlob {
   const data = blob.has('double_data') ? Float32Array.from(blob.numbers('double_data')) : blob.floats('data')
   const count = sizeOf(shape ?? [data.length])
   if (count !== data.length) {
-    throw new MalformedError(`${file}: ${what} has the shape [${(shape ?? []).join(', ')}] and ${data.length} values`)
+    throw new MalformedError(`${file}: ${what} has the shape [${(shape ?? []).join(', ')}], but ${data.length} values`)
   }
   return { shape: shape ?? [data.length], data }
 }
@@ -52,10 +52,10 @@ function encodeBlob({ shape, data }: CaffeBlob): Message {
 }
 
 /**
- * The blobs of a `.caffemodel`, by layer. Values are views into `bytes` where they lie aligned.
+ * Reads the blobs of a `.caffemodel`, keyed by layer name. The values are views into `bytes` if they are aligned.
  *
- * @param file - what errors call the bytes
- * @throws MalformedError, InvalidParametersError naming the file
+ * @param file - the name of the file in error messages
+ * @throws MalformedError or InvalidParametersError, with the file name
  */
 export function readWeights(bytes: Uint8Array, file: string): Map<string, CaffeBlob[]> {
   const net = decode(bytes, 'TrainedNet', file)
@@ -73,9 +73,9 @@ export function readWeights(bytes: Uint8Array, file: string): Map<string, CaffeB
 }
 
 /**
- * A `.caffemodel`: the layers of a net with their blobs, in parts that are to be written one behind the other.
+ * Encodes a `.caffemodel` with the layers of a net and their blobs, and returns the chunks of the file in order.
  *
- * @param value - the tensor of a parameter or state
+ * @param value - returns the tensor of a parameter or state
  */
 export function writeWeights(name: string, net: ConvertedNet, value: (name: string) => CaffeBlob): Uint8Array[] {
   const layers = net.layers.map(layer => {
@@ -90,16 +90,19 @@ export function writeWeights(name: string, net: ConvertedNet, value: (name: stri
   return encodeMessage(message('NetParameter').set('name', name).set('layer', layers))
 }
 
-/** Names of what Caffe calls a net's learnable parameters, in its order: each once, running statistics among them. */
+/**
+ * Returns the names of what Caffe calls a net's learnable parameters, in Caffe's order, without duplicates. They include running
+ * statistics.
+ */
 export function learnable(net: ConvertedNet): string[] {
   return [...new Set([...net.blobs.values()].flat())]
 }
 
 /**
- * Gives the parameters and states of a net the values of layers of the same name; other layers keep their fillers.
+ * Loads weights into the net's parameters and states, matching layers by name. Other layers keep their fillers.
  *
- * @param graphs - the graphs of the net that are to have them
- * @throws InvalidParametersError when a layer's blobs have other shapes, or no layer is the file's
+ * @param graphs - the graphs of the net that receive the weights
+ * @throws InvalidParametersError if a layer's blobs have different shapes, or if no layer in the file matches
  */
 export function useWeights(net: ConvertedNet, graphs: Graph[], weights: ReadonlyMap<string, CaffeBlob[]>, file: string): void {
   let used = 0
@@ -107,7 +110,7 @@ export function useWeights(net: ConvertedNet, graphs: Graph[], weights: Readonly
     const blobs = weights.get(layer)
     if (blobs === undefined) continue
     if (blobs.length !== names.length) {
-      throw new InvalidParametersError(`${file}: layer '${layer}' has ${blobs.length} blobs there and ${names.length} in the net`)
+      throw new InvalidParametersError(`${file}: layer '${layer}' has ${blobs.length} blobs in the file, but ${names.length} in the net`)
     }
     used++
     names.forEach((name, i) => {
@@ -118,7 +121,8 @@ export function useWeights(net: ConvertedNet, graphs: Graph[], weights: Readonly
         if (tensor === undefined) continue
         if (!sameShape(shape, tensor.shape)) {
           throw new InvalidParametersError(
-            `${file}: blob ${i} of layer '${layer}' is [${shape.join(', ')}] and the net's [${tensor.shape.join(', ')}]; rename the layer to train it anew`
+            `${file}: blob ${i} of layer '${layer}' is [${shape.join(', ')}], but the net needs [${tensor.shape.join(', ')}]; ` +
+              'rename the layer to train it from scratch'
           )
         }
         tensors.set(name, { ...tensor, filler: { type: 'given', values: data } })
@@ -129,23 +133,31 @@ export function useWeights(net: ConvertedNet, graphs: Graph[], weights: Readonly
     throw new InvalidParametersError(`${file}: none of its layers is in the net (it has ${[...weights.keys()].slice(0, 5).join(', ')}, …)`)
 }
 
-/** Equal but for leading ones, which the older four-dimensional shapes have. */
+/** Compares shapes, ignoring the leading ones that legacy four-dimensional shapes have. */
 function sameShape(a: number[], b: number[]): boolean {
   const trimmed = (shape: number[]) => shape.slice(shape.findIndex(d => d !== 1) < 0 ? shape.length : shape.findIndex(d => d !== 1)).join()
   return trimmed(a) === trimmed(b)
 }
 
-/** The mean of all samples in bytes, an element each: a `.binaryproto`. @throws MalformedError, InvalidParametersError naming the file */
+/**
+ * Reads a `.binaryproto` file with the per-element mean of all samples, on the byte scale.
+ *
+ * @throws MalformedError or InvalidParametersError, with the file name
+ */
 export function readMean(bytes: Uint8Array, file: string): Float32Array {
   const { data } = blobOf(decode(bytes, 'BlobProto', file), file, 'the mean')
-  if (data.length === 0 || !data.every(Number.isFinite)) throw new MalformedError(`${file} holds no mean; is it a .binaryproto of Caffe's?`)
+  if (data.length === 0 || !data.every(Number.isFinite)) throw new MalformedError(`${file} holds no mean; is it a Caffe .binaryproto?`)
   return data
 }
 
-/** @throws MalformedError, InvalidParametersError naming the file */
+/**
+ * Reads a `.solverstate` file.
+ *
+ * @throws MalformedError or InvalidParametersError, with the file name
+ */
 export function readSolverState(bytes: Uint8Array, file: string): SolverState {
   const state = decode(bytes, 'SolverState', file)
-  if (!state.has('iter') || state.number('iter') < 0) throw new MalformedError(`${file} names no iteration; is it a .solverstate?`)
+  if (!state.has('iter') || state.number('iter') < 0) throw new MalformedError(`${file} has no iteration count; is it a .solverstate?`)
   return {
     iter: state.number('iter'),
     learnedNet: state.string('learned_net'),
@@ -154,7 +166,7 @@ export function readSolverState(bytes: Uint8Array, file: string): SolverState {
   }
 }
 
-/** A `.solverstate`, in parts that are to be written one behind the other. */
+/** Encodes a `.solverstate` file, and returns its chunks in order. */
 export function writeSolverState({ iter, learnedNet, currentStep, history }: SolverState): Uint8Array[] {
   const state = message('SolverState').set('iter', iter).set('learned_net', learnedNet).set('current_step', currentStep)
   return encodeMessage(state.set('history', history.map(encodeBlob)))

@@ -2,12 +2,12 @@ import { MalformedError } from '../../common/index.ts'
 import { Message, type Scalar } from './message.ts'
 import { type Field, type MessageType, messageType } from './schema.ts'
 
-/*
- * Protobuf's binary encoding of the schema's messages, for weights and snapshots. Nothing is allocated for a length before as many bytes
- * are known to be there; fields that the schema does not have are skipped, as protobuf prescribes.
+/**
+ * The protobuf binary encoding of the schema's messages, used for weights and snapshots. A length is checked against the remaining bytes
+ * before any memory is allocated. Unknown fields are skipped, as protobuf requires.
  */
 
-/** Messages within messages. */
+/** The maximum nesting depth of messages. */
 const MAX_DEPTH = 32
 
 const VARINT = 0
@@ -16,10 +16,10 @@ const LENGTH = 2
 const FIXED32 = 5
 
 /**
- * Reads a message from its binary encoding. Floats are views into `bytes` where they lie aligned, copies where not.
+ * Decodes a binary message. Floats are views into `bytes` if they are aligned, and copies otherwise.
  *
- * @param file - what errors call the bytes
- * @throws MalformedError naming the file and the offset of the byte where it stops making sense
+ * @param file - the name of the file in error messages
+ * @throws MalformedError with the file name and the offset of the invalid byte
  */
 export function decodeMessage(bytes: Uint8Array, type: string, file: string): Message {
   const reader = new Reader(bytes, file)
@@ -42,12 +42,12 @@ class Reader {
     throw new MalformedError(`${this.file}: ${why} at byte ${this.at}`)
   }
 
-  /** A number of up to 64 bits; beyond 2⁵³ only its magnitude is kept. */
+  /** Reads a varint of up to 64 bits. Values above 2⁵³ lose precision. */
   varint(end: number): number {
     let low = 0
     let high = 0
     for (let i = 0; i < 10; i++) {
-      if (this.at >= end) return this.fail('a number is cut off')
+      if (this.at >= end) return this.fail('a number is truncated')
       const byte = this.bytes[this.at++]
       const part = byte & 0x7f
       if (i < 4) low += part * 2 ** (7 * i)
@@ -60,9 +60,9 @@ class Reader {
     return this.fail('a number is longer than ten bytes')
   }
 
-  /** Moves over `length` bytes. @returns where they begin */
+  /** Skips `length` bytes, and returns the offset at which they start. */
   take(length: number, end: number): number {
-    if (!(length >= 0 && length <= end - this.at)) this.fail(`${length} bytes are announced and ${end - this.at} are left`)
+    if (!(length >= 0 && length <= end - this.at)) this.fail(`${length} bytes are declared, but only ${end - this.at} are left`)
     const start = this.at
     this.at += length
     return start
@@ -70,7 +70,7 @@ class Reader {
 }
 
 function readMessage(r: Reader, type: MessageType, end: number, depth: number): Message {
-  if (depth > MAX_DEPTH) r.fail(`messages may be nested ${MAX_DEPTH} deep`)
+  if (depth > MAX_DEPTH) r.fail(`messages may be nested at most ${MAX_DEPTH} deep`)
   const message = new Message(type, { file: r.file })
   const floats = new Map<Field, Floats>()
   while (r.at < end) {
@@ -89,28 +89,28 @@ function readMessage(r: Reader, type: MessageType, end: number, depth: number): 
   return message
 }
 
-/** A field's floats, which may come in any number of pieces; a single one is not copied. */
+/** Collects the floats of a field, which may be encoded in any number of pieces. A single piece is not copied. */
 class Floats {
-  #room: Float32Array
+  #buffer: Float32Array
   #length: number
 
   constructor(first: Float32Array) {
-    this.#room = first
+    this.#buffer = first
     this.#length = first.length
   }
 
   get values(): Float32Array {
-    return this.#room.subarray(0, this.#length)
+    return this.#buffer.subarray(0, this.#length)
   }
 
   add(piece: Float32Array): void {
     const length = this.#length + piece.length
-    if (length > this.#room.length) {
-      const room = new Float32Array(2 * length)
-      room.set(this.values)
-      this.#room = room
+    if (length > this.#buffer.length) {
+      const grown = new Float32Array(2 * length)
+      grown.set(this.values)
+      this.#buffer = grown
     }
-    this.#room.set(piece, this.#length)
+    this.#buffer.set(piece, this.#length)
     this.#length = length
   }
 }
@@ -120,14 +120,14 @@ function skip(r: Reader, wire: number, end: number): void {
   else if (wire === FIXED64) r.take(8, end)
   else if (wire === FIXED32) r.take(4, end)
   else if (wire === LENGTH) r.take(r.varint(end), end)
-  else r.fail(`wire type ${wire} is not known`)
+  else r.fail(`wire type ${wire} is not supported`)
 }
 
 function readField(r: Reader, into: Message, field: Field, wire: number, end: number, depth: number): void {
   const { type } = field
   const message = typeof type === 'object' && type.kind === 'message'
   if (wire === LENGTH && !message && type !== 'string') {
-    if (!field.repeated) r.fail(`field ${into.type.name}.${field.name} is no list`)
+    if (!field.repeated) r.fail(`field ${into.type.name}.${field.name} is not a repeated field`)
     const length = r.varint(end)
     const start = r.take(length, end)
     r.at = start
@@ -146,12 +146,12 @@ function readField(r: Reader, into: Message, field: Field, wire: number, end: nu
 
 function add(into: Message, field: Field, value: Scalar | Message): void {
   const values = into.values.get(field.name)
-  // The last of several values counts where there may be one.
+  // If a field that is not repeated occurs several times, the last value wins.
   if (values === undefined || !field.repeated) into.values.set(field.name, [value] as Scalar[])
   else (values as Scalar[]).push(value as Scalar)
 }
 
-/** The floats of one occurrence of a repeated field: packed, or a single one. */
+/** Reads one occurrence of a repeated float field, which is either a packed array or a single value. */
 function readFloats(r: Reader, field: Field, wire: number, end: number, { name }: MessageType): Float32Array {
   if (wire !== LENGTH && wire !== FIXED32) r.fail(`field ${name}.${field.name} has wire type ${wire}`)
   const length = wire === LENGTH ? r.varint(end) : 4
@@ -180,9 +180,7 @@ function readScalar(r: Reader, field: Field, end: number): Scalar {
   return (type as { names: Map<number, string> }).names.get(value) ?? r.fail(`field ${field.name} has no value ${value}`)
 }
 
-/**
- * The binary encoding of a message, in parts that are to be written one behind the other: floats are not copied.
- */
+/** Encodes a message in binary format. It returns a list of chunks, so that floats need not be copied. */
 export function encodeMessage(message: Message): Uint8Array[] {
   const parts: Uint8Array[] = []
   const fields = [...message.type.fields.values()].filter(f => f.number > 0 && message.values.has(f.name))
@@ -200,7 +198,7 @@ export function encodeMessage(message: Message): Uint8Array[] {
   return parts
 }
 
-/** Length of parts together, bytes. */
+/** Returns the total length of the chunks in bytes. */
 export function totalLength(parts: readonly Uint8Array[]): number {
   return parts.reduce((sum, part) => sum + part.byteLength, 0)
 }

@@ -3,7 +3,7 @@ import type { Emitter } from '../graph/emitter.ts'
 import type { Attribute } from '../graph/types.ts'
 import type { Activation } from './fields.ts'
 
-/** Operators and attributes of the activations that are a single operator. */
+/** The operator and attributes of each activation that maps to a single ONNX operator. */
 export const operators: Record<Exclude<Activation, 'swish' | 'relu6'>, [op: string, attributes: Record<string, Attribute>]> = {
   identity: ['Identity', {}],
   relu: ['Relu', {}],
@@ -19,10 +19,10 @@ export const operators: Record<Exclude<Activation, 'swish' | 'relu6'>, [op: stri
   softmax: ['Softmax', { axis: 1 }]
 }
 
-/** Appends an activation. @param name - of the result */
+/** Appends an activation whose result is called `name`. */
 export function activate(e: Emitter, kind: Activation, x: string, name: string): string {
   if (kind === 'swish') return e.op('Mul', [x, e.op('Sigmoid', [x], {}, e.fresh(`${name}.Sigmoid`))], {}, name)
-  // Sandler 2018: min(max(x, 0), 6)
+  // ReLU6 is min(max(x, 0), 6) (Sandler 2018).
   if (kind === 'relu6') return e.op('Clip', [x, e.scalar(0), e.scalar(6)], {}, name)
   const [op, attributes] = operators[kind]
   return e.op(op, [x], attributes, name)

@@ -2,22 +2,22 @@ import { GradmeshError, InvalidParametersError, MalformedError } from '../../com
 import { Emitter } from '../graph/emitter.ts'
 import { createGraph, type Graph } from '../graph/types.ts'
 import { type Kind, LayerContext } from './context.ts'
+import { inputName, inputShape, speltOut } from './defaults.ts'
 import type { Activation } from './fields.ts'
 import { nearest } from './nearest.ts'
 import { kinds, type Layer, type Model } from './schema.ts'
-import { inputName, inputShape, speltOut } from './spelt.ts'
 
-/** What a model is built for, where its description leaves that open. */
+/** The properties of the data that a description may leave unspecified. */
 export interface ModelInput {
-  /** Of one sample, without the batch. */
+  /** The shape of one sample, without the batch dimension. */
   shape?: number[]
-  /** What layers of `classes` outputs have. */
+  /** The number of outputs of layers that specify `outputs: classes`. */
   classes?: number
 }
 
 const INPUT = 'data'
 
-/** Puts layers into a graph one by one. */
+/** Compiles layers into a graph, one at a time. */
 export class Compiler {
   readonly #e: Emitter
   readonly #values = new Map<string, string>()
@@ -25,11 +25,11 @@ export class Compiler {
   #last: string
   #count = 0
 
-  /** @throws InvalidParametersError when no shape is known */
+  /** @throws InvalidParametersError if the sample shape is missing or invalid */
   constructor(name: string, shape: number[] | undefined, options: { input?: string; classes?: number } = {}) {
     const { input = INPUT, classes } = options
     if (shape === undefined) {
-      throw new InvalidParametersError(`model '${name}' does not say what samples it takes; give it an input, or data to train on`)
+      throw new InvalidParametersError(`model '${name}' does not specify its input shape; add an input, or give it data to train on`)
     }
     if (shape.length === 0 || shape.some(d => !Number.isInteger(d) || d < 1)) {
       throw new InvalidParametersError(`a sample of shape [${shape.join(', ')}] has no elements; every dimension must be 1 or more`)
@@ -43,7 +43,7 @@ export class Compiler {
     this.#classes = classes
   }
 
-  /** The layer or input that the next layer reads unless it says otherwise. */
+  /** The layer or input that the next layer reads by default. */
   get last(): string {
     return this.#last
   }
@@ -56,12 +56,12 @@ export class Compiler {
     return this.#values.has(name)
   }
 
-  /** Shape of what a layer makes, the batch first. */
+  /** Returns the output shape of a layer, starting with the batch dimension. */
   shape(name = this.#last) {
     return this.#e.shape(this.value(name))
   }
 
-  /** @returns the layer's name */
+  /** Adds a layer and returns its name. */
   layer(layer: Layer): string {
     this.#count++
     const name = layer.name ?? `${layer.type}${this.#count}`
@@ -82,21 +82,21 @@ export class Compiler {
       this.#last = name
       return name
     } catch (error) {
-      // Shape inference names the operator; a reader of layers looks for the layer.
+      // Shape inference names the operator, but the author of a description needs the name of the layer.
       if (error instanceof MalformedError)
         throw new InvalidParametersError(`layer '${name}' does not fit its input: ${error.message}`, { cause: error })
       throw error
     }
   }
 
-  /** The graph with its outputs; the first is called `logits` unless it has another name. */
+  /** Declares the outputs and returns the graph. The first output is called `logits` by default. */
   finish(outputs: NonNullable<Model['outputs']> = [this.#last]): Graph {
     const { graph } = this.#e
     outputs.forEach((given, i) => {
       const { layer, name = i === 0 ? 'logits' : layer, lossWeight } = typeof given === 'string' ? { layer: given } : given
       const value = this.value(layer)
       if (lossWeight !== undefined && i === 0)
-        throw new InvalidParametersError('the first output counts in full; give the others their loss weights')
+        throw new InvalidParametersError('the first output always has a loss weight of 1; set loss weights only on the other outputs')
       this.#output(value, name)
       if (i > 0) graph.auxiliary.set(name, lossWeight ?? 1)
     })
@@ -106,11 +106,11 @@ export class Compiler {
   value(layer: string, reader?: string): string {
     const value = this.#values.get(layer)
     if (value !== undefined) return value
-    const by = reader === undefined ? 'the model gives the result of' : `layer '${reader}' reads`
-    throw new InvalidParametersError(`${by} '${layer}', and no layer before it is called that${nearest(layer, this.#values.keys())}`)
+    const by = reader === undefined ? 'the model outputs' : `layer '${reader}' reads`
+    throw new InvalidParametersError(`${by} '${layer}', but no earlier layer has that name${nearest(layer, this.#values.keys())}`)
   }
 
-  /** Makes `value` an output called `name`: by renaming what nobody else reads, else by a node of its own. */
+  /** Makes `value` an output called `name`. It renames the value if nothing else reads it, and otherwise adds an Identity node. */
   #output(value: string, name: string): void {
     const { graph } = this.#e
     if (value === name) {
@@ -133,16 +133,16 @@ export class Compiler {
 }
 
 /**
- * The graph that a description stands for.
+ * Builds the graph for a model description.
  *
- * @param input - what the description leaves open; a shape that contradicts it is refused
- * @throws InvalidParametersError naming the layer
+ * @param input - the values that the description leaves unspecified; a shape that contradicts the description is rejected
+ * @throws InvalidParametersError with the name of the layer
  */
 export function buildDescription(model: Model, input: ModelInput = {}, where?: (layer: number) => string): Graph {
   const shape = inputShape(model)
   if (shape !== undefined && input.shape !== undefined && shape.join() !== input.shape.join()) {
     throw new InvalidParametersError(
-      `model '${model.name ?? 'model'}' takes samples of shape [${shape.join(', ')}], and the data has [${input.shape.join(', ')}]`
+      `model '${model.name ?? 'model'}' takes samples of shape [${shape.join(', ')}], but the data has [${input.shape.join(', ')}]`
     )
   }
   const compiler = new Compiler(model.name ?? 'model', shape ?? input.shape, {

@@ -1,13 +1,13 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Dim, Graph } from '../graph/types.ts'
 import { Compiler } from './build.ts'
+import { withDefaults } from './defaults.ts'
 import type { Description } from './document.ts'
 import type { Activation } from './fields.ts'
 import type { Layer, LayerOf, LayerType, Model } from './schema.ts'
-import { withDefaults } from './spelt.ts'
 import type { Training } from './training.ts'
 
-/** What may be said of a layer of type `T` besides its type and name. */
+/** The options of a layer of type `T`, other than its type and name. */
 export type OptionsOf<T extends LayerType> = Omit<LayerOf<T>, 'type' | 'name'>
 
 export type ConvolutionOptions = OptionsOf<'convolution'>
@@ -17,18 +17,20 @@ export type PoolOptions = OptionsOf<'maxPool'>
 type Updater = NonNullable<Training['updater']>
 type Schedule = NonNullable<Training['schedule']>
 
-/** What may be said of an updater besides its type, and of a schedule besides its policy. */
+/** The options of an updater (optimizer) other than its type, and of a schedule other than its policy. */
 export type UpdaterOptions<T extends Updater['type']> = Omit<Extract<Updater, { type: T }>, 'type'>
 export type ScheduleOptions<P extends Schedule['policy']> = Omit<Extract<Schedule, { policy: P }>, 'policy'>
 
 export interface LayersOptions {
-  /** What layers of `'classes'` outputs have in the graph; the description leaves it to the data. Without it such layers are refused. */
+  /**
+   * The size of layers with `outputs: 'classes'` in the graph. The description keeps the placeholder. Without it, such layers are rejected.
+   */
   classes?: number
 }
 
 /**
- * Builds a model layer after layer: the same layers, with the same options, that YAML and JSON describe. Each reads what the one before it
- * made, or what its `inputs` name; `from` goes back to an earlier one. How it is trained is said likewise, anywhere among them.
+ * Builds a model one layer at a time, with the same layers and options as a YAML or JSON description. Each layer reads the output of the
+ * previous one, unless it has `inputs` or follows a call to `from`. Training settings can be added at any point in the chain.
  *
  * @example
  * const graph = layers('net', [1, 28, 28]).convolution('conv1', { outputs: 8, kernel: 5 }).maxPool('pool1', { kernel: 2 })
@@ -44,7 +46,7 @@ export class LayerBuilder {
   #training: Training | undefined
   #current: string
 
-  /** @param shape - of one sample */
+  /** @param shape - the shape of one sample */
   constructor(name: string, shape: number[], options: LayersOptions = {}) {
     this.#compiler = new Compiler(name, shape, options)
     this.#name = name
@@ -52,24 +54,24 @@ export class LayerBuilder {
     this.#current = this.#compiler.last
   }
 
-  /** Shape of what the last layer makes, the batch first. */
+  /** The output shape of the last layer, starting with the batch dimension. */
   get shape(): Dim[] {
     return this.#compiler.shape(this.#current)
   }
 
-  /** Name of the last layer. */
+  /** The name of the last layer. */
   get last(): string {
     return this.#current
   }
 
-  /** The next layer reads `layer`. */
+  /** Makes the next layer read the output of `layer`. */
   from(layer: string): this {
     this.#compiler.value(layer)
     this.#current = layer
     return this
   }
 
-  /** A layer of any type. */
+  /** Adds a layer of any type. */
   layer<T extends LayerType>(type: T, name: string, options: OptionsOf<T>): this {
     const inputs = options.inputs ?? (this.#current === this.#compiler.last ? undefined : this.#current)
     const layer = { type, name, ...(inputs === undefined ? {} : { inputs }), ...options } as unknown as Layer
@@ -130,20 +132,25 @@ export class LayerBuilder {
     return this.activation(name, 'relu')
   }
 
-  /** What layers are taken to say that say nothing else. @throws InvalidParametersError after the first layer */
+  /**
+   * Sets the default options for all layers.
+   *
+   * @throws InvalidParametersError if a layer has already been added
+   */
   defaults(defaults: NonNullable<Model['defaults']>): this {
-    if (this.#layers.length > 0) throw new InvalidParametersError(`model '${this.#name}' has layers already; say its defaults before them`)
+    if (this.#layers.length > 0)
+      throw new InvalidParametersError(`model '${this.#name}' already has layers; set its defaults before adding any`)
     this.#defaults = { ...this.#defaults, ...defaults }
     return this
   }
 
-  /** Of every random choice: first values, order of samples, dropout. */
+  /** Sets the seed for all randomness: initial weights, sample order and dropout. */
   seed(seed: number): this {
     this.#seed = seed
     return this
   }
 
-  /** How it is trained: what is said once more takes the place of what was said before. */
+  /** Sets training options. A later value replaces an earlier one. */
   training(training: Training): this {
     this.#training = { ...this.#training, ...training }
     return this
@@ -153,7 +160,7 @@ export class LayerBuilder {
     return this.training({ updater: { type, ...options } as unknown as Updater })
   }
 
-  /** An updater for some parameters, by name with * and ?; the first that matches counts. */
+  /** Sets the updater for the parameters that match a glob pattern (`*`, `?`). The first matching pattern applies. */
   updaterOf<T extends Updater['type']>(parameters: string, type: T, options?: UpdaterOptions<T>): this {
     const updater = { type, ...options } as unknown as Updater
     return this.training({ updaters: [...(this.#training?.updaters ?? []), { parameters, updater }] })
@@ -163,24 +170,24 @@ export class LayerBuilder {
     return this.training({ schedule: { policy, ...options } as unknown as Schedule })
   }
 
-  /** λ of λ|w|₁. */
+  /** Sets λ for the L1 penalty λ|w|₁. */
   l1(lambda: number): this {
     return this.training({ l1: lambda })
   }
 
-  /** λ of ½λ‖w‖². */
+  /** Sets λ for the L2 penalty ½λ‖w‖². */
   l2(lambda: number): this {
     return this.training({ l2: lambda })
   }
 
-  /** The model so far. @see Model */
+  /** Returns the description of the layers added so far. @see Model */
   describe(outputs?: Model['outputs']): Model {
     if (this.#layers.length === 0) throw new InvalidParametersError(`model '${this.#name}' has no layers`)
     const head = { name: this.#name, input: this.#input, ...(this.#defaults === undefined ? {} : { defaults: this.#defaults }) }
     return structuredClone({ ...head, layers: this.#layers, outputs: outputs ?? [this.#current] })
   }
 
-  /** The model and how it is trained: what a file of YAML or JSON holds. */
+  /** Returns the model together with its training settings, as a YAML or JSON file would contain them. */
   description(outputs?: Model['outputs']): Description {
     return {
       model: this.describe(outputs),
@@ -189,14 +196,18 @@ export class LayerBuilder {
     }
   }
 
-  /** @param output - what the result of the last layer is called; or the outputs, as a description names them */
+  /**
+   * Builds the graph.
+   *
+   * @param output - the name for the last layer's result, or a list of outputs as in a description
+   */
   build(output: string | NonNullable<Model['outputs']>): Graph {
     if (this.#layers.length === 0) throw new InvalidParametersError(`model '${this.#name}' has no layers`)
     return this.#compiler.finish(typeof output === 'string' ? [{ layer: this.#current, name: output }] : output)
   }
 }
 
-/** Starts a model. @see LayerBuilder */
+/** Starts building a model. @see LayerBuilder */
 export function layers(name: string, shape: number[], options: LayersOptions = {}): LayerBuilder {
   return new LayerBuilder(name, shape, options)
 }

@@ -7,16 +7,16 @@ import type { Attribute, Dim, Filler, Parameter } from '../graph/types.ts'
 import { activate } from './activate.ts'
 import type { Activation, ParameterOptions } from './fields.ts'
 
-/** What a layer's builder works with: the graph so far, the layer's name and what it reads. */
+/** The argument of a layer's build function: the graph so far, and the layer's name and inputs. */
 export class LayerContext {
   readonly e: Emitter
-  /** Of the layer: its result and its parameters are called after it. */
+  /** The name of the layer. Its result and its parameters are named after it. */
   readonly name: string
   readonly inputs: string[]
-  /** What the result goes through at the end. */
+  /** The activation that is applied to the result. */
   readonly #activation: Activation
-  readonly #rates: { lrMult?: number; decayMult?: number }
-  /** Of the data set that the model is built for; undefined where it is built for none. */
+  readonly #multipliers: { lrMult?: number; decayMult?: number }
+  /** The number of classes in the dataset, or undefined if the model is built without one. */
   readonly #classes: number | undefined
 
   constructor(init: {
@@ -31,17 +31,17 @@ export class LayerContext {
     this.name = init.name
     this.inputs = init.inputs
     this.#activation = init.activation ?? 'identity'
-    this.#rates = init.rates ?? {}
+    this.#multipliers = init.rates ?? {}
     this.#classes = init.classes
   }
 
-  /** The only input. */
+  /** The layer's only input. */
   get x(): string {
-    if (this.inputs.length !== 1) this.refuse(`reads one value, not ${this.inputs.length}`)
+    if (this.inputs.length !== 1) this.refuse(`takes one input, not ${this.inputs.length}`)
     return this.inputs[0]
   }
 
-  /** Shape of a sample of the only input, known in full. */
+  /** Returns the shape of one sample of `x`, which must be fully known. */
   sample(x = this.x): number[] {
     const shape = this.shape(x).slice(1)
     if (!isStatic(shape)) return this.refuse(`needs samples of a known shape, not [${shape.join(', ')}]`)
@@ -52,12 +52,12 @@ export class LayerContext {
     return this.e.shape(x)
   }
 
-  /** An operator on the way, under a name of its own. */
+  /** Emits an intermediate operator with a fresh name. */
   op(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
     return this.e.op(op, inputs, attributes, this.e.fresh(`${this.name}.${op}`))
   }
 
-  /** The layer's last operator: its activation follows, and the result has the layer's name. */
+  /** Emits the layer's last operator, followed by its activation. The result has the layer's name. */
   result(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
     if (this.#activation === 'identity') return this.e.op(op, inputs, attributes, this.name)
     const linear = this.e.op(op, inputs, attributes, this.e.fresh(`${this.name}.${op}`))
@@ -80,43 +80,43 @@ export class LayerContext {
     return this.e.constant(int64s(values, shape))
   }
 
-  /** A trained tensor called after the layer. */
+  /** Adds a trainable tensor that is named after the layer. */
   parameter(suffix: string, shape: number[], filler: Filler, options: ParameterOptions = {}): string {
-    return this.#place(this.e.graph.parameters, suffix, {
+    return this.#addTensor(this.e.graph.parameters, suffix, {
       shape,
-      lrMult: (options.lrMult ?? 1) * (this.#rates.lrMult ?? 1),
-      decayMult: (options.decayMult ?? 1) * (this.#rates.decayMult ?? 1),
+      lrMult: (options.lrMult ?? 1) * (this.#multipliers.lrMult ?? 1),
+      decayMult: (options.decayMult ?? 1) * (this.#multipliers.decayMult ?? 1),
       filler: options.filler ?? filler
     })
   }
 
-  /** A tensor that steps change without a gradient. */
+  /** Adds a state: a tensor that training updates without a gradient. */
   state(suffix: string, shape: number[], value: number): string {
-    return this.#place(this.e.graph.states, suffix, { shape, lrMult: 1, decayMult: 1, filler: { type: 'constant', value } })
+    return this.#addTensor(this.e.graph.states, suffix, { shape, lrMult: 1, decayMult: 1, filler: { type: 'constant', value } })
   }
 
-  /** Outputs that are given as a number, or as the number of classes of whatever data set the model is built for. */
+  /** Resolves an output size, which is either a number or the number of classes in the dataset. */
   outputs(given: number | 'classes'): number {
     if (given !== 'classes') return given
-    return this.#classes ?? this.refuse('has as many outputs as there are classes; say how many there are')
+    return this.#classes ?? this.refuse('has one output per class, but the number of classes is unknown; specify it')
   }
 
-  /** @throws InvalidParametersError naming the layer */
+  /** @throws InvalidParametersError with the name of the layer */
   refuse(why: string): never {
     throw new InvalidParametersError(`layer '${this.name}' ${why}`)
   }
 
-  #place(where: Map<string, Parameter>, suffix: string, rest: Omit<Parameter, 'name'>): string {
+  #addTensor(where: Map<string, Parameter>, suffix: string, rest: Omit<Parameter, 'name'>): string {
     const name = `${this.name}.${suffix}`
     const { graph } = this.e
-    if (graph.types.has(name)) return this.refuse(`would have a parameter called '${name}', which is there already; rename it`)
+    if (graph.types.has(name)) return this.refuse(`would have a parameter called '${name}', which already exists; rename it`)
     where.set(name, { name, ...rest })
     graph.types.set(name, { type: 'float32', shape: rest.shape })
     return name
   }
 }
 
-/** One kind of layer: what may be said of it, and the operators that it stands for. */
+/** One type of layer: the schema of its options, and a function that emits its operators. */
 export interface Kind<S extends z.ZodObject = z.ZodObject> {
   schema: S
   /** @returns the name of the layer's result */

@@ -1,41 +1,43 @@
 import { z } from 'zod'
-import { InvalidParametersError } from '../../common/index.ts'
+import { inputName } from './defaults.ts'
 import { name } from './fields.ts'
 import { type Layer, layer, type Model, model } from './schema.ts'
-import { inputName } from './spelt.ts'
 import { type Training, training } from './training.ts'
 
-/** A whole file: a model, and how it is trained. */
+/** The schema of a whole file: a model and its training settings. */
 export const document = z.strictObject({
   ...model.shape,
   layers: z.array(layer).min(1).max(10_000).optional(),
-  /** Layers by name in any order, each with its inputs; in place of `layers`. */
+  /** An alternative to `layers`: a map of layers by name, in any order, each with its inputs. */
   graph: z.record(name, layer).optional(),
-  /** Of every random choice: first values, order of samples, dropout. */
+  /** The seed for all randomness: initial weights, sample order and dropout. */
   seed: z.number().int().min(0).max(Number.MAX_SAFE_INTEGER).optional(),
   training: training.optional()
 })
 
 export type Document = z.output<typeof document>
 
-/** A model and how it is trained, as one file says it. */
+/** A model and its training settings, as described in one file. */
 export interface Description {
   model: Model
   seed?: number
   training?: Training
 }
 
-/** Where each layer of the model stands in the document. */
+/** The path of a layer within the document. */
 export type LayerPath = (string | number)[]
 
 /**
- * The description that a document holds, layers in an order in which each comes after what it reads.
+ * Converts a document into a description whose layers are in topological order.
  *
- * @param fail - refuses, naming the place of a path
+ * @param fail - throws an error that points to the given path
  */
-export function settle(given: Document, fail: (path: LayerPath, why: string) => never): { description: Description; paths: LayerPath[] } {
+export function toDescription(
+  given: Document,
+  fail: (path: LayerPath, why: string) => never
+): { description: Description; paths: LayerPath[] } {
   const { layers, graph, seed, training, ...rest } = given
-  if ((layers === undefined) === (graph === undefined)) return fail([], 'a model has either layers or a graph: give one of the two')
+  if ((layers === undefined) === (graph === undefined)) return fail([], "a model needs exactly one of 'layers' and 'graph'")
   const { list, paths } =
     layers === undefined ? ordered(graph!, inputName(rest), fail) : { list: layers, paths: layers.map((_, i) => ['layers', i]) }
   const description: Description = { model: { ...rest, layers: list } }
@@ -44,7 +46,7 @@ export function settle(given: Document, fail: (path: LayerPath, why: string) => 
   return { description, paths }
 }
 
-/** Depth first from the layers as written; a layer without inputs reads the model's input. */
+/** Sorts the layers depth first, starting in the order in which they are written. A layer without inputs reads the model's input. */
 function ordered(
   graph: Record<string, Layer>,
   input: string,
@@ -56,7 +58,7 @@ function ordered(
   const inputsOf = (layer: Layer) =>
     layer.inputs === undefined ? [input] : typeof layer.inputs === 'string' ? [layer.inputs] : layer.inputs
   for (const root of Object.keys(graph)) {
-    // A stack of its own: a chain of thousands of layers must not exhaust the machine's.
+    // Use an explicit stack, so that a chain of thousands of layers cannot overflow the call stack.
     const stack = [root]
     while (stack.length > 0) {
       const name = stack[stack.length - 1]
@@ -65,7 +67,7 @@ function ordered(
         stack.pop()
         continue
       }
-      if (layer.name !== undefined) fail(['graph', name, 'name'], `a layer of a graph has its key as name; leave 'name' out`)
+      if (layer.name !== undefined) fail(['graph', name, 'name'], "a layer in a graph is named by its key; remove 'name'")
       const missing = inputsOf(layer).filter(i => i !== input && Object.hasOwn(graph, i) && done.get(i) !== 'done')
       if (done.get(name) === 'begun' && missing.length > 0) fail(['graph', name], `layer '${name}' is in a cycle: it needs its own result`)
       if (missing.length > 0) {
@@ -82,9 +84,4 @@ function ordered(
     }
   }
   return { list, paths }
-}
-
-/** What a JavaScript object says, where no file has a position to show. @throws InvalidParametersError */
-export function refuseAt(path: LayerPath, why: string): never {
-  throw new InvalidParametersError(path.length === 0 ? why : `${path.join('.')}: ${why}`)
 }

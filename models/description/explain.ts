@@ -5,21 +5,21 @@ import { kinds } from './schema.ts'
 type Issue = z.core.$ZodIssue
 type Path = (string | number)[]
 
-/** One thing that is wrong, in words: where, at which key, and what to write instead. */
+/** A validation error in readable form: its location, and what to write instead. */
 export interface Explanation {
   path: Path
-  /** A key of what lies at `path`, when it is the key that is wrong. */
+  /** The key within the value at `path`, if the key itself is the problem. */
   key?: string
   message: string
 }
 
-/** What the schema found wrong first, said so that it can be mended. */
+/** Converts a schema issue into a message that tells the user how to fix it. */
 export function explain(schema: z.core.$ZodType, value: unknown, issue: Issue): Explanation {
   const path = issue.path as Path
   if (issue.code === 'invalid_union' && typeof issue.discriminator === 'string')
     return unknownKind(schema, value, path, issue.discriminator)
   if (issue.code === 'invalid_union' && issue.errors.length > 0) {
-    // Of the forms that a value may have, the one that it comes closest to.
+    // Report the error for the union member that the value matches most closely.
     const inner = issue.errors.map(e => e[0]).filter(i => i !== undefined)
     const given = at(value, path)
     const deepest = inner.find(i => i.path.length > 0) ?? inner.find(i => i.code !== 'invalid_type' && i.code !== 'invalid_value')
@@ -28,7 +28,7 @@ export function explain(schema: z.core.$ZodType, value: unknown, issue: Issue): 
     const expected = inner.flatMap(i =>
       i.code === 'invalid_type' ? [noun(i.expected)] : i.code === 'invalid_value' ? i.values.map(show) : []
     )
-    return mistaken(value, path, [...new Set(expected)].join(' or '))
+    return wrongType(value, path, [...new Set(expected)].join(' or '))
   }
   if (issue.code === 'unrecognized_keys') {
     const key = issue.keys[0]
@@ -44,22 +44,22 @@ export function explain(schema: z.core.$ZodType, value: unknown, issue: Issue): 
     const close = typeof given === 'string' ? nearest(given, choices) : ''
     return { path, message: `${label(path)} must be ${choices.join(', ')}, not ${show(given)}${close}` }
   }
-  if (issue.code === 'invalid_type') return mistaken(value, path, noun(issue.expected))
+  if (issue.code === 'invalid_type') return wrongType(value, path, noun(issue.expected))
   if (issue.code === 'too_small') return { path, message: `${label(path)} must be at least ${issue.minimum}${unit(issue.origin)}` }
   if (issue.code === 'too_big') return { path, message: `${label(path)} must be at most ${issue.maximum}${unit(issue.origin)}` }
   return { path, message: `${label(path)}: ${issue.message}` }
 }
 
-/** Something of the wrong sort, or nothing at all. */
-function mistaken(value: unknown, path: Path, expected: string): Explanation {
+/** Explains a value that is missing or has the wrong type. */
+function wrongType(value: unknown, path: Path, expected: string): Explanation {
   const given = at(value, path)
   const owner = path.slice(0, -1)
   if (given === undefined && path.length > 0)
-    return { path: owner, message: `${label(owner, value)} lacks '${String(path.at(-1))}', ${expected}` }
+    return { path: owner, message: `${label(owner, value)} is missing '${String(path.at(-1))}', ${expected}` }
   return { path, message: `${label(path)} must be ${expected}, not ${kindOf(given)}` }
 }
 
-/** A mapping whose kind, its `type` or `policy`, is none that is known; or none at all. A text stands for a mapping with that kind. */
+/** Explains a mapping whose `type` or `policy` is missing or unknown. A plain string is shorthand for a mapping of that kind. */
 function unknownKind(schema: z.core.$ZodType, value: unknown, path: Path, discriminator: string): Explanation {
   const owner = path.at(-1) === discriminator ? path.slice(0, -1) : path
   const holder = at(value, owner)
@@ -69,11 +69,11 @@ function unknownKind(schema: z.core.$ZodType, value: unknown, path: Path, discri
   if (typeof given !== 'string') {
     if (holder === null || typeof holder !== 'object' || Array.isArray(holder))
       return { path: owner, message: `${label(owner)} must be a mapping with a ${discriminator}, not ${kindOf(holder)}` }
-    return { path: owner, message: `${label(owner)} lacks its ${discriminator}${choices}` }
+    return { path: owner, message: `${label(owner)} is missing its ${discriminator}${choices}` }
   }
   const close = nearest(given, known)
   const place = typeof holder === 'string' ? owner : [...owner, discriminator]
-  return { path: place, message: `${label(place)}: nothing is called '${short(given)}' there${close === '' ? choices : close}` }
+  return { path: place, message: `${label(place)}: unknown ${discriminator} '${short(given)}'${close === '' ? choices : close}` }
 }
 
 function at(value: unknown, path: Path): unknown {
@@ -98,7 +98,7 @@ function definition(schema: z.core.$ZodType | undefined): Definition | undefined
   return schema?._zod.def as Definition | undefined
 }
 
-/** The schema of what lies at a path. */
+/** Returns the schema of the value at a path. */
 function schemaAt(schema: z.core.$ZodType, value: unknown, path: Path): z.core.$ZodType | undefined {
   let here: z.core.$ZodType | undefined = schema
   for (let i = 0; i < path.length && here !== undefined; i++) {
@@ -108,21 +108,21 @@ function schemaAt(schema: z.core.$ZodType, value: unknown, path: Path): z.core.$
   return here
 }
 
-/** Fields that the object at a path takes. */
+/** Returns the valid fields of the object at a path. */
 function keysAt(schema: z.core.$ZodType, value: unknown, path: Path): string[] {
   const found = schemaAt(schema, value, path)
   const def = found && definition(unwrap(found, at(value, path)))
   return Object.keys(def?.shape ?? {})
 }
 
-/** What the discriminator of the union at a path may be. */
+/** Returns the valid discriminator values of the union at a path. */
 function kindsAt(schema: z.core.$ZodType, value: unknown, path: Path, discriminator: string): string[] {
   let def = definition(schemaAt(schema, value, path))
   while (def !== undefined && def.options === undefined) def = definition(def.innerType ?? def.out)
   return (def?.options ?? []).flatMap(o => (definition(definition(o)?.shape?.[discriminator])?.values ?? []).map(String))
 }
 
-/** The object, array or record within what wraps it; of a union the member that the value is closest to. */
+/** Unwraps a schema to its object, array or record. For a union, it picks the member that the value matches most closely. */
 function unwrap(schema: z.core.$ZodType, value: unknown): z.core.$ZodType | undefined {
   const def = definition(schema)!
   const within = def.innerType ?? (def.type === 'pipe' ? def.out : undefined)
@@ -138,7 +138,7 @@ function unwrap(schema: z.core.$ZodType, value: unknown): z.core.$ZodType | unde
   return chosen && unwrap(chosen, value)
 }
 
-/** `layers[2].weight`; for a layer itself its type, too. */
+/** Formats a path, as in `layers[2].weight`. The path of a layer is followed by the layer's type. */
 function label(path: Path, value?: unknown): string {
   if (path.length === 0) return 'the description'
   const text = path.reduce<string>(
@@ -151,7 +151,7 @@ function label(path: Path, value?: unknown): string {
 
 function noun(expected: string): string {
   const nouns: Record<string, string> = {
-    string: 'a text',
+    string: 'a string',
     number: 'a number',
     int: 'a whole number',
     boolean: 'true or false',
@@ -177,7 +177,7 @@ function show(value: unknown): string {
   return typeof value === 'string' ? `'${short(value)}'` : value !== null && typeof value === 'object' ? kindOf(value) : String(value)
 }
 
-/** Fit for one line of a message. */
+/** Makes text safe for a one-line message by replacing control characters and truncating it. */
 function short(text: string): string {
   const clean = text.replace(/\p{C}/gu, '\ufffd')
   return clean.length > 80 ? `${clean.slice(0, 80)}…` : clean

@@ -1,24 +1,24 @@
-/** Fields that several kinds of layers share. */
+/** Schema fields that several layer types share. */
 import { z } from 'zod'
 import type { Filler } from '../graph/types.ts'
 
-/** Largest count of anything a description names: outputs, sizes of kernels, dimensions. */
+/** The upper limit for every count in a description, such as outputs, kernel sizes and dimensions. */
 const MAX_COUNT = 2 ** 24
 
 export const count = z.number().int().min(1).max(MAX_COUNT)
 export const natural = z.number().int().min(0).max(MAX_COUNT)
-/** One number for every spatial axis, or one an axis. */
+/** Either one number for all spatial axes, or one number per axis. */
 export const counts = z.union([count, z.array(count).min(1).max(3)])
 export const naturals = z.union([natural, z.array(natural).min(1).max(3)])
 export const factor = z.number().min(0).max(1e6)
 export const real = z.number().min(-1e30).max(1e30)
 
-/** Names of layers and values: they reach messages and files, one line each. */
+/** The name of a layer or value. Names appear in messages and files, so they must fit on one line. */
 export const name = z
   .string()
   .min(1)
   .max(200)
-  .regex(/^[^\p{C}]+$/u, 'must hold no control characters')
+  .regex(/^[^\p{C}]+$/u, 'must not contain control characters')
 
 export const activationNames = [
   'identity',
@@ -43,7 +43,7 @@ export const activation = z.enum(activationNames)
 
 const norm = z.enum(['fan_in', 'fan_out', 'average']).optional()
 
-/** First values of a parameter, in Caffe's terms. @see Filler */
+/** The initializer of a parameter, named after Caffe's fillers. @see Filler */
 const fillers = z.discriminatedUnion('type', [
   z.strictObject({ type: z.literal('constant'), value: real }),
   z.strictObject({ type: z.literal('uniform'), min: real, max: real }),
@@ -54,7 +54,7 @@ const fillers = z.discriminatedUnion('type', [
   z.strictObject({ type: z.literal('bilinear') })
 ])
 
-/** In full, or a kind's name alone, or a number that every element gets. */
+/** A filler may be written in full, as just its type, or as a number for a constant value. */
 export const filler = z.preprocess((given: unknown) => {
   if (typeof given === 'string') return { type: given }
   return typeof given === 'number' ? { type: 'constant', value: given } : given
@@ -62,7 +62,7 @@ export const filler = z.preprocess((given: unknown) => {
 
 export const parameter = z.strictObject({ filler: filler.optional(), lrMult: factor.optional(), decayMult: factor.optional() })
 
-/** First values and rates of one parameter. */
+/** The initializer of one parameter, and its multipliers for the learning rate and the weight decay. */
 export interface ParameterOptions {
   filler?: Exclude<Filler, { type: 'given' }>
   /** @default 1 */
@@ -71,20 +71,20 @@ export interface ParameterOptions {
   decayMult?: number
 }
 
-/** What every layer may say. */
+/** The options that every layer accepts. */
 export const common = {
   /** @default the type and the layer's number */
   name: name.optional(),
-  /** Layers that it reads, or the input's name. @default the layer before */
+  /** The names of the layers, or of the model input, that this layer reads. @default the previous layer */
   inputs: z.union([name, z.array(name).min(1).max(4096)]).optional()
 }
 
-/** What every layer with parameters may say: these multiply the parameters' own. */
+/** The options of every layer with parameters. These multipliers are applied on top of each parameter's own. */
 export const trained = {
   ...common,
   /** 0 freezes the layer. */
   lrMult: factor.optional(),
-  /** Of L1 and L2 alike. */
+  /** Applies to both the L1 and the L2 penalty. */
   decayMult: factor.optional()
 }
 

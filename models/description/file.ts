@@ -2,20 +2,20 @@ import { readFile, stat } from 'node:fs/promises'
 import { AbortedError, InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { type ParsedDescription, parseDescription } from './text.ts'
 
-/** Largest file of a description, bytes; the parser bounds it further. */
+/** The size limit for a description file, in bytes. The parser applies a lower limit to the text. */
 const MAX_FILE = 4 * 1024 * 1024
 
 /**
- * A model described in YAML or JSON, from its file.
+ * Reads a model description from a YAML or JSON file.
  *
- * @throws InvalidParametersError, MalformedError, TooLargeError naming file, line and column
+ * @throws InvalidParametersError, MalformedError or TooLargeError, with the file name, line and column
  */
 export async function openDescription(path: string, options: { signal?: AbortSignal } = {}): Promise<ParsedDescription & { text: string }> {
   let text: string
   try {
     const info = await stat(path)
-    if (!info.isFile()) throw new InvalidParametersError(`${path} is no file`)
-    if (info.size > MAX_FILE) throw new TooLargeError(`${path} has ${info.size} bytes; a model's description has at most ${MAX_FILE}`)
+    if (!info.isFile()) throw new InvalidParametersError(`${path} is not a file`)
+    if (info.size > MAX_FILE) throw new TooLargeError(`${path} has ${info.size} bytes; the limit for a model description is ${MAX_FILE}`)
     text = await readFile(path, { encoding: 'utf8', ...options })
   } catch (error) {
     if (options.signal?.aborted) throw new AbortedError(`reading ${path} was aborted`, { cause: error })

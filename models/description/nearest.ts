@@ -1,15 +1,16 @@
-/** `; did you mean '…'?` where one of the known names is close, by edits. @see Levenshtein 1966 */
+/** Returns `; did you mean '…'?` if a known name is within a small edit distance, and '' otherwise. @see Levenshtein 1966 */
 export function nearest(given: string, known: Iterable<string>): string {
   let best: string | undefined
-  let least = Math.max(2, Math.floor(given.length / 3)) + 1
+  let bestDistance = Math.max(2, Math.floor(given.length / 3)) + 1
   for (const name of known) {
-    const d = edits(given.slice(0, 64).toLowerCase(), name.slice(0, 64).toLowerCase())
-    if (d < least) [best, least] = [name, d]
+    const d = editDistance(given.slice(0, 64).toLowerCase(), name.slice(0, 64).toLowerCase())
+    if (d < bestDistance) [best, bestDistance] = [name, d]
   }
   return best === undefined ? '' : `; did you mean '${best}'?`
 }
 
-function edits(a: string, b: string): number {
+/** Returns the number of insertions, deletions and substitutions that turn one string into the other. */
+export function editDistance(a: string, b: string): number {
   let row = Array.from({ length: b.length + 1 }, (_, j) => j)
   for (let i = 1; i <= a.length; i++) {
     const next = [i]

@@ -1,15 +1,15 @@
 import { Document, isCollection, isMap, isScalar, visit } from 'yaml'
 import type { Description } from './document.ts'
 
-/** Widest line that is written. */
+/** The maximum line width of the YAML output. */
 const WIDTH = 120
 
-/** The description as YAML, which {@link parseDescription} reads back. */
+/** Formats a description as YAML that {@link parseDescription} can read. */
 export function printYaml(description: Description): string {
   const doc = new Document(plain(description), { aliasDuplicateObjects: false })
   visit(doc, {
     Collection(_, node, path) {
-      // A layer a line; what lies within a layer, and lists of numbers, stay on it.
+      // Write one layer per line, and keep the contents of a layer and lists of scalars inline.
       const inLayers = path.filter(isCollection).length >= 2
       const numbers = !isMap(node) && node.items.every(item => isScalar(item))
       if (inLayers || numbers) node.flow = true
@@ -18,7 +18,7 @@ export function printYaml(description: Description): string {
   return doc.toString({ lineWidth: WIDTH, flowCollectionPadding: false })
 }
 
-/** The description as JSON. */
+/** Formats a description as JSON. */
 export function printJson(description: Description): string {
   return `${JSON.stringify(plain(description), null, 2)}\n`
 }

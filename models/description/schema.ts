@@ -6,12 +6,12 @@ import { normalization } from './layers/normalization.ts'
 import { pooling } from './layers/pooling.ts'
 import { sequence } from './layers/sequence.ts'
 
-/** Every kind of layer, by the `type` that it has in a description. */
+/** All layer types, keyed by their `type` in a description. */
 export const kinds = { ...kernels, ...pooling, ...normalization, ...activations, ...arithmetic, ...sequence }
 
 export type LayerType = keyof typeof kinds
 
-/** What may be said of a layer of one type. */
+/** A layer of type `T` with its options. */
 export type LayerOf<T extends LayerType> = z.output<(typeof kinds)[T]['schema']>
 
 export type Layer = { [T in LayerType]: LayerOf<T> }[LayerType]
@@ -24,29 +24,29 @@ export const layer = z.discriminatedUnion('type', schemas) as unknown as z.ZodTy
 
 const output = z.strictObject({
   layer: name,
-  /** Of the graph's output. @default `logits` for the first, the layer's name for the others */
+  /** The name of the graph output. @default `logits` for the first output, and the layer's name for the others */
   name: name.optional(),
-  /** Of its loss in the sum that is trained. @default 1 */
+  /** The weight of this output's loss in the total loss. @default 1 */
   lossWeight: factor.optional()
 })
 
-/** What layers are taken to say that say nothing else. */
+/** Default options for the layers that do not set them. */
 const defaults = z.strictObject({
   activation: activation.optional(),
-  /** First values of weights; biases begin at 0. */
+  /** The initializer for weights. Biases start at 0. */
   filler: filler.optional(),
   lrMult: factor.optional(),
   decayMult: factor.optional()
 })
 
-/** A model, as YAML and JSON write it, the training section left out. */
+/** The schema of a model in YAML or JSON, without the training section. */
 export const model = z.strictObject({
   name: name.optional(),
-  /** Of one sample, without the batch. @default the data set's */
+  /** The shape of one sample, without the batch dimension. @default the shape of the dataset */
   input: z.union([z.array(count).min(1).max(8), z.strictObject({ name: name.optional(), shape: z.array(count).min(1).max(8) })]).optional(),
   defaults: defaults.optional(),
   layers: z.array(layer).min(1).max(10_000),
-  /** Layers whose results the model gives; the first is what it is judged by. @default the last layer */
+  /** The layers whose results are the model's outputs. The first one is used for evaluation. @default the last layer */
   outputs: z
     .array(z.union([name, output]))
     .min(1)
@@ -54,5 +54,5 @@ export const model = z.strictObject({
     .optional()
 })
 
-/** A model described: layers in an order in which each comes after what it reads. */
+/** A model description, with its layers in topological order. */
 export type Model = z.output<typeof model>

@@ -3,31 +3,31 @@ import type { z } from 'zod'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import type { Graph } from '../graph/types.ts'
 import { buildDescription, type ModelInput } from './build.ts'
-import { type Description, document, type LayerPath, settle } from './document.ts'
+import { type Description, document, type LayerPath, toDescription } from './document.ts'
 import { explain } from './explain.ts'
 
-/** Longest description, characters. */
+/** The maximum length of a description, in characters. */
 const MAX_TEXT = 512 * 1024
-/** Nodes that aliases may multiply a document by. */
+/** The limit on alias expansion, which stops a small YAML document from growing exponentially. */
 const MAX_ALIASES = 100
-/** Collections within collections; descriptions need five. */
+/** The maximum nesting depth of collections. A description needs five levels. */
 const MAX_DEPTH = 64
 
-/** A description that was read, and its place in its file. */
+/** A parsed description that remembers where its layers are in the file. */
 export interface ParsedDescription extends Description {
-  /** The graph; errors name file, line and column of the layer. */
+  /** Builds the graph. Errors include the file name, line and column of the layer. */
   build: (input?: ModelInput) => Graph
 }
 
 /**
- * A model described in YAML 1.2 or JSON, which is a part of it.
+ * Parses a model description in YAML 1.2, or in JSON, which is a subset of it.
  *
- * @param file - what messages call the text
- * @throws MalformedError, InvalidParametersError, TooLargeError naming file, line and column
+ * @param file - the name of the text in error messages
+ * @throws MalformedError, InvalidParametersError or TooLargeError, with the file name, line and column
  */
 export function parseDescription(text: string, file: string): ParsedDescription {
   if (text.length > MAX_TEXT)
-    throw new TooLargeError(`${file} has ${text.length} characters; a model's description has at most ${MAX_TEXT}`)
+    throw new TooLargeError(`${file} has ${text.length} characters; the limit for a model description is ${MAX_TEXT}`)
   checkDepth(text, file)
   const lines = new LineCounter()
   const place = (offset: number): string => {
@@ -41,7 +41,7 @@ export function parseDescription(text: string, file: string): ParsedDescription 
     const { path, key, message } = explain(document, value, first(checked.error.issues))
     throw new InvalidParametersError(`${at(path, key)}: ${message}`)
   }
-  const { description, paths } = settle(checked.data, (path, why) => {
+  const { description, paths } = toDescription(checked.data, (path, why) => {
     throw new InvalidParametersError(`${at(path)}: ${why}`)
   })
   return {
@@ -58,7 +58,7 @@ export function parseDescription(text: string, file: string): ParsedDescription 
   }
 }
 
-/** A misspelt key explains the one that is missing. */
+/** Prefers an unrecognized key over other issues, because a misspelt key also explains a missing one. */
 function first(issues: z.core.$ZodIssue[]): z.core.$ZodIssue {
   return issues.find(i => i.code === 'unrecognized_keys') ?? issues[0]
 }
@@ -66,10 +66,10 @@ function first(issues: z.core.$ZodIssue[]): z.core.$ZodIssue {
 function read(text: string, file: string, lines: LineCounter, place: (offset: number) => string): { doc: YamlDocument; value: unknown } {
   let doc: YamlDocument
   try {
-    // Keys are compared below: the parser's own comparison takes quadratic time.
+    // Duplicate keys are detected below, because the parser's own check takes quadratic time.
     doc = parseDocument(text, { lineCounter: lines, uniqueKeys: false, prettyErrors: false })
   } catch (error) {
-    // The parser is recursive where brackets are.
+    // The parser is recursive, so deep nesting can overflow the stack.
     throw new MalformedError(`${file}: not a YAML or JSON document (${(error as Error).message.split('\n')[0].slice(0, 200)})`, {
       cause: error
     })
@@ -81,9 +81,9 @@ function read(text: string, file: string, lines: LineCounter, place: (offset: nu
       const seen = new Set<string>()
       for (const { key } of map.items) {
         if (!isScalar(key) || typeof key.value !== 'string')
-          throw new MalformedError(`${place((key as { range?: [number] })?.range?.[0] ?? map.range?.[0] ?? 0)}: a key must be a text`)
-        if (seen.has(key.value)) throw new MalformedError(`${place(key.range?.[0] ?? 0)}: '${key.value.slice(0, 100)}' is there twice`)
-        if (key.value === '__proto__') throw new MalformedError(`${place(key.range?.[0] ?? 0)}: nothing can be called '__proto__'`)
+          throw new MalformedError(`${place((key as { range?: [number] })?.range?.[0] ?? map.range?.[0] ?? 0)}: a key must be a string`)
+        if (seen.has(key.value)) throw new MalformedError(`${place(key.range?.[0] ?? 0)}: '${key.value.slice(0, 100)}' appears twice`)
+        if (key.value === '__proto__') throw new MalformedError(`${place(key.range?.[0] ?? 0)}: '__proto__' is not allowed as a key`)
         seen.add(key.value)
       }
     }
@@ -91,13 +91,13 @@ function read(text: string, file: string, lines: LineCounter, place: (offset: nu
   try {
     return { doc, value: doc.toJS({ maxAliasCount: MAX_ALIASES }) }
   } catch (error) {
-    throw new MalformedError(`${file}: ${(error as Error).message.split('\n')[0].slice(0, 200)}; write out what its aliases stand for`, {
+    throw new MalformedError(`${file}: ${(error as Error).message.split('\n')[0].slice(0, 200)}; replace the aliases with their values`, {
       cause: error
     })
   }
 }
 
-/** Refuses brackets and indentation deeper than any description before a recursive parser meets them. */
+/** Rejects brackets that are nested deeper than any description needs, before they reach the recursive parser. */
 function checkDepth(text: string, file: string): void {
   let depth = 0
   for (let i = 0; i < text.length; i++) {
@@ -111,7 +111,7 @@ function checkDepth(text: string, file: string): void {
   }
 }
 
-/** Where a value, or one key of it, begins; the nearest thing around it where it is not there. */
+/** Returns the offset of a value, or of one of its keys. If the value is missing, it returns the offset of the closest enclosing value. */
 function offsetOf(doc: YamlDocument, path: LayerPath, key?: string): number {
   let offset = doc.contents?.range?.[0] ?? 0
   for (let n = 0; n <= path.length; n++) {

@@ -1,16 +1,17 @@
 import { float, floatAttribute, stringAttribute } from '../graph/attributes.ts'
 import { masked, type Rule, type RuleContext, unbroadcast } from './rule.ts'
 
-/*
- * Activations, as their papers give them: Elu (Clevert 2015), Selu (Klambauer 2017), Gelu (Hendrycks & Gimpel 2016), PRelu (He 2015),
- * Mish (Misra 2019), HardSwish (Howard 2019), Softplus (Dugas 2001). At a kink the convention is PyTorch's.
+/**
+ * Gradients of activation functions, as defined in their papers: Elu (Clevert 2015), Selu (Klambauer 2017), Gelu (Hendrycks & Gimpel 2016),
+ * PRelu (He 2015), Mish (Misra 2019), HardSwish (Howard 2019) and Softplus (Dugas 2001). At points where a function is not differentiable,
+ * the rules follow PyTorch.
  */
 
 const unary =
   (build: (c: RuleContext) => string): Rule =>
   c => [c.wants(0) ? build(c) : undefined]
 
-/** g where the condition holds, else 0. */
+/** Returns g where the condition holds, and 0 elsewhere. */
 function where(c: RuleContext, condition: string): string {
   return masked(c.e, c.g, condition)
 }
@@ -20,30 +21,30 @@ function scaled(c: RuleContext, value: string, factor: number): string {
 }
 
 /**
- * Gelu is x·Φ(x), and dx = g·(Φ(x) + x·φ(x)). Φ is most of the work: the forward node is taken apart, so that both directions have it. With u = x/√2,
- * x·φ(x) = u·e^(−u²)/√π.
+ * Gelu is x·Φ(x), so dx = g·(Φ(x) + x·φ(x)). Computing Φ is most of the work, so the forward node is decomposed to share it between both
+ * passes. With u = x/√2, x·φ(x) = u·e^(−u²)/√π.
  */
 function gelu(c: RuleContext): string {
   const { e, node } = c
   const x = c.x()
   const tanh = stringAttribute(node, 'approximate', 'none') === 'tanh'
   const k = Math.sqrt(2 / Math.PI)
-  const { inner, bent, share } = e.ahead(node, () => {
+  const { inner, curve, cdf } = e.ahead(node, () => {
     const cubic = () => c.op('Mul', x, c.op('Add', c.op('Mul', c.op('Mul', x, x), c.scalar(0.044715 * k)), c.scalar(k)))
     const inner = tanh ? cubic() : c.op('Mul', x, c.scalar(Math.SQRT1_2))
-    const bent = c.op(tanh ? 'Tanh' : 'Erf', inner)
-    // (1 + bent)/2 in one pass
-    return { inner, bent, share: e.op('HardSigmoid', [bent], { alpha: float(0.5), beta: float(0.5) }) }
+    const curve = c.op(tanh ? 'Tanh' : 'Erf', inner)
+    // HardSigmoid computes (1 + curve) / 2 in one pass.
+    return { inner, curve, cdf: e.op('HardSigmoid', [curve], { alpha: float(0.5), beta: float(0.5) }) }
   })
-  Object.assign(node, { op: 'Mul', inputs: [x, share], attributes: {} })
-  let along: string
+  Object.assign(node, { op: 'Mul', inputs: [x, cdf], attributes: {} })
+  let xPdf: string
   if (tanh) {
     const slope = c.op('Add', c.scalar(k / 2), c.op('Mul', c.op('Mul', x, x), c.scalar((3 * 0.044715 * k) / 2)))
-    along = c.op('Mul', c.op('Mul', x, c.op('Sub', c.scalar(1), c.op('Mul', bent, bent))), slope)
+    xPdf = c.op('Mul', c.op('Mul', x, c.op('Sub', c.scalar(1), c.op('Mul', curve, curve))), slope)
   } else {
-    along = c.op('Mul', inner, c.op('Exp', c.op('Sub', c.scalar(-Math.log(Math.PI) / 2), c.op('Mul', inner, inner))))
+    xPdf = c.op('Mul', inner, c.op('Exp', c.op('Sub', c.scalar(-Math.log(Math.PI) / 2), c.op('Mul', inner, inner))))
   }
-  return c.op('Mul', c.g, c.op('Add', share, along))
+  return c.op('Mul', c.g, c.op('Add', cdf, xPdf))
 }
 
 function mish(c: RuleContext): string {
@@ -94,8 +95,8 @@ export const activations: Record<string, Rule> = {
   }),
   HardSwish: unary(c => {
     const ramp = c.op('Div', c.op('Add', c.op('Mul', c.x(), c.scalar(2)), c.scalar(3)), c.scalar(6))
-    const bent = c.op('Where', c.op('Greater', c.x(), c.scalar(-3)), c.op('Mul', c.g, ramp), c.scalar(0))
-    return c.op('Where', c.op('GreaterOrEqual', c.x(), c.scalar(3)), c.g, bent)
+    const curve = c.op('Where', c.op('Greater', c.x(), c.scalar(-3)), c.op('Mul', c.g, ramp), c.scalar(0))
+    return c.op('Where', c.op('GreaterOrEqual', c.x(), c.scalar(3)), c.g, curve)
   }),
   ThresholdedRelu: unary(c => where(c, c.op('Greater', c.x(), c.scalar(floatAttribute(c.node, 'alpha', 1))))),
   Gelu: unary(gelu),

@@ -7,12 +7,10 @@ import { RuleContext } from './rule.ts'
 import { ruleOf } from './table.ts'
 
 const floating = new Set<DataType>(['float32', 'float64'])
-/** Types that carry gradients elsewhere; to take what is computed in them for constant would be wrong in silence. */
-const half = new Set<DataType | undefined>(['float16', 'bfloat16'])
+/** Types that could carry a gradient but are not supported. Treating their values as constants would silently give wrong gradients. */
+const halfPrecision = new Set<DataType | undefined>(['float16', 'bfloat16'])
 
-/**
- * Values on a path from one of `sources`: those whose gradient some source's gradient may need. Only float values carry gradients.
- */
+/** Returns the float values that depend on one of `sources`. Only their gradients can contribute to the gradient of a source. */
 function reachable(graph: Graph, nodes: readonly GraphNode[], sources: Iterable<string>): Set<string> {
   const reached = new Set(sources)
   for (const node of nodes) {
@@ -26,18 +24,18 @@ function reachable(graph: Graph, nodes: readonly GraphNode[], sources: Iterable<
 }
 
 /**
- * Appends to the emitter's graph the gradient of a scalar with respect to `sources`: the walk goes over the nodes that are there
- * from the last to the first, so gradients of the last layers come first. Only what leads to a source is built.
+ * Appends the nodes that compute the gradient of a scalar with respect to `sources`. It visits the existing nodes in reverse order, so the
+ * gradients of the last layers come first. Only gradients that lead to a source are built.
  *
- * @param result - the scalar; its own gradient is 1
- * @param sources - values (parameters) whose gradients are wanted
- * @returns gradient of each source; a source that the result does not depend on has none
- * @throws InvalidParametersError naming the node when an operator on the way has no rule
+ * @param result - the scalar to differentiate, whose own gradient is 1
+ * @param sources - the values, usually parameters, whose gradients are needed
+ * @returns the gradient of each source that the result depends on
+ * @throws InvalidParametersError with the node's name if an operator on the path has no gradient rule
  */
 export function backward(e: Emitter, result: string, sources: Iterable<string>): Map<string, string> {
   const nodes = [...e.graph.nodes]
   const wanted = reachable(e.graph, nodes, sources)
-  refuseLost(e.graph, nodes, result, sources, wanted)
+  checkNoGradientLost(e.graph, nodes, result, sources, wanted)
   const gradients = new Map<string, string[]>([[result, [e.scalarLike(result, 1)]]])
   const collect = (name: string): string | undefined => {
     const parts = gradients.get(name)
@@ -56,15 +54,15 @@ export function backward(e: Emitter, result: string, sources: Iterable<string>):
     if (!node.outputs.some(o => gradients.has(o)) || !node.inputs.some(x => wanted.has(x))) continue
     const shortcut = e.shortcuts.get(node.outputs[0])
     const rule = shortcut === undefined ? ruleOf(node) : (c: RuleContext) => shortcut.rule(c.g)
-    const decline: (why: string) => never = why => refuse(e.graph, nodes, node, sources, why)
-    if (rule === undefined) decline(e.unlowered.get(node) ?? 'has no gradient rule')
-    // A rule may take the node apart and leave it other inputs.
+    const reject: (why: string) => never = why => refuse(e.graph, nodes, node, sources, why)
+    if (rule === undefined) reject(e.notLowered.get(node) ?? 'has no gradient rule')
+    // Read the inputs first, because a rule may decompose the node and change them.
     const inputs = shortcut?.inputs ?? node.inputs
-    const context = new RuleContext(node, e, node.outputs.map(collect), wanted, decline)
-    const made = rule(context)
+    const context = new RuleContext(node, e, node.outputs.map(collect), wanted, reject)
+    const inputGradients = rule(context)
     context.checkUsed()
     inputs.forEach((input, k) => {
-      add(input, made[k])
+      add(input, inputGradients[k])
     })
   }
   const found = new Map<string, string>()
@@ -75,8 +73,11 @@ export function backward(e: Emitter, result: string, sources: Iterable<string>):
   return found
 }
 
-/** A path may end only where an operator is known to be flat, as comparisons are: quantisation is not, though it gives integers too. */
-function refuseLost(
+/**
+ * Checks that no gradient is dropped silently. A path may end only at an operator that is known to have a zero gradient, such as a
+ * comparison. An unknown operator with an integer output, such as quantization, is an error.
+ */
+function checkNoGradientLost(
   graph: Graph,
   nodes: readonly GraphNode[],
   result: string,
@@ -89,27 +90,27 @@ function refuseLost(
     if (!node.outputs.some(o => needed.has(o))) continue
     for (const input of node.inputs) needed.add(input)
     if (!node.inputs.some(x => wanted.has(x))) continue
-    const type = node.outputs.map(o => graph.types.get(o)?.type).find(t => half.has(t))
+    const type = node.outputs.map(o => graph.types.get(o)?.type).find(t => halfPrecision.has(t))
     if (type !== undefined)
-      refuse(graph, nodes, node, sources, `computes in ${type}, which has no gradients here`, 'convert the model to float32')
+      refuse(graph, nodes, node, sources, `computes in ${type}, for which gradients are not supported`, 'convert the model to float32')
     if (!isKnownOperator(node) && node.outputs.some(o => needed.has(o) && !wanted.has(o)))
       refuse(graph, nodes, node, sources, 'has no gradient rule')
   }
 }
 
-/** @param instead - what may be done where freezing is no way out */
+/** @param alternative - the fix to suggest besides freezing the parameters */
 function refuse(
   graph: Graph,
   nodes: readonly GraphNode[],
   node: GraphNode,
   sources: Iterable<string>,
   why: string,
-  instead = 'replace the operator'
+  alternative = 'replace the operator'
 ): never {
   const before = [...sources].filter(s => node.inputs.some(x => reachable(graph, nodes.slice(0, nodes.indexOf(node)), [s]).has(x)))
   const names = before.slice(0, 5).map(s => `'${s}'`)
   if (before.length > names.length) names.push(`${before.length - names.length} more`)
   throw new InvalidParametersError(
-    `operator ${describe(node)} ${why}; freeze the parameters that feed it (${names.join(', ')}) or ${instead}`
+    `operator ${describe(node)} ${why}; freeze the parameters that feed it (${names.join(', ')}) or ${alternative}`
   )
 }

@@ -9,17 +9,18 @@ import { type Rule, type RuleContext, sum } from './rule.ts'
 import { weightGradient } from './weights.ts'
 import { padded } from './windows.ts'
 
-/*
- * Convolution (Dumoulin & Visin 2016, 4; Chellapilla 2006 for the product form). With windows P, taps K:
- * dX: the transposed convolution of G with the same weights, or a convolution with them turned round.
- * dW: see weights.ts.
- * dB: the sum of G over batch and windows.
+/**
+ * Gradients of convolutions (Dumoulin & Visin 2016, section 4; Chellapilla 2006 for the matrix product form). G is the output gradient.
+ *
+ * - dX is the transposed convolution of G with the same weights, or a convolution with the flipped weights.
+ * - dW is described in weights.ts.
+ * - dB is the sum of G over the batch and all output positions.
  */
 
 /**
- * The transposed convolution that undoes a window's geometry: from one element a window back to the input's spatial shape.
+ * Emits the transposed convolution that maps one element per window back to the spatial shape of the input.
  *
- * @param size - spatial shape of the input
+ * @param input - the forward input, whose spatial shape the result has
  */
 export function spread(e: Emitter, g: string, weights: string, window: Window, input: string, group: number): string {
   const size = e.shape(input).slice(2)
@@ -48,7 +49,7 @@ export function spread(e: Emitter, g: string, weights: string, window: Window, i
     pads: [...window.padsBegin, ...padsEnd],
     ...(group === 1 ? {} : { group })
   }
-  // onnxruntime refuses an output padding that is not below the stride: what a far-away last window leaves is padded after.
+  // ONNX Runtime rejects output padding that is not smaller than the stride. In that case, pad the result separately.
   const fits = extra.every((x, i) => x < Math.max(window.strides[i], window.dilations[i]))
   const y = e.op('ConvTranspose', [g, weights], { ...attributes, ...(fits && extra.some(x => x > 0) ? { output_padding: extra } : {}) })
   if (openAxes.length > 0) return padToShape(e, y, input)
@@ -62,7 +63,7 @@ export function spread(e: Emitter, g: string, weights: string, window: Window, i
       )
 }
 
-/** `name` cut or filled with zeros at the end of its spatial axes to the shape of `like`. */
+/** Crops or zero-pads the end of each spatial axis of `name` to match the shape of `like`. */
 function padToShape(e: Emitter, name: string, like: string): string {
   const rank = e.shape(name).length
   const missing = e.op('Sub', [e.op('Shape', [like], { start: 2 }), e.op('Shape', [name], { start: 2 })])
@@ -70,8 +71,9 @@ function padToShape(e: Emitter, name: string, like: string): string {
 }
 
 /**
- * The gradient of the input: a transposed convolution; or a convolution with the kernel turned round, where that is faster: in onnxruntime's blocked
- * layout, and without it over large images with channels in eights (by 12 to 20 %; elsewhere it is up to three times slower).
+ * Emits the input gradient. It is a transposed convolution, except where a convolution with the flipped kernel is faster: in the blocked
+ * layout, and for large images whose channel counts are multiples of 8. There it is 12 to 20% faster; elsewhere it is up to three times
+ * slower.
  */
 function inputGradient(c: RuleContext, window: Window, group: number): string {
   const { e } = c
@@ -83,8 +85,8 @@ function inputGradient(c: RuleContext, window: Window, group: number): string {
   if (!plain || kernel.length !== 2 || !(large || fitsBlocks(e, outputs, channels))) return spread(e, c.g, c.x(1), window, c.x(0), group)
   const back = e.ints(kernel.map(() => -1))
   const axes = e.ints(kernel.map((_, i) => i + 2))
-  const turned = e.op('Slice', [c.x(1), back, e.ints(kernel.map(k => -k - 1)), axes, back])
-  return e.op('Conv', [c.g, e.op('Transpose', [turned], { perm: [1, 0, 2, 3] })], {
+  const flipped = e.op('Slice', [c.x(1), back, e.ints(kernel.map(k => -k - 1)), axes, back])
+  return e.op('Conv', [c.g, e.op('Transpose', [flipped], { perm: [1, 0, 2, 3] })], {
     kernel_shape: kernel,
     pads: [...kernel.map((k, i) => k - 1 - padsBegin[i]), ...kernel.map((k, i) => k - 1 - padsEnd[i])]
   })
@@ -94,8 +96,7 @@ const conv: Rule = c => {
   const { e } = c
   const group = intAttribute(c.node, 'group', 1)
   const w = c.shape(1) as number[]
-  const window =
-    windowOf(c.node, c.shape().slice(2), w.slice(2)) ?? c.refuse('its padding depends on an input size that is not known ahead')
+  const window = windowOf(c.node, c.shape().slice(2), w.slice(2)) ?? c.refuse('its padding depends on an input size that is not fixed')
   const spatial = window.kernel.map((_, i) => i + 2)
   const db = c.wants(2) ? sum(e, c.g, [0, ...spatial], false) : undefined
   const dw = c.wants(1) ? weightGradient(c, c.x(0), c.g, w, window, group) : undefined
@@ -103,7 +104,7 @@ const conv: Rule = c => {
   return [dx, dw, db]
 }
 
-/** The transposed convolution is a convolution's gradient, so its own gradients are that convolution and its weights' gradient. */
+/** A transposed convolution is the input gradient of a convolution, so its gradients are that convolution and its weight gradient. */
 const convTranspose: Rule = c => {
   const { e, node } = c
   const group = intAttribute(node, 'group', 1)
@@ -124,7 +125,7 @@ const convTranspose: Rule = c => {
     padsEnd,
     output: c.shape().slice(2)
   }
-  if (extra.some((x, i) => x >= window.strides[i])) c.refuse('its output padding is not below its stride')
+  if (extra.some((x, i) => x >= window.strides[i])) c.refuse('its output padding is not smaller than its stride')
   const { strides, dilations } = window
   const attributes = { kernel_shape: kernel, strides, dilations, pads: [...padsBegin, ...padsEnd], group }
   return [

@@ -1,25 +1,25 @@
 import { type Rule, type RuleContext, unbroadcast } from './rule.ts'
 
-/*
- * Element-wise operators. With y = f(x) and g the gradient of y, that of x is g·f'(x); where f' is written with y, the forward
- * result is used again. Derivatives: Abramowitz & Stegun 1964, 4.2, 4.3, 4.5, 7.1; activations as their papers give them. At a
- * kink the convention is PyTorch's.
+/**
+ * Gradients of element-wise operators. If y = f(x) and g is the gradient of y, the gradient of x is g·f'(x). Where f' can be written in
+ * terms of y, the forward result is reused. The derivatives are from Abramowitz & Stegun 1964, sections 4.2, 4.3, 4.5 and 7.1. At points
+ * where a function is not differentiable, the rules follow PyTorch.
  */
 
-/** A rule of one input from a function that builds g·f'(x). */
+/** Creates the rule for a unary operator from a function that builds g·f'(x). */
 const unary =
   (build: (c: RuleContext) => string): Rule =>
   c => [c.wants(0) ? build(c) : undefined]
 
 const zero: Rule = () => []
 
-/** The gradient of a minimum or maximum goes to the operand that has it, in equal parts to several. */
+/** The gradient of a minimum or maximum goes to the operand that attains it. Ties share it equally. */
 const extremum: Rule = c => {
   const { inputs } = c.node
   if (inputs.length === 1) return [c.g]
-  const hits = inputs.map(x => c.e.castLike(c.op('Equal', x, c.y), x))
-  const share = c.op('Div', c.g, c.op('Sum', ...hits))
-  return inputs.map((x, i) => (c.wants(i) ? unbroadcast(c.e, c.op('Mul', share, hits[i]), x) : undefined))
+  const matches = inputs.map(x => c.e.castLike(c.op('Equal', x, c.y), x))
+  const share = c.op('Div', c.g, c.op('Sum', ...matches))
+  return inputs.map((x, i) => (c.wants(i) ? unbroadcast(c.e, c.op('Mul', share, matches[i]), x) : undefined))
 }
 
 const divide: Rule = c => {
@@ -45,7 +45,11 @@ const power: Rule = c => {
   return [dx, e.castLike(unbroadcast(e, c.op('Mul', c.g, c.op('Mul', c.y, log)), c.x(1)), c.x(1))]
 }
 
-/** p·x^(p − 1), and 0 where p is 0, also at x = 0. @param exponent - p, where it is one number that is known */
+/**
+ * Emits p·x^(p − 1). The result is 0 where p is 0, even at x = 0.
+ *
+ * @param exponent - the value of p, if it is a scalar constant
+ */
 function powerSlope(c: RuleContext, p: string, exponent: number | undefined): string {
   if (exponent === 0) return c.scalar(0)
   if (exponent === 2) return c.op('Mul', c.x(0), c.scalar(2))

@@ -1,5 +1,6 @@
 /**
- * Reverse-mode differentiation of graphs: the table of rules, one file a family of operators, and the walk that applies it.
+ * Reverse-mode automatic differentiation of graphs. Each file has the gradient rules of one family of operators, table.ts collects them,
+ * and backward.ts applies them.
  *
  * @see Griewank & Walther 2008, Evaluating Derivatives, chapter 3
  */

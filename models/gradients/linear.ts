@@ -3,9 +3,10 @@ import { sameShape } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import { type Rule, type RuleContext, reshape, reshapeLike, unbroadcast } from './rule.ts'
 
-/*
- * Matrix products. For Y = A·B: dA = G·Bᵀ, dB = Aᵀ·G (Petersen & Pedersen 2012, The Matrix Cookbook, 2.5); a broadcast batch is
- * summed over. Transposes are never built: Gemm and onnxruntime's FusedMatMul take them as attributes.
+/**
+ * Gradients of matrix products. For Y = A·B, dA = G·Bᵀ and dB = Aᵀ·G (Petersen & Pedersen 2012, The Matrix Cookbook, section 2.5).
+ * Broadcast batch dimensions are summed. Transposes are never materialized, because Gemm and ONNX Runtime's FusedMatMul take them as
+ * attributes.
  */
 
 function product(e: Emitter, a: string, transA: boolean, b: string, transB: boolean, alpha: number): string {
@@ -36,7 +37,7 @@ const gemm: Rule = c => {
 
 function batched(c: RuleContext, a: string, transA: boolean, b: string, transB: boolean): string {
   const attributes = { ...(transA ? { transA: 1 } : {}), ...(transB ? { transB: 1 } : {}) }
-  return transA || transB ? c.e.contributed('FusedMatMul', [a, b], attributes) : c.op('MatMul', a, b)
+  return transA || transB ? c.e.contrib('FusedMatMul', [a, b], attributes) : c.op('MatMul', a, b)
 }
 
 const matmul: Rule = c => {
@@ -64,7 +65,7 @@ const matmul: Rule = c => {
     const plain = e.shape(a).length === 2 && e.shape(b).length === 2
     da = plain ? product(e, g, false, b, true, 1) : unbroadcast(e, batched(c, g, false, b, true), a)
     da = reshapeLike(e, da, c.x(0))
-    // Σₖ Aᵢₖ·(G·Bᵀ)ᵢₖ = Σⱼ Gᵢⱼ·(A·B)ᵢⱼ, which the softmax of attention asks for (Dao 2022, 3.1 and B.2).
+    // Record Σₖ Aᵢₖ·(G·Bᵀ)ᵢₖ = Σⱼ Gᵢⱼ·(A·B)ᵢⱼ, which speeds up the softmax gradient in attention (Dao 2022, sections 3.1 and B.2).
     const [k, o] = [c.shape().at(-1), e.shape(c.y).at(-1)]
     if (typeof k === 'number' && typeof o === 'number' && o < k && sameShape(c.shape().slice(0, -1), e.shape(c.y).slice(0, -1))) {
       e.narrower.set(da, { factor: c.x(0), terms: [c.g, c.y] })

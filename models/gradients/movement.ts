@@ -5,15 +5,16 @@ import { type Rule, type RuleContext, reshape, reshapeLike, sum, unbroadcast } f
 import { applyMatrix, shapeWith, zerosLike } from './shapes.ts'
 import { concat, sizeValue } from './windows.ts'
 
-/*
- * Operators that move elements: linear maps, whose gradient is the transposed map (Griewank & Walther 2008, 3.2). What was copied to
- * several places is summed, what was dropped gets zeros. Einsum: Laue 2020.
+/**
+ * Gradients of operators that rearrange elements. These are linear maps, so the gradient is the transposed map (Griewank & Walther 2008,
+ * section 3.2). An element that was copied to several places gets the sum of their gradients, and a dropped element gets zero. The Einsum
+ * rule follows Laue 2020.
  */
 
-const back: Rule = c => [reshapeLike(c.e, c.g, c.x())]
+const reshapeBack: Rule = c => [reshapeLike(c.e, c.g, c.x())]
 
-function axisOf(c: RuleContext, otherwise: number): number {
-  const axis = intAttribute(c.node, 'axis', otherwise)
+function axisOf(c: RuleContext, fallback: number): number {
+  const axis = intAttribute(c.node, 'axis', fallback)
   return axis < 0 ? axis + c.shape().length : axis
 }
 
@@ -42,7 +43,7 @@ const concatenate: Rule = c => {
     const parts = e.ops('Split', [c.g, e.ints(known as number[])], { axis }, inputs.length)
     return parts
   }
-  // Of unknown length: slices from the running sum of the lengths.
+  // The lengths are not known statically, so slice at their running sum.
   let start = e.ints([0])
   return inputs.map(x => {
     const end = e.op('Add', [start, sizeValue(e, x, axis)])
@@ -57,8 +58,8 @@ const split: Rule = c => {
   return [concat(c.e, parts, axisOf(c, 0))]
 }
 
-/** Whether only the last two axes of pictures are stepped over. */
-function spreads(c: RuleContext, strides: number[]): boolean {
+/** Whether a slice is strided only along the last two (image) axes, in a form that `insertZeros` supports. */
+function isSpatialStride(c: RuleContext, strides: number[]): boolean {
   const output = c.e.shape(c.y)
   const rank = strides.length
   return (
@@ -70,14 +71,16 @@ function spreads(c: RuleContext, strides: number[]): boolean {
   )
 }
 
-/** The gradient with the zeros between its elements that were stepped over: a transposed convolution by 1, several times faster than scattering. */
-function spreadOut(c: RuleContext, strides: number[]): string {
+/**
+ * Inserts zeros into the gradient where the slice skipped elements. A 1×1 transposed convolution is several times faster than a scatter.
+ */
+function insertZeros(c: RuleContext, strides: number[]): string {
   const { e } = c
   const rank = strides.length
-  // The gradient's own shape may be less known than that of what it belongs to.
+  // Use the shape of the forward output, which may be known more precisely than the shape of its gradient.
   const [h, w] = e.shape(c.y).slice(-2) as number[]
   const [over, along] = strides.slice(-2)
-  // As far as the input goes, where one step cannot leave more behind the last element.
+  // Pad up to the end of the input, but by less than one stride, which is the limit for output padding.
   const extra = [h, w].map((n, i) => {
     const rest = Number(c.shape()[rank - 2 + i]) - (n - 1) * [over, along][i] - 1
     return Math.min(rest, [over, along][i] - 1)
@@ -92,21 +95,24 @@ function spreadOut(c: RuleContext, strides: number[]): string {
   return reshape(e, spread, [...lead, ...(e.shape(spread).slice(2) as number[])])
 }
 
-/** Slices: back in place; a step of 1 pads, one within pictures too after it is spread out, any other scatters axis by axis. */
+/**
+ * Puts the gradient back at the sliced positions. With steps of 1, padding is enough. With steps along the image axes, zeros are inserted
+ * first. Any other slice is scattered one axis at a time.
+ */
 const slice: Rule = c => {
   const { e } = c
   const rank = c.shape().length
   const starts = e.known(c.x(1))
   const axes = (c.has(3) ? e.known(c.x(3)) : starts?.map((_, i) => i))?.map(a => ((a as number) + rank) % rank)
   const steps = c.has(4) ? e.known(c.x(4)) : axes?.map(() => 1)
-  if (axes === undefined || steps === undefined) return c.refuse('its axes and steps are not known ahead')
+  if (axes === undefined || steps === undefined) return c.refuse('its axes and steps are not constants')
   const input = c.shape()
   const output = e.shape(c.y)
   const known = axes.every((a, k) => typeof input[a] === 'number' && typeof output[a] === 'number' && typeof starts?.[k] === 'number')
   const strides = input.map((_, a) => (axes.includes(a) ? (steps[axes.indexOf(a)] as number) : 1))
   const apart = strides.some(s => s !== 1)
-  if (known && (!apart || spreads(c, strides))) {
-    const g = apart ? spreadOut(c, strides) : c.g
+  if (known && (!apart || isSpatialStride(c, strides))) {
+    const g = apart ? insertZeros(c, strides) : c.g
     const pads = new Array(2 * rank).fill(0)
     axes.forEach((a, k) => {
       const size = input[a] as number
@@ -131,8 +137,8 @@ const slice: Rule = c => {
 }
 
 /**
- * What was read from the same place is added up. On a CPU, onnxruntime's ScatterND does so rightly in one thread, as trainers run it; of several,
- * each may undo what another one adds. ScatterElements, which is ten to a hundred times slower, has no such fault.
+ * Sums the gradients of elements that were read from the same index. ONNX Runtime's CPU ScatterND does this correctly with one thread,
+ * which is how trainers run it. With several threads, the additions race. ScatterElements has no such race, but is 10 to 100 times slower.
  */
 const gather: Rule = c => {
   const { e } = c
@@ -151,14 +157,14 @@ const gather: Rule = c => {
 }
 
 const gatherND: Rule = c => {
-  if (intAttribute(c.node, 'batch_dims', 0) !== 0) c.refuse('batch_dims other than 0 are not known')
+  if (intAttribute(c.node, 'batch_dims', 0) !== 0) c.refuse('batch_dims other than 0 is not supported')
   return [c.e.op('ScatterND', [zerosLike(c.e, c.x()), c.x(1), c.g], { reduction: 'add' })]
 }
 
 const scatterElements: Rule = c => {
   const axis = axisOf(c, 0)
   const reduction = stringAttribute(c.node, 'reduction', 'none')
-  if (reduction !== 'none' && reduction !== 'add') c.refuse(`its reduction is '${reduction}'`)
+  if (reduction !== 'none' && reduction !== 'add') c.refuse(`reduction '${reduction}' is not supported`)
   const kept = () => (reduction === 'add' ? c.g : c.e.op('ScatterElements', [c.g, c.x(1), zerosLike(c.e, c.x(2))], { axis }))
   return [c.wants(0) ? kept() : undefined, undefined, c.wants(2) ? c.e.op('GatherElements', [c.g, c.x(1)], { axis }) : undefined]
 }
@@ -188,7 +194,7 @@ const tile: Rule = c => {
 const pad: Rule = c => {
   const { e } = c
   const mode = stringAttribute(c.node, 'mode', 'constant')
-  if (c.wants(2)) c.refuse('the value it pads with cannot be trained')
+  if (c.wants(2)) c.refuse('its padding value cannot be trained')
   if (mode === 'constant') {
     const known = e.known(c.x(1))
     const negated = known?.every(d => typeof d === 'number') ? e.ints(known.map(d => -(d as number))) : c.op('Neg', c.x(1))
@@ -197,7 +203,7 @@ const pad: Rule = c => {
   const rank = c.shape().length
   const pads = e.known(c.x(1))
   const axes = c.has(3) ? e.known(c.x(3))?.map(a => ((a as number) + rank) % rank) : c.shape().map((_, i) => i)
-  if (pads === undefined || axes === undefined) return c.refuse('its padding is not known ahead')
+  if (pads === undefined || axes === undefined) return c.refuse('its padding is not constant')
   let g = c.g
   for (const [k, a] of axes.entries()) {
     const [begin, end] = [pads[k] as number, pads[axes.length + k] as number]
@@ -219,12 +225,12 @@ function source(mode: string, at: number, size: number): number {
   return at < 0 ? -at : 2 * (size - 1) - at
 }
 
-/** Each operand's gradient is the contraction of the result's with the other operand; a letter that only it has is stretched. */
+/** An operand's gradient contracts the output gradient with the other operand. A subscript that only this operand has is broadcast. */
 const einsum: Rule = c => {
   const { e } = c
   const { operands, result } = einsumTerms(stringAttribute(c.node, 'equation', ''))
-  if (operands.length > 2) c.refuse('only one or two operands are known')
-  if (operands.some(t => new Set(t).size !== t.length)) c.refuse('a letter stands twice in one operand')
+  if (operands.length > 2) c.refuse('only one or two operands are supported')
+  if (operands.some(t => new Set(t).size !== t.length)) c.refuse('a subscript appears twice in one operand')
   return operands.map((term, i) => {
     if (!c.wants(i)) return undefined
     const others = operands.filter((_, k) => k !== i)
@@ -238,7 +244,7 @@ const einsum: Rule = c => {
   })
 }
 
-/** In mode CRD, as PyTorch's pixel_shuffle has it, a channel's block lies together, and not the channels of each place in the block. */
+/** In CRD mode (PyTorch's `pixel_shuffle`), the input is grouped by output channel. In DCR mode, it is grouped by position in the block. */
 const depthToSpace: Rule = c => {
   const { e } = c
   const block = intAttribute(c.node, 'blocksize', 1)
@@ -251,10 +257,10 @@ const depthToSpace: Rule = c => {
 }
 
 export const movement: Record<string, Rule> = {
-  Reshape: back,
-  Flatten: back,
-  Squeeze: back,
-  Unsqueeze: back,
+  Reshape: reshapeBack,
+  Flatten: reshapeBack,
+  Squeeze: reshapeBack,
+  Unsqueeze: reshapeBack,
   Transpose: transpose,
   Concat: concatenate,
   Split: split,

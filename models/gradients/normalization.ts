@@ -4,9 +4,9 @@ import type { Emitter } from '../graph/emitter.ts'
 import { count } from './reduction.ts'
 import { expandLike, type Rule, type RuleContext, reshape, reshapeLike, sum, unbroadcast } from './rule.ts'
 
-/*
- * Normalisations. With x̂ = (x − μ)/σ over some axes and h the gradient of x̂:
- * dx = (h − mean h − x̂·mean(h·x̂))/σ (Ioffe & Szegedy 2015; the same for Ba 2016, Ulyanov 2016, Wu & He 2018).
+/**
+ * Gradients of normalization layers. Let x̂ = (x − μ)/σ over some axes, and let h be the gradient of x̂. Then dx = (h − mean h −
+ * x̂·mean(h·x̂))/σ (Ioffe & Szegedy 2015; the same formula applies to Ba 2016, Ulyanov 2016 and Wu & He 2018).
  */
 
 function mean(e: Emitter, x: string, axes: number[]): string {
@@ -28,49 +28,53 @@ function normalised(e: Emitter, x: string, axes: number[], epsilon: number): Nor
 }
 
 /**
- * x·slope + level over the rows that `axes`, the last dimensions, make up; the three vectors have one number a row. It is onnxruntime's batch
- * normalisation, to which a row is a channel: one pass, where arithmetic with broadcasts takes two that are slower each.
+ * Emits x·slope + offset, where the trailing `axes` form the rows and each vector has one value per row. It uses BatchNormalization with
+ * one channel per row. That takes one pass over the data, while broadcast arithmetic takes two slower passes.
  *
- * @param centre - taken off x first
+ * @param centre - subtracted from x first
  */
-function lines(
+function affineRows(
   e: Emitter,
   x: string,
   axes: number[],
-  { slope, level, centre }: { slope: string; level?: string; centre?: string }
+  { slope, offset, centre }: { slope: string; offset?: string; centre?: string }
 ): string {
   const row = (name: string) => reshape(e, name, [-1])
   const zeros = e.op('Mul', [row(slope), e.scalar(0)])
-  const none = (name: string | undefined) => (name === undefined ? zeros : row(name))
+  const rowOrZeros = (name: string | undefined) => (name === undefined ? zeros : row(name))
   const length = elements(axes.map(a => e.shape(x)[a]))
   const computed = () => e.op('ReduceProd', [e.op('Shape', [x], { start: axes[0] })], { keepdims: 1 })
   const shape = typeof length === 'number' ? e.ints([1, -1, length]) : e.op('Concat', [e.ints([1, -1]), computed()], { axis: 0 })
   const rows = e.op('Reshape', [x, shape])
   const ones = e.op('Add', [zeros, e.scalar(1)])
-  return reshapeLike(e, e.op('BatchNormalization', [rows, row(slope), none(level), none(centre), ones], { epsilon: float(0) }), x)
+  return reshapeLike(
+    e,
+    e.op('BatchNormalization', [rows, row(slope), rowOrZeros(offset), rowOrZeros(centre), ones], { epsilon: float(0) }),
+    x
+  )
 }
 
 function throughNormalised(e: Emitter, h: string, { value, inverse }: Normalised, axes: number[]): string {
   const slope = e.op('Mul', [inverse, mean(e, e.op('Mul', [h, value]), axes)])
-  const level = e.op('Mul', [inverse, mean(e, h, axes)])
-  return e.op('Sub', [e.op('Mul', [h, inverse]), lines(e, value, axes, { slope, level })])
+  const offset = e.op('Mul', [inverse, mean(e, h, axes)])
+  return e.op('Sub', [e.op('Mul', [h, inverse]), affineRows(e, value, axes, { slope, offset })])
 }
 
-function rest(from: number, rank: number): number[] {
+function axesFrom(from: number, rank: number): number[] {
   return Array.from({ length: rank - from }, (_, i) => from + i)
 }
 
-/** A vector over channels in a shape that broadcasts over [N, C, …]. */
+/** Reshapes a per-channel vector so that it broadcasts over [N, C, …]. */
 function channels(c: RuleContext, name: string): string {
-  return reshape(c.e, name, [1, -1, ...rest(2, c.shape().length).map(() => 1)])
+  return reshape(c.e, name, [1, -1, ...axesFrom(2, c.shape().length).map(() => 1)])
 }
 
 const layer: Rule = c => {
   const { e, node } = c
   const rank = c.shape().length
   const axis = intAttribute(node, 'axis', -1)
-  const axes = rest(axis < 0 ? axis + rank : axis, rank)
-  // The forward node is made to give its mean and 1/σ: nothing is computed twice.
+  const axes = axesFrom(axis < 0 ? axis + rank : axis, rank)
+  // Make the forward node output its mean and 1/σ, so that they are not computed twice.
   for (const [i, base] of [
     [1, 'Mean'],
     [2, 'InverseDeviation']
@@ -79,7 +83,7 @@ const layer: Rule = c => {
     node.outputs[i] = e.fresh(base)
     e.graph.types.set(node.outputs[i], { type: 'float32', shape: c.shape().map((d, k) => (axes.includes(k) ? 1 : d)) })
   }
-  const n = { value: lines(e, c.x(), axes, { slope: node.outputs[2], centre: node.outputs[1] }), inverse: node.outputs[2] }
+  const n = { value: affineRows(e, c.x(), axes, { slope: node.outputs[2], centre: node.outputs[1] }), inverse: node.outputs[2] }
   const g = c.gradient(0)
   const moments = throughMoments(c, n, axes)
   if (g === undefined) return [moments]
@@ -91,7 +95,7 @@ const layer: Rule = c => {
   ]
 }
 
-/** What reaches x by way of the mean and 1/σ that the node gives out: dμ/dx = 1/n, dσ⁻¹/dx = −σ⁻²·x̂/n. */
+/** Returns the gradient that reaches x through the node's mean and 1/σ outputs: dμ/dx = 1/n, dσ⁻¹/dx = −σ⁻²·x̂/n. */
 function throughMoments(c: RuleContext, { value, inverse }: Normalised, axes: number[]): string | undefined {
   const [mean, deviation] = [c.gradient(1), c.gradient(2)]
   const parts: string[] = []
@@ -101,7 +105,11 @@ function throughMoments(c: RuleContext, { value, inverse }: Normalised, axes: nu
   return c.op('Div', c.e.op(parts.length === 1 ? 'Identity' : 'Sum', parts), count(c, axes))
 }
 
-/** Statistics of each sample's groups of channels; the forward node is taken apart, so that both directions have x̂. @param groups - 0: each channel alone */
+/**
+ * Normalization over groups of channels within each sample. The forward node is decomposed so that both passes share x̂.
+ *
+ * @param groups - the number of groups, or 0 to normalize each channel separately
+ */
 function grouped(c: RuleContext, groups: number): (string | undefined)[] {
   const { e, node } = c
   const rows = (name: string) => reshape(e, name, [0, groups, -1])
@@ -111,7 +119,7 @@ function grouped(c: RuleContext, groups: number): (string | undefined)[] {
     const scale = channels(c, c.x(1))
     return { n, value, scale, sum: [c.op('Mul', value, scale), channels(c, c.x(2))] }
   })
-  const others = [0, ...rest(2, c.shape().length)]
+  const others = [0, ...axesFrom(2, c.shape().length)]
   const made = [
     c.wants(0) ? reshapeLike(e, throughNormalised(e, rows(c.op('Mul', c.g, parts.scale)), parts.n, [2]), c.x()) : undefined,
     c.wants(1) ? sum(e, c.op('Mul', c.g, parts.value), others, false) : undefined,
@@ -122,31 +130,31 @@ function grouped(c: RuleContext, groups: number): (string | undefined)[] {
 }
 
 /**
- * Batch normalisation by given statistics, which may be computed: weights are standardised so (Qiao 2019). In training that by the batch's own has been
- * lowered to arithmetic before (see models/lowering).
+ * Batch normalization with statistics that are inputs. They may be computed values, as in weight standardization (Qiao 2019). Training
+ * mode, which uses the batch's own statistics, has already been lowered to arithmetic (see models/lowering).
  */
 const batch: Rule = c => {
   const { e, node } = c
-  if (intAttribute(node, 'training_mode', 0) !== 0) c.refuse('in training mode it has to be lowered first')
-  const axes = [0, ...rest(2, c.shape().length)]
+  if (intAttribute(node, 'training_mode', 0) !== 0) c.refuse('it must be lowered before it can be differentiated in training mode')
+  const axes = [0, ...axesFrom(2, c.shape().length)]
   const variance = e.op('Add', [c.x(4), e.scalar(floatAttribute(node, 'epsilon', 1e-5))])
   const inverse = e.op('Reciprocal', [e.op('Sqrt', [variance])])
   const value = () => c.op('Mul', c.op('Sub', c.x(), channels(c, c.x(3))), channels(c, inverse))
   const slope = () => sum(e, c.op('Mul', c.g, value()), axes, false)
-  const level = () => sum(e, c.g, axes, false)
+  const offset = () => sum(e, c.g, axes, false)
   const gain = () => c.op('Mul', c.x(1), inverse)
   return [
     c.wants(0) ? c.op('Mul', c.g, channels(c, gain())) : undefined,
     c.wants(1) ? slope() : undefined,
-    c.wants(2) ? level() : undefined,
-    c.wants(3) ? c.op('Neg', c.op('Mul', level(), gain())) : undefined,
+    c.wants(2) ? offset() : undefined,
+    c.wants(3) ? c.op('Neg', c.op('Mul', offset(), gain())) : undefined,
     c.wants(4) ? c.op('Mul', c.op('Mul', slope(), c.op('Mul', gain(), inverse)), c.scalar(-0.5)) : undefined
   ]
 }
 
 /**
- * Local response normalisation across channels: y = x·s^−β, s = k + α/n·Σ x². dx = g·s^−β − 2αβ/n·x·Σ g·y/s, the sum over the windows
- * that an element is in (Krizhevsky 2012, 3.3).
+ * Local response normalization across channels: y = x·s^−β, where s = k + α/n·Σ x². The gradient is dx = g·s^−β − 2αβ/n·x·Σ g·y/s, summed
+ * over the windows that contain the element (Krizhevsky 2012, section 3.3).
  */
 const lrn: Rule = c => {
   const { e, node } = c
@@ -166,10 +174,10 @@ const lrn: Rule = c => {
       starts.map(i => e.op('Slice', [around, e.ints([i]), e.ints([i + count]), e.ints([1])]))
     )
   }
-  // Beyond the last channel there is nothing to add.
+  // Clamp the window, because there is nothing to add beyond the last channel.
   const before = Math.min(Math.floor((size - 1) / 2), count - 1)
   const after = Math.min(Math.ceil((size - 1) / 2), count - 1)
-  // The forward node is taken apart: powers are most of its work.
+  // Decompose the forward node so that both passes share the power, which is most of the work.
   const { s, power } = e.ahead(node, () => {
     const squares = over(c.op('Mul', c.x(), c.x()), before, after)
     const s = c.op('Add', c.op('Mul', squares, c.scalar(alpha / size)), c.scalar(bias))

@@ -7,33 +7,34 @@ import { spread } from './convolution.ts'
 import { masked, type Rule, type RuleContext, reshape, reshapeLike } from './rule.ts'
 import { concat, offsets, padded, tap } from './windows.ts'
 
-/*
- * Pooling (LeCun 1998 for averages, Ranzato 2007 for maxima). The gradient of a maximum goes to the first element of the window that has
- * it (as Caffe and PyTorch break ties); the gradient of an average goes to all elements in equal parts.
+/**
+ * Gradients of pooling (LeCun 1998 for average pooling, Ranzato 2007 for max pooling). The gradient of a maximum goes to the first element
+ * in the window that attains it, as in Caffe and PyTorch. The gradient of an average is shared equally by all elements. A tap is one
+ * position within the window.
  */
 
 function windowOfPool(c: RuleContext): Window {
   const kernel = intsAttribute(c.node, 'kernel_shape', [])
-  return windowOf(c.node, c.shape().slice(2), kernel) ?? c.refuse('its padding depends on an input size that is not known ahead')
+  return windowOf(c.node, c.shape().slice(2), kernel) ?? c.refuse('its padding depends on an input size that is not fixed')
 }
 
-/** Elements that the taps of a window, up to the next one, may be: each becomes some nodes of the graph. */
-const MOST_TAPS = 64
-/** Elements of a window that averages. */
-const MOST_AVERAGED = 2 ** 18
-/** Windows of a pooling that averages: how many elements each has may be a constant of the graph. */
-const MOST_WINDOWS = 2 ** 22
+/** The maximum number of taps (the product of the strides) for the tap-based gradient. Each tap adds several nodes to the graph. */
+const MAX_TAPS = 64
+/** The maximum number of elements in an average pooling window. */
+const MAX_WINDOW_AREA = 2 ** 18
+/** The maximum number of average pooling windows, because the graph may need a constant with one divisor per window. */
+const MAX_WINDOWS = 2 ** 22
 
-/** Small windows that do not overlap, over an input of known size: comparing taps beats indices there, and loses where they overlap. */
-function apart(c: RuleContext, window: Window): boolean {
+/** Whether the windows are small and disjoint, and the input size is fixed. Only then is comparing taps faster than using indices. */
+function hasDisjointWindows(c: RuleContext, window: Window): boolean {
   const { kernel, strides, dilations } = window
   const taps = strides.reduce((a, b) => a * b, 1)
-  return taps <= MOST_TAPS && isStatic(c.shape().slice(2)) && kernel.every((k, i) => k <= strides[i] && dilations[i] === 1)
+  return taps <= MAX_TAPS && isStatic(c.shape().slice(2)) && kernel.every((k, i) => k <= strides[i] && dilations[i] === 1)
 }
 
 /**
- * The maximum of windows that do not overlap, without indices, so that the forward pass keeps its fast form: each tap of all windows is
- * one strided slice; the first one that equals the maximum takes the gradient, and the taps are woven together again.
+ * The max pooling gradient for disjoint windows. It needs no indices, so the forward pass keeps its fast kernel. Each tap across all
+ * windows is one strided slice. The first tap that equals the maximum receives the gradient, and the taps are then interleaved again.
  */
 function tappedMaximum(c: RuleContext, window: Window): string {
   const { e } = c
@@ -41,7 +42,7 @@ function tappedMaximum(c: RuleContext, window: Window): string {
   const { kernel, strides, padsBegin } = window
   const size = c.shape().slice(2) as number[]
   const counts = window.output as number[]
-  // What the windows, each a stride long, reach beyond the input; below 0 where they do not reach its end.
+  // How far the windows, each one stride long, extend beyond the input. It is negative if they stop before its end.
   const over = counts.map((n, i) => n * strides[i] - padsBegin[i] - size[i])
   const beyond = over.map(o => Math.max(0, o))
   const around = padded(e, c.x(), padsBegin, beyond, c.scalar(range('float32')[0]))
@@ -57,11 +58,11 @@ function tappedMaximum(c: RuleContext, window: Window): string {
     found = found === undefined ? hit : c.op('Or', found, hit)
     return masked(e, c.g, first)
   })
-  // Off with what was padded; elements that no window reaches get zeros.
-  const woven = weave(e, parts, strides, counts)
+  // Remove the padding. Elements that no window covers get zeros.
+  const interleaved = interleave(e, parts, strides, counts)
   const cut = padded(
     e,
-    woven,
+    interleaved,
     padsBegin.map(p => -p),
     over.map(o => -o)
   )
@@ -69,30 +70,31 @@ function tappedMaximum(c: RuleContext, window: Window): string {
 }
 
 /**
- * One tensor from its phases: element (p·k + o) of each spatial axis comes from the part of offset o. Axis by axis, the last one
- * first, as concatenations along a new axis: several times faster in onnxruntime than one transposition of all axes.
+ * Interleaves phases into one tensor: element (p·k + o) of each spatial axis comes from the part for offset o. It concatenates along a new
+ * axis for one spatial axis at a time, starting with the last. In ONNX Runtime, that is several times faster than one transpose of all
+ * axes.
  *
- * @param parts - a part an offset, last axis fastest, each [..., counts]
- * @returns [-1, counts·kernel]
+ * @param parts - one tensor of shape [..., counts] per offset, with the last axis varying fastest
+ * @returns a tensor of shape [-1, counts·kernel]
  */
-function weave(e: Emitter, parts: string[], kernel: number[], counts: number[]): string {
+function interleave(e: Emitter, parts: string[], kernel: number[], counts: number[]): string {
   let phases = parts
   const shape = [...counts]
   for (let axis = kernel.length - 1; axis >= 0; axis--) {
     const k = kernel[axis]
     const apart = [-1, ...shape.slice(0, axis + 1), 1, ...shape.slice(axis + 1)]
     shape[axis] *= k
-    const woven: string[] = []
+    const interleaved: string[] = []
     for (let i = 0; i < phases.length; i += k) {
       const group = phases.slice(i, i + k).map(p => reshape(e, p, apart))
-      woven.push(reshape(e, concat(e, group, axis + 2), [-1, ...shape]))
+      interleaved.push(reshape(e, concat(e, group, axis + 2), [-1, ...shape]))
     }
-    phases = woven
+    phases = interleaved
   }
   return phases[0]
 }
 
-/** The general maximum: the forward node is made to give indices, and the gradient is added up at them. */
+/** The general max pooling gradient. It makes the forward node output indices, and accumulates the gradient at those indices. */
 function indexedMaximum(c: RuleContext): string {
   const { e, node } = c
   if ((node.outputs[1] ?? '') === '') {
@@ -109,15 +111,15 @@ function indexedMaximum(c: RuleContext): string {
 const maxPool: Rule = c => {
   if (!c.wants(0)) return []
   const window = windowOfPool(c)
-  return [apart(c, window) ? tappedMaximum(c, window) : indexedMaximum(c)]
+  return [hasDisjointWindows(c, window) ? tappedMaximum(c, window) : indexedMaximum(c)]
 }
 
-/** Number of elements that each window along one axis averages over. */
+/** Returns the number of elements that each window averages along one axis. */
 export function divisors(window: Window, axis: number, size: number, includePad: boolean): number[] {
   const n = window.output[axis] as number
   const [k, d, s, p] = [window.kernel[axis], window.dilations[axis], window.strides[axis], window.padsBegin[axis]]
   const end = includePad ? size + window.padsEnd[axis] : size
-  // Elements i·s + j·d − p, of which those before the end count, and those before the start where padding does.
+  // Window i covers the elements i·s + j·d − p. Those before `end` count, but those before the start count only if padding is included.
   return Array.from({ length: n }, (_, i) => {
     const first = includePad ? 0 : Math.max(0, Math.ceil((p - i * s) / d))
     return Math.max(0, Math.min(k, Math.ceil((end + p - i * s) / d)) - first)
@@ -131,12 +133,12 @@ const averagePool: Rule = c => {
   const size = c.shape().slice(2)
   const include = intAttribute(c.node, 'count_include_pad', 0) !== 0
   const area = window.kernel.reduce((a, b) => a * b, 1)
-  if (area > MOST_AVERAGED) c.refuse(`its window has ${area} elements, and at most ${MOST_AVERAGED} are averaged in training`)
-  let shares: string
+  if (area > MAX_WINDOW_AREA) c.refuse(`its window has ${area} elements, but at most ${MAX_WINDOW_AREA} are supported in training`)
+  let scaledGradient: string
   if (isStatic(size)) {
     const windows = product(window.output)
-    if (typeof windows === 'number' && windows > MOST_WINDOWS)
-      c.refuse(`it has ${windows} windows, and at most ${MOST_WINDOWS} are averaged in training`)
+    if (typeof windows === 'number' && windows > MAX_WINDOWS)
+      c.refuse(`it has ${windows} windows, but at most ${MAX_WINDOWS} are supported in training`)
     const counts = size.map((s, i) => divisors(window, i, s, include))
     const even = counts.every(axis => axis.every(m => m === axis[0]))
     const map = () => counts.reduce<number[]>((all, axis) => all.flatMap(a => axis.map(b => a * b)), [1])
@@ -148,17 +150,17 @@ const averagePool: Rule = c => {
             [1, 1, ...counts.map(a => a.length)]
           )
         )
-    shares = c.op('Mul', c.g, factor)
+    scaledGradient = c.op('Mul', c.g, factor)
   } else {
     const plain = window.padsBegin.every(p => p === 0) && window.padsEnd.every(p => p === 0) && intAttribute(c.node, 'ceil_mode', 0) === 0
-    if (!plain && !include) c.refuse('padded or rounded-up windows need an input of known size')
-    shares = c.op('Mul', c.g, c.scalar(1 / area))
+    if (!plain && !include) c.refuse('windows with padding or ceil_mode need an input of known size')
+    scaledGradient = c.op('Mul', c.g, c.scalar(1 / area))
   }
-  // Channel by channel the same: channels join the batch, and one kernel of ones spreads them all.
+  // Every channel is treated alike, so fold the channels into the batch and spread them all with one kernel of ones.
   const ones = e.constant(floats(new Array(area).fill(1), [1, 1, ...window.kernel]))
   if (!isStatic(size)) return c.refuse('it needs an input of known size')
   const flatX = reshape(e, c.x(), [-1, 1, ...size])
-  const dx = spread(e, reshape(e, shares, [-1, 1, ...(window.output as number[])]), ones, window, flatX, 1)
+  const dx = spread(e, reshape(e, scaledGradient, [-1, 1, ...(window.output as number[])]), ones, window, flatX, 1)
   return [reshapeLike(e, dx, c.x())]
 }
 

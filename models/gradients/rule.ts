@@ -2,49 +2,43 @@ import { sameShape } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { Dim, GraphNode } from '../graph/types.ts'
 
-/** What a rule sees: the forward node, the gradients of its outputs, and an emitter for what it builds. */
+/** The argument of a gradient rule: the forward node, the gradients of its outputs, and an emitter for new nodes. */
 export class RuleContext {
   readonly node: GraphNode
   readonly e: Emitter
   readonly #gradients: readonly (string | undefined)[]
   readonly #wanted: ReadonlySet<string>
-  readonly #decline: (why: string) => never
-  /** Outputs whose gradients the rule has asked for; every rule is about the first one. */
+  readonly #reject: (why: string) => never
+  /** The outputs whose gradients the rule has read. Every rule handles the first output. */
   readonly #used = new Set([0])
 
   /**
-   * @param gradients - of the node's outputs; undefined where nothing flows back
-   * @param decline - throws, naming the node and what to freeze
+   * @param gradients - the gradients of the node's outputs, or undefined for an output that has none
+   * @param reject - throws an error that names the node and the parameters to freeze
    */
-  constructor(
-    node: GraphNode,
-    e: Emitter,
-    gradients: (string | undefined)[],
-    wanted: ReadonlySet<string>,
-    decline: (why: string) => never
-  ) {
+  constructor(node: GraphNode, e: Emitter, gradients: (string | undefined)[], wanted: ReadonlySet<string>, reject: (why: string) => never) {
     this.node = node
     this.e = e
     this.#gradients = gradients
     this.#wanted = wanted
-    this.#decline = decline
+    this.#reject = reject
   }
 
-  /** Gradient of the first output. */
+  /** The gradient of the first output. */
   get g(): string {
-    return this.#gradients[0] ?? this.refuse('only its first output may be used')
+    return this.#gradients[0] ?? this.refuse('only its first output has a gradient rule')
   }
 
-  /** Gradient of the i-th output, for rules that know several; undefined where nothing flows back. */
+  /** Returns the gradient of output `i`, or undefined if it has none. Rules for operators with several outputs use this. */
   gradient(i: number): string | undefined {
     this.#used.add(i)
     return this.#gradients[i]
   }
 
-  /** @throws InvalidParametersError when a gradient reached an output that the rule did not ask about: it would be lost in silence */
+  /** @throws InvalidParametersError if an output has a gradient that the rule did not read, because it would be dropped silently */
   checkUsed(): void {
     const lost = this.#gradients.findIndex((g, i) => g !== undefined && !this.#used.has(i))
-    if (lost > 0) this.refuse(`its output '${this.node.outputs[lost]}' may not be used`)
+    if (lost > 0) this.refuse(`its output '${this.node.outputs[lost]}' has no gradient rule`)
   }
 
   /** The first output. */
@@ -61,7 +55,7 @@ export class RuleContext {
     return (this.node.inputs[i] ?? '') !== ''
   }
 
-  /** Whether the i-th input's gradient is asked for; what is not asked for must not be built. */
+  /** Whether the gradient of input `i` is needed. A rule must not build gradients that are not needed. */
   wants(i: number): boolean {
     return this.has(i) && this.#wanted.has(this.node.inputs[i])
   }
@@ -78,27 +72,25 @@ export class RuleContext {
     return this.e.scalarLike(this.node.inputs[0], value)
   }
 
-  /** @throws InvalidParametersError naming the node and what to freeze */
+  /** @throws InvalidParametersError that names the node and the parameters to freeze */
   refuse(why: string): never {
-    return this.#decline(`cannot be differentiated: ${why}`)
+    return this.#reject(`cannot be differentiated: ${why}`)
   }
 }
 
 /**
- * Builds the gradients of a node's inputs from those of its outputs.
+ * Builds the gradients of a node's inputs from the gradients of its outputs.
  *
- * @returns one name an input; undefined where it was not wanted
+ * @returns one value name per input, or undefined for an input whose gradient is not needed
  */
 export type Rule = (c: RuleContext) => (string | undefined)[]
 
-/**
- * `name` where a condition holds, else 0: a product, for which onnxruntime takes a third of the time that its Where takes.
- */
+/** Emits `name` where the condition holds and 0 elsewhere. In ONNX Runtime, this product takes a third of the time of a Where. */
 export function masked(e: Emitter, name: string, condition: string): string {
   return e.op('Mul', [name, e.castLike(condition, name)])
 }
 
-/** The shape of `name` as a value: a constant where known, with one -1 where a single dimension is not, else computed. */
+/** Emits the shape of `name` for a Reshape: a constant if at most one dimension is unknown (written as -1), and otherwise a Shape node. */
 export function shapeOf(e: Emitter, name: string): string {
   return shapeConstant(e, e.shape(name)) ?? e.op('Shape', [name])
 }
@@ -109,12 +101,12 @@ function shapeConstant(e: Emitter, shape: Dim[]): string | undefined {
   return e.ints(shape.map(d => (typeof d === 'number' ? d : -1)))
 }
 
-/** `name` in the shape that `like` has. */
+/** Reshapes `name` to the shape of `like`. */
 export function reshapeLike(e: Emitter, name: string, like: string): string {
   return sameShape(e.shape(name), e.shape(like)) ? name : e.op('Reshape', [name, shapeOf(e, like)])
 }
 
-/** `name` reshaped; 0 keeps a dimension, -1 is computed. */
+/** Reshapes `name`. A size of 0 keeps that dimension, and -1 is inferred. */
 export function reshape(e: Emitter, name: string, shape: number[]): string {
   return e.op('Reshape', [name, e.ints(shape)])
 }
@@ -125,8 +117,8 @@ export function sum(e: Emitter, name: string, axes: number[], keep: boolean): st
 }
 
 /**
- * Sums a gradient that has the broadcast shape back to the shape of the operand `target`: over the dimensions that were added in
- * front and those that were stretched. Which dimensions those are is found out at run time where the shapes do not tell.
+ * Sums a gradient that has the broadcast shape back to the shape of the operand `target`, over the dimensions that broadcasting prepended
+ * or expanded. If the static shapes do not identify those dimensions, they are determined at run time.
  */
 export function unbroadcast(e: Emitter, gradient: string, target: string): string {
   const from = e.shape(gradient)
@@ -155,7 +147,7 @@ function unbroadcastAtRunTime(e: Emitter, gradient: string, target: string): str
   return e.op('Reshape', [reduced, shape])
 }
 
-/** `gradient`, of a reduction's result, stretched over the reduced dimensions of `like`. */
+/** Broadcasts the gradient of a reduction's result to the shape of `like`. */
 export function expandLike(e: Emitter, gradient: string, like: string): string {
   return sameShape(e.shape(gradient), e.shape(like)) ? gradient : e.op('Expand', [gradient, e.op('Shape', [like])])
 }

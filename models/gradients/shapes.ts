@@ -4,13 +4,13 @@ import { floats } from '../graph/tensors.ts'
 import type { RuleContext } from './rule.ts'
 import { concat, sizeValue } from './windows.ts'
 
-/** A tensor of zeros in the shape of `like`. */
+/** Emits a tensor of zeros with the shape of `like`. */
 export function zerosLike(e: Emitter, like: string): string {
   const shape = e.shape(like)
   return e.zeros(isStatic(shape) ? e.ints(shape) : e.op('Shape', [like]), like)
 }
 
-/** The shape of `like` with the dimension `axis` replaced by `size`, as a value. */
+/** Emits the shape of `like`, with dimension `axis` replaced by `size`. */
 export function shapeWith(e: Emitter, like: string, axis: number, size: string): string {
   const shape = e.shape(like)
   const known = e.known(size)
@@ -23,15 +23,15 @@ export function shapeWith(e: Emitter, like: string, axis: number, size: string):
   )
 }
 
-/** Elements of a constant matrix. */
-const MOST_ELEMENTS = 2 ** 24
+/** The maximum number of elements in a constant matrix. */
+const MAX_MATRIX_ELEMENTS = 2 ** 24
 
-/** Multiplies the axis of `name` by a constant matrix of `length` rows, each as long as that axis of the node's input. */
+/** Multiplies `name` along `axis` by a constant matrix of `length` rows. Each row is as long as that axis of the node's input. */
 export function applyMatrix(c: RuleContext, name: string, axis: number, length: number, row: (i: number) => number[]): string {
   const { e } = c
   const rank = e.shape(name).length
   const size = c.shape()[axis] as number
-  if (length * size > MOST_ELEMENTS) c.refuse(`from ${size} elements to ${length} is too far`)
+  if (length * size > MAX_MATRIX_ELEMENTS) c.refuse(`mapping ${size} elements to ${length} needs too large a matrix`)
   const rows = Array.from({ length }, (_, i) => row(i))
   const m = e.constant(floats(rows.flat(), [length, size]))
   if (axis === rank - 1) return e.op('MatMul', [name, m])

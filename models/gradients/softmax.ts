@@ -1,9 +1,9 @@
 import { intAttribute } from '../graph/attributes.ts'
 import { type Rule, sum } from './rule.ts'
 
-/*
- * Softmax: dx = y·(g − Σ g·y); its logarithm: dx = g − exp(y)·Σ g (Bridle 1990). Both use the forward result, which is where the
- * largest input has been taken off, so nothing here overflows.
+/**
+ * For softmax, dx = y·(g − Σ g·y). For log-softmax, dx = g − exp(y)·Σ g (Bridle 1990). Both use the forward result, which is computed with
+ * the maximum subtracted, so they cannot overflow.
  */
 export const softmax: Record<string, Rule> = {
   Softmax: c => {

@@ -26,10 +26,10 @@ const table = new Map<string, Rule>(
   })
 )
 
-/** The rule of a node's operator, if there is one. */
+/** Returns the gradient rule for a node's operator, if there is one. */
 export function ruleOf(node: GraphNode): Rule | undefined {
   return node.domain === '' || node.domain === 'ai.onnx' ? table.get(node.op) : undefined
 }
 
-/** Names of the operators that have a rule. */
+/** The names of the operators that have a gradient rule. */
 export const differentiable: readonly string[] = [...table.keys()].sort()

@@ -1,4 +1,4 @@
-import { convolveBlocks, intoBlocks, outOfBlocks, wholeBlocks } from '../graph/blocked.ts'
+import { convolveBlocks, intoBlocks, outOfBlocks, roundUpToBlocks } from '../graph/blocked.ts'
 import { isStatic, product } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { Dim } from '../graph/types.ts'
@@ -6,12 +6,13 @@ import type { Window } from '../graph/window.ts'
 import { type RuleContext, reshape, sum } from './rule.ts'
 import { concat, offsets, padded, sizeValue, tap } from './windows.ts'
 
-/*
- * The gradient of a convolution's weights (Dumoulin & Visin 2016, 4; Chellapilla 2006 for the product form): for each tap, the product of the
- * result's gradient with what that tap met of the input, summed over windows and batch.
+/**
+ * The gradient of a convolution's weights (Dumoulin & Visin 2016, section 4; Chellapilla 2006 for the matrix product form). A tap is one
+ * position in the kernel. Its gradient is the product of the output gradient and the input elements that the tap reads, summed over all
+ * windows and the batch.
  */
 
-/** The gradient of the weights `w` [outputs, channels/group, …] of a convolution of `input` whose result has the gradient `gradient`. */
+/** Emits the gradient of weights of shape `w` = [outputs, channels/group, …], given the convolution's `input` and output `gradient`. */
 export function weightGradient(c: RuleContext, input: string, gradient: string, w: number[], window: Window, group: number): string {
   return fitsConvolution(c.e, input, gradient, w, group)
     ? byConvolution(c.e, input, gradient, w, window)
@@ -24,9 +25,9 @@ function fitsConvolution(e: Emitter, input: string, gradient: string, w: number[
 }
 
 /**
- * One convolution in onnxruntime's blocked layout: samples take the part of channels, channels that of samples, the gradient that of the
- * kernel, and strides and dilations change places. At batch 64 two to three times faster than products of slices. Samples come in whole blocks, so
- * the batch is filled up with zeros.
+ * Computes the weight gradient as one convolution in the blocked layout. Samples and channels swap roles, the output gradient acts as the
+ * kernel, and strides and dilations are swapped. At batch size 64, this is two to three times faster than multiplying slices. The batch is
+ * padded with zeros to a whole number of blocks.
  */
 function byConvolution(e: Emitter, input: string, gradient: string, w: number[], window: Window): string {
   const b = e.block
@@ -34,10 +35,10 @@ function byConvolution(e: Emitter, input: string, gradient: string, w: number[],
   const { strides, dilations, padsBegin } = window
   const size = e.shape(input).slice(2) as number[]
   const counts = e.shape(gradient).slice(2) as number[]
-  // What the windows reach: less than the input where its end is in none of them.
+  // The end padding that the windows need. It is negative if no window reaches the end of the input.
   const ends = size.map((s, i) => (counts[i] - 1) * strides[i] + (taps[i] - 1) * dilations[i] + 1 - s - padsBegin[i])
   const missing = e.op('Mod', [e.op('Neg', [sizeValue(e, gradient, 0)]), e.ints([b])])
-  const filled = (x: string, spatial: [number[], number[]], more: number, shape: Dim[]) => {
+  const padBatch = (x: string, spatial: [number[], number[]], more: number, shape: Dim[]) => {
     const pads = e.op('Concat', [e.ints([0, 0, ...spatial[0]]), missing, e.ints([more, ...spatial[1]])], { axis: 0 })
     const y = e.op('Pad', [x, pads], {}, e.fresh('Filled'))
     e.graph.types.set(y, { type: 'float32', shape })
@@ -45,9 +46,9 @@ function byConvolution(e: Emitter, input: string, gradient: string, w: number[],
   }
   const batch = `${e.fresh('Batch').replace(/\W/g, '_')}`
   const around = size.map((s, i) => s + padsBegin[i] + ends[i])
-  const x = filled(input, [padsBegin, ends], 0, [batch, channels, ...around])
-  const o = wholeBlocks(e, outputs)
-  const g = filled(
+  const x = padBatch(input, [padsBegin, ends], 0, [batch, channels, ...around])
+  const o = roundUpToBlocks(e, outputs)
+  const g = padBatch(
     gradient,
     [
       [0, 0],
@@ -59,42 +60,42 @@ function byConvolution(e: Emitter, input: string, gradient: string, w: number[],
   const windows = counts[0] * counts[1]
   const apart = reshape(e, intoBlocks(e, g), [-1, b, o / b, windows, b])
   const kernel = reshape(e, e.op('Transpose', [apart], { perm: [2, 0, 3, 1, 4] }), [o, -1, ...counts])
-  const turned = intoBlocks(e, e.op('Transpose', [x], { perm: [1, 0, 2, 3] }))
+  const transposed = intoBlocks(e, e.op('Transpose', [x], { perm: [1, 0, 2, 3] }))
   const none = [0, 0]
-  const of = { kernel: counts, strides: dilations, dilations: strides, padsBegin: none, padsEnd: none, output: taps }
-  const dw = outOfBlocks(e, convolveBlocks(e, turned, kernel, of), outputs)
+  const options = { kernel: counts, strides: dilations, dilations: strides, padsBegin: none, padsEnd: none, output: taps }
+  const dw = outOfBlocks(e, convolveBlocks(e, transposed, kernel, options), outputs)
   return e.op('Transpose', [dw], { perm: [1, 0, 2, 3] })
 }
 
-/** Elements of a kernel: each becomes some nodes of the graph. */
-const MOST_TAPS = 4096
+/** The maximum number of elements in a kernel. Each one adds several nodes to the graph. */
+const MAX_TAPS = 4096
 
-/** Products of slices: one a sample and group, over as many taps at once as pays. */
+/** Computes the weight gradient as matrix products of slices, one per sample and group. Taps are combined where that is faster. */
 function byProducts(c: RuleContext, input: string, gradient: string, w: number[], window: Window, group: number): string {
   const { e } = c
   const [outputs, channels] = [w[0] / group, w[1]]
   const count = window.kernel.reduce((a, b) => a * b, 1)
-  if (count > MOST_TAPS) return c.refuse(`its kernel has ${count} elements a channel, and at most ${MOST_TAPS} are trained`)
+  if (count > MAX_TAPS) return c.refuse(`its kernel has ${count} elements per channel, but at most ${MAX_TAPS} are supported in training`)
   const taps = offsets(window.kernel)
   let x = input
   let g = gradient
   if (group > 1) {
     const [size, windows] = [e.shape(x).slice(2), e.shape(g).slice(2)]
-    if (!isStatic(size) || !isStatic(windows)) return c.refuse('a convolution in groups needs an input of known size')
+    if (!isStatic(size) || !isStatic(windows)) return c.refuse('a grouped convolution needs an input of known size')
     x = reshape(e, x, [-1, channels, ...size])
     g = reshape(e, g, [-1, outputs, ...windows])
   }
   const around = padded(e, x, window.padsBegin, window.padsEnd)
   const flat = reshape(e, g, [0, outputs, -1])
   const products = groupsOfTaps(e, g, window, channels).map(length => {
-    const met = taps.splice(0, length).map(o => {
+    const slices = taps.splice(0, length).map(o => {
       const at = o.map((i, k) => i * window.dilations[k])
       return tap(e, around, at, window.strides, g)
     })
-    const columns = reshape(e, concat(e, met, 1), [0, length * channels, -1])
-    return e.contributed('FusedMatMul', [flat, columns], { transB: 1 })
+    const columns = reshape(e, concat(e, slices, 1), [0, length * channels, -1])
+    return e.contrib('FusedMatMul', [flat, columns], { transB: 1 })
   })
-  // [batch·group, outputs, taps·channels], in pieces along the last axis: each is summed over the batch.
+  // The products are pieces of [batch·group, outputs, taps·channels] along the last axis. Sum each piece over the batch.
   const pieces = products.map(p => {
     if (group === 1) return sum(e, p, [0], false)
     const each = e.shape(p)[2] as number
@@ -102,15 +103,17 @@ function byProducts(c: RuleContext, input: string, gradient: string, w: number[]
   })
   const dw = concat(e, pieces, 1)
   if (channels === 1) return reshape(e, dw, [group * outputs, 1, ...window.kernel])
-  // The transposition comes last: onnxruntime would make it so, and lose the gradient's place in the order (graph/order.ts).
+  // Transpose last. Otherwise ONNX Runtime moves the transpose there itself, and the gradient loses its place in the execution order (see
+  // graph/order.ts).
   const apart = reshape(e, dw, [group * outputs, ...window.kernel, channels])
   const rank = window.kernel.length
   return e.op('Transpose', [apart], { perm: [0, rank + 1, ...window.kernel.map((_, i) => i + 1)] })
 }
 
 /**
- * How many taps go into one matrix product, tap after tap. Measured at batch 64: few channels make products too narrow to be fast, so
- * all taps go together; else a row of taps while what it copies stays in the cache, and single taps beyond.
+ * Returns the number of taps in each successive matrix product, based on measurements at batch size 64. With few channels, separate
+ * products are too narrow to be fast, so all taps are combined. Otherwise each product covers one kernel row if the copied data fits in the
+ * cache, and a single tap if it does not.
  */
 function groupsOfTaps(e: Emitter, g: string, window: Window, channels: number): number[] {
   const { kernel } = window

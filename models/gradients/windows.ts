@@ -1,15 +1,15 @@
 import type { Emitter } from '../graph/emitter.ts'
 import type { Dim } from '../graph/types.ts'
 
-/** The size of dimension `axis` of `name` as an int64 vector of one. */
+/** Emits the size of dimension `axis` of `name` as an int64 vector of length 1. */
 export function sizeValue(e: Emitter, name: string, axis: number): string {
   const d = e.shape(name)[axis]
   return typeof d === 'number' ? e.ints([d]) : e.op('Shape', [name], { start: axis, end: axis + 1 })
 }
 
 /**
- * Of the spatial axes of `name`, the elements that a window's tap at `offset` meets: start at the offset, step by the stride, as
- * many as there are windows. `counts` names a value whose spatial axes have as many elements as there are windows.
+ * Slices out the elements of `name` that the kernel position `offset` reads. Along each spatial axis, the slice starts at the offset, steps
+ * by the stride and has one element per window. `counts` names a value whose spatial shape is the number of windows.
  */
 export function tap(e: Emitter, name: string, offset: number[], strides: number[], counts: string): string {
   const rank = offset.length
@@ -42,12 +42,12 @@ export function concat(e: Emitter, names: string[], axis: number): string {
   return names.length === 1 ? names[0] : e.op('Concat', names, { axis })
 }
 
-/** Every offset of a kernel, last axis fastest. */
+/** Lists every position in a kernel, with the last axis varying fastest. */
 export function offsets(kernel: number[]): number[][] {
   return kernel.reduce<number[][]>((all, k) => all.flatMap(o => Array.from({ length: k }, (_, i) => [...o, i])), [[]])
 }
 
-/** `name` with `begin` and `end` elements of `value` around its last axes; itself where there are none. */
+/** Pads the trailing axes of `name` with `begin` and `end` elements of `value`. Returns `name` itself if there is no padding. */
 export function padded(e: Emitter, name: string, begin: number[], end: number[], value?: string): string {
   if (begin.every(p => p === 0) && end.every(p => p === 0)) return name
   const lead = new Array(e.shape(name).length - begin.length).fill(0)

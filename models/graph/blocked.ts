@@ -1,27 +1,30 @@
 import type { Emitter } from './emitter.ts'
 import type { Attribute, Dim } from './types.ts'
 
-/*
- * The layout that onnxruntime's CPU provider convolves fastest in: [N, C, H, W] as [N, C/B, H, W, B], weights [O, I, h, w] as
- * [O/B, I/B, h, w, B inputs, B outputs], with the plain rank and missing channels as zeros. onnxruntime brings only convolutions with constant weights
- * there by itself, and a training graph's change; so the graph says it. B (`Emitter.block`) depends on the machine's vector units.
+/**
+ * The blocked (NCHWc) layout, in which ONNX Runtime's CPU provider computes convolutions fastest. Activations [N, C, H, W] are stored as
+ * [N, C/B, H, W, B], and weights [O, I, h, w] as [O/B, I/B, h, w, B inputs, B outputs]. The tensors keep their nominal rank, and channels
+ * are padded with zeros. The block size B (`Emitter.block`) depends on the machine's vector units.
+ *
+ * ONNX Runtime converts only convolutions with constant weights to this layout. The weights of a training graph change, so the graph has to
+ * do the conversion explicitly.
  */
 
 const DOMAIN = 'com.microsoft.nchwc'
 
-/** `count` rounded up to whole blocks. */
-export function wholeBlocks(e: Emitter, count: number): number {
+/** Rounds `count` up to a multiple of the block size. */
+export function roundUpToBlocks(e: Emitter, count: number): number {
   return Math.ceil(count / e.block) * e.block
 }
 
-/** Whether products of so many inputs and outputs are faster in blocks, with what these are filled up by. */
+/** Whether a convolution with these channel counts is faster in the blocked layout, given the cost of padding the channels. */
 export function fitsBlocks(e: Emitter, inputs: number, outputs: number): boolean {
   if (e.block === 1 || (inputs >= e.block && inputs % 4 !== 0)) return false
-  const filled = inputs < e.block ? inputs : wholeBlocks(e, inputs)
-  return filled * wholeBlocks(e, outputs) <= 1.25 * inputs * outputs
+  const filled = inputs < e.block ? inputs : roundUpToBlocks(e, inputs)
+  return filled * roundUpToBlocks(e, outputs) <= 1.25 * inputs * outputs
 }
 
-/** An operator on tensors in blocks. */
+/** Emits an operator that works on blocked tensors. */
 export function onBlocks(
   e: Emitter,
   op: string,
@@ -35,13 +38,13 @@ export function onBlocks(
   return name
 }
 
-/** A plain [N, C, H, W] in blocks; C must be a multiple of 4, and is filled up. */
+/** Converts a plain [N, C, H, W] tensor to the blocked layout. C must be a multiple of 4, and is padded to whole blocks. */
 export function intoBlocks(e: Emitter, x: string): string {
   const [n, c, ...spatial] = e.shape(x)
-  return onBlocks(e, 'ReorderInput', [x], {}, [n, typeof c === 'number' ? wholeBlocks(e, c) : c, ...spatial])
+  return onBlocks(e, 'ReorderInput', [x], {}, [n, typeof c === 'number' ? roundUpToBlocks(e, c) : c, ...spatial])
 }
 
-/** The first `channels` of a tensor in blocks as a plain one. */
+/** Converts the first `channels` channels of a blocked tensor back to the plain layout. */
 export function outOfBlocks(e: Emitter, x: string, channels: number, name?: string): string {
   const [n, , ...spatial] = e.shape(x)
   return onBlocks(e, 'ReorderOutput', [x], { channels }, [n, channels, ...spatial], name)
@@ -53,35 +56,35 @@ export interface BlockedConvolution {
   dilations: number[]
   padsBegin: number[]
   padsEnd: number[]
-  /** Spatial shape of the result. */
+  /** The spatial shape of the result. */
   output: Dim[]
-  /** [outputs], whole blocks. */
+  /** One value per output channel, padded to whole blocks. */
   bias?: string
   relu?: boolean
 }
 
 /**
- * A convolution in blocks.
+ * Emits a convolution in the blocked layout.
  *
- * @param x - in blocks, or plain with fewer channels than a block
- * @param weights - [outputs, inputs, …] in blocks, outputs in whole ones
+ * @param x - a blocked tensor, or a plain tensor with fewer channels than one block
+ * @param weights - blocked weights [outputs, inputs, …], with the outputs padded to whole blocks
  */
-export function convolveBlocks(e: Emitter, x: string, weights: string, of: BlockedConvolution): string {
-  const { kernel, strides, dilations, padsBegin, padsEnd, output, bias, relu } = of
+export function convolveBlocks(e: Emitter, x: string, weights: string, options: BlockedConvolution): string {
+  const { kernel, strides, dilations, padsBegin, padsEnd, output, bias, relu } = options
   const attributes = { kernel_shape: kernel, strides, dilations, pads: [...padsBegin, ...padsEnd], group: 1 }
   const shape = [e.shape(x)[0], e.shape(weights)[0], ...output]
   const inputs = [x, weights, ...(bias === undefined ? [] : [bias])]
   return onBlocks(e, 'Conv', inputs, relu === true ? { ...attributes, activation: 'Relu' } : attributes, shape)
 }
 
-/** Weights [O, I, h, w] in blocks, outputs filled up; inputs too unless they are `fewer` than a block. */
+/** Converts weights [O, I, h, w] to the blocked layout. Outputs are padded, and so are inputs unless they are `fewer` than one block. */
 export function weightBlocks(e: Emitter, w: string, fewer: boolean): string {
   const b = e.block
   const [outputs, inputs, ...kernel] = e.shape(w) as number[]
   const taps = kernel.reduce((a, k) => a * k, 1)
-  const [o, i] = [wholeBlocks(e, outputs), fewer ? inputs : wholeBlocks(e, inputs)]
+  const [o, i] = [roundUpToBlocks(e, outputs), fewer ? inputs : roundUpToBlocks(e, inputs)]
   const full = o === outputs && i === inputs ? w : e.op('Pad', [w, e.ints([0, 0, 0, 0, o - outputs, i - inputs, 0, 0])])
-  const apart = e.op('Reshape', [full, e.ints(fewer ? [o / b, b, i, taps] : [o / b, b, i / b, b, taps])])
-  const turned = e.op('Transpose', [apart], { perm: fewer ? [0, 2, 3, 1] : [0, 2, 4, 3, 1] })
-  return e.op('Reshape', [turned, e.ints([o, i, ...kernel])])
+  const split = e.op('Reshape', [full, e.ints(fewer ? [o / b, b, i, taps] : [o / b, b, i / b, b, taps])])
+  const transposed = e.op('Transpose', [split], { perm: fewer ? [0, 2, 3, 1] : [0, 2, 4, 3, 1] })
+  return e.op('Reshape', [transposed, e.ints([o, i, ...kernel])])
 }

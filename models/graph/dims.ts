@@ -1,8 +1,9 @@
 import type { Dim } from './types.ts'
 
-/*
- * Dimensions that are not known ahead are expressions in text, canonical enough that equal text means equal sizes: a product of
- * an integer and atoms (`12*N`), an atom being a symbol or a parenthesised expression (`(H+3)`).
+/**
+ * Arithmetic on symbolic dimensions. A dimension that is unknown before the model runs is a string expression, normalized so that equal
+ * strings mean equal sizes. An expression is a product of an integer and atoms (`12*N`), and an atom is a symbol or a parenthesized
+ * expression (`(H+3)`).
  */
 
 interface Monomial {
@@ -42,7 +43,7 @@ export function mulDims(a: Dim, b: Dim): Dim {
   return format({ factor: x.factor * y.factor, atoms: [...x.atoms, ...y.atoms] })
 }
 
-/** a / b, rounded down; exact where the text shows it. */
+/** Divides a by b, rounding down. A symbolic result is simplified if b divides a exactly. */
 export function divDims(a: Dim, b: Dim): Dim {
   if (typeof a === 'number' && typeof b === 'number') return Math.floor(a / b)
   const x = parse(a)
@@ -99,7 +100,7 @@ export function product(dims: readonly Dim[]): Dim {
   return dims.reduce<Dim>(mulDims, 1)
 }
 
-/** One dimension of a broadcast of both. @returns undefined when two numbers contradict each other */
+/** Broadcasts two dimensions. Returns undefined if they are incompatible numbers. */
 export function broadcastDim(a: Dim, b: Dim): Dim | undefined {
   if (a === b || b === 1) return a
   if (a === 1) return b
@@ -108,7 +109,7 @@ export function broadcastDim(a: Dim, b: Dim): Dim | undefined {
   return a < b ? `(${a}|${b})` : `(${b}|${a})`
 }
 
-/** Shape of the broadcast of `shapes`, as numpy broadcasts. @returns undefined when they do not go together */
+/** Broadcasts shapes by NumPy's rules. Returns undefined if they are incompatible. */
 export function broadcastShape(...shapes: Dim[][]): Dim[] | undefined {
   const rank = Math.max(0, ...shapes.map(s => s.length))
   const result: Dim[] = new Array(rank).fill(1)

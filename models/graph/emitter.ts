@@ -4,92 +4,92 @@ import { constantType } from '../shapes/movement.ts'
 import { elementAt, int64s } from './tensors.ts'
 import type { Attribute, DataType, Dim, Graph, GraphNode, Tensor, ValueType } from './types.ts'
 
-/** Operators whose results differ from one application to the next, so that two of them are never one. */
+/** Random operators, which must never be deduplicated because each application gives a different result. */
 const impure = new Set(['Dropout', 'RandomNormal', 'RandomUniform', 'RandomNormalLike', 'RandomUniformLike', 'Bernoulli', 'Multinomial'])
 
-/** The gradients of `inputs` from that of a value computed from them. */
+/** Computes the gradients of `inputs` directly from the gradient of a value that depends on them. */
 export interface Shortcut {
   inputs: string[]
   rule: (gradient: string) => (string | undefined)[]
 }
 
 /**
- * Appends nodes to a graph, inferring types as it goes. The same operator applied twice to the same inputs is emitted once, so that
- * rules may ask for what they need without asking whether another one had it made.
+ * Appends nodes to a graph and infers their types. Applying the same operator to the same inputs twice emits only one node, so a gradient
+ * rule can request a value without checking whether another rule has already created it.
  */
 export class Emitter {
   readonly graph: Graph
-  /** Values whose gradient goes straight to other values, past the nodes between: where a closed form is shorter. */
+  /** Values whose gradient has a closed form that is cheaper than backpropagating through the intermediate nodes. */
   readonly shortcuts = new Map<string, Shortcut>()
   /**
-   * By the name of a gradient that a product was taken for: its sum over the last dimension, times `factor`, is that of the product of `terms`, which are
-   * narrower.
+   * Cheaper ways to compute a row sum, keyed by the name of a matrix product's gradient. The sum of gradient · `factor` over the last
+   * dimension equals the same sum of the product of `terms`, whose last dimension is smaller.
    */
   readonly narrower = new Map<string, { factor: string; terms: [string, string] }>()
-  /** Values that are a mean, with the sum and the count behind them: a batch that is spread over trainers needs both. */
+  /** Values that are means, with their sum and count. Both are needed to average a batch that is spread over several trainers. */
   readonly means = new Map<string, { sum: string; count: string }>()
-  /** Nodes that stay as they are though lowering gives them their gradient, with the reason: a gradient may not pass them. */
-  readonly unlowered = new Map<GraphNode, string>()
-  /** Channels a block of onnxruntime's blocked layout (blocked.ts) where the graph will run; 1 where it is not to be used. */
+  /** Nodes that need lowering to be differentiable but could not be lowered, with the reason. A gradient cannot pass through them. */
+  readonly notLowered = new Map<GraphNode, string>()
+  /** The channels per block of the blocked layout (see blocked.ts) on the target machine, or 1 to disable that layout. */
   readonly block: number
   readonly #prefix: string
-  #made = new Map<string, string[]>()
+  #emitted = new Map<string, string[]>()
   #count = 0
 
-  /** @param prefix - what the names of new values start with */
+  /** @param prefix - the prefix for the names of new values */
   constructor(graph: Graph, prefix = '', block = 1) {
     this.graph = graph
     this.block = block
     this.#prefix = prefix
   }
 
-  /** An operator with one output. @returns the name of its result */
+  /** Emits an operator with one output, and returns the name of that output. */
   op(op: string, inputs: string[], attributes: Record<string, Attribute> = {}, name?: string): string {
     return this.ops(op, inputs, attributes, 1, name)[0]
   }
 
-  /** One of onnxruntime's own operators. */
-  contributed(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
+  /** Emits one of ONNX Runtime's contrib operators (domain `com.microsoft`). */
+  contrib(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
     return this.#emit('com.microsoft', op, inputs, attributes, 1)[0]
   }
 
-  /** An operator with `outputs` outputs. @returns their names */
+  /** Emits an operator with `outputs` outputs, and returns their names. */
   ops(op: string, inputs: string[], attributes: Record<string, Attribute>, outputs: number, name?: string): string[] {
     return this.#emit('', op, inputs, attributes, outputs, name)
   }
 
   #emit(domain: string, op: string, inputs: string[], attributes: Record<string, Attribute>, outputs: number, name?: string): string[] {
     const key = name === undefined && !impure.has(op) ? keyOf(domain, op, inputs, attributes, outputs) : undefined
-    const made = key === undefined ? undefined : this.#made.get(key)
-    if (made !== undefined) return made
+    const existing = key === undefined ? undefined : this.#emitted.get(key)
+    if (existing !== undefined) return existing
     const names =
       outputs === 1
         ? [name ?? this.fresh(op)]
         : Array.from({ length: outputs }, (_, i) => (name === undefined ? this.fresh(op) : `${name}_${i}`))
     this.push({ op, domain, name: names[0], inputs, outputs: names, attributes })
-    if (key !== undefined) this.#made.set(key, names)
+    if (key !== undefined) this.#emitted.set(key, names)
     return names
   }
 
-  /** Emits what `node` of the graph is then to read, in front of it. */
+  /** Runs `make` and inserts the nodes that it emits before `node`, so that `node` can use their results. */
   ahead<T>(node: GraphNode, make: () => T): T {
     const { nodes } = this.graph
     const emitted: GraphNode[] = []
     this.graph.nodes = emitted
-    // What was made before may lie behind the node.
-    const made = this.#made
-    this.#made = new Map()
+    // Do not reuse earlier results, because they may be located after the node.
+    const existing = this.#emitted
+    this.#emitted = new Map()
     try {
       return make()
     } finally {
-      for (const [key, names] of this.#made) made.set(key, names)
-      this.#made = made
+      for (const [key, names] of this.#emitted) existing.set(key, names)
+      this.#emitted = existing
       this.graph.nodes = nodes
       nodes.splice(nodes.indexOf(node), 0, ...emitted)
     }
   }
 
-  /** Appends a node as it is. */
+  /** Appends a node without deduplicating it. */
   push(node: GraphNode): void {
     const types = inferNode(node, this.graph.types)
     this.graph.nodes.push(node)
@@ -98,7 +98,7 @@ export class Emitter {
     })
   }
 
-  /** A name that no value has. */
+  /** Returns a name that no value in the graph uses yet. */
   fresh(base: string): string {
     let name: string
     do name = `${this.#prefix}${base}_${this.#count++}`
@@ -120,15 +120,15 @@ export class Emitter {
     const small = tensor.data.length <= 64
     const key =
       small && name === undefined ? `constant ${tensor.type} [${tensor.shape}] ${Array.from(tensor.data as any, bits).join()}` : undefined
-    const made = key === undefined ? undefined : this.#made.get(key)
-    if (made !== undefined) return made[0]
+    const existing = key === undefined ? undefined : this.#emitted.get(key)
+    if (existing !== undefined) return existing[0]
     const chosen = name ?? this.fresh('constant')
     this.graph.constants.set(chosen, tensor)
     this.graph.types.set(
       chosen,
       constantType(tensor.type, tensor.shape, i => elementAt(tensor, i))
     )
-    if (key !== undefined) this.#made.set(key, [chosen])
+    if (key !== undefined) this.#emitted.set(key, [chosen])
     return chosen
   }
 
@@ -141,7 +141,7 @@ export class Emitter {
     return this.constant(int64s([value], []))
   }
 
-  /** A scalar of the type that gradients have. */
+  /** Emits a scalar constant. Types other than float64, int32 and int64 become float32. */
   scalar(value: number, type: DataType = 'float32'): string {
     if (type === 'float64') return this.constant({ type, shape: [], data: Float64Array.of(value) })
     if (type === 'int32') return this.constant({ type, shape: [], data: Int32Array.of(value) })
@@ -149,23 +149,23 @@ export class Emitter {
     return this.constant({ type: 'float32', shape: [], data: Float32Array.of(value) })
   }
 
-  /** A scalar of the element type of `name`. */
+  /** Emits a scalar constant with the element type of `name`. */
   scalarLike(name: string, value: number): string {
     return this.scalar(value, this.type(name).type)
   }
 
-  /** `name` in the element type of `like`. */
+  /** Casts `name` to the element type of `like`. */
   castLike(name: string, like: string): string {
     const { type } = this.type(like)
     return this.type(name).type === type ? name : this.op('Cast', [name], { to: typeNumbers[type] })
   }
 
-  /** Zeros in a shape that is a value, of the element type of `like`. */
+  /** Emits zeros with the element type of `like`. `shape` is the name of a shape tensor. */
   zeros(shape: string, like: string): string {
     return this.castLike(this.op('ConstantOfShape', [shape]), like)
   }
 
-  /** Elements of a small integer value known ahead. */
+  /** Returns the elements of a small integer tensor, if shape inference has computed them. */
   known(name: string): Dim[] | undefined {
     return this.type(name).content
   }

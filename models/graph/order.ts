@@ -1,9 +1,10 @@
 import type { Graph, GraphNode } from './types.ts'
 
 /**
- * Puts what computes the graph's outputs, where nothing else reads it, behind all other nodes and the first output last. ONNX Runtime visits such nodes
- * from the last to the first and runs, before each, what it still needs: so outputs come out in their order, a gradient as soon
- * as it can be had, and what it was computed from is free again. In the order of the nodes all weights' gradients would wait for the end.
+ * Moves the nodes whose results no other node reads to the end of the graph, with the first graph output last. ONNX Runtime visits such
+ * nodes from last to first, and runs the missing dependencies of each just before it. The outputs are therefore produced in order, each
+ * gradient is available as early as possible, and its inputs can be freed. In the original node order, all weight gradients would be
+ * delayed until the end.
  */
 export function orderOutputs(graph: Graph): void {
   const read = new Set(graph.nodes.flatMap(n => n.inputs))

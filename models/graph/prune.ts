@@ -1,6 +1,6 @@
 import type { Graph } from './types.ts'
 
-/** Removes nodes, constants and types that no output needs. Inputs and parameters stay. */
+/** Removes the nodes, constants and types that no output depends on. Inputs and parameters are kept. */
 export function prune(graph: Graph): void {
   const needed = new Set(graph.outputs)
   const kept = []
@@ -22,7 +22,7 @@ export function prune(graph: Graph): void {
   for (const name of graph.types.keys()) if (!named.has(name)) graph.types.delete(name)
 }
 
-/** Gives values other names everywhere. */
+/** Renames values in all nodes, graph outputs and types. */
 export function rename(graph: Graph, names: ReadonlyMap<string, string>): void {
   const swap = (name: string) => names.get(name) ?? name
   for (const node of graph.nodes) {

@@ -12,12 +12,12 @@ export function int32s(values: ArrayLike<number>, shape: number[] = [values.leng
   return { type: 'int32', shape, data: Int32Array.from(values) }
 }
 
-/** Number of elements. */
+/** Returns the number of elements. */
 export function sizeOf(shape: readonly number[]): number {
   return shape.reduce((a, b) => a * b, 1)
 }
 
-/** The element as a number; beyond 2⁵³ it loses bits, which no size or index here reaches. */
+/** Returns an element as a number. Values above 2⁵³ lose precision, but no size or index is that large. */
 export function elementAt(t: Tensor, i: number): number {
   return Number(t.data[i])
 }
@@ -28,7 +28,7 @@ const ranges: Partial<Record<DataType, [number, number]>> = {
   int32: [-2147483648, 2147483647]
 }
 
-/** Least and greatest finite value of a type that gradients meet. */
+/** Returns the smallest and largest finite value of a type. Types that are not listed use the range of float32. */
 export function range(type: DataType): [number, number] {
   return ranges[type] ?? [-3.4028234663852886e38, 3.4028234663852886e38]
 }

@@ -1,4 +1,4 @@
-/** Element types of tensors, named as onnxruntime's JavaScript face names them. */
+/** Tensor element types, with the names that ONNX Runtime's JavaScript API uses. */
 export type DataType =
   | 'float32'
   | 'float64'
@@ -30,7 +30,7 @@ export type TensorData =
   | Uint32Array
   | BigUint64Array
 
-/** A constant; bool as bytes 0 and 1, float16 and bfloat16 as their 16 bits. */
+/** A constant tensor. Booleans are stored as the bytes 0 and 1, and float16 and bfloat16 values as their 16-bit patterns. */
 export interface Tensor {
   type: DataType
   shape: number[]
@@ -50,17 +50,17 @@ export interface TensorAttribute {
   tensor: Tensor
 }
 
-/** An attribute whose kind (a graph, a list of tensors) no operator known here has; it makes its node refused. */
+/** An attribute of a kind that no supported operator uses, such as a graph or a list of tensors. A node that has one is rejected. */
 export interface UnknownAttribute {
   unknown: number
 }
 
 export type Attribute = number | number[] | string | string[] | FloatAttribute | FloatsAttribute | TensorAttribute | UnknownAttribute
 
-/** One application of an operator. An empty name stands for an input or output that is left out. */
+/** One application of an operator. An empty name marks an omitted optional input or output. */
 export interface GraphNode {
   op: string
-  /** '' is ONNX's own domain. */
+  /** The empty string is the standard ONNX domain. */
   domain: string
   name: string
   inputs: string[]
@@ -68,91 +68,93 @@ export interface GraphNode {
   attributes: Record<string, Attribute>
 }
 
-/** What is known of a value before anything runs. */
+/** The static information about a value, which is known before the model runs. */
 export interface ValueType {
   type: DataType
   shape: Dim[]
-  /** Elements of a small integer tensor (a shape, axes, a size), where they can be computed ahead. */
+  /** The elements of a small integer tensor (a shape, axes or a size), if they can be computed statically. */
   content?: Dim[]
-  /** Elements of a small float tensor (scales, bounds), where they can be computed ahead. */
+  /** The elements of a small float tensor (scales or bounds), if they can be computed statically. */
   values?: number[]
 }
 
-/** How a parameter gets its first values, in Caffe's terms. */
+/** How a parameter is initialized. The names follow Caffe's fillers. */
 export type Filler =
   | { type: 'constant'; value: number }
   | { type: 'uniform'; min: number; max: number }
-  /** `sparse`: each weight is kept with the probability `sparse`/outputs, as Caffe does (after Martens 2010, who keeps so many inputs an output). */
+  /**
+   * With `sparse`, each weight is kept with probability `sparse` / outputs, as in Caffe. Martens 2010 keeps that many inputs per output.
+   */
   | { type: 'gaussian'; mean?: number; std: number; sparse?: number }
-  /** Uniform ±√(3/n), n = fan-in, fan-out or their mean. @see Glorot & Bengio 2010 */
+  /** Uniform in ±√(3/n), where n is the fan-in, the fan-out or their mean. @see Glorot & Bengio 2010 */
   | { type: 'xavier'; norm?: 'fan_in' | 'fan_out' | 'average' }
-  /** Normal, √(2/n). @see He 2015 */
+  /** Normal, with a standard deviation of √(2/n). @see He 2015 */
   | { type: 'msra'; norm?: 'fan_in' | 'fan_out' | 'average' }
-  /** Each output's weights uniform in [0, 1), scaled to sum to 1. */
+  /** The weights of each output are uniform in [0, 1), then scaled to sum to 1. */
   | { type: 'positive_unitball' }
-  /** Interpolation kernel of a transposed convolution. */
+  /** The bilinear interpolation kernel for a transposed convolution. */
   | { type: 'bilinear' }
-  /** The values that a loaded model came with. */
+  /** The values from a loaded model. */
   | { type: 'given'; values: Float32Array }
 
 export interface Parameter {
   name: string
   shape: number[]
-  /** Factors on the learning rate and the weight decay. */
+  /** The multipliers for the learning rate and the weight decay. */
   lrMult: number
   decayMult: number
   filler: Filler
 }
 
-/** A parameter's place in the flat arenas. */
+/** A parameter and its location in the flat arenas. */
 export interface ParameterInfo extends Parameter {
-  /** Floats from the arena's start. */
+  /** The offset from the start of the arena, in floats. */
   offset: number
-  /** Floats. */
+  /** The number of floats. */
   size: number
 }
 
 /** All parameters, in the order in which the forward graph first reads them. */
 export interface ParameterLayout {
-  /** Floats. */
+  /** The total number of floats. */
   total: number
   parameters: ParameterInfo[]
 }
 
 /**
- * A forward model in memory: nodes in topological order, every value with a name, every name assigned once, and the type of
- * each value inferred.
+ * A forward model in memory. Its nodes are in topological order, every value has a name that is assigned once, and the type of every value
+ * has been inferred.
  */
 export interface Graph {
   name: string
-  /** Version of ONNX's operator set that the nodes follow. */
+  /** The version of the ONNX operator set that the nodes use. */
   opset: number
-  /** Versions of other domains' operator sets, as the model's file has them; 1 for any other. */
+  /** The opset versions of other domains, from the model file. A domain that is not listed has version 1. */
   domains?: ReadonlyMap<string, number>
-  /** Values fed from outside; the first one is the data, its first dimension the batch. */
+  /** The graph inputs. The first one is the data, and its first dimension is the batch. */
   inputs: string[]
   outputs: string[]
-  /** Outputs after the first whose loss is trained too (auxiliary classifiers), with its weight; the exported model leaves them out. */
+  /** Additional outputs that are also trained (auxiliary classifiers), with their loss weights. They are omitted on export. */
   auxiliary: Map<string, number>
   nodes: GraphNode[]
   /** Constants that are not trained. */
   constants: Map<string, Tensor>
-  /** Names of constants that are weights held fast: whoever gets the exported model may train them. */
+  /** The names of constants that are frozen weights. They are exported as weights, so that they can be trained again. */
   frozen?: ReadonlySet<string>
-  /** Trained tensors. */
+  /** The trainable tensors. */
   parameters: Map<string, Parameter>
-  /** Tensors that a step of training changes without a gradient: running statistics. */
+  /** Running statistics: tensors that a training step updates without a gradient. */
   states: Map<string, Parameter>
-  /** Values that states take after a step, by state, where nodes compute them. */
+  /** For each state that nodes update, the name of the value that it takes after a step. */
   updates?: Map<string, string>
-  /** Type of every input, constant, parameter, state and node output. */
+  /** The type of every input, constant, parameter, state and node output. */
   types: Map<string, ValueType>
 }
 
-/** The operator set that graphs are built in, and that loaded ones are brought to. */
+/** The opset version that new graphs use, and that loaded graphs are upgraded to. */
 export const OPSET = 22
 
-/** An empty graph. */
+/** Creates an empty graph. */
 export function createGraph(name: string, opset = OPSET): Graph {
   return {
     name,
@@ -168,7 +170,7 @@ export function createGraph(name: string, opset = OPSET): Graph {
   }
 }
 
-/** A graph that shares nothing mutable with `graph` but tensors' elements. */
+/** Copies a graph so that it can be modified independently. Tensor data is shared. */
 export function copyGraph(graph: Graph): Graph {
   return {
     ...graph,

@@ -2,23 +2,23 @@ import { intAttribute, intsAttribute, stringAttribute } from './attributes.ts'
 import { addDims, ceilDivDims, divDims } from './dims.ts'
 import type { Dim, GraphNode } from './types.ts'
 
-/** How a window slides: one entry a spatial axis. */
+/** The geometry of a sliding window, with one entry per spatial axis. */
 export interface Window {
   kernel: number[]
   strides: number[]
   dilations: number[]
   padsBegin: number[]
-  /** Padding at the end as declared; a window that rounding up adds may reach beyond it. */
+  /** The declared end padding. In ceil mode, the last window may extend beyond it. */
   padsEnd: number[]
   output: Dim[]
 }
 
 /**
- * The window of a convolution or pooling node over inputs of spatial shape `input`.
+ * Computes the window of a convolution or pooling node for an input of the given spatial shape.
  *
- * With ceil_mode a last window that would start in the padding at the end is dropped, as in ONNX 22, Caffe and PyTorch.
+ * In ceil mode, a last window that would start in the end padding is dropped, as in ONNX opset 22, Caffe and PyTorch.
  *
- * @returns undefined when its attributes make no window, or auto_pad needs an input size that is not known ahead
+ * @returns undefined if the attributes are invalid, or if `auto_pad` needs an input size that is not known statically
  */
 export function windowOf(node: GraphNode, input: readonly Dim[], kernel: number[]): Window | undefined {
   const rank = kernel.length
@@ -55,15 +55,15 @@ export function windowOf(node: GraphNode, input: readonly Dim[], kernel: number[
   return { kernel, strides, dilations, padsBegin, padsEnd, output }
 }
 
-/** Whether these are `count` numbers from `least` on, so small that a gradient's products of two still fit into an attribute. */
-export function areSizes(values: readonly number[], count: number, least: number): boolean {
-  return values.length === count && values.every(value => value >= least && value < 2 ** 31)
+/** Whether there are exactly `count` values, each at least `min` and small enough that a product of two still fits in an attribute. */
+export function areSizes(values: readonly number[], count: number, min: number): boolean {
+  return values.length === count && values.every(value => value >= min && value < 2 ** 31)
 }
 
 function outputSize(size: Dim, begin: number, end: number, reach: number, stride: number, ceil: boolean): Dim {
-  const room = addDims(size, begin + end - reach)
-  if (!ceil) return stride === 1 ? addDims(room, 1) : addDims(divDims(room, stride), 1)
-  if (typeof room !== 'number' || typeof size !== 'number') return addDims(ceilDivDims(room, stride), 1)
-  const out = Math.ceil(room / stride) + 1
+  const slack = addDims(size, begin + end - reach)
+  if (!ceil) return stride === 1 ? addDims(slack, 1) : addDims(divDims(slack, stride), 1)
+  if (typeof slack !== 'number' || typeof size !== 'number') return addDims(ceilDivDims(slack, stride), 1)
+  const out = Math.ceil(slack / stride) + 1
   return (out - 1) * stride >= size + begin ? out - 1 : out
 }

@@ -2,32 +2,33 @@ import { intAttribute, intsAttribute } from '../graph/attributes.ts'
 import { product } from '../graph/dims.ts'
 import { Emitter } from '../graph/emitter.ts'
 import { copyGraph, type Dim, type Graph, type GraphNode } from '../graph/types.ts'
-import type { LossDefinition, LossName } from './index.ts'
+import type { LossName } from './index.ts'
 import { classAxis } from './softmax-cross-entropy.ts'
+import type { LossDefinition } from './types.ts'
 
-/** Activations that losses hold themselves. */
+/** The activation that each loss applies internally. */
 const activations: Partial<Record<LossName, string>> = { 'softmax-ce': 'Softmax', 'soft-ce': 'Softmax', bce: 'Sigmoid' }
 
-/** Operators that keep all elements and move them at the most. */
-const moving = new Set(['Identity', 'Squeeze', 'Unsqueeze', 'Reshape', 'Flatten', 'Transpose'])
+/** Operators that keep all elements and at most rearrange them. */
+const layoutOps = new Set(['Identity', 'Squeeze', 'Unsqueeze', 'Reshape', 'Flatten', 'Transpose'])
 
 /**
- * A graph whose scores are what such an activation at its end is taken of: models for inference end in one, which is not to be taken twice. What moves
- * the probabilities after it moves the scores instead.
+ * Removes a final activation that the loss applies itself. Inference models often end in a softmax or sigmoid, which must not be applied
+ * twice. Layout operators that follow the activation are applied to the logits instead.
  */
-export function withLogits(whole: Graph, loss: LossName | LossDefinition): Graph {
+export function withLogits(original: Graph, loss: LossName | LossDefinition): Graph {
   const activation = typeof loss === 'string' ? activations[loss] : undefined
-  if (activation === undefined) return whole
-  const graph = copyGraph(whole)
+  if (activation === undefined) return original
+  const graph = copyGraph(original)
   const e = new Emitter(graph, 'logits/')
-  const makers = new Map(graph.nodes.map(node => [node.outputs[0], node]))
+  const producers = new Map(graph.nodes.map(node => [node.outputs[0], node]))
   const shapeOf = (name: string) => graph.types.get(name)!.shape
-  const before = (scores: string): string => {
+  const logitsOf = (scores: string): string => {
     const moves: GraphNode[] = []
-    let last = makers.get(scores)
-    while (last?.domain === '' && moving.has(last.op)) {
+    let last = producers.get(scores)
+    while (last?.domain === '' && layoutOps.has(last.op)) {
       moves.push(last)
-      last = makers.get(last.inputs[0])
+      last = producers.get(last.inputs[0])
     }
     if (last?.op !== activation || last.domain !== '') return scores
     if (activation === 'Softmax') {
@@ -39,12 +40,12 @@ export function withLogits(whole: Graph, loss: LossName | LossDefinition): Graph
     }
     return moves.reduceRight((x, { op, inputs, attributes }) => e.op(op, [x, ...inputs.slice(1)], attributes), last.inputs[0])
   }
-  graph.outputs = graph.outputs.map(before)
-  graph.auxiliary = new Map([...graph.auxiliary].map(([name, w]) => [before(name), w]))
+  graph.outputs = graph.outputs.map(logitsOf)
+  graph.auxiliary = new Map([...graph.auxiliary].map(([name, w]) => [logitsOf(name), w]))
   return graph
 }
 
-/** Where a node's input has the dimension that its result has at `axis`, as a whole and alone; undefined where it has none. */
+/** Returns the input axis that corresponds exactly to `axis` of the node's output, or undefined if that axis was split or merged. */
 function axisBefore(node: GraphNode, axis: number, shapeOf: (name: string) => Dim[]): number | undefined {
   const [from, to] = [shapeOf(node.inputs[0]), shapeOf(node.outputs[0])]
   if (node.op === 'Transpose') return intsAttribute(node, 'perm')?.[axis] ?? to.length - 1 - axis

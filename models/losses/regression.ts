@@ -1,28 +1,28 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { isStatic, sameShape } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
-import type { LossOutputs } from './index.ts'
+import type { LossOutputs } from './types.ts'
 
-/*
- * Losses between scores and targets of the same shape. A sample's loss is the mean over its elements, so that the mean over samples is
- * what PyTorch's default reduction gives; the denominator is the number of samples.
+/**
+ * Losses that compare scores with targets of the same shape. The loss of a sample is the mean over its elements, so the mean over samples
+ * equals PyTorch's default reduction. The denominator is the number of samples.
  */
 
 function elements(e: Emitter, scores: string, targets: string, loss: string): number {
   const shape = e.shape(scores)
-  const each = shape.slice(1)
-  if (!isStatic(each) || !sameShape(each, e.shape(targets).slice(1))) {
-    throw new InvalidParametersError(`loss ${loss} needs an output of known size and targets like it, not [${shape.join(', ')}]`)
+  const sampleShape = shape.slice(1)
+  if (!isStatic(sampleShape) || !sameShape(sampleShape, e.shape(targets).slice(1))) {
+    throw new InvalidParametersError(`loss ${loss} needs an output of known size and targets of the same shape, not [${shape.join(', ')}]`)
   }
-  return each.reduce((a, b) => a * b, 1)
+  return sampleShape.reduce((a, b) => a * b, 1)
 }
 
-/** Sum over the batch of the samples' means of `values`, with the number of samples. */
-function summed(e: Emitter, values: string, count: number, hits: string | undefined): LossOutputs {
+/** Emits the sum over the batch of each sample's mean of `values`, and the number of samples. */
+function summed(e: Emitter, values: string, count: number, correct: string | undefined): LossOutputs {
   const total = e.op('ReduceSum', [values], { keepdims: 0 })
   const lossSum = count === 1 ? total : e.op('Div', [total, e.scalar(count)])
   const samples = e.op('Cast', [e.op('Squeeze', [e.op('Shape', [values], { start: 0, end: 1 }), e.ints([0])])], { to: 1 })
-  return { lossSum, denominator: samples, correct: hits }
+  return { lossSum, denominator: samples, correct }
 }
 
 /** Mean squared error. */
@@ -38,18 +38,18 @@ export function meanAbsoluteError(e: Emitter, scores: string, targets: string): 
   return summed(e, e.op('Abs', [e.op('Sub', [scores, targets])]), n, undefined)
 }
 
-/** Huber's loss with δ = 1: ½d² within, |d| − ½ beyond. @see Huber 1964 */
+/** The Huber loss with δ = 1: ½d² if |d| ≤ 1, and |d| − ½ otherwise. @see Huber 1964 */
 export function huber(e: Emitter, scores: string, targets: string): LossOutputs {
   const n = elements(e, scores, targets, 'huber')
   const size = e.op('Abs', [e.op('Sub', [scores, targets])])
   const near = e.op('Min', [size, e.scalar(1)])
-  // min(|d|, 1)·(|d| − ½·min(|d|, 1)) is both branches at once.
+  // The expression min(|d|, 1)·(|d| − ½·min(|d|, 1)) covers both cases.
   return summed(e, e.op('Mul', [near, e.op('Sub', [size, e.op('Mul', [near, e.scalar(0.5)])])]), n, undefined)
 }
 
 /**
- * Binary cross-entropy of logits x with targets t in [0, 1]: softplus(x) − t·x, which does not overflow. `correct` counts the samples
- * all of whose elements fall on their target's side of one half; a logit of 0 counts against the model.
+ * Binary cross-entropy of logits x and targets t in [0, 1], computed as softplus(x) − t·x to avoid overflow. A sample is correct if every
+ * predicted probability is on the same side of 0.5 as its target. A logit of exactly 0 counts as wrong.
  */
 export function binaryCrossEntropy(e: Emitter, scores: string, targets: string): LossOutputs {
   const n = elements(e, scores, targets, 'bce')

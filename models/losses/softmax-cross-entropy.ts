@@ -3,81 +3,83 @@ import { isStatic } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import { int32s } from '../graph/tensors.ts'
 import type { Dim } from '../graph/types.ts'
-import type { LossOutputs } from './index.ts'
+import type { LossOutputs } from './types.ts'
 
 export interface SoftmaxOptions {
-  /** Least logarithm of a probability that a sample's loss is reported with; the gradient knows nothing of it. @default none */
+  /** A lower bound on the log probability in the reported loss. It does not affect the gradient. @default none */
   floor?: number
-  /** A label among so many of the greatest scores is a hit. @default 1 */
+  /** A prediction is correct if the label is among this many highest scores. @default 1 */
   topK?: number
 }
 
-/** More is no classification that could be computed. */
+/** The maximum number of classes. Training with more would not be feasible. */
 const MAX_CLASSES = 2 ** 24
 
 /**
- * Which dimension of scores holds the classes: [N, C]; the last of [N, T, C], as language models have it; the second of images
- * [N, C, H, W] and beyond.
+ * Returns the class axis of the scores. It is the second axis of [N, C] and of images [N, C, H, W, …], and the last axis of [N, T, C], as
+ * in language models.
  *
- * @throws InvalidParametersError for a shape without classes, or without a known number of them
+ * @throws InvalidParametersError if the shape has no class axis, or if a dimension other than the batch is unknown
  */
 export function classAxis(shape: Dim[], name: string): number {
   const axis = shape.length === 3 ? 2 : 1
   const classes = Number(shape[axis] ?? 0)
   if (shape.length >= 2 && isStatic(shape.slice(1)) && classes >= 1 && classes <= MAX_CLASSES) return axis
   throw new InvalidParametersError(
-    `the model's output '${name}' is [${shape.join(', ')}]; softmax cross-entropy needs [batch, classes], [batch, positions, classes] or [batch, classes, height, width], known but for the batch`
+    `the model's output '${name}' is [${shape.join(', ')}]; softmax cross-entropy needs [batch, classes], [batch, positions, ` +
+      'classes] or [batch, classes, height, width], with fixed sizes except for the batch'
   )
 }
 
 /**
- * Softmax cross-entropy with integer labels, in the form that does not overflow: −log softmax(x)[label], summed over the batch and, where
- * samples have several, over their positions.
+ * Softmax cross-entropy with integer labels, in a numerically stable form: −log softmax(x)[label], summed over the batch and over all
+ * positions of each sample.
  *
- * A label outside [0, classes) makes its position count for nothing: no loss, no gradient, not in the denominator. `correct` counts
- * the positions whose label has a strictly larger score than every other class (than all but `topK` − 1): ties count against the model.
+ * A position whose label is outside [0, classes) is ignored: it adds nothing to the loss, the gradient or the denominator. A position is
+ * correct if its label scores strictly higher than every other class (or than all but `topK` − 1 of them), so ties count as wrong.
  *
- * @param scores - [N, classes], or see {@link classAxis}
- * @param labels - int32, the shape of the scores without the classes
+ * @param scores - [N, classes], or another shape that {@link classAxis} accepts
+ * @param labels - int32, with the shape of the scores without the class axis
  */
 export function softmaxCrossEntropy(e: Emitter, scores: string, labels: string, { floor, topK }: SoftmaxOptions = {}): LossOutputs {
   const axis = classAxis(e.shape(scores), scores)
-  const { own, counted, correct } = hits(e, scores, e.op('Unsqueeze', [labels, e.ints([axis])]), axis, topK)
-  const logarithms = e.op('LogSoftmax', [scores], { axis })
-  const reported = floor === undefined ? logarithms : e.op('Max', [logarithms, e.scalarLike(scores, floor)])
-  const picked = e.op('Where', [own, reported, e.scalarLike(scores, 0)])
+  const { isLabel, counted, correct } = matchLabels(e, scores, e.op('Unsqueeze', [labels, e.ints([axis])]), axis, topK)
+  const logProbabilities = e.op('LogSoftmax', [scores], { axis })
+  const reported = floor === undefined ? logProbabilities : e.op('Max', [logProbabilities, e.scalarLike(scores, floor)])
+  const picked = e.op('Where', [isLabel, reported, e.scalarLike(scores, 0)])
   const lossSum = e.op('Neg', [e.op('ReduceSum', [picked], { keepdims: 0 })])
-  // softmax(x) less 1 at the label, and 0 where there is none (Bridle 1990)
-  const slope = () => e.op('Sub', [e.op('Mul', [e.op('Exp', [logarithms]), counted]), e.op('Cast', [own], { to: 1 })])
+  // The gradient is softmax(x) minus 1 at the label, and 0 for an ignored position (Bridle 1990).
+  const slope = () => e.op('Sub', [e.op('Mul', [e.op('Exp', [logProbabilities]), counted]), e.op('Cast', [isLabel], { to: 1 })])
   e.shortcuts.set(lossSum, { inputs: [scores], rule: g => [e.op('Mul', [slope(), g])] })
   return { lossSum, denominator: e.op('ReduceSum', [counted], { keepdims: 0 }), correct }
 }
 
 /**
- * Where labels lie among scores.
+ * Compares labels with scores.
  *
- * @param labels - int32, the scores' shape with one class
- * @returns own - true at the label's class; counted - 1 for each label that is a class; correct - how many of them are among the `topK` highest scores
+ * @param labels - int32, with the shape of the scores and size 1 along the class axis
+ * @returns `isLabel`, which is true at each label's class; `counted`, which is 1 for each valid label; and `correct`, the number of valid
+ * labels that are among the `topK` highest scores
  */
-export function hits(
+export function matchLabels(
   e: Emitter,
   scores: string,
   labels: string,
   axis: number,
   topK = 1
-): { own: string; counted: string; correct: string } {
+): { isLabel: string; counted: string; correct: string } {
   const shape = e.shape(scores)
   const classes = shape[axis] as number
   const numbers = Array.from({ length: classes }, (_, i) => i)
-  const own = e.op('Equal', [labels, e.constant(int32s(numbers, [classes, ...shape.slice(axis + 1).map(() => 1)]))])
-  const counted = e.op('ReduceSum', [e.op('Cast', [own], { to: 1 }), e.ints([axis])], { keepdims: 1 })
-  const score = e.op('ReduceSum', [e.op('Where', [own, scores, e.scalarLike(scores, 0)]), e.ints([axis])], { keepdims: 1 })
-  const first = highest(e, scores, score, axis, topK)
-  return { own, counted, correct: e.op('ReduceSum', [e.op('Mul', [first, counted])], { keepdims: 0 }) }
+  const isLabel = e.op('Equal', [labels, e.constant(int32s(numbers, [classes, ...shape.slice(axis + 1).map(() => 1)]))])
+  const counted = e.op('ReduceSum', [e.op('Cast', [isLabel], { to: 1 }), e.ints([axis])], { keepdims: 1 })
+  const score = e.op('ReduceSum', [e.op('Where', [isLabel, scores, e.scalarLike(scores, 0)]), e.ints([axis])], { keepdims: 1 })
+  const first = isInTopK(e, scores, score, axis, topK)
+  return { isLabel, counted, correct: e.op('ReduceSum', [e.op('Mul', [first, counted])], { keepdims: 0 }) }
 }
 
-/** 1 where fewer than `topK` other classes score as high as `score`, else 0. */
-function highest(e: Emitter, scores: string, score: string, axis: number, topK = 1): string {
+/** Emits 1 where fewer than `topK` other classes score at least `score`, and 0 elsewhere. */
+function isInTopK(e: Emitter, scores: string, score: string, axis: number, topK = 1): string {
   const others = e.op('Cast', [e.op('GreaterOrEqual', [scores, score])], { to: 1 })
   const rank = e.op('ReduceSum', [others, e.ints([axis])], { keepdims: 1 })
   const found = topK === 1 ? e.op('Equal', [rank, e.scalar(1)]) : e.op('LessOrEqual', [rank, e.scalar(topK)])
@@ -85,10 +87,10 @@ function highest(e: Emitter, scores: string, score: string, axis: number, topK =
 }
 
 /**
- * Softmax cross-entropy with a distribution over the classes as the label of each sample or position: −Σ t·log softmax(x). `correct` counts
- * those whose likeliest class has a strictly larger score than every other.
+ * Softmax cross-entropy with a probability distribution as the target of each sample or position: −Σ t·log softmax(x). A position is
+ * correct if the target's most likely class scores strictly higher than every other class.
  *
- * @param targets - float32, the scores' shape
+ * @param targets - float32, with the shape of the scores
  */
 export function softCrossEntropy(e: Emitter, scores: string, targets: string): LossOutputs {
   const shape = e.shape(scores)
@@ -99,7 +101,7 @@ export function softCrossEntropy(e: Emitter, scores: string, targets: string): L
   const each = (shape.slice(1) as number[]).reduce((a, b) => a * b, 1) / (shape[axis] as number)
 
   const label = e.op('ArgMax', [targets], { axis, keepdims: 1 })
-  const own = e.op('GatherElements', [scores, label], { axis })
-  const correct = e.op('ReduceSum', [highest(e, scores, own, axis)], { keepdims: 0 })
+  const labelScore = e.op('GatherElements', [scores, label], { axis })
+  const correct = e.op('ReduceSum', [isInTopK(e, scores, labelScore, axis)], { keepdims: 0 })
   return { lossSum, denominator: each === 1 ? samples : e.op('Mul', [samples, e.scalar(each)]), correct }
 }

@@ -1,10 +1,10 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { describe } from '../graph/attributes.ts'
 import { elementAt } from '../graph/tensors.ts'
-import type { Lowering } from './index.ts'
-import { drawLike, PRIME } from './random.ts'
+import { PRIME, randomLike } from './random.ts'
+import type { Lowering } from './types.ts'
 
-/** Dropout (Srivastava 2014), scaled in training. Which elements fall depends on the sample and the node alone ({@link drawLike}). */
+/** Dropout (Srivastava 2014), with scaling during training. The mask depends only on the sample and the node (see {@link randomLike}). */
 export const lowerDropout: Lowering = (lowered, node, count) => {
   const { e } = lowered
   const [x, given] = node.inputs
@@ -14,12 +14,13 @@ export const lowerDropout: Lowering = (lowered, node, count) => {
   }
   const ratio = constant === undefined ? 0.5 : elementAt(constant, 0)
   if (!(ratio >= 0 && ratio < 1)) throw new InvalidParametersError(`node ${describe(node)}: its ratio must be in [0, 1), not ${ratio}`)
-  if ((node.outputs[1] ?? '') !== '') throw new InvalidParametersError(`node ${describe(node)}: the mask of a dropout cannot be used`)
+  if ((node.outputs[1] ?? '') !== '')
+    throw new InvalidParametersError(`node ${describe(node)}: using the mask output of a dropout is not supported`)
   if (ratio === 0) {
     e.op('Identity', [x], {}, node.outputs[0])
     return true
   }
-  const kept = e.op('GreaterOrEqual', [drawLike(lowered, node, x, count), e.int(Math.round(ratio * PRIME))])
+  const kept = e.op('GreaterOrEqual', [randomLike(lowered, node, x, count), e.int(Math.round(ratio * PRIME))])
   const scale = e.op('Where', [kept, e.scalarLike(x, 1 / (1 - ratio)), e.scalarLike(x, 0)])
   e.op('Mul', [x, scale], {}, node.outputs[0])
   return true

@@ -1,35 +1,36 @@
 import { has, intAttribute, stringAttribute } from '../graph/attributes.ts'
-import type { Lowering } from './index.ts'
+import type { Lowering } from './types.ts'
 
 /**
- * Losses that a model may end in, as PyTorch exports them: NegativeLogLikelihoodLoss of logarithms of probabilities x, and SoftmaxCrossEntropyLoss,
- * which takes those of scores first. With weights w of the classes a label t costs −w[t]·x[t], and 0 where it is the one to be ignored; the mean
- * is over Σ w[t] of what counts.
+ * Lowers the losses that a model exported from PyTorch may end in. NegativeLogLikelihoodLoss takes log probabilities x, and
+ * SoftmaxCrossEntropyLoss computes them from scores first. With class weights w, the loss for label t is −w[t]·x[t], or 0 if t is
+ * `ignore_index`. The mean divides by Σ w[t] over the labels that are not ignored.
  *
- * @see the ONNX specification of both
+ * @see the ONNX specification of both operators
  */
 export const lowerLikelihood: Lowering = ({ e }, node) => {
   const [x, labels, weights = ''] = node.inputs
   const [loss, given = ''] = node.outputs
-  const logarithms = node.op === 'NegativeLogLikelihoodLoss' ? x : e.op('LogSoftmax', [x], { axis: 1 }, given === '' ? undefined : given)
+  const logProbabilities =
+    node.op === 'NegativeLogLikelihoodLoss' ? x : e.op('LogSoftmax', [x], { axis: 1 }, given === '' ? undefined : given)
   const classes = e.type(labels).type === 'int64' ? labels : e.op('Cast', [labels], { to: 7 })
   const counted = has(node, 'ignore_index')
     ? e.op('Not', [e.op('Equal', [classes, e.int(intAttribute(node, 'ignore_index', 0))])])
     : undefined
-  const own = counted === undefined ? classes : e.op('Where', [counted, classes, e.int(0)])
-  const column = e.op('GatherElements', [logarithms, e.op('Unsqueeze', [own, e.ints([1])])], { axis: 1 })
+  const safeLabels = counted === undefined ? classes : e.op('Where', [counted, classes, e.int(0)])
+  const column = e.op('GatherElements', [logProbabilities, e.op('Unsqueeze', [safeLabels, e.ints([1])])], { axis: 1 })
   const costs = e.op('Neg', [e.op('Squeeze', [column, e.ints([1])])])
 
-  const shares = weights === '' ? [] : [e.op('Gather', [weights, own])]
-  if (counted !== undefined) shares.push(e.castLike(counted, x))
-  const share = shares.length === 2 ? e.op('Mul', shares) : shares[0]
+  const factors = weights === '' ? [] : [e.op('Gather', [weights, safeLabels])]
+  if (counted !== undefined) factors.push(e.castLike(counted, x))
+  const factor = factors.length === 2 ? e.op('Mul', factors) : factors[0]
   const reduction = stringAttribute(node, 'reduction', 'mean')
-  const scaled = (name?: string) => (share === undefined ? e.op('Identity', [costs], {}, name) : e.op('Mul', [costs, share], {}, name))
+  const scaled = (name?: string) => (factor === undefined ? e.op('Identity', [costs], {}, name) : e.op('Mul', [costs, factor], {}, name))
   if (reduction === 'none') scaled(loss)
   else if (reduction === 'sum') e.op('ReduceSum', [scaled()], { keepdims: 0 }, loss)
   else {
     const sum = e.op('ReduceSum', [scaled()], { keepdims: 0 })
-    const count = share === undefined ? e.castLike(e.op('Size', [labels]), x) : e.op('ReduceSum', [share], { keepdims: 0 })
+    const count = factor === undefined ? e.castLike(e.op('Size', [labels]), x) : e.op('ReduceSum', [factor], { keepdims: 0 })
     e.op('Div', [sum, count], {}, loss)
     e.means.set(loss, { sum, count })
   }

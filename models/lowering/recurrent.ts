@@ -1,17 +1,17 @@
 import { floatAttribute, intAttribute, stringAttribute } from '../graph/attributes.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { GraphNode } from '../graph/types.ts'
-import type { Lowering } from './index.ts'
+import type { Lowering } from './types.ts'
 
-/*
- * Recurrent layers, unrolled over a sequence of known length: LSTM (Hochreiter & Schmidhuber 1997 with forget gates, Gers 1999) and GRU
- * (Cho 2014), in ONNX's order of gates. The products with the inputs are made for all steps at once.
+/**
+ * Unrolls recurrent layers over a sequence of fixed length: LSTM (Hochreiter & Schmidhuber 1997, with the forget gates of Gers 1999) and
+ * GRU (Cho 2014), using ONNX's gate order. The input projections of all time steps are computed at once.
  */
 
 interface Cell {
-  /** Gates a unit. */
+  /** The number of gates per unit. */
   gates: number
-  /** One step: from the gates' inputs of step t and the states before to the states after. */
+  /** Emits one time step: computes the next states from the projected input and the previous states. */
   step: (e: Emitter, input: string, states: string[], direction: Direction) => string[]
 }
 
@@ -21,7 +21,7 @@ interface Direction {
   /** [gates·hidden], or undefined */
   bias: string | undefined
   hidden: number
-  /** GRU: the reset gate acts after the product. */
+  /** For a GRU, whether the reset gate is applied after the matrix product. */
   resetAfter: boolean
 }
 
@@ -57,37 +57,41 @@ const gru: Cell = {
   }
 }
 
-/** Steps that are unrolled: some dozens of nodes each. */
-const MOST_STEPS = 4096
+/** The maximum number of time steps to unroll. Each one adds a few dozen nodes. */
+const MAX_STEPS = 4096
 
-/** What a direction's gates and states go through, which a file may spell out; ONNX does not mind the case. */
+/** The default activations of one direction, indexed by the number of states. A file may list them explicitly, in any letter case. */
 const activations = [[], ['sigmoid', 'tanh'], ['sigmoid', 'tanh', 'tanh']]
 
-/** Whether a node's activations are those that are known here. @param states - that it keeps: 2 of an LSTM, 1 of a GRU */
-export function usualActivations(node: GraphNode, states: number): boolean {
+/**
+ * Whether a node uses the default activations, which are the only supported ones.
+ *
+ * @param states - the number of states: 2 for an LSTM and 1 for a GRU
+ */
+export function hasDefaultActivations(node: GraphNode, states: number): boolean {
   const given = node.attributes['activations']
   if (!Array.isArray(given)) return given === undefined
   const usual = activations[states]
   return given.every((name, i) => String(name).toLowerCase() === usual[i % usual.length])
 }
 
-/** Why a node cannot be unrolled; undefined where it can. */
-function obstacle(node: GraphNode, e: Emitter, states: number): string | undefined {
+/** Returns the reason why a node cannot be unrolled, or undefined if it can. */
+function whyNotUnrollable(node: GraphNode, e: Emitter, states: number): string | undefined {
   const [steps] = e.shape(node.inputs[0])
   if (typeof steps !== 'number' || typeof e.shape(node.inputs[2])[2] !== 'number') return 'needs a sequence of known length in training'
-  if (steps > MOST_STEPS) return `has ${steps} steps, and training unrolls at most ${MOST_STEPS}`
-  if (!usualActivations(node, states)) return 'has other activations than the usual Sigmoid and Tanh, which training knows alone'
-  if (intAttribute(node, 'layout', 0) !== 0) return 'has layout 1, which training does not know'
+  if (steps > MAX_STEPS) return `has ${steps} steps, but training unrolls at most ${MAX_STEPS}`
+  if (!hasDefaultActivations(node, states)) return 'has activations other than Sigmoid and Tanh, which training does not support'
+  if (intAttribute(node, 'layout', 0) !== 0) return 'has layout 1, which training does not support'
   if (states === 2 && ((node.inputs[7] ?? '') !== '' || intAttribute(node, 'input_forget', 0) !== 0))
-    return 'has peepholes or coupled gates, which training does not know'
-  return floatAttribute(node, 'clip', 0) === 0 ? undefined : 'clips its gates, which training does not know'
+    return 'has peepholes or coupled gates, which training does not support'
+  return floatAttribute(node, 'clip', 0) === 0 ? undefined : 'clips its gates, which training does not support'
 }
 
 /**
- * For each step whether a sample's sequence still goes on, [batch, 1]; undefined where all have every step. Behind its end a sample's states stay, and
- * its results are 0.
+ * Returns a function that emits a [batch, 1] mask of the sequences that are still active at step t, or undefined if all sequences have full
+ * length. After a sequence ends, its states stay unchanged and its outputs are 0.
  */
-function running(e: Emitter, lengths: string | undefined, steps: number): ((t: number) => string) | undefined {
+function sequenceMask(e: Emitter, lengths: string | undefined, steps: number): ((t: number) => string) | undefined {
   if ((lengths ?? '') === '' || e.known(lengths!)?.every(n => Number(n) >= steps)) return undefined
   const column = e.op('Unsqueeze', [lengths!, e.ints([1])])
   return t => e.op('Greater', [column, e.scalarLike(column, t)])
@@ -95,15 +99,15 @@ function running(e: Emitter, lengths: string | undefined, steps: number): ((t: n
 
 function unrolled(cell: Cell, states: number): Lowering {
   return ({ e }, node) => {
-    const why = obstacle(node, e, states)
+    const why = whyNotUnrollable(node, e, states)
     if (why !== undefined) {
-      e.unlowered.set(node, why)
+      e.notLowered.set(node, why)
       return false
     }
     const [x, w, r, b, lengths] = node.inputs
     const steps = e.shape(x)[0] as number
     const hidden = e.shape(r)[2] as number
-    const goesOn = running(e, lengths, steps)
+    const activeAt = sequenceMask(e, lengths, steps)
     const kind = stringAttribute(node, 'direction', 'forward')
     const directions = kind === 'bidirectional' ? 2 : 1
     const width = cell.gates * hidden
@@ -121,22 +125,22 @@ function unrolled(cell: Cell, states: number): Lowering {
         hidden,
         resetAfter: intAttribute(node, 'linear_before_reset', 0) !== 0
       }
-      // Taken apart at once: the gradient of a split is one concatenation, that of each step's own slice a tensor of all steps.
+      // Split all steps at once. The gradient of a Split is one Concat, whereas each Slice would need a gradient tensor for all steps.
       const each = steps === 1 ? [inputs] : e.ops('Split', [inputs, e.ints(new Array(steps).fill(1))], { axis: 0 }, steps)
       const slices = each.map(x => e.op('Squeeze', [x, e.ints([0])]))
       let current = Array.from({ length: states }, (_, s) => {
         const given = node.inputs[5 + s] ?? ''
         return given === '' ? zeros(e, slices[0], hidden) : at(given, 0, d)
       })
-      const made = new Array<string>(steps)
+      const hiddenStates = new Array<string>(steps)
       for (let k = 0; k < steps; k++) {
         const t = kind === 'reverse' || d === 1 ? steps - 1 - k : k
         const next = cell.step(e, slices[t], current, direction)
-        const on = goesOn?.(t)
-        current = on === undefined ? next : next.map((state, s) => e.op('Where', [on, state, current[s]]))
-        made[t] = on === undefined ? current[0] : e.op('Where', [on, next[0], e.scalarLike(next[0], 0)])
+        const active = activeAt?.(t)
+        current = active === undefined ? next : next.map((state, s) => e.op('Where', [active, state, current[s]]))
+        hiddenStates[t] = active === undefined ? current[0] : e.op('Where', [active, next[0], e.scalarLike(next[0], 0)])
       }
-      outputs.push(made)
+      outputs.push(hiddenStates)
       current.forEach((s, i) => {
         last[i].push(e.op('Unsqueeze', [s, e.ints([0])]))
       })
@@ -156,7 +160,7 @@ function unrolled(cell: Cell, states: number): Lowering {
   }
 }
 
-/** Zeros [batch, hidden], the batch being that of `like` [batch, …]. */
+/** Emits zeros of shape [batch, hidden], with the batch size of `like`. */
 function zeros(e: Emitter, like: string, hidden: number): string {
   const batch = e.op('Shape', [like], { start: 0, end: 1 })
   return e.zeros(e.op('Concat', [batch, e.ints([hidden])], { axis: 0 }), like)

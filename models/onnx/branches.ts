@@ -5,11 +5,12 @@ import type { Emitter } from '../graph/emitter.ts'
 import type { GraphNode } from '../graph/types.ts'
 
 /**
- * Appends nodes, and in place of every `If` the branch that its condition chooses, where shapes and constants tell it: exporters ask so for what a
- * dimension is. Where it shows only when the model runs, both are computed and one is selected.
+ * Appends nodes and replaces each `If`. If the condition follows from shapes and constants, only the chosen branch is appended; exporters
+ * emit such conditions to test the size of a dimension. If it is only known at run time, both branches are computed and a Where selects the
+ * result.
  *
- * @param branches - of each node in a branch, which; see `inlineFunctions`
- * @param append - takes a node that is no `If`
+ * @param branches - the branch that each node belongs to, if any; see `inlineFunctions`
+ * @param append - appends a node other than `If`
  */
 export function appendBranches(
   e: Emitter,
@@ -17,7 +18,7 @@ export function appendBranches(
   branches: ReadonlyMap<GraphNode, string>,
   append: (node: GraphNode) => void
 ): void {
-  // Until it is known that a branch is needed it may not even fit its inputs.
+  // Defer the nodes of a branch until it is chosen, because an unused branch may be invalid for its inputs.
   const waiting = new Map<string, GraphNode[]>()
   const take = (node: GraphNode) => {
     if (node.op === 'If' && node.domain === '') choose(node)
@@ -46,7 +47,7 @@ export function appendBranches(
     try {
       for (const { nodes } of of) nodes.forEach(take)
     } catch (error) {
-      if (error instanceof MalformedError) refuse(`a branch does not go with its inputs (${error.message})`, error)
+      if (error instanceof MalformedError) refuse(`a branch does not match its inputs (${error.message})`, error)
       throw error
     }
     const scalar = type.shape.length === 0 ? condition : e.op('Reshape', [condition, e.ints([])])

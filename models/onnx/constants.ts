@@ -1,6 +1,6 @@
 import type { DataType } from '../graph/types.ts'
 
-/** ONNX's numbers for element types, and back. */
+/** Maps each element type to its number in ONNX. `typeNames` is the inverse. */
 export const typeNumbers: Record<DataType, number> = {
   float32: 1,
   uint8: 2,
@@ -20,7 +20,7 @@ export const typeNumbers: Record<DataType, number> = {
 
 export const typeNames: Record<number, DataType> = Object.fromEntries(Object.entries(typeNumbers).map(([name, n]) => [n, name as DataType]))
 
-/** Bytes an element; a string has none. */
+/** The size of one element in bytes. Strings have no fixed size. */
 export const typeBytes: Record<DataType, number> = {
   float32: 4,
   uint8: 1,
@@ -38,7 +38,7 @@ export const typeBytes: Record<DataType, number> = {
   bfloat16: 2
 }
 
-/** AttributeProto.type: which field of an attribute holds its value. */
+/** The values of AttributeProto.type, which specifies the field that holds an attribute's value. */
 export const attributeTypes = {
   float: 1,
   int: 2,
@@ -50,8 +50,8 @@ export const attributeTypes = {
   strings: 8
 } as const
 
-/** TensorProto.data_location of a tensor in a file of its own. */
+/** The value of TensorProto.data_location for a tensor that is stored in an external file. */
 export const EXTERNAL = 1
 
-/** Version of the file format that is written. */
+/** The version of the ONNX file format that is written. */
 export const IR_VERSION = 10

@@ -6,10 +6,10 @@ import { constantType } from '../shapes/movement.ts'
 import { attributeTypes, EXTERNAL, typeBytes, typeNames } from './constants.ts'
 import type { AttributeProto, TensorProto, ValueInfoProto } from './pb/onnx_pb.ts'
 
-/** Elements one tensor may have. */
+/** The maximum number of elements in a tensor. */
 const MAX_ELEMENTS = 2 ** 31
 
-/** Gives the bytes of a tensor that lies in a file of its own. */
+/** Returns the bytes of a tensor that is stored in an external file. */
 export type ExternalData = (tensor: string, location: string, offset: number, length: number) => Uint8Array
 
 const arrays: Partial<Record<DataType, new (buffer: ArrayBuffer) => TensorData>> = {
@@ -29,29 +29,29 @@ const arrays: Partial<Record<DataType, new (buffer: ArrayBuffer) => TensorData>>
 }
 
 /**
- * A tensor of a file, its size checked against its bytes before anything is allocated.
+ * Decodes a tensor. Its declared size is checked against its data before any memory is allocated.
  *
- * @param where - what messages call the tensor
+ * @param where - the name of the tensor in error messages
  */
 export function decodeTensor(proto: TensorProto, where: string, external: ExternalData): Tensor {
   const type = typeNames[proto.dataType]
   const Elements = type === undefined ? undefined : arrays[type]
-  if (type === undefined || Elements === undefined) throw new MalformedError(`${where}: element type ${proto.dataType} is not known`)
+  if (type === undefined || Elements === undefined) throw new MalformedError(`${where}: element type ${proto.dataType} is not supported`)
   const shape = proto.dims.map(d => Number(d))
   if (shape.length > MAX_RANK || shape.some(d => d < 0 || d > MAX_ELEMENTS))
-    throw new MalformedError(`${where}: [${shape.slice(0, MAX_RANK)}] is no shape`)
+    throw new MalformedError(`${where}: [${shape.slice(0, MAX_RANK)}] is not a valid shape`)
   const count = shape.reduce((a, b) => a * b, 1)
-  if (count > MAX_ELEMENTS) throw new TooLargeError(`${where}: ${count} elements are more than ${MAX_ELEMENTS}`)
+  if (count > MAX_ELEMENTS) throw new TooLargeError(`${where}: ${count} elements exceed the limit of ${MAX_ELEMENTS}`)
   const bytes = count * typeBytes[type]
   if (proto.dataLocation === EXTERNAL) return { type, shape, data: new Elements(copy(decodeExternal(proto, where, bytes, external))) }
   if (proto.rawData !== undefined) {
     if (proto.rawData.byteLength !== bytes) {
-      throw new MalformedError(`${where}: [${shape.join(', ')}] of ${type} needs ${bytes} bytes and has ${proto.rawData.byteLength}`)
+      throw new MalformedError(`${where}: [${shape.join(', ')}] of ${type} needs ${bytes} bytes, but has ${proto.rawData.byteLength}`)
     }
     return { type, shape, data: new Elements(copy(proto.rawData)) }
   }
   const values = typedValues(proto, type)
-  if (values.length !== count) throw new MalformedError(`${where}: [${shape.join(', ')}] needs ${count} elements and has ${values.length}`)
+  if (values.length !== count) throw new MalformedError(`${where}: [${shape.join(', ')}] needs ${count} elements, but has ${values.length}`)
   const data = new Elements(new ArrayBuffer(bytes))
   const big = type === 'int64' || type === 'uint64'
   for (let i = 0; i < count; i++) data[i] = big ? BigInt(values[i]) : Number(values[i])
@@ -79,14 +79,14 @@ function decodeExternal(proto: TensorProto, where: string, bytes: number, extern
   const location = entry('location')
   const offset = Number(entry('offset') ?? 0)
   const length = Number(entry('length') ?? bytes)
-  if (location === undefined || location === '') throw new MalformedError(`${where}: its external data names no file`)
+  if (location === undefined || location === '') throw new MalformedError(`${where}: its external data has no file location`)
   if (!Number.isSafeInteger(offset) || offset < 0 || length !== bytes) {
     throw new MalformedError(`${where}: external data at ${entry('offset')} of ${entry('length')} bytes does not hold ${bytes} bytes`)
   }
   return external(where, location, offset, length)
 }
 
-/** The bytes in a buffer of their own, aligned for every element type. */
+/** Copies the bytes into a new buffer, which is aligned for every element type. */
 function copy(bytes: Uint8Array): ArrayBuffer {
   return bytes.buffer.slice(bytes.byteOffset, bytes.byteOffset + bytes.byteLength) as ArrayBuffer
 }
@@ -96,7 +96,7 @@ const utf8 = new TextDecoder()
 export function decodeAttribute(a: AttributeProto, where: string, external: ExternalData): Attribute {
   const number = (v: bigint) => {
     const n = Number(v)
-    // The ends of int64 stand for "to the end"; they stay ends.
+    // The int64 limits mean "to the end", so clamp them to the limits of safe integers.
     if (Number.isSafeInteger(n)) return n
     return n > 0 ? Number.MAX_SAFE_INTEGER : -Number.MAX_SAFE_INTEGER
   }
@@ -121,10 +121,10 @@ export function decodeAttribute(a: AttributeProto, where: string, external: Exte
   }
 }
 
-/** The type of a declared input; dimensions without a number become symbols. */
+/** Decodes the type of a declared value. Dimensions without a fixed size become symbols. */
 export function decodeValue(value: ValueInfoProto, where: string): ValueType {
   const tensor = value.type?.value.case === 'tensorType' ? value.type.value.value : undefined
-  if (tensor === undefined) throw new MalformedError(`${where} '${value.name}' is no tensor`)
+  if (tensor === undefined) throw new MalformedError(`${where} '${value.name}' is not a tensor`)
   const type = typeNames[tensor.elemType]
   if (type === undefined) throw new MalformedError(`${where} '${value.name}' has the unknown element type ${tensor.elemType}`)
   if (tensor.shape === undefined || tensor.shape.dim.length > MAX_RANK) throw new MalformedError(`${where} '${value.name}' has no shape`)
@@ -136,7 +136,7 @@ export function decodeValue(value: ValueInfoProto, where: string): ValueType {
   return { type, shape }
 }
 
-/** A symbol that dims.ts can compute with. */
+/** Converts a name into a symbol that is valid in the expressions of dims.ts. */
 function symbol(name: string): string {
   return name
     .replace(/[^A-Za-z0-9_]/g, '_')

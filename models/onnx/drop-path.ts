@@ -2,21 +2,22 @@ import { constantOf } from '../graph/attributes.ts'
 import { elementAt, floats, sizeOf } from '../graph/tensors.ts'
 import type { Graph, GraphNode } from '../graph/types.ts'
 
-/** A branch that is kept with the probability `kept` and then divided by it. */
+/** A residual branch that is kept with probability `kept`, and is then divided by that probability. */
 interface DropPath {
-  /** The branch; absent where the node gives but the factor. */
+  /** The name of the branch. It is absent if the node computes only the scaling factor. */
   branch?: string
-  /** A value in the shape of the factor. */
+  /** A value that has the shape of the factor. */
   like: string
   kept: number
 }
 
 /**
- * Stochastic depth as PyTorch's exporters write it, in place: bernoulli_(p) / p, or x / p · ⌊rand + p⌋, becomes a dropout of ones with ratio 1 − p. A
- * model that is scored or exported then keeps all its branches, as `eval()` does; other draws stay, since they belong to the model.
+ * Replaces stochastic depth, as PyTorch's exporters write it, with a Dropout. The patterns `bernoulli_(p) / p` and `x / p · ⌊rand + p⌋`
+ * become a dropout of ones with ratio 1 − p. An evaluated or exported model then keeps all its branches, as after `eval()`. Other random
+ * operators are part of the model and are kept.
  *
- * @param nodes - in order
- * @param outputs - of the model
+ * @param nodes - the nodes in topological order
+ * @param outputs - the names of the model's outputs
  */
 export function dropPaths(graph: Graph, nodes: GraphNode[], outputs: ReadonlySet<string>): GraphNode[] {
   if (!nodes.some(node => node.op === 'RandomUniformLike')) return nodes
@@ -25,7 +26,7 @@ export function dropPaths(graph: Graph, nodes: GraphNode[], outputs: ReadonlySet
     const path = find(node)
     return path === undefined ? [node] : dropout(graph, path, node.outputs[0]!)
   })
-  // What the draws were made of goes with them.
+  // Remove the nodes that only the replaced random operators needed.
   const read = new Set(outputs)
   const kept: GraphNode[] = []
   for (const node of found.reverse()) {
@@ -37,19 +38,20 @@ export function dropPaths(graph: Graph, nodes: GraphNode[], outputs: ReadonlySet
 }
 
 function finder(graph: Graph, nodes: GraphNode[]): (node: GraphNode) => DropPath | undefined {
-  const makers = new Map(nodes.flatMap(node => node.outputs.map(name => [name, node] as const)))
-  const made = (name: string | undefined, ...ops: string[]) => {
-    const node = makers.get(name ?? '')
+  const producers = new Map(nodes.flatMap(node => node.outputs.map(name => [name, node] as const)))
+  const producedBy = (name: string | undefined, ...ops: string[]) => {
+    const node = producers.get(name ?? '')
     return node?.domain === '' && ops.includes(node.op) ? node : undefined
   }
   const scalar = (name: string | undefined) => {
     let from = name
-    for (let cast = made(from, 'Cast', 'CastLike'); cast !== undefined; cast = made(from, 'Cast', 'CastLike')) from = cast.inputs[0]
-    const constant = made(from, 'Constant')
+    for (let cast = producedBy(from, 'Cast', 'CastLike'); cast !== undefined; cast = producedBy(from, 'Cast', 'CastLike'))
+      from = cast.inputs[0]
+    const constant = producedBy(from, 'Constant')
     const tensor = graph.constants.get(from ?? '') ?? (constant && constantOf(constant))
     return tensor !== undefined && sizeOf(tensor.shape) === 1 ? elementAt(tensor, 0) : undefined
   }
-  /** The draw's own input, where what is divided by is the probability. */
+  /** Matches if the divisor equals the probability, and returns the input of the random operator. */
   const path = (draw: GraphNode | undefined, probability: string | undefined, divisor: string | undefined): DropPath | undefined => {
     const [like, kept, by] = [draw?.inputs[0], scalar(probability), scalar(divisor)]
     return like !== undefined && kept !== undefined && by !== undefined && kept > 0 && Math.abs(kept - by) < 1e-6
@@ -58,13 +60,13 @@ function finder(graph: Graph, nodes: GraphNode[]): (node: GraphNode) => DropPath
   }
   return node => {
     if (node.domain !== '') return undefined
-    const less = node.op === 'Div' ? made(made(node.inputs[0], 'Cast', 'CastLike')?.inputs[0], 'Less') : undefined
-    if (less !== undefined) return path(made(less.inputs[0], 'RandomUniformLike'), less.inputs[1], node.inputs[1])
+    const less = node.op === 'Div' ? producedBy(producedBy(node.inputs[0], 'Cast', 'CastLike')?.inputs[0], 'Less') : undefined
+    if (less !== undefined) return path(producedBy(less.inputs[0], 'RandomUniformLike'), less.inputs[1], node.inputs[1])
     if (node.op !== 'Mul') return undefined
     for (const [a, b] of [node.inputs, [...node.inputs].reverse()]) {
-      const [divided, sum] = [made(a, 'Div'), made(made(b, 'Floor')?.inputs[0], 'Add')]
-      for (const [drawn, added] of sum === undefined ? [] : [sum.inputs, [...sum.inputs].reverse()]) {
-        const found = path(made(drawn, 'RandomUniformLike'), added, divided?.inputs[1])
+      const [divided, sum] = [producedBy(a, 'Div'), producedBy(producedBy(b, 'Floor')?.inputs[0], 'Add')]
+      for (const [random, added] of sum === undefined ? [] : [sum.inputs, [...sum.inputs].reverse()]) {
+        const found = path(producedBy(random, 'RandomUniformLike'), added, divided?.inputs[1])
         if (found !== undefined) return { ...found, branch: divided!.inputs[0] }
       }
     }
@@ -72,7 +74,7 @@ function finder(graph: Graph, nodes: GraphNode[]): (node: GraphNode) => DropPath
   }
 }
 
-/** The nodes that give `output`. */
+/** Returns the nodes that compute `output`. */
 function dropout(graph: Graph, { branch, like, kept }: DropPath, output: string): GraphNode[] {
   const name = `drop-path/${output}`
   const constant = (part: string, value: number) => {

@@ -6,10 +6,10 @@ import type { Dim, GraphNode } from '../graph/types.ts'
 const alphabet = 'abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ'
 
 /**
- * Writes the `...` of an Einsum's equation out as letters. Its dimensions broadcast, which letters do not: an operand that has 1 where another
- * has more goes without that dimension and its letter.
+ * Replaces the `...` in an Einsum equation with letters. Ellipsis dimensions broadcast but letters do not, so if an operand has size 1
+ * where another is larger, that dimension is squeezed out and gets no letter.
  *
- * @see the ONNX specification of Einsum, after numpy's
+ * @see the ONNX specification of Einsum, which follows NumPy
  */
 export function spellOutEllipsis(e: Emitter, node: GraphNode): void {
   const equation = node.attributes['equation']
@@ -19,9 +19,9 @@ export function spellOutEllipsis(e: Emitter, node: GraphNode): void {
   }
   const [left, right] = equation.replace(/\s/g, '').split('->')
   const terms = left.split(',').map(term => term.split('...'))
-  const shapes = node.inputs.map(name => e.graph.types.get(name)?.shape ?? refuse(`reads '${name}', which is not there`))
-  if (terms.length !== shapes.length || terms.some(t => t.length > 2)) refuse(`does not go with ${shapes.length} inputs`)
-  /** Of each operand, the dimensions that its ellipsis stands for. */
+  const shapes = node.inputs.map(name => e.graph.types.get(name)?.shape ?? refuse(`reads '${name}', which does not exist`))
+  if (terms.length !== shapes.length || terms.some(t => t.length > 2)) refuse(`does not match ${shapes.length} inputs`)
+  /** For each operand, the dimensions that its ellipsis stands for. */
   const between = terms.map(([before, after], i): Dim[] => {
     if (after === undefined) return []
     const end = shapes[i].length - after.length
@@ -29,23 +29,23 @@ export function spellOutEllipsis(e: Emitter, node: GraphNode): void {
   })
   const count = Math.max(...between.map(b => b.length))
   const letters = [...alphabet].filter(l => !equation.includes(l)).slice(0, count)
-  if (letters.length < count) refuse('leaves no letters for its ellipsis')
-  const stretched = letters.map((_, k) => between.some(b => (b[k - count + b.length] ?? 1) !== 1))
+  if (letters.length < count) refuse('uses too many letters to expand its ellipsis')
+  const broadcast = letters.map((_, k) => between.some(b => (b[k - count + b.length] ?? 1) !== 1))
 
-  const spelt = terms.map(([before, after], i) => {
+  const expanded = terms.map(([before, after], i) => {
     if (after === undefined) return before
     const own = between[i]
     const first = count - own.length
-    const single = own.flatMap((d, k) => (d === 1 && stretched[first + k] ? [k] : []))
+    const single = own.flatMap((d, k) => (d === 1 && broadcast[first + k] ? [k] : []))
     if (single.length > 0) node.inputs[i] = e.op('Squeeze', [node.inputs[i], e.ints(single.map(k => before.length + k))])
     return `${before}${own.map((_, k) => (single.includes(k) ? '' : letters[first + k])).join('')}${after}`
   })
   const all = letters.join('')
-  node.attributes['equation'] = `${spelt.join()}->${right === undefined ? all + once(left) : right.replace('...', all)}`
+  node.attributes['equation'] = `${expanded.join()}->${right === undefined ? all + implicitResult(left) : right.replace('...', all)}`
 }
 
-/** The letters that an implicit result has: those that stand once, in their order. */
-function once(left: string): string {
+/** Returns the subscripts of an implicit result: the letters that appear exactly once, in sorted order. */
+function implicitResult(left: string): string {
   const named = [...left.replace(/[.,]/g, '')]
   return named
     .filter(l => named.indexOf(l) === named.lastIndexOf(l))

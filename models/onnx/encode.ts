@@ -23,33 +23,33 @@ import {
 } from './pb/onnx_pb.ts'
 
 export interface EncodeOptions {
-  /** Tensors that become initializers: parameters with their values, the others of which become inputs, and constants that may be trained. */
+  /** The tensors to write as initializers: parameter values, and constants that may be trained later. Other parameters become inputs. */
   values?: Map<string, Tensor>
   metadata?: Record<string, string>
-  /** Where `values` go of which one file cannot hold all; without it they are always in the file. */
-  aside?: Aside
+  /** Where to store `values` if they are too large for one file. If omitted, they are always stored in the ONNX file. */
+  aside?: ExternalDataFile
 }
 
-/** A second file, for the values of a large model: no runtime opens an ONNX file of 2 GiB. */
-export interface Aside {
-  /** Its name, in the folder of the first. */
+/** A second file for the tensors of a large model, because no runtime can open an ONNX file of 2 GiB or more. */
+export interface ExternalDataFile {
+  /** The file name, relative to the folder of the ONNX file. */
   location: string
-  /** It is needed when the values have more bytes together. */
+  /** The file is used only if the total size of the values exceeds this many bytes. */
   above: number
-  /** What to write to it, one behind the other: views of the values. Empty when it is not needed. */
+  /** Receives the chunks to write to the file, in order, as views of the values. It stays empty if the file is not needed. */
   parts: Uint8Array[]
 }
 
 /**
- * The file that holds `graph`. Parameters and states without values are inputs, after the graph's own, in their order. Constants are nodes:
- * whoever trains the file takes its initializers for weights. (onnxruntime makes initializers of both when it opens a file.)
+ * Serializes `graph`. Parameters and states without values become inputs, in order, after the graph's own inputs. Constants are written as
+ * Constant nodes, because training tools treat initializers as weights. ONNX Runtime converts both to initializers when it loads the file.
  *
- * @returns ONNX bytes
+ * @returns the bytes of the ONNX file
  */
 export function encodeGraph(graph: Graph, options: EncodeOptions = {}): Uint8Array<ArrayBuffer> {
   const { values = new Map<string, Tensor>(), metadata = {}, aside } = options
   const total = [...values.values()].reduce((sum, { data }) => sum + data.byteLength, 0)
-  const encode = aside !== undefined && total > aside.above ? encodeAside(aside) : encodeTensor
+  const encode = aside !== undefined && total > aside.above ? externalEncoder(aside) : encodeTensor
   const inputs = [...graph.inputs, ...[...graph.parameters.keys(), ...graph.states.keys()].filter(p => !values.has(p))]
   const constants = [...graph.constants].filter(([name]) => !values.has(name))
   const domains = new Set(graph.nodes.map(n => n.domain))
@@ -135,7 +135,7 @@ function encodeTensor(tensor: Tensor, name: string): TensorProto {
   return create(TensorProtoSchema, { ...headOf(tensor, name), rawData: bytesOf(tensor) })
 }
 
-function encodeAside({ location, parts }: Aside): typeof encodeTensor {
+function externalEncoder({ location, parts }: ExternalDataFile): typeof encodeTensor {
   let offset = 0
   return (tensor, name) => {
     const bytes = bytesOf(tensor)

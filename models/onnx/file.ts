@@ -8,9 +8,9 @@ import { type LoadOptions, loadOnnx, parse } from './load.ts'
 import { type ModelProto, ModelProtoSchema, type TensorProto } from './pb/onnx_pb.ts'
 import { missingParameters, moduleTensors, signatureOf } from './torch.ts'
 
-/** Largest model file, bytes: what the format itself can hold. Weights beyond that lie in files of their own. */
+/** The size limit of the ONNX format in bytes. Larger models store their weights in external data files. */
 const MAX_FILE = 2 ** 31 - 1
-/** Largest external data of one model, bytes. */
+/** The size limit for all external data of one model, in bytes. */
 const MAX_EXTERNAL = 2 ** 33
 
 export interface OpenOptions extends Omit<LoadOptions, 'external' | 'name'> {
@@ -18,27 +18,27 @@ export interface OpenOptions extends Omit<LoadOptions, 'external' | 'name'> {
 }
 
 /**
- * A forward model from an ONNX file, with the data files that it names. Those must lie in the model's folder or below it.
+ * Loads a forward model from an ONNX file and its external data files, which must be inside the model's folder.
  *
- * @throws InvalidParametersError when the file cannot be read
- * @throws MalformedError naming the file and what is wrong in it
+ * @throws InvalidParametersError if the file cannot be read
+ * @throws MalformedError with the file name and the problem
  */
 export async function openOnnx(path: string, options: OpenOptions = {}): Promise<Graph> {
   const { signal, ...rest } = options
-  return await reading(path, signal, async () => {
+  return await withFileErrors(path, signal, async () => {
     const { bytes, pieces } = await readModel(path, signal)
     return loadOnnx(bytes, { ...rest, name: path, external: (...wanted) => pieceOf(pieces, ...wanted) })
   })
 }
 
 /**
- * An ONNX file with the data files that it names taken into it, so that it can go elsewhere by itself. One that names none stays as it is.
+ * Embeds a model's external data in the ONNX file, so that it can be sent as one file. A file without external data is returned unchanged.
  *
- * @throws TooLargeError when the whole is more than one file can hold, and as {@link openOnnx} does
+ * @throws TooLargeError if the result is too large for one file, and the same errors as {@link openOnnx}
  */
 export async function packOnnx(path: string, options: { signal?: AbortSignal } = {}): Promise<Uint8Array> {
   const { signal } = options
-  return await reading(path, signal, async () => {
+  return await withFileErrors(path, signal, async () => {
     const { bytes, model, pieces } = await readModel(path, signal)
     if (model === undefined || pieces.size === 0) return bytes
     let total = bytes.byteLength
@@ -47,7 +47,8 @@ export async function packOnnx(path: string, options: { signal?: AbortSignal } =
       const length = entry('length')
       const piece = pieces.get(keyOf(entry('location') ?? '', Number(entry('offset') ?? 0), length))!
       total += piece.byteLength
-      if (total > MAX_FILE) throw new TooLargeError(`${path} and its data files have over ${MAX_FILE} bytes; more cannot travel with a job`)
+      if (total > MAX_FILE)
+        throw new TooLargeError(`${path} and its data files exceed ${MAX_FILE} bytes, which is the most that can be submitted with a job`)
       tensor.rawData = piece
       tensor.dataLocation = 0
       tensor.externalData = []
@@ -57,14 +58,15 @@ export async function packOnnx(path: string, options: { signal?: AbortSignal } =
 }
 
 /**
- * Parameters of the PyTorch module that a file was exported from and that it does not have: the exporter folds batch normalisation into convolutions and
- * makes one weight of several with equal values. Empty where each is there, if only transposed, and for files that say nothing of it.
+ * Lists the parameters of the original PyTorch module that the exported file is missing. The exporter folds batch normalization into
+ * convolutions, and merges weights that have equal values. The list is empty if every parameter is present, even in transposed form, or if
+ * the file does not describe its module.
  *
- * @throws as {@link openOnnx} does
+ * @throws the same errors as {@link openOnnx}
  */
 export async function mergedParameters(path: string, options: { signal?: AbortSignal } = {}): Promise<string[]> {
   const { signal } = options
-  return await reading(path, signal, async () => {
+  return await withFileErrors(path, signal, async () => {
     const { bytes, model, pieces } = await readModel(path, signal)
     if (model?.graph === undefined || signatureOf(model.graph) === undefined) return []
     const graph = loadOnnx(bytes, { name: path, external: (...wanted) => pieceOf(pieces, ...wanted) })
@@ -72,8 +74,8 @@ export async function mergedParameters(path: string, options: { signal?: AbortSi
   })
 }
 
-/** Turns what the file system refuses into an error that names the file. */
-async function reading<T>(path: string, signal: AbortSignal | undefined, read: () => Promise<T>): Promise<T> {
+/** Converts file system errors into errors that name the file. */
+async function withFileErrors<T>(path: string, signal: AbortSignal | undefined, read: () => Promise<T>): Promise<T> {
   try {
     return await read()
   } catch (error) {
@@ -86,16 +88,16 @@ async function reading<T>(path: string, signal: AbortSignal | undefined, read: (
 
 interface ModelFile {
   bytes: Uint8Array
-  /** Undefined where the bytes are none; the loader says what is wrong. */
+  /** Undefined if the bytes cannot be parsed. The loader then reports the problem. */
   model?: ModelProto
-  /** Of the data files that it names. */
+  /** The byte ranges that were read from its external data files. */
   pieces: Map<string, Uint8Array>
 }
 
 async function readModel(path: string, signal?: AbortSignal): Promise<ModelFile> {
   const info = await stat(path)
-  if (!info.isFile()) throw new InvalidParametersError(`${path} is no file`)
-  if (info.size > MAX_FILE) throw new TooLargeError(`${path} has ${info.size} bytes; an ONNX file has at most ${MAX_FILE}`)
+  if (!info.isFile()) throw new InvalidParametersError(`${path} is not a file`)
+  if (info.size > MAX_FILE) throw new TooLargeError(`${path} has ${info.size} bytes; the limit for an ONNX file is ${MAX_FILE}`)
   const bytes = await readFile(path, { signal })
   let model: ModelProto
   try {
@@ -106,7 +108,7 @@ async function readModel(path: string, signal?: AbortSignal): Promise<ModelFile>
   return { bytes, model, pieces: await readExternal(path, model, signal) }
 }
 
-/** A tensor that names no length has the rest of its file. */
+/** A tensor without a length extends to the end of its data file. */
 function keyOf(location: string, offset: number, length: string | undefined): string {
   return `${location}@${offset}+${length ?? ''}`
 }
@@ -114,7 +116,7 @@ function keyOf(location: string, offset: number, length: string | undefined): st
 function pieceOf(pieces: ReadonlyMap<string, Uint8Array>, tensor: string, location: string, offset: number, length: number): Uint8Array {
   const piece = pieces.get(keyOf(location, offset, String(length))) ?? pieces.get(keyOf(location, offset, undefined))?.subarray(0, length)
   if (piece?.byteLength === length) return piece
-  throw new MalformedError(`${tensor}: its data file '${location}' holds too little`)
+  throw new MalformedError(`${tensor}: its data file '${location}' is too short`)
 }
 
 function* externalTensors(model: ModelProto): Generator<TensorProto> {
@@ -124,7 +126,7 @@ function* externalTensors(model: ModelProto): Generator<TensorProto> {
   }
 }
 
-/** Reads every range that a tensor of the model names, after checking that it lies inside the model's folder and inside its file. */
+/** Reads the external data of every tensor, after checking that the file is inside the model's folder and contains the range. */
 async function readExternal(path: string, model: ModelProto, signal?: AbortSignal): Promise<Map<string, Uint8Array>> {
   const pieces = new Map<string, Uint8Array>()
   let total = 0
@@ -133,7 +135,7 @@ async function readExternal(path: string, model: ModelProto, signal?: AbortSigna
     const entry = (key: string) => tensor.externalData.find(e => e.key === key)?.value
     const location = entry('location') ?? ''
     const offset = Number(entry('offset') ?? 0)
-    const file = await inside(path, tensor.name, location)
+    const file = await resolveDataFile(path, tensor.name, location)
     const { size } = await stat(file)
     const length = Number(entry('length') ?? size - offset)
     if (!(Number.isSafeInteger(offset) && Number.isSafeInteger(length) && offset >= 0 && length >= 0 && offset + length <= size)) {
@@ -144,12 +146,12 @@ async function readExternal(path: string, model: ModelProto, signal?: AbortSigna
     total += length
     if (total > MAX_EXTERNAL) throw new TooLargeError(`${path}: its data files hold more than ${MAX_EXTERNAL} bytes`)
     const key = keyOf(location, offset, entry('length'))
-    if (!pieces.has(key)) pieces.set(key, await range(file, offset, length))
+    if (!pieces.has(key)) pieces.set(key, await readRange(file, offset, length))
   }
   return pieces
 }
 
-async function range(file: string, offset: number, length: number): Promise<Uint8Array> {
+async function readRange(file: string, offset: number, length: number): Promise<Uint8Array> {
   const handle = await open(file, 'r')
   try {
     const buffer = new Uint8Array(length)
@@ -165,7 +167,7 @@ async function range(file: string, offset: number, length: number): Promise<Uint
   }
 }
 
-async function inside(path: string, tensor: string, location: string): Promise<string> {
+async function resolveDataFile(path: string, tensor: string, location: string): Promise<string> {
   const folder = await realpath(dirname(path))
   const refuse = (why: string): never => {
     throw new MalformedError(`${path}: data file '${location}' of tensor '${tensor}' ${why}`)
@@ -175,8 +177,8 @@ async function inside(path: string, tensor: string, location: string): Promise<s
   try {
     file = await realpath(join(folder, location))
   } catch {
-    return refuse('is not there')
+    return refuse('does not exist')
   }
-  if (file === folder || !contains(folder, file)) return refuse('lies outside the model’s folder')
+  if (file === folder || !contains(folder, file)) return refuse('is outside the model’s folder')
   return file
 }

@@ -12,47 +12,47 @@ import {
   type TensorProto
 } from './pb/onnx_pb.ts'
 
-/** How deep functions and branches may lie in one another. */
+/** The maximum nesting depth of functions and branches. */
 const MAX_DEPTH = 32
 
-/** A graph with all that it calls among its own nodes. */
+/** A graph whose functions and branches have been inlined. */
 export interface FlatGraph {
   nodes: NodeProto[]
-  /** Those of branches. */
+  /** The initializers of the branches. */
   initializers: TensorProto[]
-  /** What the nodes of branches lie in, by the name that their `If` gives it. */
+  /** The branch that each node belongs to, by the name that its `If` uses for it. */
   branches: Map<NodeProto, string>
 }
 
 /**
- * The graph's nodes with applications of the model's own functions replaced by what these consist of, as PyTorch's newer exporter writes layers, and
- * with both branches of every `If` in front of it. It then reads its condition, the results of `then_branch` and those of `else_branch`, and its
- * attributes are the branches' names.
+ * Inlines calls to the model's local functions, which PyTorch's newer exporter uses for layers, and moves both branches of every `If` in
+ * front of that node. The inputs of the `If` become its condition, the results of `then_branch` and the results of `else_branch`. Its
+ * attributes become the names of the branches.
  *
- * @param opset - that the graph's nodes are written against
- * @param most - nodes that there may be in the end
+ * @param opset - the opset version of the graph's nodes
+ * @param maxNodes - the maximum number of nodes after inlining
  * @see the ONNX specification of FunctionProto and of If
  */
-export function inlineFunctions(model: ModelProto, opset: number, most: number): FlatGraph {
+export function inlineFunctions(model: ModelProto, opset: number, maxNodes: number): FlatGraph {
   const key = (domain: string, name: string, overload: string) => JSON.stringify([domain === 'ai.onnx' ? '' : domain, name, overload])
   const functions = new Map(model.functions.map(f => [key(f.domain, f.name, f.overload), f]))
   const flat: FlatGraph = { nodes: [], initializers: [], branches: new Map() }
   let calls = 0
   const expand = (node: NodeProto, depth: number, branch?: string, caller?: string) => {
     const found = functions.get(key(node.domain, node.opType, node.overload))
-    const add = (made: NodeProto) => {
-      flat.nodes.push(made)
-      if (branch !== undefined) flat.branches.set(made, branch)
+    const add = (inlined: NodeProto) => {
+      flat.nodes.push(inlined)
+      if (branch !== undefined) flat.branches.set(inlined, branch)
     }
     if (depth === MAX_DEPTH && found !== undefined)
-      throw new MalformedError(`function '${found.name}' calls itself, or others more than ${MAX_DEPTH} deep`)
+      throw new MalformedError(`function '${found.name}' calls itself, or nests calls more than ${MAX_DEPTH} deep`)
     if (depth === MAX_DEPTH && isBranching(node))
-      throw new MalformedError(`node If '${node.name}' lies more than ${MAX_DEPTH} branches deep`)
+      throw new MalformedError(`node If '${node.name}' is nested more than ${MAX_DEPTH} branches deep`)
     if (found !== undefined) {
       const own = found.opsetImport.find(o => o.domain === '' || o.domain === 'ai.onnx')?.version ?? opset
       if (Number(own) !== opset) {
         throw new InvalidParametersError(
-          `function '${found.name}' is written for operator set ${own} and the model for ${opset}; convert it to one`
+          `function '${found.name}' uses operator set ${own}, but the model uses ${opset}; convert them to the same version`
         )
       }
       for (const inner of bodyOf(found, node, `${found.name}_${calls++}/`)) expand(inner, depth + 1, branch, found.name)
@@ -60,7 +60,7 @@ export function inlineFunctions(model: ModelProto, opset: number, most: number):
       const taken = ['then', 'else'].map(which => {
         const name = `${which}_${calls++}/`
         const { body, outputs } = branchOf(node, `${which}_branch`, name)
-        // Each call would have its own.
+        // Each call would get its own copy of the weights.
         if (caller !== undefined && body.initializer.length > 0)
           throw new InvalidParametersError(`function '${caller}' has weights in a branch; make them its inputs`)
         flat.initializers.push(...body.initializer)
@@ -72,7 +72,8 @@ export function inlineFunctions(model: ModelProto, opset: number, most: number):
       )
       add({ ...node, input: [node.input[0] ?? '', ...taken.flatMap(t => t.outputs)], attribute })
     } else add(node)
-    if (flat.nodes.length > most || calls > most) throw new TooLargeError(`with its functions inlined it has more than ${most} nodes`)
+    if (flat.nodes.length > maxNodes || calls > maxNodes)
+      throw new TooLargeError(`with its functions inlined it has more than ${maxNodes} nodes`)
   }
   for (const node of model.graph?.node ?? []) expand(node, 0)
   return flat
@@ -82,19 +83,19 @@ function isBranching(node: NodeProto): boolean {
   return node.opType === 'If' && (node.domain === '' || node.domain === 'ai.onnx')
 }
 
-/** A branch, its own values called apart from all others. */
+/** Returns a branch with a prefix on the names of its own values, which makes them unique. */
 function branchOf(node: NodeProto, name: string, prefix: string): { body: GraphProto; outputs: string[] } {
   const found = node.attribute.find(a => a.name === name)?.g
   if (found === undefined || found.output.length !== node.output.length)
-    throw new MalformedError(`node If '${node.name}': its ${name} is no graph with ${node.output.length} outputs`)
-  if (found.sparseInitializer.length > 0) throw new InvalidParametersError(`node If '${node.name}': sparse initializers are not known`)
+    throw new MalformedError(`node If '${node.name}': its ${name} is not a graph with ${node.output.length} outputs`)
+  if (found.sparseInitializer.length > 0) throw new InvalidParametersError(`node If '${node.name}': sparse initializers are not supported`)
   const own = new Set([...found.initializer.map(t => t.name), ...found.node.flatMap(n => n.output)])
   own.delete('')
   const body = renamed(found, prefix, value => (own.has(value) ? prefix + value : value))
   return { body, outputs: body.output.map(o => o.name) }
 }
 
-/** A graph, and those inside of it, with other names for values. */
+/** Renames the values in a graph and in its nested graphs. */
 function renamed(graph: GraphProto, prefix: string, rename: (value: string) => string): GraphProto {
   return {
     ...graph,
@@ -114,17 +115,17 @@ function renamedNode(node: NodeProto, prefix: string, rename: (value: string) =>
   }
 }
 
-/** The nodes of one application; `prefix` keeps its inner values apart from all others. */
-function bodyOf(called: FunctionProto, by: NodeProto, prefix: string): NodeProto[] {
+/** Returns the nodes for one call of a function. `prefix` makes the names of its internal values unique. */
+function bodyOf(called: FunctionProto, caller: NodeProto, prefix: string): NodeProto[] {
   const names = new Map([['', '']])
   called.input.forEach((name, i) => {
-    names.set(name, by.input[i] ?? '')
+    names.set(name, caller.input[i] ?? '')
   })
   const passed: NodeProto[] = []
   called.output.forEach((name, i) => {
-    const output = by.output[i] ?? ''
+    const output = caller.output[i] ?? ''
     if (output === '') return
-    // A result that is an input as it came.
+    // The function returns one of its inputs unchanged.
     if (names.has(name))
       passed.push(create(NodeProtoSchema, { opType: 'Identity', name: output, input: [names.get(name)!], output: [output] }))
     else names.set(name, output)
@@ -132,7 +133,7 @@ function bodyOf(called: FunctionProto, by: NodeProto, prefix: string): NodeProto
   const rename = (name: string) => names.get(name) ?? prefix + name
   const attribute = (a: AttributeProto): AttributeProto[] => {
     if (a.refAttrName === '') return [a]
-    const given = [...by.attribute, ...called.attributeProto].find(b => b.name === a.refAttrName)
+    const given = [...caller.attribute, ...called.attributeProto].find(b => b.name === a.refAttrName)
     return given === undefined ? [] : [{ ...given, name: a.name }]
   }
   const body = called.node.map(node => renamedNode({ ...node, attribute: node.attribute.flatMap(attribute) }, prefix, rename))

@@ -17,32 +17,32 @@ import { moduleTensors } from './torch.ts'
 import { upgradeNode } from './upgrade.ts'
 import { isSetting, takeParameters } from './weights.ts'
 
-/** Oldest and newest operator set that is read. */
+/** The oldest and newest supported opset version. */
 const OPSETS = [13, 22]
-/** Nodes one model may have: differentiating so many takes up to a minute. */
+/** The maximum number of nodes in a model. Differentiating that many takes up to a minute. */
 const MAX_NODES = 50_000
-/** Characters one name may have. */
+/** The maximum length of a name. */
 const MAX_NAME = 1024
 
 export interface LoadOptions {
-  /** What messages call the file. @default 'model' */
+  /** The name of the file in error messages. @default 'model' */
   name?: string
-  /** Parameters that stay as they are: names, with * for any characters and ? for one. */
+  /** Glob patterns (`*`, `?`) for the parameters to freeze. */
   freeze?: string[]
-  /** Where tensors outside the file come from; without it they are refused. */
+  /** Reads tensors that are stored outside the file. If omitted, such tensors are rejected. */
   external?: ExternalData
-  /** Shape of one sample, for dimensions that the file leaves open: those of a single input with data, or one that several have in common. */
+  /** The shape of one sample. It fills in the dynamic dimensions of a single data input, or one dynamic dimension that several share. */
   sample?: number[]
-  /** Whether the last of several inputs takes labels. */
+  /** Whether the last of several inputs receives the labels. */
   labelled?: boolean
 }
 
 /**
- * A forward model from ONNX bytes: operator sets 13 to 22, brought to 22. Its initializers of floats become parameters with the values
- * that they have, as float32 whatever their precision; all others are constants.
+ * Loads a forward model from the bytes of an ONNX file. Opsets 13 to 22 are accepted and upgraded to 22. Floating-point initializers become
+ * float32 parameters with their stored values, whatever their precision. All other initializers become constants.
  *
- * @throws MalformedError naming the file and the node or tensor that is wrong
- * @throws InvalidParametersError when the file is sound and asks for something that is not known here
+ * @throws MalformedError with the names of the file and of the invalid node or tensor
+ * @throws InvalidParametersError if the file is valid but uses an unsupported feature
  */
 export function loadOnnx(bytes: Uint8Array, options: LoadOptions = {}): Graph {
   const file = options.name ?? 'model'
@@ -54,8 +54,8 @@ export function loadOnnx(bytes: Uint8Array, options: LoadOptions = {}): Graph {
     if (error instanceof TooLargeError) throw new TooLargeError(`${file}: ${error.message}`, { cause: error })
     if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${file}: ${error.message}`, { cause: error })
     if (error instanceof GradmeshError) throw error
-    // Whatever bytes made a rule stumble over, they are no model.
-    throw new MalformedError(`${file}: not a sound ONNX model (${oneLine(error)})`, { cause: error })
+    // Any other error means that the input made a rule fail unexpectedly, so it is not a valid model.
+    throw new MalformedError(`${file}: not a valid ONNX model (${oneLine(error)})`, { cause: error })
   }
 }
 
@@ -64,25 +64,27 @@ function oneLine(error: unknown): string {
 }
 
 function refuseExternal(tensor: string): never {
-  throw new MalformedError(`${tensor} lies in another file; open the model by its path`)
+  throw new MalformedError(`${tensor} is stored in an external file; open the model by its path`)
 }
 
 export function parse(bytes: Uint8Array): ModelProto {
   try {
     return fromBinary(ModelProtoSchema, bytes)
   } catch (error) {
-    throw new MalformedError(`not an ONNX file, or cut off after ${bytes.byteLength} bytes (${oneLine(error)})`)
+    throw new MalformedError(`not an ONNX file, or truncated after ${bytes.byteLength} bytes (${oneLine(error)})`)
   }
 }
 
 function build(model: ModelProto, { external = refuseExternal, sample, labelled = false }: LoadOptions): Graph {
-  if (model.graph === undefined || model.graph.node.length === 0) throw new MalformedError('it holds no graph')
+  if (model.graph === undefined || model.graph.node.length === 0) throw new MalformedError('it contains no graph')
   if (model.graph.sparseInitializer.length > 0)
-    throw new InvalidParametersError('sparse initializers are not known; export it with dense ones')
-  if (model.graph.node.length > MAX_NODES) throw new TooLargeError(`${model.graph.node.length} nodes are more than ${MAX_NODES}`)
+    throw new InvalidParametersError('sparse initializers are not supported; export the model with dense initializers')
+  if (model.graph.node.length > MAX_NODES) throw new TooLargeError(`${model.graph.node.length} nodes exceed the limit of ${MAX_NODES}`)
   const opset = Number(model.opsetImport.find(o => o.domain === '' || o.domain === 'ai.onnx')?.version ?? 0)
   if (opset < OPSETS[0] || opset > OPSETS[1]) {
-    throw new InvalidParametersError(`operator set ${opset} is not one of ${OPSETS[0]} to ${OPSETS[1]}; convert the model to one of them`)
+    throw new InvalidParametersError(
+      `operator set ${opset} is not supported; convert the model to a version from ${OPSETS[0]} to ${OPSETS[1]}`
+    )
   }
   const flat = inlineFunctions(model, opset, MAX_NODES)
   const proto = { ...model.graph, node: flat.nodes, initializer: [...model.graph.initializer, ...flat.initializers] }
@@ -95,55 +97,59 @@ function build(model: ModelProto, { external = refuseExternal, sample, labelled 
     graph.types.set(name, tensorType(tensor))
   }
   let first: ValueType | undefined
-  const fed = proto.input.filter(input => !initializers.has(input.name))
-  const alone = fed.length === 1 || (fed.length === 2 && labelled)
-  // Labels may be as many as the data is long.
+  const dataInputs = proto.input.filter(input => !initializers.has(input.name))
+  const singleInput = dataInputs.length === 1 || (dataInputs.length === 2 && labelled)
+  // Record resolved symbols, because the labels may share a dimension with the data.
   const sizes = new Map<Dim, Dim>()
-  if (!alone && sample !== undefined) {
-    const data = fed.slice(0, labelled ? -1 : undefined).map(input => decodeValue(input, 'input').shape.slice(1))
+  if (!singleInput && sample !== undefined) {
+    const data = dataInputs.slice(0, labelled ? -1 : undefined).map(input => decodeValue(input, 'input').shape.slice(1))
     const [symbol, size] = sharedSize(data, sizeOf(sample)) ?? []
     if (size !== undefined) sizes.set(symbol!, size)
   }
-  for (const input of fed) {
-    if (input.name === '' || graph.types.has(input.name)) throw new MalformedError(`input '${input.name}' is there twice or has no name`)
+  for (const input of dataInputs) {
+    if (input.name === '' || graph.types.has(input.name)) throw new MalformedError(`input '${input.name}' is declared twice or has no name`)
     graph.inputs.push(input.name)
     const given = decodeValue(input, 'input')
-    const opened = openBatch(given, first ?? given, first === undefined && alone ? sample : undefined)
-    const [batch, ...each] = opened.shape
-    if (first === undefined && alone) for (const [i, d] of each.entries()) sizes.set(given.shape[i + 1], d)
+    const opened = withDynamicBatch(given, first ?? given, first === undefined && singleInput ? sample : undefined)
+    const [batch, ...sampleShape] = opened.shape
+    if (first === undefined && singleInput) for (const [i, d] of sampleShape.entries()) sizes.set(given.shape[i + 1], d)
     first ??= given
-    graph.types.set(input.name, each.length === 0 ? opened : { ...opened, shape: [batch, ...each.map(d => sizes.get(d) ?? d)] })
+    graph.types.set(
+      input.name,
+      sampleShape.length === 0 ? opened : { ...opened, shape: [batch, ...sampleShape.map(d => sizes.get(d) ?? d)] }
+    )
   }
   if (graph.inputs.length === 0) throw new InvalidParametersError('the model has no input to feed data to')
   graph.outputs = proto.output.map(o => o.name)
   const read = readNodes(proto, external)
   const branches = new Map(read.flatMap((node, i) => (flat.branches.has(proto.node[i]) ? [[node, flat.branches.get(proto.node[i])!]] : [])))
-  const single = singlePrecision(graph, initializers, sorted(graph, read), isSetting)
+  const single = singlePrecision(graph, initializers, topologicalOrder(graph, read), isSetting)
   const nodes = inferenceForm(graph, single, new Set(graph.outputs))
   const e = new Emitter(graph, 'upgraded/')
   const described = new Map([...proto.valueInfo, ...proto.output].map(v => [v.name, v]))
   const declared = (name: string) => {
     const value = described.get(name)
-    return value === undefined ? undefined : openBatch(decodeValue(value, 'value'), first!)
+    return value === undefined ? undefined : withDynamicBatch(decodeValue(value, 'value'), first!)
   }
   appendBranches(e, nodes, branches, node => append(e, node, opset, declared))
   if (graph.outputs.length === 0) throw new MalformedError('it has no outputs')
-  for (const output of graph.outputs) if (!graph.types.has(output)) throw new MalformedError(`output '${output}' is assigned by no node`)
+  for (const output of graph.outputs)
+    if (!graph.types.has(output)) throw new MalformedError(`output '${output}' is not produced by any node`)
   takeParameters(graph, initializers, { module: moduleTensors(proto), producer: model.producerName })
   return graph
 }
 
-/** An input for batches of any size, and for samples of a known shape where the file leaves theirs open. */
-function openBatch(given: ValueType, first: ValueType, sample?: number[]): ValueType {
+/** Makes the batch dimension of an input dynamic, and fills in its other dynamic dimensions from `sample`. */
+function withDynamicBatch(given: ValueType, first: ValueType, sample?: number[]): ValueType {
   const [batch, ...rest] = given.shape
   const [leading] = first.shape
-  // Exporters name the batch anew for each input, or write the size of their example where they were not asked to leave it open.
+  // Exporters use a different batch symbol for each input, or the fixed size of their example if no dynamic axis was requested.
   if (batch === undefined || leading === undefined || (typeof batch === 'number' && batch !== leading)) return given
   const known = sample?.length === rest.length ? rest.map((d, i) => (typeof d === 'string' ? sample[i] : d)) : rest
   return { ...given, shape: [typeof leading === 'number' ? 'N' : leading, ...known] }
 }
 
-/** The one size that several inputs leave open, as tokens and their mask do: it follows from the length of a row with the numbers of all of them. */
+/** Solves for the one dynamic size that several inputs share, such as tokens and their mask, from the length of their joined row. */
 function sharedSize(shapes: Dim[][], row: number): [Dim, number] | undefined {
   const [symbol, ...others] = new Set(shapes.flat().filter(d => typeof d === 'string'))
   if (symbol === undefined || others.length > 0) return undefined
@@ -158,13 +164,14 @@ function sharedSize(shapes: Dim[][], row: number): [Dim, number] | undefined {
   return Number.isInteger(size) && size > 0 ? [symbol, size] : undefined
 }
 
-/** Names reach messages and terminals: one line, no control characters, no end of length. */
+/** Names appear in messages and terminals, so they must have a limited length and no control characters. */
 function checkNames(proto: GraphProto): void {
   const check = (name: string, what: string) => {
-    if (name.length > MAX_NAME) throw new MalformedError(`the name of ${what} has ${name.length} characters; at most ${MAX_NAME} are read`)
+    if (name.length > MAX_NAME)
+      throw new MalformedError(`the name of ${what} has ${name.length} characters; at most ${MAX_NAME} are supported`)
     for (let i = 0; i < name.length; i++) {
       const c = name.charCodeAt(i)
-      if (c < 32 || c === 127) throw new MalformedError(`the name of ${what} holds a control character at ${i}`)
+      if (c < 32 || c === 127) throw new MalformedError(`the name of ${what} contains a control character at ${i}`)
     }
   }
   proto.input.forEach((v, i) => {
@@ -186,14 +193,14 @@ function checkNames(proto: GraphProto): void {
 function readInitializers(proto: GraphProto, external: ExternalData): Map<string, Tensor> {
   const initializers = new Map<string, Tensor>()
   for (const t of proto.initializer) {
-    if (t.name === '' || initializers.has(t.name)) throw new MalformedError(`initializer '${t.name}' is there twice or has no name`)
+    if (t.name === '' || initializers.has(t.name)) throw new MalformedError(`initializer '${t.name}' is declared twice or has no name`)
     initializers.set(t.name, decodeTensor(t, `initializer '${t.name}'`, external))
   }
   return initializers
 }
 
 function readNodes(proto: GraphProto, external: ExternalData): GraphNode[] {
-  // A function's tensors are there once, however often it is called.
+  // Decode a function's tensors only once, however often it is called.
   const tensors = new Map<TensorProto, Attribute>()
   return proto.node.map(n => {
     const node: GraphNode = {
@@ -216,8 +223,8 @@ function readNodes(proto: GraphProto, external: ExternalData): GraphNode[] {
   })
 }
 
-/** Nodes in the file's order, or where that is none in one in which each comes after what it reads (Kahn 1962). */
-function sorted(graph: Graph, nodes: GraphNode[]): GraphNode[] {
+/** Returns the nodes in file order if that is topological, and otherwise sorts them (Kahn 1962). */
+function topologicalOrder(graph: Graph, nodes: GraphNode[]): GraphNode[] {
   const producer = new Map<string, number>()
   let inOrder = true
   nodes.forEach((node, i) => {
@@ -233,7 +240,8 @@ function sorted(graph: Graph, nodes: GraphNode[]): GraphNode[] {
     for (const input of new Set(node.inputs)) {
       if (input === '' || graph.types.has(input)) continue
       const from = producer.get(input)
-      if (from === undefined) throw new MalformedError(`node ${describe(node)} reads '${input}', which no input, initializer or node gives`)
+      if (from === undefined)
+        throw new MalformedError(`node ${describe(node)} reads '${input}', which no input, initializer or node produces`)
       if (from >= i) inOrder = false
       waiting[i]++
       readers[from].push(i)
@@ -253,7 +261,7 @@ function sorted(graph: Graph, nodes: GraphNode[]): GraphNode[] {
   return order
 }
 
-/** @param declared - types that the file itself gives, for results of operators that are not known here */
+/** @param declared - returns the type that the file declares for a value, which is used for the results of unknown operators */
 function append(e: Emitter, node: GraphNode, opset: number, declared: (name: string) => ValueType | undefined): void {
   const { graph } = e
   const constant = node.op === 'Constant' && node.domain === '' ? constantOf(node) : undefined
@@ -265,7 +273,7 @@ function append(e: Emitter, node: GraphNode, opset: number, declared: (name: str
   for (const [name, value] of Object.entries(node.attributes)) {
     if (typeof value === 'object' && !Array.isArray(value) && 'unknown' in value) {
       throw new InvalidParametersError(
-        `node ${describe(node)}: attribute '${name}' is of a kind that is not known (of control flow only If is)`
+        `node ${describe(node)}: attribute '${name}' has an unsupported type (If is the only supported control flow operator)`
       )
     }
   }
@@ -275,23 +283,24 @@ function append(e: Emitter, node: GraphNode, opset: number, declared: (name: str
   node.outputs.forEach((output, i) => {
     if (output === '') return
     if (types[i] === undefined)
-      throw new MalformedError(`node ${describe(node)} has ${node.outputs.length} outputs and the operator ${types.length}`)
+      throw new MalformedError(`node ${describe(node)} has ${node.outputs.length} outputs, but the operator has ${types.length}`)
     graph.types.set(output, types[i])
   })
 }
 
-/** Domains whose operators ONNX Runtime brings. */
+/** The operator domains that ONNX Runtime implements. */
 const RUNTIME_DOMAINS = ['', 'ai.onnx.ml', 'com.microsoft']
 
-/** An operator off the gradients' path need not be known: differentiation refuses it on the path. */
+/** An unknown operator is allowed if no gradient passes through it. Otherwise, differentiation rejects it later. */
 function typeOf(node: GraphNode, name: string, declared: ValueType | undefined): ValueType {
   if (!RUNTIME_DOMAINS.includes(node.domain)) {
     throw new InvalidParametersError(
-      `operator ${describe(node)} of '${node.domain}' is none of ONNX Runtime's; replace it before the export`
+      `operator ${describe(node)} of '${node.domain}' is not implemented by ONNX Runtime; replace it before exporting the model`
     )
   }
   if (declared !== undefined || name === '') return declared ?? { type: 'float32', shape: [] }
   throw new InvalidParametersError(
-    `operator ${describe(node)} is not known and the file does not say what shape '${name}' has; write the shapes into it (onnx.shape_inference), or replace the operator`
+    `operator ${describe(node)} is unknown, and the file does not declare the shape of '${name}'; ` +
+      'add shapes to the file with onnx.shape_inference, or replace the operator'
   )
 }

@@ -1,17 +1,17 @@
 import type { DataType, Graph, GraphNode, Tensor } from '../graph/types.ts'
 import { typeNumbers } from './constants.ts'
 
-/** Precisions that weights come in beside float32. */
-const others: readonly DataType[] = ['float64', 'float16', 'bfloat16']
+/** The precisions that weights may have besides float32. */
+const otherPrecisions: readonly DataType[] = ['float64', 'float16', 'bfloat16']
 
 /**
- * Weights that a file keeps in another precision become float32, which is what is trained: a node that casts one to float32 reads it as it is, any
- * other gets it cast back.
+ * Converts weights of other precisions to float32, which is the only precision that is trained. A node that casts such a weight to float32
+ * now reads it directly. Any other node reads it through a cast back to the original type.
  *
- * @param graph - with its initializers as constants
- * @param initializers - those of the graph; changed with it
- * @param isSetting - whether an input of a node holds no weights
- * @returns the nodes, with casts among them
+ * @param graph - the graph, with its initializers as constants
+ * @param initializers - the graph's initializers, which are updated along with it
+ * @param isSetting - whether an input of a node is a setting rather than a weight
+ * @returns the nodes, including the new casts
  */
 export function singlePrecision(
   graph: Graph,
@@ -23,14 +23,14 @@ export function singlePrecision(
   for (const node of nodes) {
     node.inputs.forEach((name, i) => {
       const type = initializers.get(name)?.type
-      if (type !== undefined && others.includes(type) && !isSetting(node, i)) weights.set(name, type)
+      if (type !== undefined && otherPrecisions.includes(type) && !isSetting(node, i)) weights.set(name, type)
     })
   }
   if (weights.size === 0) return nodes
   const taken = new Set([...graph.types.keys(), ...nodes.flatMap(n => n.outputs)])
   const casts = new Map<string, GraphNode>()
   for (const [name, type] of weights) {
-    const tensor = toSingle(initializers.get(name)!)
+    const tensor = toFloat32(initializers.get(name)!)
     initializers.set(name, tensor)
     graph.constants.set(name, tensor)
     graph.types.set(name, { type: 'float32', shape: tensor.shape })
@@ -41,7 +41,7 @@ export function singlePrecision(
   }
   const used = new Set<GraphNode>()
   for (const node of nodes) {
-    // The cast back to float32 does nothing any more: inferenceForm has its readers read the weight.
+    // This cast is now redundant. Once it is an Identity, `inferenceForm` makes its consumers read the weight directly.
     if (node.op === 'Cast' && node.domain === '' && node.attributes['to'] === typeNumbers.float32 && casts.has(node.inputs[0])) {
       node.op = 'Identity'
       node.attributes = {}
@@ -57,14 +57,14 @@ export function singlePrecision(
   return [...used, ...nodes]
 }
 
-function toSingle({ type, shape, data }: Tensor): Tensor {
+function toFloat32({ type, shape, data }: Tensor): Tensor {
   if (type === 'float64') return { type: 'float32', shape, data: Float32Array.from(data as Float64Array) }
   const bits = data as Uint16Array
   if (type === 'bfloat16') return { type: 'float32', shape, data: new Float32Array(Uint32Array.from(bits, b => b << 16).buffer) }
   return { type: 'float32', shape, data: Float32Array.from(bits, halfToNumber) }
 }
 
-/** @param bits - of IEEE 754's binary16 */
+/** @param bits - an IEEE 754 binary16 bit pattern */
 function halfToNumber(bits: number): number {
   const sign = bits & 0x8000 ? -1 : 1
   const exponent = (bits >> 10) & 0x1f

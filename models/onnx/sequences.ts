@@ -2,12 +2,13 @@ import { intAttribute } from '../graph/attributes.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { GraphNode } from '../graph/types.ts'
 
-/** Pieces that one value may be split into. */
+/** The maximum number of pieces that one value may be split into. */
 const MAX_PIECES = 1024
 
 /**
- * Sequences whose elements are read by number, as PyTorch's newer exporter writes a split, become the results of a Split. Others stay as they are.
- * Pieces of one element, which is what there are where no size is named, may go without the dimension: where sizes are listed onnxruntime keeps it.
+ * Rewrites a sequence whose elements are read by constant index as the outputs of a Split. This is how PyTorch's newer exporter writes a
+ * split. Other sequences are left unchanged. If no size is given, each piece has one element and the split dimension may be removed. If the
+ * sizes are given as a list, ONNX Runtime always keeps that dimension.
  *
  * @see the ONNX specification of SplitToSequence and SequenceAt
  */

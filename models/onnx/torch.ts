@@ -2,45 +2,45 @@ import { TooLargeError } from '../../common/index.ts'
 import type { Graph } from '../graph/types.ts'
 import type { GraphProto } from './pb/onnx_pb.ts'
 
-/** Where PyTorch's newer exporter (`dynamo=True`) writes what the exported program reads. */
+/** The metadata key under which PyTorch's newer exporter (`dynamo=True`) stores the signature of the exported program. */
 const SIGNATURE = 'pkg.torch.export.ExportedProgram.graph_signature'
-/** Where its optimiser writes, as a Python list, the names of what a value was computed from ahead. */
+/** The metadata key under which its optimizer stores the names that a constant-folded value was computed from, as a Python list. */
 const ORIGINS = 'pkg.onnxscript.optimizer.folded_from'
-/** Characters that the signature may have; one of a thousand parameters has about a hundred thousand. */
+/** The maximum length of the signature. A signature with 1,000 parameters has about 100,000 characters. */
 const MAX_TEXT = 2 ** 24
 
 /**
- * One thing that the program reads or changes, as versions since 2.9 and those before it write it. No part runs over a quote, so that a search takes
- * time in proportion to the text, whatever that is; names reach terminals and hold no control characters.
+ * Matches one input or output in the signature, in the formats both before and since PyTorch 2.9. No part of the pattern can cross a quote,
+ * so matching takes linear time on any text. Names may be printed to a terminal, so they must not contain control characters.
  */
 const entry = /\b([A-Z_]+)(?:: \d+>, arg=\w+\(name='[^']*'\),)? target='([^'\p{Cc}]*)'/gu
 const quoted = /'([^']*)'/g
 
-/** What a file says of the PyTorch module that it was exported from. */
+/** The information in a file about the PyTorch module that it was exported from. */
 export interface ModuleTensors {
   parameters: ReadonlySet<string>
-  /** Buffers, and constants of its code. */
+  /** The module's buffers, and the constants in its code. */
   others: ReadonlySet<string>
-  /** Parameters that an initializer was computed from ahead, by its name; empty for a constant. Older exporters do not say it. */
+  /** The parameters that each initializer was folded from. The set is empty for a true constant. Older exporters do not record this. */
   origins: ReadonlyMap<string, ReadonlySet<string>>
 }
 
-/** The text that tells the module's tensors; undefined where the file has none. */
+/** Returns the signature that lists the module's tensors, or undefined if the file has none. */
 export function signatureOf(proto: GraphProto | undefined): string | undefined {
   return proto?.metadataProps.find(p => p.key === SIGNATURE)?.value
 }
 
 /**
- * What the file says of the tensors of the module that it was exported from; undefined where it says nothing.
+ * Reads the tensors of the original module from the file's metadata. Returns undefined if there is no such metadata.
  *
  * @throws TooLargeError
- * @see torch.export.ExportGraphSignature, whose text it is
+ * @see torch.export.ExportGraphSignature, whose string form this parses
  */
 export function moduleTensors(proto: GraphProto): ModuleTensors | undefined {
   const text = signatureOf(proto)
   if (text === undefined) return undefined
   if (text.length > MAX_TEXT)
-    throw new TooLargeError(`the signature of its PyTorch module has ${text.length} characters; at most ${MAX_TEXT} are read`)
+    throw new TooLargeError(`the signature of its PyTorch module has ${text.length} characters; at most ${MAX_TEXT} are supported`)
   const parameters = new Set<string>()
   const others = new Set<string>()
   for (const [, kind, target] of text.matchAll(entry)) (kind === 'PARAMETER' ? parameters : others).add(target)
@@ -55,11 +55,11 @@ export function moduleTensors(proto: GraphProto): ModuleTensors | undefined {
   return { parameters, others, origins }
 }
 
-/** Parameters of the module that the graph has neither as they are nor in a form that was computed ahead, such as transposed. */
+/** Returns the module's parameters that the graph contains neither directly nor in a folded form, such as transposed. */
 export function missingParameters({ parameters, origins }: ModuleTensors, graph: Graph): string[] {
   const trained = [...graph.parameters.keys()].filter(name => !parameters.has(name))
   const found = new Set(trained.flatMap(name => [...(origins.get(name) ?? [])]))
   const missing = [...parameters].filter(name => !graph.parameters.has(name) && !found.has(name))
-  // Where the file does not say what a weight was computed from, it stands for one of them.
+  // Assume that each weight of unknown origin accounts for one of the missing parameters.
   return missing.length > trained.filter(name => !origins.has(name)).length ? missing : []
 }

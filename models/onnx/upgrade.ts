@@ -8,14 +8,15 @@ import { typeNumbers } from './constants.ts'
 import { spellOutEllipsis } from './ellipsis.ts'
 import { unpackSequence } from './sequences.ts'
 
-/** Reductions whose axes were an attribute until operator set 17. */
+/** The reductions whose axes were an attribute up to opset 17. */
 const reductions = new Set(['L1', 'L2', 'LogSum', 'LogSumExp', 'Max', 'Mean', 'Min', 'Prod', 'SumSquare'].map(k => `Reduce${k}`))
 
 /**
- * Brings a node of operator sets 13 to 21 to the form that it has in 22, and any to the one form of several that the rules know.
+ * Upgrades a node from opsets 13 to 21 to its form in opset 22. If an operator has several equivalent forms, it is also normalized to the
+ * one that the shape and gradient rules expect.
  *
- * @param e - of the graph that the node will be appended to; what the node needs beside it is emitted
- * @param opset - the set it was written against
+ * @param e - the emitter of the graph that the node will be appended to, which receives any helper nodes
+ * @param opset - the opset version that the node was written for
  */
 export function upgradeNode(e: Emitter, node: GraphNode, opset: number): void {
   if (opset < 18 && reductions.has(node.op)) {
@@ -25,14 +26,14 @@ export function upgradeNode(e: Emitter, node: GraphNode, opset: number): void {
   }
   if (opset < 18 && node.op === 'Split' && (node.inputs[1] ?? '') === '') node.attributes['num_outputs'] = node.outputs.length
   if (opset < 21 && node.op === 'GroupNormalization')
-    node.inputs = [node.inputs[0], ...node.inputs.slice(1).map(x => eachChannel(e, node, x))]
+    node.inputs = [node.inputs[0], ...node.inputs.slice(1).map(x => expandToChannels(e, node, x))]
   if (opset < 20 && node.op === 'GridSample') renameModes(node)
   if (opset < 20 && node.op === 'DFT') {
     node.inputs = [node.inputs[0], node.inputs[1] ?? '', e.int(intAttribute(node, 'axis', 1))]
     delete node.attributes['axis']
   }
   if (node.op === 'Squeeze' && (node.inputs[1] ?? '') === '') squeezeKnown(e, node)
-  if (node.op === 'Resize') wholeSizes(e, node)
+  if (node.op === 'Resize') replaceScalesWithSizes(e, node)
   if (node.op === 'CastLike') castTo(node, e.graph.types.get(node.inputs[1])?.type)
   if (node.op === 'SplitToSequence' || node.op === 'SequenceAt') unpackSequence(e, node)
   if (node.op === 'Einsum') spellOutEllipsis(e, node)
@@ -44,21 +45,21 @@ function renameModes(node: GraphNode): void {
   node.attributes['mode'] = stringAttribute(node, 'mode', 'bilinear').replace(/^bi(?=(linear|cubic)$)/, '')
 }
 
-/** CastLike reads a value for its type alone, which no gradient should follow. */
+/** Replaces CastLike with Cast. CastLike reads its second input only for the type, and no gradient should flow to that input. */
 function castTo(node: GraphNode, type: DataType | undefined): void {
   if (type === undefined) return
   Object.assign(node, { op: 'Cast', inputs: [node.inputs[0]], attributes: { to: typeNumbers[type] } })
 }
 
-/** Without axes all dimensions of size 1 go, and a batch of one must not. */
+/** Makes the axes explicit. A Squeeze without axes removes all dimensions of size 1, which would include a batch of one. */
 function squeezeKnown(e: Emitter, node: GraphNode): void {
   const axes = e.shape(node.inputs[0]).flatMap((d, i) => (d === 1 ? [i] : []))
   if (axes.length === 0) Object.assign(node, { op: 'Identity', inputs: [node.inputs[0]] })
   else node.inputs = [node.inputs[0], e.ints(axes)]
 }
 
-/** Sizes for scales whose products onnxruntime takes for whole numbers when it runs, as 7 for 0.7·10, and rounds down when it infers shapes. */
-function wholeSizes(e: Emitter, node: GraphNode): void {
+/** Uses explicit sizes if ONNX Runtime would be inconsistent: for 0.7·10, it computes 7 at run time but 6 in shape inference. */
+function replaceScalesWithSizes(e: Emitter, node: GraphNode): void {
   const shape = e.shape(node.inputs[0])
   const scales = (node.inputs[2] ?? '') === '' ? [] : (e.type(node.inputs[2]).values ?? [])
   const axes = intsAttribute(node, 'axes') ?? shape.map((_, i) => i)
@@ -69,8 +70,8 @@ function wholeSizes(e: Emitter, node: GraphNode): void {
   node.attributes['axes'] = scaled.map(({ axis }) => axis)
 }
 
-/** One value a group as one a channel. */
-function eachChannel(e: Emitter, node: GraphNode, name: string): string {
+/** Expands one value per group to one value per channel. */
+function expandToChannels(e: Emitter, node: GraphNode, name: string): string {
   const channels = e.graph.types.get(node.inputs[0])?.shape[1]
   const groups = intAttribute(node, 'num_groups', 1)
   const given = e.graph.types.get(name)?.shape
@@ -80,8 +81,8 @@ function eachChannel(e: Emitter, node: GraphNode, name: string): string {
 }
 
 /**
- * Writes automatic padding out, where the input's size is known: onnxruntime does not take it with dilations, and differs from the
- * specification where strides exceed the kernel.
+ * Replaces `auto_pad` with explicit padding if the input size is known. ONNX Runtime does not accept `auto_pad` with dilations, and
+ * deviates from the specification if the stride exceeds the kernel size.
  */
 function explicitPadding(graph: Graph, node: GraphNode): void {
   if (node.op !== 'Conv' && node.op !== 'MaxPool' && node.op !== 'AveragePool') return
@@ -97,13 +98,13 @@ function explicitPadding(graph: Graph, node: GraphNode): void {
   node.attributes['pads'] = [...window.padsBegin, ...window.padsEnd]
 }
 
-/** The same for a transposed convolution, whose output may also be given by its shape. */
+/** Makes the padding of a transposed convolution explicit. It may be given by `auto_pad` or by `output_shape`. */
 function explicitTransposed(graph: Graph, node: GraphNode): void {
   const auto = stringAttribute(node, 'auto_pad', 'NOTSET')
   const types = node.inputs.map(x => graph.types.get(x))
   if ((auto === 'NOTSET' && intsAttribute(node, 'output_shape') === undefined) || types[0] === undefined || types[1] === undefined) return
   const { padsBegin, padsEnd, extra } = transposedOutput(new InferContext(node, types))
-  // An output padding of a stride or more can only be asked for by output_shape.
+  // An output padding of a full stride or more can only be expressed with `output_shape`.
   if (extra.some((x, i) => x >= (intsAttribute(node, 'strides')?.[i] ?? 1))) return
   delete node.attributes['auto_pad']
   delete node.attributes['output_shape']

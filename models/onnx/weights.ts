@@ -1,7 +1,7 @@
 import type { Graph, GraphNode, Parameter, Tensor } from '../graph/types.ts'
 import type { ModuleTensors } from './torch.ts'
 
-/** Inputs that hold settings or statistics, not weights; an initializer there is never trained. */
+/** The inputs that hold settings or statistics rather than weights. An initializer in such a position is never trained. */
 const settings: Record<string, number[]> = {
   BatchNormalization: [3, 4],
   Clip: [1, 2],
@@ -18,7 +18,7 @@ const settings: Record<string, number[]> = {
   NegativeLogLikelihoodLoss: [2]
 }
 
-/** Operators that are layers: what they read beside their first input is their weights. */
+/** Operators that are layers. All their inputs after the first are weights. */
 const layers = new Set([
   'Conv',
   'ConvTranspose',
@@ -32,18 +32,18 @@ const layers = new Set([
   'PRelu'
 ])
 
-/** Whether an input of a node holds no weights. */
+/** Whether an input of a node is a setting or statistic rather than a weight. */
 export function isSetting(node: GraphNode, input: number): boolean {
   return node.domain === '' && Object.hasOwn(settings, node.op) && settings[node.op].includes(input)
 }
 
 /**
- * Turns the float initializers that are weights into parameters, and running statistics into states.
+ * Converts the float initializers that are weights into parameters, and running statistics into states.
  *
- * @param from.module - what the file says of the module it was exported from. Without it all are weights; with it buffers are none, and what the exporter
- * computed ahead (transposed weights, but also the √2 of a GELU) is one only where a parameter is behind it or, in files that do not say that, where a
- * layer has its weights
- * @param from.producer - the exporter: tf2onnx writes constants as it writes weights, but for their rank
+ * @param from.module - the file's metadata about the original PyTorch module. Without it, all float initializers are weights. With it,
+ * buffers are excluded. A constant-folded value (a transposed weight, but also the √2 of a GELU) is then a weight only if it was computed
+ * from a parameter or, if the file does not record that, if a layer uses it as a weight.
+ * @param from.producer - the name of the exporter. In files from tf2onnx, only the rank distinguishes scalar constants from weights.
  */
 export function takeParameters(
   graph: Graph,

@@ -3,10 +3,10 @@ import { describe, intAttribute } from '../graph/attributes.ts'
 import { broadcastShape } from '../graph/dims.ts'
 import type { DataType, Dim, GraphNode, ValueType } from '../graph/types.ts'
 
-/** Most dimensions of a value. */
+/** The maximum number of dimensions of a value. */
 export const MAX_RANK = 16
 
-/** What a shape rule sees: the node and the types of its inputs. */
+/** The argument of a shape rule: the node and the types of its inputs. */
 export class InferContext {
   readonly node: GraphNode
   readonly inputs: (ValueType | undefined)[]
@@ -16,7 +16,7 @@ export class InferContext {
     this.inputs = inputs
   }
 
-  /** @throws MalformedError naming the node */
+  /** @throws MalformedError with the name of the node */
   fail(why: string): never {
     throw new MalformedError(`node ${describe(this.node)}: ${why}`)
   }
@@ -29,28 +29,28 @@ export class InferContext {
     return this.input(i).shape
   }
 
-  /** An input that, if it is there, has this shape, as far as it is known. */
+  /** Checks that input `i`, if present, has this shape. Symbolic dimensions match anything. */
   fits(i: number, shape: readonly Dim[]): void {
     const given = this.inputs[i]?.shape
     if (given === undefined) return
     const differs = (d: Dim, k: number) => typeof d === 'number' && typeof shape[k] === 'number' && d !== shape[k]
     if (given.length !== shape.length || given.some(differs))
-      this.fail(`input ${i} has the shape [${given.join(', ')}] and must have [${shape.join(', ')}]`)
+      this.fail(`input ${i} has the shape [${given.join(', ')}], but must have [${shape.join(', ')}]`)
   }
 
-  /** An input of at least `rank` dimensions. */
+  /** Returns the shape of input `i`, which must have at least `rank` dimensions. */
   atLeast(i: number, rank: number): Dim[] {
     const shape = this.shape(i)
-    if (shape.length < rank) this.fail(`input ${i} has ${shape.length} dimensions and must have at least ${rank}`)
+    if (shape.length < rank) this.fail(`input ${i} has ${shape.length} dimensions, but must have at least ${rank}`)
     return shape
   }
 
-  /** Elements of the integer input `i`, where they are known ahead. */
+  /** Returns the elements of the integer input `i`, if they are known statically. */
   content(i: number): Dim[] | undefined {
     return this.inputs[i]?.content
   }
 
-  /** Elements of the integer input `i`, which must be known ahead. */
+  /** Returns the elements of the integer input `i`, which must be known statically. */
   ints(i: number): number[] {
     const content = this.content(i)
     if (content === undefined || !content.every(c => typeof c === 'number')) {
@@ -59,24 +59,24 @@ export class InferContext {
     return content as number[]
   }
 
-  /** `axis` of a tensor of `rank` dimensions, counted from the front. */
+  /** Validates `axis` for a tensor of `rank` dimensions, and converts a negative axis to a non-negative one. */
   axis(axis: number, rank: number): number {
     const a = axis < 0 ? axis + rank : axis
-    if (!(a >= 0 && a < rank)) this.fail(`axis ${axis} is not in a tensor of ${rank} dimensions`)
+    if (!(a >= 0 && a < rank)) this.fail(`axis ${axis} is out of range for a tensor of ${rank} dimensions`)
     return a
   }
 
-  axisAttribute(rank: number, otherwise: number): number {
-    return this.axis(intAttribute(this.node, 'axis', otherwise), rank)
+  axisAttribute(rank: number, fallback: number): number {
+    return this.axis(intAttribute(this.node, 'axis', fallback), rank)
   }
 
-  /** Shape of the broadcast of the inputs that are present. */
+  /** Returns the broadcast shape of the inputs that are present. */
   broadcast(indices = this.inputs.map((_, i) => i)): Dim[] {
     const shapes = indices.filter(i => this.inputs[i] !== undefined).map(i => this.shape(i))
     return broadcastShape(...shapes) ?? this.fail(`shapes ${shapes.map(s => `[${s.join(', ')}]`).join(' and ')} do not broadcast`)
   }
 
-  /** Inputs that must be of one type. @returns it */
+  /** Checks that the inputs have the same element type, and returns it. */
   sameType(indices = this.inputs.map((_, i) => i)): DataType {
     const types = new Set(indices.filter(i => this.inputs[i] !== undefined).map(i => this.input(i).type))
     if (types.size !== 1) this.fail(`inputs must have one element type, not ${[...types].join(' and ')}`)

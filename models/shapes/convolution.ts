@@ -7,7 +7,7 @@ import type { Infer, InferContext } from './context.ts'
 function pooled(c: InferContext): Dim[] {
   const shape = c.atLeast(0, 3)
   const kernel = intsAttribute(c.node, 'kernel_shape') ?? c.fail('attribute kernel_shape is missing')
-  const window = windowOf(c.node, shape.slice(2), kernel) ?? c.fail('kernel, strides, dilations and pads do not go with the input')
+  const window = windowOf(c.node, shape.slice(2), kernel) ?? c.fail('kernel, strides, dilations and pads do not match the input')
   if (window.output.some(d => typeof d === 'number' && d < 1)) c.fail(`the window is larger than the input [${shape.join(', ')}]`)
   if (kernel.some((k, i) => Math.max(window.padsBegin[i], window.padsEnd[i]) >= k)) c.fail('its padding must be smaller than its window')
   return [shape[0], shape[1], ...window.output]
@@ -16,24 +16,24 @@ function pooled(c: InferContext): Dim[] {
 const conv: Infer = (c: InferContext) => {
   const x = c.atLeast(0, 3)
   const w = c.shape(1)
-  if (w.length !== x.length) c.fail(`weights of ${w.length} dimensions do not go with an input of ${x.length}`)
-  if (!isStatic(w)) c.fail('the weights must have a shape known ahead')
+  if (w.length !== x.length) c.fail(`weights of ${w.length} dimensions do not match an input of ${x.length}`)
+  if (!isStatic(w)) c.fail('the weights must have a fixed shape')
   const group = intAttribute(c.node, 'group', 1)
   const channels = x[1]
   if (group < 1 || w[0] % group !== 0 || (typeof channels === 'number' && channels !== w[1] * group)) {
-    c.fail(`weights [${w.join(', ')}] in ${group} groups do not go with ${channels} channels`)
+    c.fail(`weights [${w.join(', ')}] in ${group} groups do not match ${channels} channels`)
   }
   c.fits(2, [w[0]])
   const declared = intsAttribute(c.node, 'kernel_shape')
   if (declared?.some((k, i) => k !== w[i + 2])) c.fail('kernel_shape differs from the weights')
-  const window = windowOf(c.node, x.slice(2), w.slice(2)) ?? c.fail('kernel, strides, dilations and pads do not go with the input')
+  const window = windowOf(c.node, x.slice(2), w.slice(2)) ?? c.fail('kernel, strides, dilations and pads do not match the input')
   if (window.output.some(d => typeof d === 'number' && d < 1)) c.fail(`the window is larger than the input [${x.join(', ')}]`)
   return [{ type: c.sameType(), shape: [x[0], w[0], ...window.output] }]
 }
 
 /**
- * Padding, output padding and output size of a transposed convolution, after ONNX's formula. A size that is wanted beyond what the windows reach is
- * output padding.
+ * Computes the padding, output padding and output size of a transposed convolution with the ONNX formula. If the requested size extends
+ * beyond the reach of the windows, the excess becomes output padding.
  */
 export function transposedOutput(c: InferContext): { output: Dim[]; padsBegin: number[]; padsEnd: number[]; extra: number[] } {
   const x = c.atLeast(0, 3).slice(2)
@@ -46,7 +46,7 @@ export function transposedOutput(c: InferContext): { output: Dim[]; padsBegin: n
   const auto = stringAttribute(c.node, 'auto_pad', 'NOTSET')
   const pads = intsAttribute(c.node, 'pads', new Array(2 * n).fill(0))
   if (![kernel, strides, dilations].every(sizes => areSizes(sizes, n, 1)) || !areSizes(extra, n, 0) || !areSizes(pads, 2 * n, 0)) {
-    c.fail('kernel, strides, dilations, pads and output padding do not go with the input')
+    c.fail('kernel, strides, dilations, pads and output padding do not match the input')
   }
   const wanted = intsAttribute(c.node, 'output_shape')
   const output: Dim[] = []
@@ -82,10 +82,10 @@ export const convolution: Record<string, Infer> = {
   ConvTranspose: (c: InferContext) => {
     const x = c.atLeast(0, 3)
     const w = c.shape(1)
-    if (w.length !== x.length || !isStatic(w)) c.fail('the weights do not go with the input')
+    if (w.length !== x.length || !isStatic(w)) c.fail('the weights do not match the input')
     const group = intAttribute(c.node, 'group', 1)
     if (group < 1 || (typeof x[1] === 'number' && (x[1] !== w[0] || w[0] % group !== 0))) {
-      c.fail(`weights [${w.join(', ')}] in ${group} groups do not go with ${x[1]} channels`)
+      c.fail(`weights [${w.join(', ')}] in ${group} groups do not match ${x[1]} channels`)
     }
     return [{ type: c.sameType(), shape: [x[0], w[1] * group, ...transposedOutput(c).output] }]
   },

@@ -4,30 +4,31 @@ import type { DataType, Dim, ValueType } from '../graph/types.ts'
 import { typeNames } from '../onnx/constants.ts'
 import { type Infer, type InferContext, like } from './context.ts'
 
-/** Channels that one window of a local response normalisation may span. */
-const MOST_NORMALISED = 1024
+/** The maximum number of channels in one window of a local response normalization. */
+const MAX_LRN_SIZE = 1024
 
 const variadic: Infer = c => [{ type: c.sameType(), shape: c.broadcast() }]
 
 /**
- * Element-wise arithmetic; on sizes and small constants known ahead it is carried out: exporters compute padding from sizes, in floats too.
+ * The shape rule for element-wise arithmetic. It also evaluates the operator on statically known sizes and small constants, because
+ * exporters compute padding from sizes, sometimes in floats.
  *
- * @param compute - an element, or undefined where it shows only later; it is given undefined for inputs that are left out
- * @param infer - type and shape
+ * @param compute - returns one element, or undefined if it is only known at run time; omitted inputs are passed as undefined
+ * @param infer - the rule for the type and the shape
  */
 function arithmetic(compute: (...x: any[]) => Dim | undefined, infer: Infer = variadic): Infer {
   return c => {
     const [result] = infer(c)
     const operands = c.inputs.map(input => input && (input.values ?? input.content ?? []))
     const n = Math.max(...operands.map(x => x?.length ?? 0))
-    // Of matrices that stretch one another, [2, 1] and [1, 2], more elements come than either has.
+    // Skip matrices that broadcast against each other, such as [2, 1] and [1, 2], because the result has more elements than either.
     if (operands.some(x => x !== undefined && x.length !== n && x.length !== 1) || product(result.shape) !== n) return [result]
     const elements = Array.from({ length: n }, (_, i) => compute(...operands.map(x => x?.[x.length === 1 ? 0 : i])))
     return [withElements(result, elements)]
   }
 }
 
-/** `type` with its elements, where it has room for them and they are all known. */
+/** Adds the elements to `type` if they are all known and the element type supports it. */
 function withElements(type: ValueType, elements: readonly (Dim | undefined)[]): ValueType {
   if (type.type === 'float32') {
     return elements.every(Number.isFinite) ? { ...type, values: elements.map(x => Math.fround(x as number)) } : type
@@ -36,13 +37,13 @@ function withElements(type: ValueType, elements: readonly (Dim | undefined)[]): 
   return known && (type.type === 'int64' || type.type === 'int32') ? { ...type, content: elements as Dim[] } : type
 }
 
-/** What is computed of numbers alone, not of sizes that are not known ahead. */
-const ofNumbers =
+/** Wraps a function so that it returns undefined if any argument is a symbolic size. */
+const numericOnly =
   (compute: (...x: number[]) => number) =>
   (...x: (Dim | undefined)[]) =>
     x.some(d => typeof d === 'string') ? undefined : compute(...(x as number[]))
 
-/** The rest of a division: with the divisor's sign, or by `fmod` the dividend's. */
+/** The remainder has the sign of the divisor, or of the dividend if `fmod` is set. */
 const mod: Infer = (c: InferContext) => {
   const known = [0, 1].every(i => c.content(i)?.every(d => typeof d === 'number' && (i === 0 || d !== 0)))
   if (!known) return variadic(c)
@@ -55,8 +56,8 @@ const comparison: Infer = (c: InferContext) => {
   return [{ type: 'bool', shape: c.broadcast() }]
 }
 
-/** A comparison of sizes, which tells a branch where they are numbers. */
-function ordered(compute: (a: number, b: number) => boolean): Infer {
+/** A comparison that is evaluated if both operands are known numbers, so that a branch on it can be resolved statically. */
+function orderingRule(compute: (a: number, b: number) => boolean): Infer {
   return (c: InferContext) => {
     const [result] = comparison(c)
     const [a, b] = [c.content(0), c.content(1)]
@@ -70,14 +71,14 @@ const not: Infer = (c: InferContext) => {
   return [{ type: 'bool', shape: c.shape(0), ...(content && { content }) }]
 }
 
-/** Whether two sizes are equal, 0 or 1; undefined where it shows only later. A symbol stands for a size of at least 0. */
+/** Returns 1 if two sizes are equal, 0 if they differ, or undefined if that is only known at run time. A symbol is never negative. */
 function sameSize(a: Dim, b: Dim): number | undefined {
   if (typeof a === 'number' && typeof b === 'number') return a === b ? 1 : 0
   if (a === b) return 1
   return Number(a) < 0 || Number(b) < 0 ? 0 : undefined
 }
 
-/** Equal, and Where below, as exporters of PyTorch's expand() keep the sizes that are given as −1. */
+/** Equal and Where are evaluated statically, because PyTorch's exporter uses them to resolve sizes of −1 in `expand()`. */
 const equal: Infer = (c: InferContext) => {
   const [result] = comparison(c)
   const [a, b] = [c.content(0), c.content(1)]
@@ -96,48 +97,50 @@ const where: Infer = (c: InferContext) => {
 
 const logical: Infer = c => [{ type: 'bool', shape: c.broadcast() }]
 
-const divided: Infer = (c: InferContext) => {
+const divide: Infer = (c: InferContext) => {
   if (c.input(0).type === 'float32') return arithmetic((a: number, b: number) => a / b)(c)
-  // Integers are divided towards 0.
+  // Integer division rounds towards zero.
   return arithmetic((a: Dim, b: Dim) => (typeof a === 'number' && typeof b === 'number' ? Math.trunc(a / b) + 0 : divDims(a, b)))(c)
 }
 
 function cast(c: InferContext): ReturnType<Infer> {
   const to = typeNames[intAttribute(c.node, 'to', 0)] as DataType | undefined
-  if (to === undefined) c.fail('attribute to names no element type')
+  if (to === undefined) c.fail("attribute 'to' is not a valid element type")
   const { shape, values, content } = c.input(0)
   if (to === 'bool' && content?.every(d => typeof d === 'number'))
     return [{ type: to, shape, content: content.map(d => (d === 0 ? 0 : 1)) }]
   return [withElements({ type: to, shape }, values?.map(x => (to === 'float32' ? x : Math.trunc(x) + 0)) ?? content ?? [undefined])]
 }
 
-/** In the shape of the input, and in its element type if no other is named. */
-const drawn: Infer = (c: InferContext) => [{ type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? c.input(0).type, shape: c.shape(0) }]
+/** The result has the shape of the input, and also its element type unless `dtype` is set. */
+const likeWithDtype: Infer = (c: InferContext) => [
+  { type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? c.input(0).type, shape: c.shape(0) }
+]
 
-/** Fails unless an input broadcasts to the first one and leaves its shape as it is: ONNX's unidirectional broadcasting. */
-function stretches(c: InferContext, input: number, what: string): void {
+/** Checks ONNX's unidirectional broadcasting: the input must broadcast to the first input without changing that input's shape. */
+function checkBroadcastsToFirst(c: InferContext, input: number, what: string): void {
   const [x, own] = [c.shape(0), c.shape(input)]
   const lead = x.length - own.length
   if (lead < 0 || own.some((d, i) => typeof d === 'number' && typeof x[lead + i] === 'number' && d !== 1 && d !== x[lead + i]))
-    c.fail(`its ${what} [${own.join(', ')}] do not go with [${x.join(', ')}]`)
+    c.fail(`its ${what} [${own.join(', ')}] do not match [${x.join(', ')}]`)
 }
 
 export const elementwise: Record<string, Infer> = {
   Add: arithmetic(addDims),
   Sub: arithmetic(subDims),
   Mul: arithmetic(mulDims),
-  Div: divided,
-  Pow: arithmetic(ofNumbers(Math.pow), c => [{ type: c.input(0).type, shape: c.broadcast() }]),
+  Div: divide,
+  Pow: arithmetic(numericOnly(Math.pow), c => [{ type: c.input(0).type, shape: c.broadcast() }]),
   Mod: mod,
-  Min: arithmetic(ofNumbers(Math.min)),
-  Max: arithmetic(ofNumbers(Math.max)),
+  Min: arithmetic(numericOnly(Math.min)),
+  Max: arithmetic(numericOnly(Math.max)),
   Sum: variadic,
   Mean: variadic,
   Equal: equal,
-  Less: ordered((a, b) => a < b),
-  LessOrEqual: ordered((a, b) => a <= b),
-  Greater: ordered((a, b) => a > b),
-  GreaterOrEqual: ordered((a, b) => a >= b),
+  Less: orderingRule((a, b) => a < b),
+  LessOrEqual: orderingRule((a, b) => a <= b),
+  Greater: orderingRule((a, b) => a > b),
+  GreaterOrEqual: orderingRule((a, b) => a >= b),
   And: logical,
   Or: logical,
   Xor: logical,
@@ -149,11 +152,11 @@ export const elementwise: Record<string, Infer> = {
   CastLike: c => [{ type: c.input(1).type, shape: c.shape(0) }],
   Identity: c => [{ ...c.input(0) }],
   Clip: arithmetic(
-    ofNumbers((x, low = Number.NEGATIVE_INFINITY, high = Number.POSITIVE_INFINITY) => Math.min(Math.max(x, low), high)),
+    numericOnly((x, low = Number.NEGATIVE_INFINITY, high = Number.POSITIVE_INFINITY) => Math.min(Math.max(x, low), high)),
     like
   ),
   PRelu: c => {
-    stretches(c, 1, 'slopes')
+    checkBroadcastsToFirst(c, 1, 'slopes')
     return like(c)
   },
   BatchNormalization: (c: InferContext) => {
@@ -165,20 +168,20 @@ export const elementwise: Record<string, Infer> = {
   LayerNormalization: (c: InferContext) => {
     const type = c.input(0).type
     const axis = c.axisAttribute(c.shape(0).length, -1)
-    stretches(c, 1, 'scales')
-    if (c.node.inputs[2]) stretches(c, 2, 'biases')
+    checkBroadcastsToFirst(c, 1, 'scales')
+    if (c.node.inputs[2]) checkBroadcastsToFirst(c, 2, 'biases')
     const kept = c.shape(0).map((d, i) => (i >= axis ? 1 : d))
     return [{ type, shape: c.shape(0) }, ...c.node.outputs.slice(1).map(() => ({ type, shape: kept }))]
   },
   LRN: (c: InferContext) => {
-    // onnxruntime pads the channels by as many, and refuses even windows, as Caffe does.
+    // ONNX Runtime pads the channels by the window size. Like Caffe, it rejects even sizes.
     const size = intAttribute(c.node, 'size', 1)
-    if (!(size >= 1 && size <= MOST_NORMALISED && size % 2 === 1)) {
-      c.fail(`a window of ${size} channels is not an odd number below ${MOST_NORMALISED}`)
+    if (!(size >= 1 && size <= MAX_LRN_SIZE && size % 2 === 1)) {
+      c.fail(`a window of ${size} channels is not an odd number below ${MAX_LRN_SIZE}`)
     }
     return like(c)
   },
-  ...Object.fromEntries(['EyeLike', 'RandomNormalLike', 'RandomUniformLike', 'Bernoulli'].map(op => [op, drawn])),
+  ...Object.fromEntries(['EyeLike', 'RandomNormalLike', 'RandomUniformLike', 'Bernoulli'].map(op => [op, likeWithDtype])),
   Dropout: c => [
     { type: c.input(0).type, shape: c.shape(0) },
     { type: 'bool', shape: c.shape(0) }
@@ -232,27 +235,27 @@ const unary = [
   'CumSum',
   'Trilu'
 ]
-/** Those that integers go through, too. */
-const ofIntegers = ['Abs', 'Neg', 'Sign', 'Relu', 'CumSum', 'Trilu']
+/** The unary operators that also accept integers. */
+const acceptsIntegers = ['Abs', 'Neg', 'Sign', 'Relu', 'CumSum', 'Trilu']
 const floating: Infer = (c: InferContext) => {
   const { type } = c.input(0)
-  if (!/float/.test(type)) c.fail(`its input must be of floats, not ${type}`)
+  if (!/float/.test(type)) c.fail(`its input must have a floating-point type, not ${type}`)
   return like(c)
 }
-for (const op of unary) elementwise[op] = ofIntegers.includes(op) ? like : floating
+for (const op of unary) elementwise[op] = acceptsIntegers.includes(op) ? like : floating
 Object.assign(elementwise, {
   Neg: arithmetic(
-    ofNumbers(x => 0 - x),
+    numericOnly(x => 0 - x),
     like
   ),
-  // Sizes have no sign to lose, differences of them may.
+  // A symbolic size is never negative, but a difference of sizes may be.
   Abs: arithmetic((x: Dim) => (typeof x === 'number' ? Math.abs(x) : x.includes('-') ? undefined : x), like),
-  Ceil: arithmetic(ofNumbers(Math.ceil), floating),
-  Floor: arithmetic(ofNumbers(Math.floor), floating),
-  Sqrt: arithmetic(ofNumbers(Math.sqrt), floating)
+  Ceil: arithmetic(numericOnly(Math.ceil), floating),
+  Floor: arithmetic(numericOnly(Math.floor), floating),
+  Sqrt: arithmetic(numericOnly(Math.sqrt), floating)
 })
 
-/** Operators that have no result without so many inputs. */
+/** The number of required inputs for each operator. */
 const operands: Record<string, number> = {
   ...Object.fromEntries(
     ['Add', 'Sub', 'Mul', 'Div', 'Pow', 'Mod', 'Equal', 'Less', 'LessOrEqual', 'Greater', 'GreaterOrEqual'].map(op => [op, 2])

@@ -1,8 +1,8 @@
 /**
- * Shape inference: the element type and shape of every value of a graph before anything runs, one rule an operator. Dimensions
- * may be symbols, and small integer tensors (shapes on their way into a Reshape) are computed along.
+ * Shape inference computes the element type and shape of every value before the model runs, with one rule per operator. Dimensions may be
+ * symbolic. Small integer tensors, such as the target shape of a Reshape, are evaluated as well.
  *
- * @see the ONNX operator specification, whose type and shape clauses the rules follow
+ * @see the ONNX operator specification, whose type and shape constraints the rules follow
  */
 import { InvalidParametersError } from '../../common/index.ts'
 import { describe } from '../graph/attributes.ts'
@@ -12,17 +12,17 @@ import type { Dim, GraphNode, ValueType } from '../graph/types.ts'
 import { type Infer, InferContext, MAX_RANK } from './context.ts'
 import { convolution } from './convolution.ts'
 import { elementwise } from './elementwise.ts'
-import { contributed, linear } from './linear.ts'
-import { MOST_KNOWN, movement } from './movement.ts'
+import { contrib, linear } from './linear.ts'
+import { MAX_KNOWN_ELEMENTS, movement } from './movement.ts'
 import { reduction } from './reduction.ts'
 
-/** Largest dimension that a value may have. */
+/** The maximum size of a dimension. */
 const MAX_DIM = 2 ** 40
-/** Longest expression for a size that is not known ahead, characters: each node can double it. */
+/** The maximum length of a symbolic size expression, in characters. Without a limit, every node could double it. */
 const MAX_EXPRESSION = 1000
 
 const rules = new Map<string, Infer>(Object.entries({ ...elementwise, ...convolution, ...linear, ...movement, ...reduction }))
-const contributedRules = new Map<string, Infer>(Object.entries(contributed))
+const contributedRules = new Map<string, Infer>(Object.entries(contrib))
 
 /** Whether the operator's shapes can be inferred. */
 export function isKnownOperator(node: GraphNode): boolean {
@@ -35,37 +35,37 @@ function ruleOf(node: GraphNode): Infer | undefined {
 }
 
 /**
- * Types of the outputs of `node`.
+ * Infers the types of the outputs of `node`.
  *
- * @throws InvalidParametersError when the operator is not known
- * @throws MalformedError when its inputs or attributes do not fit it
+ * @throws InvalidParametersError if the operator is not supported
+ * @throws MalformedError if its inputs or attributes are invalid
  */
 export function inferNode(node: GraphNode, types: ReadonlyMap<string, ValueType>): ValueType[] {
   const rule = ruleOf(node)
   if (rule === undefined)
-    throw new InvalidParametersError(`operator ${describe(node)} is not known; replace it by operators of ONNX that are`)
+    throw new InvalidParametersError(`operator ${describe(node)} is not supported; replace it with supported ONNX operators`)
   const context = new InferContext(
     node,
     node.inputs.map(name => {
       if (name === '') return undefined
-      return types.get(name) ?? new InferContext(node, []).fail(`input '${name}' is assigned by nothing before it`)
+      return types.get(name) ?? new InferContext(node, []).fail(`input '${name}' is not produced by any earlier node`)
     })
   )
   const outputs = rule(context)
-  // A rule that picks elements of a shape does not ask whether they are there.
-  if (outputs.some(o => o.content?.includes(undefined as unknown as Dim))) context.fail('an index lies outside its input')
+  // Rules that select elements of a shape do not check their indices, so check the result here.
+  if (outputs.some(o => o.content?.includes(undefined as unknown as Dim))) context.fail('an index is out of range for its input')
   const tooMany = outputs.find(o => o.shape.length > MAX_RANK)
-  if (tooMany !== undefined) context.fail(`its result would have ${tooMany.shape.length} dimensions, and at most ${MAX_RANK} are possible`)
+  if (tooMany !== undefined) context.fail(`its result would have ${tooMany.shape.length} dimensions, but at most ${MAX_RANK} are supported`)
   const tooLong = (d: Dim) => typeof d === 'string' && d.length > MAX_EXPRESSION
   if (outputs.some(o => o.shape.some(tooLong) || o.content?.some(tooLong))) {
-    context.fail('the sizes that it computes are no longer to be followed; give the inputs fixed sizes')
+    context.fail('the symbolic sizes that it computes are too complex; give the inputs fixed sizes')
   }
   const impossible = outputs.find(o => o.shape.some(d => typeof d === 'number' && !(d >= 0 && d <= MAX_DIM)))
-  if (impossible !== undefined) context.fail(`its result would be [${impossible.shape.join(', ')}]`)
-  return outputs.map(o => (o.content === undefined || isWhole(o) ? o : { ...o, content: undefined }))
+  if (impossible !== undefined) context.fail(`its result would have the invalid shape [${impossible.shape.join(', ')}]`)
+  return outputs.map(o => (o.content === undefined || hasValidContent(o) ? o : { ...o, content: undefined }))
 }
 
-/** Whether its elements are as many as its shape says. Rules go through dimension by dimension: [0, 10⁹] has no elements, either. */
-function isWhole({ shape, content }: ValueType): boolean {
-  return isStatic(shape) && sizeOf(shape) === content!.length && sizeOf(shape.map(d => d || 1)) <= MOST_KNOWN
+/** Whether the content matches the shape and is small. Rules iterate over each dimension, so an empty shape like [0, 10⁹] is too large. */
+function hasValidContent({ shape, content }: ValueType): boolean {
+  return isStatic(shape) && sizeOf(shape) === content!.length && sizeOf(shape.map(d => d || 1)) <= MAX_KNOWN_ELEMENTS
 }

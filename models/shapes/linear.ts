@@ -8,10 +8,10 @@ function differ(a: Dim, b: Dim): boolean {
 }
 
 function matmul(c: InferContext, a: Dim[], b: Dim[]): Dim[] {
-  if (a.length === 0 || b.length === 0) c.fail('a scalar has no matrix product')
+  if (a.length === 0 || b.length === 0) c.fail('a matrix product needs operands with at least one dimension')
   const left = a.length === 1 ? [1, a[0]] : a
   const right = b.length === 1 ? [b[0], 1] : b
-  if (differ(left[left.length - 1], right[right.length - 2])) c.fail(`[${a.join(', ')}] and [${b.join(', ')}] do not multiply`)
+  if (differ(left[left.length - 1], right[right.length - 2])) c.fail(`[${a.join(', ')}] and [${b.join(', ')}] cannot be multiplied`)
   const batch = broadcastShape(left.slice(0, -2), right.slice(0, -2)) ?? c.fail(`[${a.join(', ')}] and [${b.join(', ')}] do not broadcast`)
   if (a.length > 1) batch.push(left[left.length - 2])
   if (b.length > 1) batch.push(right[right.length - 1])
@@ -25,10 +25,10 @@ function transposed(shape: Dim[]): Dim[] {
 const gemm: Infer = (c: InferContext) => {
   const a = c.shape(0)
   const b = c.shape(1)
-  if (a.length !== 2 || b.length !== 2) c.fail('takes matrices')
+  if (a.length !== 2 || b.length !== 2) c.fail('both operands must be matrices')
   const left = intAttribute(c.node, 'transA', 0) !== 0 ? transposed(a) : a
   const right = intAttribute(c.node, 'transB', 0) !== 0 ? transposed(b) : b
-  if (differ(left[1], right[0])) c.fail(`[${left.join(', ')}] and [${right.join(', ')}] do not multiply`)
+  if (differ(left[1], right[0])) c.fail(`[${left.join(', ')}] and [${right.join(', ')}] cannot be multiplied`)
   const shape = [left[0], right[1]]
   const added = c.inputs[2]?.shape ?? []
   if (added.length > 2 || added.some((d, i) => d !== 1 && differ(d, shape[i + 2 - added.length]))) {
@@ -37,7 +37,7 @@ const gemm: Infer = (c: InferContext) => {
   return [{ type: c.sameType(), shape }]
 }
 
-/** The equation of an Einsum without spaces, its operands' and its result's subscripts; an implicit result is spelt out. */
+/** Parses an Einsum equation into the subscripts of its operands and of its result. An implicit result is made explicit. */
 export function einsumTerms(equation: string): { operands: string[]; result: string } {
   const [left, right] = equation.replace(/\s/g, '').split('->')
   const operands = left.split(',')
@@ -53,7 +53,7 @@ const einsum: Infer = (c: InferContext) => {
   if (typeof equation !== 'string') c.fail('attribute equation is missing')
   const { operands, result } = einsumTerms(equation)
   if (operands.length !== c.inputs.length || /[^a-zA-Z]/.test(operands.join('') + result)) {
-    c.fail(`equation '${equation}' is not one of letters for ${c.inputs.length} inputs`)
+    c.fail(`equation '${equation}' must have one term of letters for each of the ${c.inputs.length} inputs`)
   }
   const sizes = new Map<string, Dim>()
   operands.forEach((subscripts, i) => {
@@ -61,18 +61,18 @@ const einsum: Infer = (c: InferContext) => {
     if (subscripts.length !== shape.length) c.fail(`'${subscripts}' names ${subscripts.length} of ${shape.length} dimensions`)
     shape.forEach((d, k) => {
       const known = sizes.get(subscripts[k])
-      if (known !== undefined && differ(known, d)) c.fail(`'${subscripts[k]}' stands for ${known} and ${d}`)
+      if (known !== undefined && differ(known, d)) c.fail(`subscript '${subscripts[k]}' has both size ${known} and size ${d}`)
       if (known === undefined || typeof d === 'number') sizes.set(subscripts[k], d)
     })
   })
-  return [{ type: c.sameType(), shape: [...result].map(s => sizes.get(s) ?? c.fail(`'${s}' is in no operand`)) }]
+  return [{ type: c.sameType(), shape: [...result].map(s => sizes.get(s) ?? c.fail(`subscript '${s}' does not appear in any operand`)) }]
 }
 
-/** Outputs of LSTM (3) and GRU (2): all hidden states, the last one, the last cell. */
+/** LSTM and GRU output all hidden states and the last hidden state. LSTM also outputs the last cell state. */
 const recurrent: Infer = (c: InferContext) => {
   const x = c.atLeast(0, 3)
   const r = c.atLeast(2, 3)
-  if (intAttribute(c.node, 'layout', 0) !== 0) c.fail('layout 1 is not known')
+  if (intAttribute(c.node, 'layout', 0) !== 0) c.fail('layout 1 is not supported')
   const type = c.sameType([0, 1, 2])
   const last = { type, shape: [r[0], x[1], r[2]] }
   return [{ type, shape: [x[0], r[0], x[1], r[2]] }, last, last]
@@ -86,8 +86,8 @@ export const linear: Record<string, Infer> = {
   Einsum: einsum
 }
 
-/** onnxruntime's own operators that training graphs use. */
-export const contributed: Record<string, Infer> = {
+/** The ONNX Runtime contrib operators that training graphs use. */
+export const contrib: Record<string, Infer> = {
   FusedMatMul: (c: InferContext) => {
     const a = intAttribute(c.node, 'transA', 0) !== 0 ? transposed(c.atLeast(0, 2)) : c.atLeast(0, 2)
     const b = intAttribute(c.node, 'transB', 0) !== 0 ? transposed(c.atLeast(1, 2)) : c.atLeast(1, 2)

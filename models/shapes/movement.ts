@@ -4,18 +4,18 @@ import { elementAt, sizeOf } from '../graph/tensors.ts'
 import type { Dim, ValueType } from '../graph/types.ts'
 import { type Infer, type InferContext, MAX_RANK } from './context.ts'
 
-/** Elements of integers that are known ahead, at the most. */
-export const MOST_KNOWN = 256
+/** The maximum number of elements in an integer tensor that is evaluated statically. */
+export const MAX_KNOWN_ELEMENTS = 256
 
-/** Rank of a tensor whose shape is the value of input `i`. */
+/** Returns the rank of a tensor whose shape is given by the value of input `i`. */
 function rankBy(c: InferContext, i: number): number {
   const rank = c.shape(i)[0]
   if (typeof rank !== 'number') c.fail('the rank of the result must be known before the model runs')
-  if (rank > MAX_RANK) c.fail(`its result would have ${rank} dimensions, and at most ${MAX_RANK} are possible`)
+  if (rank > MAX_RANK) c.fail(`its result would have ${rank} dimensions, but at most ${MAX_RANK} are supported`)
   return rank
 }
 
-/** A symbol for the size of dimension `i` of a result that cannot be known ahead. */
+/** Creates a symbol for dimension `i` of a result whose size is not known statically. */
 function unknown(c: InferContext, i: number): Dim {
   return `${c.node.outputs[0].replace(/[^A-Za-z0-9_]/g, '_')}_${i}`
 }
@@ -27,7 +27,7 @@ const reshape: Infer = (c: InferContext) => {
     return [{ type: c.input(0).type, shape: Array.from({ length: rankBy(c, 1) }, (_, i) => unknown(c, i)) }]
   }
   const zero = intAttribute(c.node, 'allowzero', 0) !== 0
-  const shape = target.map((d, i) => (d === 0 && !zero ? (x[i] ?? c.fail(`dimension ${i} to copy is not there`)) : d))
+  const shape = target.map((d, i) => (d === 0 && !zero ? (x[i] ?? c.fail(`the input has no dimension ${i} to copy`)) : d))
   const open = shape.indexOf(-1)
   const total = product(x)
   if (open >= 0) {
@@ -36,7 +36,7 @@ const reshape: Infer = (c: InferContext) => {
   }
   const result = product(shape)
   if (typeof total === 'number' && typeof result === 'number' && total !== result) {
-    c.fail(`[${x.join(', ')}] has ${total} elements, [${shape.join(', ')}] has ${result}`)
+    c.fail(`[${x.join(', ')}] has ${total} elements, but [${shape.join(', ')}] has ${result}`)
   }
   return [{ ...c.input(0), shape }]
 }
@@ -65,16 +65,16 @@ const slice: Infer = (c: InferContext) => {
   return [{ type: c.input(0).type, shape: kept.map(at => at.length), content: elementsAt(content, x, kept) }]
 }
 
-/** Elements of a small tensor of `shape`, row by row, at every combination of the places that `at` names in each dimension. */
+/** Selects elements of a small row-major tensor at every combination of the indices that `at` lists for each dimension. */
 function elementsAt(content: readonly Dim[], shape: readonly number[], at: readonly number[][]): Dim[] {
-  let places = [0]
+  let indices = [0]
   shape.forEach((size, axis) => {
-    places = places.flatMap(place => at[axis]!.map(i => place * size + i))
+    indices = indices.flatMap(index => at[axis]!.map(i => index * size + i))
   })
-  return places.map(place => content[place]!)
+  return indices.map(index => content[index]!)
 }
 
-/** The range that a slice takes of a dimension of `size`, after ONNX's clamping. */
+/** Returns the range that a slice selects from a dimension of `size`, using ONNX's clamping rules. */
 export function clampSlice(size: number, start: number, end: number, step: number): { from: number; to: number; count: number } {
   const wrap = (v: number) => (v < 0 ? v + size : v)
   const clamp = (v: number, low: number, high: number) => Math.min(Math.max(v, low), high)
@@ -99,7 +99,7 @@ const concat: Infer = (c: InferContext) => {
   const shape = [...first]
   for (let i = 1; i < c.inputs.length; i++) {
     const other = c.shape(i)
-    if (other.length !== shape.length) c.fail(`input ${i} has ${other.length} dimensions, the first one ${shape.length}`)
+    if (other.length !== shape.length) c.fail(`input ${i} has ${other.length} dimensions, but the first input has ${shape.length}`)
     other.forEach((d, k) => {
       if (k === axis) shape[k] = addDims(shape[k], d)
       else if (typeof d === 'number' && typeof shape[k] === 'number' && d !== shape[k]) c.fail(`inputs differ in dimension ${k}`)
@@ -107,8 +107,8 @@ const concat: Infer = (c: InferContext) => {
     })
   }
   const contents = c.inputs.map((_, i) => c.content(i))
-  // Elements lie row by row: only rows can simply be put behind one another.
-  const known = axis === 0 && contents.reduce((sum, p) => sum + (p?.length ?? Number.POSITIVE_INFINITY), 0) <= MOST_KNOWN
+  // Elements are in row-major order, so they can simply be appended only along axis 0.
+  const known = axis === 0 && contents.reduce((sum, p) => sum + (p?.length ?? Number.POSITIVE_INFINITY), 0) <= MAX_KNOWN_ELEMENTS
   const values = axis === 0 && c.inputs.every(input => input?.values !== undefined) ? c.inputs.flatMap(input => input!.values!) : undefined
   return [{ type: c.sameType(), shape, ...(known ? { content: contents.flat() as Dim[] } : {}), ...(values && { values }) }]
 }
@@ -126,11 +126,11 @@ const gather: Infer = (c: InferContext) => {
 
 const gatherND: Infer = (c: InferContext) => {
   const x = c.atLeast(0, 1)
-  const places = c.atLeast(1, 1)
-  const depth = places[places.length - 1]
+  const indices = c.atLeast(1, 1)
+  const depth = indices[indices.length - 1]
   const batch = intAttribute(c.node, 'batch_dims', 0)
-  if (typeof depth !== 'number' || batch + depth > x.length) c.fail(`indices [${places.join(', ')}] do not go with [${x.join(', ')}]`)
-  return [{ type: c.input(0).type, shape: [...places.slice(0, -1), ...x.slice(batch + depth)] }]
+  if (typeof depth !== 'number' || batch + depth > x.length) c.fail(`indices [${indices.join(', ')}] do not match [${x.join(', ')}]`)
+  return [{ type: c.input(0).type, shape: [...indices.slice(0, -1), ...x.slice(batch + depth)] }]
 }
 
 const split: Infer = (c: InferContext) => {
@@ -144,14 +144,14 @@ const split: Infer = (c: InferContext) => {
     const each = Math.ceil(size / n)
     parts = Array.from({ length: n }, (_, i) => Math.max(0, Math.min(each, size - i * each)))
   } else parts = new Array(n).fill(divDims(size, n))
-  if (parts.length !== n) c.fail(`${n} outputs and ${parts.length} parts`)
+  if (parts.length !== n) c.fail(`it has ${n} outputs, but ${parts.length} split sizes`)
   return parts.map(p => ({ type: c.input(0).type, shape: x.map((d, i) => (i === axis ? p : d)) }))
 }
 
 const squeeze: Infer = (c: InferContext) => {
   const x = c.shape(0)
   const axes = c.inputs[1] === undefined ? x.flatMap((d, i) => (d === 1 ? [i] : [])) : c.ints(1).map(a => c.axis(a, x.length))
-  if (axes.some(a => typeof x[a] === 'number' && x[a] !== 1)) c.fail(`only dimensions of size 1 can go, of [${x.join(', ')}]`)
+  if (axes.some(a => typeof x[a] === 'number' && x[a] !== 1)) c.fail(`only dimensions of size 1 can be removed from [${x.join(', ')}]`)
   return [{ ...c.input(0), shape: x.filter((_, i) => !axes.includes(i)) }]
 }
 
@@ -168,15 +168,15 @@ const transpose: Infer = (c: InferContext) => {
   const x = c.shape(0)
   const order = intsAttribute(c.node, 'perm') ?? x.map((_, i) => x.length - 1 - i)
   if (order.length !== x.length || new Set(order).size !== order.length || order.some(i => !(i >= 0 && i < x.length))) {
-    c.fail(`perm [${order.join(', ')}] is no order of ${x.length} dimensions`)
+    c.fail(`perm [${order.join(', ')}] is not a permutation of ${x.length} dimensions`)
   }
   const shape = order.map(i => x[i])
   const content = c.content(0)
   if (content === undefined || !isStatic(x)) return [{ type: c.input(0).type, shape }]
   const strides = x.map((_, i) => sizeOf(x.slice(i + 1)))
-  let places = [0]
-  for (const i of order) places = places.flatMap(place => Array.from({ length: x[i]! }, (_, k) => place + k * strides[i]!))
-  return [{ type: c.input(0).type, shape, content: places.map(place => content[place]!) }]
+  let indices = [0]
+  for (const i of order) indices = indices.flatMap(index => Array.from({ length: x[i]! }, (_, k) => index + k * strides[i]!))
+  return [{ type: c.input(0).type, shape, content: indices.map(index => content[index]!) }]
 }
 
 const expand: Infer = (c: InferContext) => {
@@ -212,15 +212,15 @@ const flatten: Infer = (c: InferContext) => {
 
 const constant: Infer = (c: InferContext) => {
   const t = tensorAttribute(c.node, 'value')
-  if (t === undefined) c.fail('only tensor values are known')
+  if (t === undefined) c.fail('only tensor values are supported')
   return [constantType(t.type, t.shape, i => elementAt(t, i))]
 }
 
-/** Type of a constant, with its elements when it is a small tensor of integers or truths. */
+/** Returns the type of a constant, including its elements if it is a small scalar or vector. */
 export function constantType(type: ValueType['type'], shape: number[], at: (i: number) => number): ValueType {
   const n = sizeOf(shape)
   if (type === 'float32' && n <= 16 && shape.length <= 1) return { type, shape, values: Array.from({ length: n }, (_, i) => at(i)) }
-  if (!['int64', 'int32', 'bool'].includes(type) || n > MOST_KNOWN || shape.length > 1) return { type, shape }
+  if (!['int64', 'int32', 'bool'].includes(type) || n > MAX_KNOWN_ELEMENTS || shape.length > 1) return { type, shape }
   return { type, shape, content: Array.from({ length: n }, (_, i) => at(i)) }
 }
 
@@ -320,7 +320,7 @@ export const movement: Record<string, Infer> = {
     const known = start === 0 && delta === 1 && limit !== undefined
     if (typeof start === 'number' && typeof limit === 'number' && typeof delta === 'number' && delta !== 0) {
       const count = Math.max(0, Math.ceil((limit - start) / delta))
-      const small = count <= MOST_KNOWN ? { content: Array.from({ length: count }, (_, i) => start + i * delta) } : {}
+      const small = count <= MAX_KNOWN_ELEMENTS ? { content: Array.from({ length: count }, (_, i) => start + i * delta) } : {}
       return [{ type: c.input(0).type, shape: [count], ...small }]
     }
     return [{ type: c.input(0).type, shape: [known ? limit : unknown(c, 0)] }]

@@ -2,9 +2,10 @@ import { intAttribute, stringAttribute } from '../graph/attributes.ts'
 import type { Infer, InferContext } from './context.ts'
 
 /**
- * Axes of a reduction, from the front and sorted: from the second input.
+ * Returns the axes of a reduction from its second input, sorted and non-negative. If no axes are given, it returns all axes, or none if
+ * `noop_with_empty_axes` is set.
  *
- * @returns undefined when they are not known ahead; all axes when none are named, unless the node says that it then does nothing
+ * @returns undefined if the axes are not known statically
  */
 export function reducedAxes(c: InferContext): number[] | undefined {
   const rank = c.shape(0).length
@@ -34,13 +35,14 @@ const arg: Infer = (c: InferContext) => {
   return [{ type: 'int64', shape: keep ? shape.map((d, i) => (i === axis ? 1 : d)) : shape.filter((_, i) => i !== axis) }]
 }
 
-/** Losses of scores [N, classes, …] and labels [N, …]; a softmax's logarithms may come out too. */
+/** Losses over scores [N, classes, …] and labels [N, …]. SoftmaxCrossEntropyLoss can also output the log probabilities. */
 const likelihood: Infer = (c: InferContext) => {
   const [type, scores, labels] = [c.input(0).type, c.atLeast(0, 2), c.input(1)]
   if (labels.type !== 'int32' && labels.type !== 'int64') c.fail(`its labels must be integers, not ${labels.type}`)
-  if (labels.shape.length !== scores.length - 1) c.fail(`[${scores.join(', ')}] scores do not go with [${labels.shape.join(', ')}] labels`)
+  if (labels.shape.length !== scores.length - 1)
+    c.fail(`scores of shape [${scores.join(', ')}] do not match labels of shape [${labels.shape.join(', ')}]`)
   const reduction = stringAttribute(c.node, 'reduction', 'mean')
-  if (!['none', 'mean', 'sum'].includes(reduction)) c.fail(`reduction '${reduction.slice(0, 60)}' is not known`)
+  if (!['none', 'mean', 'sum'].includes(reduction)) c.fail(`reduction '${reduction.slice(0, 60)}' is not supported`)
   const logarithms = c.node.op === 'SoftmaxCrossEntropyLoss' ? [{ type, shape: scores }] : []
   return [{ type, shape: reduction === 'none' ? labels.shape : [] }, ...logarithms]
 }

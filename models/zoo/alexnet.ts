@@ -1,9 +1,9 @@
 import { layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 /**
- * AlexNet as Caffe has it (after Krizhevsky 2012; responses are normalised before they are pooled). 60,965,224 parameters for 3×227×227
- * and 1,000 classes.
+ * Caffe's version of AlexNet (Krizhevsky 2012), which applies response normalization before pooling. It has 60,965,224 parameters for
+ * 3×227×227 inputs and 1,000 classes.
  */
 export function alexnet({ shape, classes }: ZooInput): Model {
   const learned = (std: number, value: number) => ({

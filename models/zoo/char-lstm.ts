@@ -1,9 +1,9 @@
 import { layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 /**
- * The character model of char-rnn (github.com/karpathy/char-rnn, its defaults): two LSTM layers of 128 over one-hot characters, a score for
- * each next character. 240,321 parameters for 65 characters.
+ * The character-level model of char-rnn (github.com/karpathy/char-rnn) with its default settings: two LSTM layers of 128 units over one-hot
+ * characters, which predict the next character. It has 240,321 parameters for 65 characters.
  */
 export function charLstm({ shape, classes }: ZooInput): Model {
   const weight = { filler: { type: 'uniform', min: -0.08, max: 0.08 } as const }

@@ -1,7 +1,7 @@
 import { type LayerBuilder, layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
-/** Outputs of a module's branches: 1×1; 3×3 after its reduction; 5×5 after its; after pooling. Szegedy 2014, table 1. */
+/** The output channels of each Inception module: 1×1, 3×3 reduce, 3×3, 5×5 reduce, 5×5 and pool projection (Szegedy 2014, table 1). */
 const modules = {
   '3a': [64, 96, 128, 16, 32, 32],
   '3b': [128, 128, 192, 32, 96, 64],
@@ -34,7 +34,7 @@ function inception(b: LayerBuilder, id: keyof typeof modules): void {
   b.concat(`${name}/output`, { inputs: ['1x1', '3x3', '5x5', 'pool_proj'].map(branch => `${name}/${branch}`) })
 }
 
-/** A classifier half way, trained with weight 0.3 and left out of the finished model. */
+/** Adds an auxiliary classifier. It is trained with a loss weight of 0.3 and omitted from the exported model. */
 function auxiliary(b: LayerBuilder, name: string, classes: number): string {
   const from = b.last
   b.averagePool(`${name}/ave_pool`, { kernel: 5, stride: 3 })
@@ -47,23 +47,23 @@ function auxiliary(b: LayerBuilder, name: string, classes: number): string {
 }
 
 /**
- * GoogLeNet as Caffe has it (Szegedy 2014), with both auxiliary classifiers. 13,378,280 parameters for 3×224×224 and 1,000 classes, those of
- * the auxiliary classifiers included.
+ * Caffe's version of GoogLeNet (Szegedy 2014). Including both auxiliary classifiers, it has 13,378,280 parameters for 3×224×224 inputs and
+ * 1,000 classes.
  */
 export function googlenet({ shape, classes }: ZooInput): Model {
   const norm = { size: 5, alpha: 1e-4, beta: 0.75 }
-  const half = { kernel: 3, stride: 2 }
+  const downsample = { kernel: 3, stride: 2 }
   const b = layers('GoogLeNet', shape)
     .convolution('conv1/7x7_s2', { outputs: 64, kernel: 7, stride: 2, pad: 3, activation: 'relu', ...learned(0.2) })
-    .maxPool('pool1/3x3_s2', half)
+    .maxPool('pool1/3x3_s2', downsample)
     .lrn('pool1/norm1', norm)
     .convolution('conv2/3x3_reduce', { outputs: 64, kernel: 1, activation: 'relu', ...learned(0.2) })
     .convolution('conv2/3x3', { outputs: 192, kernel: 3, pad: 1, activation: 'relu', ...learned(0.2) })
     .lrn('conv2/norm2', norm)
-    .maxPool('pool2/3x3_s2', half)
+    .maxPool('pool2/3x3_s2', downsample)
   inception(b, '3a')
   inception(b, '3b')
-  b.maxPool('pool3/3x3_s2', half)
+  b.maxPool('pool3/3x3_s2', downsample)
   inception(b, '4a')
   const first = auxiliary(b, 'loss1', classes)
   inception(b, '4b')
@@ -71,7 +71,7 @@ export function googlenet({ shape, classes }: ZooInput): Model {
   inception(b, '4d')
   const second = auxiliary(b, 'loss2', classes)
   inception(b, '4e')
-  b.maxPool('pool4/3x3_s2', half)
+  b.maxPool('pool4/3x3_s2', downsample)
   inception(b, '5a')
   inception(b, '5b')
   b.globalAveragePool('pool5')

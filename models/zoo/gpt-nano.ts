@@ -1,18 +1,18 @@
 import { layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 const LAYERS = 3
 const HEADS = 3
 const SIZE = 48
 
 /**
- * The smallest of minGPT's models (github.com/karpathy/minGPT): three blocks of three heads, 48 wide, after Radford 2019, without
- * dropout. 84,912 parameters, and 96 a character and 48 a position.
+ * The smallest model of minGPT (github.com/karpathy/minGPT), based on Radford 2019: three blocks with three heads, a width of 48 and no
+ * dropout. It has 84,912 parameters, plus 96 per character in the vocabulary and 48 per position.
  */
 export function gptNano({ shape, classes }: ZooInput): Model {
   const std = 0.02
   const weight = { filler: { type: 'gaussian', std } as const }
-  // What ends in the residual sum begins smaller, the more often it is added to.
+  // The projections into the residual stream start smaller the more residual additions there are.
   const last = { filler: { type: 'gaussian', std: std / Math.sqrt(2 * LAYERS) } as const }
   const bias = { decayMult: 0 }
   const fixed = { decayMult: 0 }

@@ -1,4 +1,5 @@
-/** Models by name. */
+/** The model zoo: the built-in models, by name. */
+
 import { InvalidParametersError } from '../../common/index.ts'
 import { buildDescription, type Model } from '../description/index.ts'
 import type { Graph } from '../graph/types.ts'
@@ -12,34 +13,27 @@ import { lenet } from './lenet.ts'
 import { type MlpOptions, mlp } from './mlp.ts'
 import { mobilenetV2 } from './mobilenet-v2.ts'
 import { resnet18, resnet20, resnet50 } from './resnet.ts'
-
-/** What a model is built for. */
-export interface ZooInput {
-  /** Of one sample: [channels, height, width]; [length] for a model of text. */
-  shape: number[]
-  /** Classes, or tokens of a text. */
-  classes: number
-}
+import type { ZooInput } from './types.ts'
 
 interface Entry {
   describe: (input: ZooInput, options?: MlpOptions) => Model
-  /** What its description was written for. */
+  /** The input that the model was originally designed for. */
   input: ZooInput
 }
 
 const digits = { shape: [1, 28, 28], classes: 10 }
-const pictures = { shape: [3, 32, 32], classes: 10 }
+const smallImages = { shape: [3, 32, 32], classes: 10 }
 const photographs = { shape: [3, 224, 224], classes: 1000 }
 const text = { shape: [64], classes: 65 }
 
 const zoo = {
   lenet: { describe: lenet, input: digits },
   mlp: { describe: mlp, input: digits },
-  'cifar10-quick': { describe: cifar10Quick, input: pictures },
-  'cifar10-full': { describe: cifar10Full, input: pictures },
+  'cifar10-quick': { describe: cifar10Quick, input: smallImages },
+  'cifar10-full': { describe: cifar10Full, input: smallImages },
   alexnet: { describe: alexnet, input: { shape: [3, 227, 227], classes: 1000 } },
   googlenet: { describe: googlenet, input: photographs },
-  resnet20: { describe: resnet20, input: pictures },
+  resnet20: { describe: resnet20, input: smallImages },
   resnet18: { describe: resnet18, input: photographs },
   resnet50: { describe: resnet50, input: photographs },
   'mobilenet-v2': { describe: mobilenetV2, input: photographs },
@@ -49,19 +43,23 @@ const zoo = {
 
 export type ModelName = keyof typeof zoo
 
-/** Every name that {@link buildModel} takes. */
+/** The names that {@link buildModel} accepts. */
 export const modelNames: string[] = Object.keys(zoo)
 
-/** The samples and classes that a model of the zoo was published for. @throws InvalidParametersError when the name is unknown */
+/**
+ * Returns the input shape and the number of classes that a zoo model was published for.
+ *
+ * @throws InvalidParametersError if the name is unknown
+ */
 export function modelInput(name: ModelName | (string & {})): ZooInput {
   const { shape, classes } = entryOf(name).input
   return { shape: [...shape], classes }
 }
 
 /**
- * The description of a model of the zoo for samples of the given shape.
+ * Returns the description of a zoo model for samples of the given shape.
  *
- * @throws InvalidParametersError when the name is unknown or the samples are too small for the model
+ * @throws InvalidParametersError if the name is unknown or the samples are too small for the model
  */
 export function describeModel(name: ModelName | (string & {}), input: ZooInput, options?: MlpOptions): Model {
   const { describe } = entryOf(name)
@@ -79,14 +77,14 @@ export function describeModel(name: ModelName | (string & {}), input: ZooInput, 
   }
 }
 
-/** A model of the zoo as a graph. @see describeModel */
+/** Builds the graph of a zoo model. @see describeModel */
 export function buildModel(name: ModelName | (string & {}), input: ZooInput, options?: MlpOptions): Graph {
   return buildDescription(describeModel(name, input, options))
 }
 
 function entryOf(name: string): Entry {
-  if (!Object.hasOwn(zoo, name)) throw new InvalidParametersError(`no model is called '${name}'; there are ${modelNames.join(', ')}`)
+  if (!Object.hasOwn(zoo, name)) throw new InvalidParametersError(`unknown model '${name}'; choose one of ${modelNames.join(', ')}`)
   return zoo[name as ModelName]
 }
 
-export type { MlpOptions }
+export type { MlpOptions, ZooInput }

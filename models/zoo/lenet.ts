@@ -1,9 +1,9 @@
 import { layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 /**
- * LeNet as Caffe's MNIST example has it: after LeCun 1998, with max pooling and one ReLU; biases learn at twice the rate. 431,080
- * parameters for 1×28×28 and 10 classes.
+ * The LeNet of Caffe's MNIST example, based on LeCun 1998, with max pooling and one ReLU. Biases have twice the learning rate. It has
+ * 431,080 parameters for 1×28×28 inputs and 10 classes.
  */
 export function lenet({ shape, classes }: ZooInput): Model {
   const bias = { lrMult: 2 }

@@ -1,14 +1,14 @@
 import { type Activation, layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 export interface MlpOptions {
   /** @default 'relu' */
   activation?: Activation
-  /** Widths of the hidden layers. @default [1024, 1024] */
+  /** The widths of the hidden layers. @default [1024, 1024] */
   hidden?: number[]
 }
 
-/** Fully connected layers with an activation between; 784-1024-1024-10 for 1×28×28 and 10 classes. */
+/** A multilayer perceptron. By default, its layer sizes are 784-1024-1024-10 for 1×28×28 inputs and 10 classes. */
 export function mlp({ shape, classes }: ZooInput, { activation = 'relu', hidden = [1024, 1024] }: MlpOptions = {}): Model {
   const filler = activation === 'relu' ? ({ type: 'msra' } as const) : ({ type: 'xavier' } as const)
   const builder = layers('MLP', shape)

@@ -1,7 +1,7 @@
 import { layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
-/** Expansion, output channels, repetitions, stride of the first. Sandler 2018, table 2. */
+/** Each row has the expansion factor, the output channels, the number of blocks and the first block's stride (Sandler 2018, table 2). */
 const rows = [
   [1, 16, 1, 1],
   [6, 24, 2, 2],
@@ -12,7 +12,7 @@ const rows = [
   [6, 320, 1, 1]
 ] as const
 
-/** MobileNetV2 of width 1 (Sandler 2018). 3,504,872 parameters for 3×224×224 and 1,000 classes. */
+/** MobileNetV2 with a width multiplier of 1 (Sandler 2018). It has 3,504,872 parameters for 3×224×224 inputs and 1,000 classes. */
 export function mobilenetV2({ shape, classes }: ZooInput): Model {
   const b = layers('MobileNetV2', shape)
   const convolution = (name: string, outputs: number, options: { kernel: number; stride?: number; group?: number; linear?: boolean }) => {

@@ -3,17 +3,20 @@ import type { Graph } from '../graph/types.ts'
 import { buildModel, type MlpOptions, modelNames } from './index.ts'
 
 /**
- * Builds a model of the zoo by its name, options after a question mark where it takes any
- * (`mlp?hidden=64,64&activation=tanh`).
+ * Builds a zoo model from its name. Any options follow a question mark, as in `mlp?hidden=64,64&activation=tanh`.
  *
- * @throws InvalidParametersError that lists the known names or options
+ * @throws InvalidParametersError that lists the valid names or options
  */
 export function modelNamed(text: string, input: { shape: number[]; classes: number }): Graph {
   const { name, options } = parseModelName(text)
   return buildModel(name, input, options)
 }
 
-/** The parts of a model's name; see {@link modelNamed}. @throws InvalidParametersError */
+/**
+ * Parses a model name and its options. See {@link modelNamed}.
+ *
+ * @throws InvalidParametersError
+ */
 export function parseModelName(text: string): { name: string; options?: MlpOptions } {
   const [name = '', query = ''] = text.split('?', 2)
   if (!modelNames.includes(name as (typeof modelNames)[number])) {
@@ -23,7 +26,7 @@ export function parseModelName(text: string): { name: string; options?: MlpOptio
   }
   const options = new URLSearchParams(query)
   if (name !== 'mlp') {
-    if (query !== '') throw new InvalidParametersError(`model ${name} takes no options, yet '${query.slice(0, 80)}' follows its name`)
+    if (query !== '') throw new InvalidParametersError(`model ${name} takes no options, but '${query.slice(0, 80)}' follows its name`)
     return { name }
   }
   for (const key of options.keys()) {

@@ -1,22 +1,22 @@
 import { type LayerBuilder, layers, type Model } from '../description/index.ts'
-import type { ZooInput } from './index.ts'
+import type { ZooInput } from './types.ts'
 
 const he = { weight: { filler: { type: 'msra', norm: 'fan_out' } as const }, bias: false as const }
 
-/** A convolution and its batch normalisation. */
+/** Adds a convolution followed by batch normalization. */
 function convolution(b: LayerBuilder, name: string, outputs: number, kernel: number, stride: number, activation?: 'relu'): void {
   b.convolution(`${name}.conv`, { outputs, kernel, stride, pad: (kernel - 1) / 2, ...he })
   b.batchNorm(`${name}.bn`, activation === undefined ? {} : { activation })
 }
 
-/** Joins a block's branch with its shortcut. */
+/** Adds a block's residual branch to its shortcut. */
 function join(b: LayerBuilder, name: string, branch: string, shortcut: string): void {
   b.add(`${name}.sum`, { inputs: [branch, shortcut], activation: 'relu' })
 }
 
 /**
- * ResNet-20 for CIFAR-10 (He 2015, 4.2): three stages of three blocks; shortcuts without parameters, which take every second pixel and add
- * channels of zeros (option A). 269,722 parameters for 3×32×32 and 10 classes.
+ * ResNet-20 for CIFAR-10 (He 2015, section 4.2), with three stages of three blocks. Its shortcuts have no parameters: they take every
+ * second pixel and pad the channels with zeros (option A). It has 269,722 parameters for 3×32×32 inputs and 10 classes.
  */
 export function resnet20({ shape, classes }: ZooInput): Model {
   const b = layers('ResNet-20', shape)
@@ -48,7 +48,10 @@ function stem(b: LayerBuilder): void {
   b.maxPool('pool1', { kernel: 3, stride: 2, pad: 1, ceil: false })
 }
 
-/** Four stages; the first block of each widens, and halves the picture but in the first. A shortcut that must change shape is a convolution. */
+/**
+ * Adds the four stages. The first block of each stage sets the width and, except in the first stage, halves the resolution. A shortcut that
+ * has to change shape is a convolution.
+ */
 function stages(b: LayerBuilder, blocks: number[], expansion: number, branch: (name: string, width: number, stride: number) => void): void {
   let channels = 64
   blocks.forEach((count, stage) => {
@@ -67,7 +70,7 @@ function stages(b: LayerBuilder, blocks: number[], expansion: number, branch: (n
   })
 }
 
-/** ResNet-18 (He 2015, table 1). 11,689,512 parameters for 3×224×224 and 1,000 classes. */
+/** ResNet-18 (He 2015, table 1). It has 11,689,512 parameters for 3×224×224 inputs and 1,000 classes. */
 export function resnet18({ shape, classes }: ZooInput): Model {
   const b = layers('ResNet-18', shape)
   stem(b)
@@ -79,8 +82,8 @@ export function resnet18({ shape, classes }: ZooInput): Model {
 }
 
 /**
- * ResNet-50 (He 2015, table 1), halving in the 3×3 convolution of a block, as PyTorch's model does. 25,557,032 parameters for 3×224×224
- * and 1,000 classes.
+ * ResNet-50 (He 2015, table 1), with the stride in each block's 3×3 convolution, as in PyTorch. It has 25,557,032 parameters for 3×224×224
+ * inputs and 1,000 classes.
  */
 export function resnet50({ shape, classes }: ZooInput): Model {
   const b = layers('ResNet-50', shape)

@@ -1,9 +1,9 @@
 import { float } from '../../graph/attributes.ts'
 import type { LayerContext, LayerRule } from './context.ts'
 
-/* Layers that treat every element alike. */
+/** Activation layers and other element-wise layers. */
 
-/** base^(shift + scale·x), or its logarithm's counterpart; base −1 stands for e. */
+/** Reads the settings of Exp, base^(shift + scale·x), or of Log, log_base(shift + scale·x). A base of −1 means e. */
 function exponent(c: LayerContext, field: string): { inner: (x: string) => string; logBase: number } {
   const p = c.layer.message(field)
   const base = p.number('base')

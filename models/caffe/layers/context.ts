@@ -7,23 +7,23 @@ import { fillerOf } from '../fillers.ts'
 import type { Phase } from '../filter.ts'
 import { Message } from '../message.ts'
 
-/** What the layers of one net share while they are converted. */
+/** The state that the layers of one net share during conversion. */
 export interface NetContext {
   e: Emitter
   phase: Phase
-  /** Names of parameters and states by layer, in the order of Caffe's blobs. */
+  /** The names of each layer's parameters and states, in the order of Caffe's blobs. */
   blobs: Map<string, string[]>
-  /** Values that states take after a step of training, by state. */
+  /** The value of each state after a training step, keyed by the state's name. */
   updates: Map<string, string>
-  /** Whether a layer may still have parameters: the forward part of the net. */
+  /** True while the forward part of the net is converted. Only layers in that part may have parameters. */
   forward: boolean
 }
 
-/** What a layer's rule sees: the layer, the values of its bottoms, and an emitter for what it becomes. */
+/** The argument of a layer rule: the layer, the values of its bottoms, and an emitter for its nodes. */
 export class LayerContext {
   readonly net: NetContext
   readonly layer: Message
-  /** Values of the bottom blobs. */
+  /** The values of the bottom blobs. */
   readonly bottoms: string[]
 
   constructor(net: NetContext, layer: Message, bottoms: string[]) {
@@ -48,7 +48,7 @@ export class LayerContext {
     return this.bottoms[0]
   }
 
-  /** @throws InvalidParametersError naming place and layer */
+  /** @throws InvalidParametersError with the position and name of the layer */
   refuse(why: string): never {
     const { layer } = this
     throw new InvalidParametersError(`${layer.at}: layer '${this.name}' of type ${layer.string('type')}: ${why}`)
@@ -58,28 +58,28 @@ export class LayerContext {
     return this.e.shape(this.bottoms[i])
   }
 
-  /** Sizes of a bottom's dimensions from `axis` on, which must be known. */
+  /** Returns the dimensions of bottom `i` starting at axis `from`, which must all be known. */
   sizes(from = 1, i = 0): number[] {
     const sizes = this.shape(i).slice(from)
     return isStatic(sizes) ? sizes : this.refuse(`the size [${this.shape(i).join(', ')}] of its bottom '${this.bottoms[i]}' is not known`)
   }
 
-  /** `axis` of the first bottom, counted from the front. */
+  /** Validates `axis` for the first bottom, and converts a negative axis to a non-negative one. */
   axis(axis: number, rank = this.shape().length): number {
     const at = axis < 0 ? axis + rank : axis
-    return at >= 0 && at < rank ? at : this.refuse(`axis ${axis} is not in a bottom of ${rank} dimensions`)
+    return at >= 0 && at < rank ? at : this.refuse(`axis ${axis} is out of range for a bottom of ${rank} dimensions`)
   }
 
   op(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
     return this.e.op(op, inputs, attributes)
   }
 
-  /** The layer's result under its own name. */
+  /** Emits the operator that produces a top, and names the result after that top. */
   result(op: string, inputs: string[], attributes: Record<string, Attribute> = {}, top = 0): string {
     return this.e.op(op, inputs, attributes, this.valueName(top))
   }
 
-  /** What the value of a top is called: as the blob, and where it is written in place by the layer as well. */
+  /** Returns the name for a top's value. It is the blob's name, followed by the layer's name if it is taken, as for in-place layers. */
   valueName(top = 0): string {
     const blob = this.layer.strings('top')[top] ?? this.name
     const { types } = this.graph
@@ -97,10 +97,11 @@ export class LayerContext {
   }
 
   /**
-   * The parameter that is the layer's `index`th blob, made when it is first asked for; one of a shared name is the other layer's.
+   * Returns the parameter for the layer's blob `index`, creating it on first use. A parameter with a shared name belongs to the first layer
+   * that uses that name.
    *
-   * @param suffix - of its name, where it has none of its own
-   * @param filler - message of its first values, or those of a layer that says none
+   * @param suffix - appended to the layer's name if the parameter has no explicit name
+   * @param filler - a filler message, or the default filler of a layer that specifies none
    */
   parameter(index: number, shape: number[], suffix: string, filler: Message | Filler): string {
     const { graph, layer } = this
@@ -108,9 +109,9 @@ export class LayerContext {
     const spec = layer.messages('param')[index]
     const { name, shared } = this.#blob(index, suffix)
     const known = graph.parameters.get(name)
-    if (known !== undefined && !shared) this.refuse('another layer of this phase has its name; give each its own')
+    if (known !== undefined && !shared) this.refuse('another layer in this phase has the same name; give each its own')
     if (known !== undefined) return this.#share(known, shape, spec)
-    if (graph.types.has(name)) this.refuse(`its parameter '${name}' is called as a blob; give one of them another name`)
+    if (graph.types.has(name)) this.refuse(`its parameter '${name}' has the same name as a blob; give one of them another name`)
     graph.parameters.set(name, {
       name,
       shape,
@@ -122,7 +123,7 @@ export class LayerContext {
     return name
   }
 
-  /** What the layer's `index`th blob is called, and whether by a name that other layers may say too. */
+  /** Returns the name of the layer's blob `index`, and whether it is an explicit name that other layers may share. */
   #blob(index: number, suffix: string): { name: string; shared: boolean } {
     const given = this.layer.messages('param')[index]?.string('name') ?? ''
     const name = given === '' ? `${this.name}.${suffix}` : given
@@ -133,7 +134,7 @@ export class LayerContext {
   }
 
   #refuseShape({ name, shape }: Parameter, needed: number[]): never {
-    return this.refuse(`it shares '${name}' of shape [${shape.join(', ')}] and needs [${needed.join(', ')}]`)
+    return this.refuse(`it shares '${name}' of shape [${shape.join(', ')}], but needs [${needed.join(', ')}]`)
   }
 
   #share(known: Parameter, shape: number[], spec: Message): string {
@@ -144,27 +145,29 @@ export class LayerContext {
       ['decay_mult', 'decayMult']
     ] as const) {
       if (!spec.has(field)) continue
-      // Whoever says a factor says it for all who share; two must agree. 1 is also what nobody having said anything looks like.
-      if (known[key] !== 1 && known[key] !== spec.number(field)) this.refuse(`it shares '${known.name}' with another ${field}`)
+      // A multiplier applies to all layers that share the parameter, so explicit values must agree. A value of 1 counts as unset.
+      if (known[key] !== 1 && known[key] !== spec.number(field)) this.refuse(`it shares '${known.name}' with a different ${field}`)
       known[key] = spec.number(field)
     }
     return same ? known.name : this.reshape(known.name, shape)
   }
 
-  /** A tensor that training changes without a gradient, the layer's `index`th blob, zeros at first; a shared name as for parameters. */
+  /**
+   * Returns the state for the layer's blob `index`. It starts as zeros, is updated without a gradient, and can be shared like a parameter.
+   */
   state(index: number, shape: number[], suffix: string): string {
     const { name, shared } = this.#blob(index, suffix)
     const known = shared ? this.graph.states.get(name) : undefined
     if (known !== undefined) return known.shape.join() === shape.join() ? name : this.#refuseShape(known, shape)
-    if (this.graph.types.has(name)) this.refuse(`'${name}' is there already; give the layer a name of its own`)
+    if (this.graph.types.has(name)) this.refuse(`'${name}' already exists; give the layer a name of its own`)
     this.graph.states.set(name, { name, shape, lrMult: 0, decayMult: 0, filler: { type: 'constant', value: 0 } })
     this.graph.types.set(name, { type: 'float32', shape })
     return name
   }
 }
 
-/** Names that training graphs give to values of their own. */
+/** The names that training graphs use for their own values. */
 const reserved = new Set(['labels', 'samples', 'lossSum', 'denominator', 'correct'])
 
-/** Turns a layer into nodes. @returns the value of each top */
+/** Converts a layer into nodes, and returns the value of each top. */
 export type LayerRule = (c: LayerContext) => string[]

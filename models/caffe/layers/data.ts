@@ -1,32 +1,33 @@
 import { hash32, InvalidParametersError } from '../../../common/index.ts'
 import type { Emitter } from '../../graph/emitter.ts'
 import { floats, int64s, sizeOf } from '../../graph/tensors.ts'
-import { SAMPLES } from '../../lowering/index.ts'
+import { PRIME } from '../../lowering/random.ts'
+import { SAMPLES } from '../../lowering/types.ts'
 import type { Phase } from '../filter.ts'
 import type { Message } from '../message.ts'
 
-/** What a net is converted for. */
+/** The data that a net is converted for. */
 export interface CaffeInput {
-  /** Of one sample, as the data gives it: [channels, height, width]. */
+  /** The shape of one sample in the dataset: [channels, height, width]. */
   shape: number[]
   /**
-   * How the data makes its values from bytes, (byte − mean[channel])·scale. The net's own transformation takes its place; where nothing is
-   * said, the values are taken for bytes.
+   * How the dataset converts bytes to values: (byte − mean[channel])·scale. The net's own transformation replaces it. If omitted, the
+   * values are treated as raw bytes.
    */
   scaling?: { mean: readonly number[]; scale: number }
-  /** Mean of all samples in bytes, of the samples' shape, for a data layer that names a mean file. */
+  /** Returns the contents of a data layer's mean file: the per-element mean of all samples, on the byte scale. */
   mean?: (file: string) => ArrayLike<number> | undefined
-  /** Leaves out mirror images, which need a number a sample: for a graph that is used outside training. */
+  /** Disables random mirroring, which needs a seed per sample. Use it for a graph that runs outside of training. */
   still?: boolean
 }
 
-/** Data layers whose samples are bytes that `transform_param` acts on. */
-const bytes = new Set(['Data', 'ImageData', 'MemoryData', 'WindowData', 'CoSData'])
+/** The data layers whose samples are bytes, to which `transform_param` applies. */
+const byteLayers = new Set(['Data', 'ImageData', 'MemoryData', 'WindowData', 'CoSData'])
 
-/** Layers that bring data and labels from outside; what they name may be replaced. */
-export const dataLayers: ReadonlySet<string> = new Set([...bytes, 'HDF5Data', 'DummyData', 'Input'])
+/** The layers that provide data and labels. Their sources may be overridden. */
+export const dataLayers: ReadonlySet<string> = new Set([...byteLayers, 'HDF5Data', 'DummyData', 'Input'])
 
-/** Message of a data layer's own settings. */
+/** The field that contains the settings of each type of data layer. */
 const settings: Record<string, string> = {
   Data: 'data_param',
   ImageData: 'image_data_param',
@@ -36,38 +37,38 @@ const settings: Record<string, string> = {
   HDF5Data: 'hdf5_data_param'
 }
 
-/** Samples a step, as a data layer says; undefined where it does not. */
+/** Returns a data layer's batch size, or undefined if it has none. */
 export function batchSize(layer: Message): number | undefined {
   const field = settings[layer.string('type')]
   const p = field === undefined ? undefined : layer.message(field)
   return p?.has('batch_size') ? p.number('batch_size') : undefined
 }
 
-/** Where a data layer reads from; undefined where it names nothing. */
+/** Returns a data layer's source, or undefined if it has none. */
 export function sourceOf(layer: Message): string | undefined {
   const field = settings[layer.string('type')]
   const p = field === undefined ? undefined : layer.message(field)
   return p?.has('source') ? p.string('source') : undefined
 }
 
-/** How a layer of type ImageData reads the images that its source lists. */
+/** How an ImageData layer reads the images that its source lists. */
 export interface ListedImages {
-  /** 0: as they are. */
+  /** The size to resize to, or 0 to keep the original size. */
   height: number
   width: number
   colour: boolean
-  /** What goes in front of the list's paths. */
+  /** The prefix for the paths in the list. */
   root: string
 }
 
-/** Undefined for a layer of another type. */
+/** Returns the settings of an ImageData layer, or undefined for any other type of layer. */
 export function listedImages(layer: Message): ListedImages | undefined {
   if (layer.string('type') !== 'ImageData') return undefined
   const p = layer.message('image_data_param')
   return { height: p.number('new_height'), width: p.number('new_width'), colour: p.bool('is_color'), root: p.string('root_folder') }
 }
 
-/** The shape of a sample that a data layer declares, as it enters the net; undefined where it declares none. */
+/** Returns the sample shape that a data layer declares, after cropping, or undefined if it declares none. */
 export function declaredShape(layer: Message): number[] | undefined {
   if (layer.string('type') === 'Input') {
     const dims = layer.message('input_param').messages('shape')[0]?.numbers('dim')
@@ -80,10 +81,10 @@ export function declaredShape(layer: Message): number[] | undefined {
 }
 
 /**
- * The nodes of a data layer's transformation: (x − mean)·scale, then a crop, at random in training and in the middle else, then a mirror
- * image of every second sample. What is random depends on the sample's number and not on the batch that it is in.
+ * Emits a data layer's transformation. It computes (x − mean)·scale, crops (randomly in training, at the centre otherwise), and mirrors
+ * each sample with probability 0.5. The random choices depend on the sample's seed and not on its batch.
  *
- * @param x - the samples as the data gives them
+ * @param x - the samples as the dataset provides them
  */
 export function transform(e: Emitter, layer: Message, phase: Phase, input: CaffeInput, x: string): string {
   const where = `${layer.at}: layer '${layer.string('name')}'`
@@ -92,37 +93,37 @@ export function transform(e: Emitter, layer: Message, phase: Phase, input: Caffe
   const refuse = (why: string): never => {
     throw new InvalidParametersError(`${where}: ${why}`)
   }
-  if (bytes.has(layer.string('type'))) {
-    if (p.bool('force_gray') && shape[0] !== 1) refuse(`force_gray needs samples of one channel, and the data has ${shape[0]}`)
-    if (p.bool('force_color') && shape[0] !== 3) refuse(`force_color needs samples of three channels, and the data has ${shape[0]}`)
+  if (byteLayers.has(layer.string('type'))) {
+    if (p.bool('force_gray') && shape[0] !== 1) refuse(`force_gray needs samples of one channel, but the data has ${shape[0]}`)
+    if (p.bool('force_color') && shape[0] !== 3) refuse(`force_color needs samples of three channels, but the data has ${shape[0]}`)
     x = scaled(e, x, p.number('scale'), meanOf(p, input, refuse), input)
     x = cropped(e, x, p.number('crop_size'), phase, shape, refuse)
-    // In phase TEST too, as in Caffe.
+    // Mirroring also applies in phase TEST, as in Caffe.
     if (p.bool('mirror') && input.still !== true) x = mirrored(e, x)
   }
   const declared = declaredShape(layer)
-  const made = e.shape(x).slice(1)
-  if (declared !== undefined && declared.join() !== made.join()) {
-    refuse(`it declares samples of ${declared.join('×')} and the data gives ${made.join('×')}`)
+  const actual = e.shape(x).slice(1)
+  if (declared !== undefined && declared.join() !== actual.join()) {
+    refuse(`it declares samples of ${declared.join('×')}, but the data has ${actual.join('×')}`)
   }
   return x
 }
 
-/** The mean to subtract, in bytes: a number for all, one a channel, or one an element. */
+/** Returns the mean to subtract, on the byte scale: a single number, one per channel, or one per element. */
 function meanOf(p: Message, { shape, mean }: CaffeInput, refuse: (why: string) => never): number[] {
   const values = p.numbers('mean_value')
   if (!p.has('mean_file')) {
-    if (values.length > 1 && values.length !== shape[0]) refuse(`${values.length} 'mean_value's do not go with ${shape[0]} channels`)
+    if (values.length > 1 && values.length !== shape[0]) refuse(`${values.length} 'mean_value's do not match ${shape[0]} channels`)
     return values.length === 0 ? [0] : values
   }
   if (values.length > 0) refuse("it has 'mean_file' and 'mean_value'; give one of the two")
-  const found = mean?.(p.string('mean_file')) ?? refuse(`mean_file '${p.string('mean_file')}' is not there`)
+  const found = mean?.(p.string('mean_file')) ?? refuse(`mean_file '${p.string('mean_file')}' does not exist`)
   if (found.length !== sizeOf(shape))
     refuse(`mean_file '${p.string('mean_file')}' has ${found.length} values for samples of ${shape.join('×')}`)
   return Array.from(found)
 }
 
-/** (byte − mean)·scale of values that are (byte − m)·s: x·scale/s + (m − mean)·scale. */
+/** Converts values x = (byte − m)·s to (byte − mean)·scale, by computing x·scale/s + (m − mean)·scale. */
 function scaled(e: Emitter, x: string, scale: number, mean: number[], { shape, scaling }: CaffeInput): string {
   const [channels, ...plane] = shape
   const of = scaling ?? { mean: [0], scale: 1 }
@@ -133,29 +134,29 @@ function scaled(e: Emitter, x: string, scale: number, mean: number[], { shape, s
     const own = mean.length === sizeOf(shape) ? mean[i] : mean.length === 1 ? mean[0] : mean[channel]
     return ((of.mean[channel] ?? 0) - own) * scale
   })
-  const grown = factor === 1 ? x : e.op('Mul', [x, e.scalar(factor)])
-  if (shifts.every(s => s === 0)) return grown
+  const multiplied = factor === 1 ? x : e.op('Mul', [x, e.scalar(factor)])
+  if (shifts.every(s => s === 0)) return multiplied
   const dims = size === 1 ? [1, channels, ...plane.map(() => 1)] : [1, channels, ...plane]
-  return e.op('Add', [grown, e.constant(floats(shifts, dims), e.fresh('transform.shift'))])
+  return e.op('Add', [multiplied, e.constant(floats(shifts, dims), e.fresh('transform.shift'))])
 }
 
 function cropped(e: Emitter, x: string, crop: number, phase: Phase, shape: number[], refuse: (why: string) => never): string {
   if (crop === 0) return x
   const [, height, width] = shape
   if (shape.length !== 3) refuse(`crop_size needs samples of channels, height and width, not ${shape.join('×')}`)
-  if (crop > height || crop > width) refuse(`crop_size ${crop} is larger than the samples of ${shape.join('×')}; take larger ones`)
+  if (crop > height || crop > width) refuse(`crop_size ${crop} is larger than the samples of ${shape.join('×')}; use larger samples`)
   if (crop === height && crop === width) return x
   if (phase === 'TEST') {
     const start = [height, width].map(size => Math.floor((size - crop) / 2))
     return e.op('Slice', [x, e.ints(start), e.ints(start.map(s => s + crop)), e.ints([2, 3])])
   }
-  // Rows, then columns, each gathered along the axis behind the batch.
+  // Crop the rows and then the columns, moving each to the axis after the batch for the gather.
   const rows = gathered(e, e.op('Transpose', [x], { perm: [0, 2, 1, 3] }), 'rows', crop, height)
   const columns = gathered(e, e.op('Transpose', [rows], { perm: [0, 3, 2, 1] }), 'columns', crop, width)
   return e.op('Transpose', [columns], { perm: [0, 2, 3, 1] })
 }
 
-/** Of each sample [size, …] a run of `count` from a place of its own. */
+/** Takes `count` consecutive elements from each sample of shape [size, …], starting at a random offset per sample. */
 function gathered(e: Emitter, x: string, what: string, count: number, size: number): string {
   const from = e.op('Unsqueeze', [randoms(e, `crop ${what}`, size - count + 1), e.ints([1])])
   const run = e.constant(int64s(Array.from({ length: count }, (_, i) => i)), e.fresh('transform.run'))
@@ -171,10 +172,7 @@ function mirrored(e: Emitter, x: string): string {
   return e.op('Where', [e.op('Unsqueeze', [odd, e.ints(Array.from({ length: axis }, (_, i) => i + 1))]), back, x])
 }
 
-/** Largest prime below 2²⁶: squares of residues fit int64. */
-const PRIME = 67108859
-
-/** An integer in [0, below) for each sample, int64 [N]: squarings of the sample's number modulo a prime. */
+/** Emits one integer in [0, below) per sample, as int64 [N], by repeatedly squaring the sample's seed modulo a prime. */
 function randoms(e: Emitter, what: string, below: number): string {
   const { graph } = e
   if (!graph.types.has(SAMPLES)) {

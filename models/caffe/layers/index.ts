@@ -1,6 +1,4 @@
-/**
- * Caffe's layer types, one table: what turns each into nodes, how many bottoms it takes, and which of them are losses.
- */
+/** The table of Caffe layer types: the rule that converts each to nodes, the number of bottoms that it takes, and whether it is a loss. */
 
 import type { Message } from '../message.ts'
 import { activations } from './activations.ts'
@@ -17,34 +15,34 @@ export { accuracy, losses, type Normaliser, type Term } from './losses.ts'
 
 const rules: Record<string, LayerRule> = { ...windows, ...activations, ...linear, ...normalization, ...movement }
 
-/** The rule of a layer type, if there is one. */
+/** Returns the rule for a layer type, if there is one. */
 export function ruleOf(type: string): LayerRule | undefined {
   return Object.hasOwn(rules, type) ? rules[type] : undefined
 }
 
-/** Largest blob, elements a sample: what a 4,096×4,096 image of four channels has. */
+/** The maximum number of elements per sample in a blob, which equals a 4,096×4,096 image with four channels. */
 const MAX_ELEMENTS = 2 ** 26
 
-/** The values of a layer's tops. */
+/** Converts a layer, and returns the values of its tops. */
 export function applyRule(context: NetContext, layer: Message, bottoms: string[]): string[] {
   const c = new LayerContext(context, layer, bottoms)
   const values = rules[layer.string('type')](c)
   const tops = layer.strings('top').length
-  if (tops > values.length) c.refuse(`it has ${tops} tops and makes ${values.length}`)
+  if (tops > values.length) c.refuse(`it has ${tops} tops, but produces ${values.length}`)
   for (const value of values) {
     const shape = context.e.shape(value)
     const elements = shape.reduce<number>((n, d) => (typeof d === 'number' ? n * d : n), 1)
-    if (elements > MAX_ELEMENTS) c.refuse(`it makes [${shape.join(', ')}]; a sample may have ${MAX_ELEMENTS} elements`)
+    if (elements > MAX_ELEMENTS) c.refuse(`it produces [${shape.join(', ')}], but a sample may have at most ${MAX_ELEMENTS} elements`)
   }
   return values
 }
 
-/** Every type that computes something, losses and Accuracy among them. */
+/** All supported layer types other than data layers, including the losses and Accuracy. */
 export const layerTypes: readonly string[] = [...Object.keys(rules), ...Object.keys(losses), 'Accuracy'].sort()
 
 const any = Number.POSITIVE_INFINITY
 
-const arities: Record<string, [least: number, most: number]> = {
+const arities: Record<string, [min: number, max: number]> = {
   Convolution: [1, any],
   Deconvolution: [1, any],
   InnerProduct: [1, any],
@@ -60,7 +58,7 @@ const arities: Record<string, [least: number, most: number]> = {
   )
 }
 
-/** Fewest and most bottoms of a layer type. */
-export function arityOf(type: string): [least: number, most: number] {
+/** Returns the minimum and maximum number of bottoms for a layer type. */
+export function arityOf(type: string): [min: number, max: number] {
   return arities[type] ?? [1, 1]
 }

@@ -1,7 +1,7 @@
 import { sizeOf } from '../../graph/tensors.ts'
 import type { LayerContext, LayerRule } from './context.ts'
 
-/* Layers that multiply by parameters and add them. */
+/** Layers that multiply by parameters or add them. */
 
 const innerProduct: LayerRule = c => {
   const p = c.layer.message('inner_product_param')
@@ -25,10 +25,10 @@ const innerProduct: LayerRule = c => {
 }
 
 /**
- * A factor or summand in a shape that broadcasts over the first bottom from `axis` on: a parameter of `num_axes` dimensions, or the second
- * bottom.
+ * Returns the operand of a Scale or Bias layer, shaped to broadcast over the first bottom from `axis` on. It is either a parameter with
+ * `num_axes` dimensions or the second bottom.
  */
-function operand(c: LayerContext, field: 'scale_param' | 'bias_param', suffix: string, otherwise: number): string {
+function operand(c: LayerContext, field: 'scale_param' | 'bias_param', suffix: string, fallback: number): string {
   const p = c.layer.message(field)
   const shape = c.shape()
   const axis = c.axis(p.number('axis'))
@@ -41,13 +41,13 @@ function operand(c: LayerContext, field: 'scale_param' | 'bias_param', suffix: s
   const given = p.number('num_axes')
   const count = given === -1 ? shape.length - axis : given
   if (count < 0 || axis + count > shape.length) c.refuse(`num_axes ${given} reaches beyond the ${shape.length} dimensions of its bottom`)
-  if (axis === 0 && count > 0) c.refuse('a parameter a sample of the batch cannot be trained; use axis 1')
+  if (axis === 0 && count > 0) c.refuse('a parameter that spans the batch axis cannot be trained; use axis 1')
   const sizes = count === 0 ? [] : c.sizes().slice(axis - 1, axis - 1 + count)
-  const filler = p.has('filler') ? p.message('filler') : ({ type: 'constant', value: otherwise } as const)
+  const filler = p.has('filler') ? p.message('filler') : ({ type: 'constant', value: fallback } as const)
   return broadcast(c, c.parameter(0, sizes, suffix, filler), sizes, axis)
 }
 
-/** A value of the shape `sizes` with ones behind, so that it meets the dimensions of the first bottom from `axis` on. */
+/** Appends dimensions of size 1 to a value of shape `sizes`, so that it lines up with the first bottom starting at `axis`. */
 function broadcast(c: LayerContext, value: string, sizes: number[], axis: number): string {
   const behind = c.shape().length - axis - sizes.length
   return sizes.length === 0 || behind === 0 ? value : c.reshape(value, [...sizes, ...new Array<number>(behind).fill(1)])
@@ -64,7 +64,7 @@ const scale: LayerRule = c => {
   return [c.result('Add', [c.op('Mul', [c.x, factor]), broadcast(c, bias, sizes, axis)])]
 }
 
-/** A row of weights for each number of the bottom, which counts from 0. */
+/** Looks up one row of weights for each zero-based index in the bottom. */
 const embed: LayerRule = c => {
   const p = c.layer.message('embed_param')
   const [rows, outputs] = [p.number('input_dim'), p.number('num_output')]

@@ -1,14 +1,14 @@
 import { sizeOf } from '../../graph/tensors.ts'
 import type { LayerContext, LayerRule } from './context.ts'
 
-/* Layers that combine blobs and move elements about. */
+/** Layers that combine blobs or rearrange their elements. */
 
 const eltwise: LayerRule = c => {
   const p = c.layer.message('eltwise_param')
   const kind = p.string('operation')
   const factors = p.numbers('coeff')
   if (c.bottoms.length < 2) c.refuse('it takes two bottoms or more')
-  if (factors.length > 0 && kind !== 'SUM') c.refuse(`'coeff' goes with operation SUM only`)
+  if (factors.length > 0 && kind !== 'SUM') c.refuse("'coeff' can be used only with operation SUM")
   if (factors.length > 0 && factors.length !== c.bottoms.length)
     c.refuse(`it has ${c.bottoms.length} bottoms and ${factors.length} 'coeff's`)
   c.bottoms.forEach((_, i) => {
@@ -21,7 +21,7 @@ const eltwise: LayerRule = c => {
   return [c.result('Mul', [before, scaled[scaled.length - 1]])]
 }
 
-/** The axis of Concat and Slice, under its present or its older name. */
+/** Returns the axis of a Concat or Slice layer, from its current or its legacy field. */
 function axisOf(c: LayerContext, field: string, older: string): number {
   const p = c.layer.message(field)
   if (p.has('axis') && p.has(older)) c.refuse(`it has 'axis' and '${older}'; give one of the two`)
@@ -31,15 +31,15 @@ function axisOf(c: LayerContext, field: string, older: string): number {
 const slice: LayerRule = c => {
   const tops = c.layer.strings('top').length
   const axis = axisOf(c, 'slice_param', 'slice_dim')
-  if (axis === 0) c.refuse('axis 0 would part the samples of a batch')
+  if (axis === 0) c.refuse('axis 0 would split the samples of a batch')
   const size = c.sizes()[axis - 1]
   const points = c.layer.message('slice_param').numbers('slice_point')
   if (tops === 1) return [c.result('Identity', [c.x])]
-  if (points.length === 0 && size % tops !== 0) c.refuse(`${size} elements cannot be parted into ${tops} equal tops`)
+  if (points.length === 0 && size % tops !== 0) c.refuse(`${size} elements cannot be split into ${tops} equal tops`)
   if (points.length > 0 && points.length !== tops - 1) c.refuse(`${tops} tops take ${tops - 1} 'slice_point's, not ${points.length}`)
   const ends = points.length > 0 ? [...points, size] : Array.from({ length: tops }, (_, i) => ((i + 1) * size) / tops)
   const sizes = ends.map((end, i) => end - (ends[i - 1] ?? 0))
-  if (sizes.some(s => s < 1)) c.refuse(`'slice_point's [${points.join(', ')}] must rise within ${size} elements`)
+  if (sizes.some(s => s < 1)) c.refuse(`'slice_point's [${points.join(', ')}] must be increasing and within ${size} elements`)
   const names = sizes.map((_, i) => c.valueName(i))
   c.e.push({ op: 'Split', domain: '', name: names[0], inputs: [c.x, c.e.ints(sizes)], outputs: names, attributes: { axis } })
   return names
@@ -65,9 +65,9 @@ const reshape: LayerRule = c => {
   const axis = p.number('axis') < 0 ? p.number('axis') + shape.length + 1 : p.number('axis')
   const end = p.number('num_axes') === -1 ? shape.length : axis + p.number('num_axes')
   if (!(axis >= 0 && axis <= end && end <= shape.length)) c.refuse(`axis and num_axes reach beyond [${shape.join(', ')}]`)
-  const middle = dims.map((d, i) => (d === 0 ? (shape[axis + i] ?? c.refuse(`dimension ${i} to copy is not there`)) : d))
+  const middle = dims.map((d, i) => (d === 0 ? (shape[axis + i] ?? c.refuse(`its bottom has no dimension ${i} to copy`)) : d))
   const target = [...shape.slice(0, axis), ...middle, ...shape.slice(end)]
-  // The batch may have any size, so that what is left open beside it is worked out here.
+  // The batch may have any size, so any other dimension of -1 has to be resolved here.
   const [batch, ...rest] = target
   if (typeof batch === 'number' && batch !== -1) c.refuse(`[${target.join(', ')}] fixes the size of the batch; write 0 or -1 for it`)
   const each = sizeOf(c.sizes())

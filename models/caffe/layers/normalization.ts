@@ -3,8 +3,8 @@ import { floats } from '../../graph/tensors.ts'
 import type { LayerContext, LayerRule } from './context.ts'
 
 /**
- * Across channels: x·(k + α/n·Σx²)^−β. Within a channel: x·(1 + α·mean x²)^−β over n×n elements, those of the padding counted as zeros, and
- * k has no say.
+ * Across channels, LRN is x·(k + α/n·Σx²)^−β. Within a channel, it is x·(1 + α·mean x²)^−β over n×n elements, where padding counts as zeros
+ * and k is ignored.
  */
 const lrn: LayerRule = c => {
   const p = c.layer.message('lrn_param')
@@ -26,8 +26,8 @@ const lrn: LayerRule = c => {
 }
 
 /**
- * Normalisation by the batch's own statistics in training, by running ones else. Caffe keeps the running sums Σλᵏ·mean, Σλᵏ·variance (the
- * unbiased one) and Σλᵏ, and divides by the last one: as its three blobs, so here as three states.
+ * Normalizes with batch statistics in training, and with running statistics otherwise. Caffe stores three blobs, the running sums Σλᵏ·mean,
+ * Σλᵏ·variance (unbiased) and Σλᵏ, and divides the first two by the third. They become three states.
  */
 const batchNorm: LayerRule = c => {
   const p = c.layer.message('batch_norm_param')
@@ -41,7 +41,7 @@ const batchNorm: LayerRule = c => {
   const axes = e.ints(shape.map((_, i) => i).filter(i => i !== 1))
   const global = p.has('use_global_stats') ? p.bool('use_global_stats') : c.net.phase === 'TEST'
   if (!global && c.net.phase === 'TEST') {
-    // Plain arithmetic: onnxruntime's operator writes the batch's statistics over inputs that others read, and only training lowers it.
+    // Use plain arithmetic. ONNX Runtime's operator would overwrite inputs that other nodes read, and it is lowered only in training.
     const centred = c.op('Sub', [c.x, c.op('ReduceMean', [c.x, axes], { keepdims: 1 })])
     const spread = c.op('ReduceMean', [c.op('Mul', [centred, centred]), axes], { keepdims: 1 })
     return [c.result('Div', [centred, c.op('Sqrt', [c.op('Add', [spread, c.scalar(epsilon)])])])]
@@ -54,12 +54,12 @@ const batchNorm: LayerRule = c => {
     const statistics = [c.op('Mul', [mean, inverse]), c.op('Mul', [variance, inverse])]
     return [c.result('BatchNormalization', [c.x, ones, zeros, ...statistics], { epsilon: float(epsilon), momentum: float(fraction) })]
   }
-  // With momentum 0 the running statistics that come out are the batch's own.
+  // With a momentum of 0, the running statistics that the node outputs equal the statistics of the batch.
   const name = c.valueName()
   const outputs = [name, e.fresh(`${c.name}.mean`), e.fresh(`${c.name}.variance`)]
   const attributes = { epsilon: float(epsilon), momentum: float(0), training_mode: 1 }
   e.push({ op: 'BatchNormalization', domain: '', name, inputs: [c.x, ones, zeros, zeros, ones], outputs, attributes })
-  // A layer that shares its statistics goes on from where the one before it left them.
+  // A layer that shares its statistics continues from the previous layer's update.
   const move = (state: string, now: string) =>
     c.net.updates.set(state, c.op('Add', [c.op('Mul', [c.net.updates.get(state) ?? state, c.scalar(fraction)]), now]))
   move(mean, outputs[1])
@@ -68,17 +68,17 @@ const batchNorm: LayerRule = c => {
   return [name]
 }
 
-/** m/(m − 1) for a mean over m elements, 1 for one element. */
+/** Emits Bessel's correction m/(m − 1) for a mean over m elements, or 1 if m is 1. */
 function correction(c: LayerContext, axes: string): string {
   const sizes = c.op('Gather', [c.op('Shape', [c.x]), axes])
   const count = c.op('Cast', [c.op('ReduceProd', [sizes], { keepdims: 0 })], { to: 1 })
   return c.op('Div', [count, c.op('Max', [c.op('Sub', [count, c.scalar(1)]), c.scalar(1)])])
 }
 
-/** What the variance is raised to: far below ε², and the root of it has a derivative. */
-const LEAST_VARIANCE = 1e-30
+/** A lower bound for the variance. It is far below ε², and keeps the derivative of the square root finite. */
+const MIN_VARIANCE = 1e-30
 
-/** Mean-variance normalisation of each sample, a channel at a time or all together: (x − μ)/(σ + ε). */
+/** Mean-variance normalization of each sample, per channel or across all channels: (x − μ)/(σ + ε). */
 const mvn: LayerRule = c => {
   const p = c.layer.message('mvn_param')
   const axes = c.e.ints(Array.from({ length: c.shape().length }, (_, i) => i).slice(p.bool('across_channels') ? 1 : 2))
@@ -86,7 +86,7 @@ const mvn: LayerRule = c => {
   if (!p.bool('normalize_variance')) return [c.result('Sub', [c.x, mean])]
   const centred = c.op('Sub', [c.x, mean])
   const variance = c.op('ReduceMean', [c.op('Mul', [centred, centred]), axes], { keepdims: 1 })
-  const deviation = c.op('Sqrt', [c.op('Max', [variance, c.scalar(LEAST_VARIANCE)])])
+  const deviation = c.op('Sqrt', [c.op('Max', [variance, c.scalar(MIN_VARIANCE)])])
   return [c.result('Div', [centred, c.op('Add', [deviation, c.scalar(p.number('eps'))])])]
 }
 

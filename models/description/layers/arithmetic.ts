@@ -6,7 +6,7 @@ import { kind, type LayerContext } from '../context.ts'
 import { type Activation, activation, common, natural, parameter, real, trained } from '../fields.ts'
 
 function several(c: LayerContext): string[] {
-  if (c.inputs.length < 2) c.refuse(`joins two values or more; name them under inputs`)
+  if (c.inputs.length < 2) c.refuse('needs two or more inputs; list them under inputs')
   return c.inputs
 }
 
@@ -20,14 +20,14 @@ const multiply = kind(z.strictObject({ type: z.literal('multiply'), ...joined })
   return c.result('Mul', product)
 })
 
-/** Along axis `axis`; 1 is the first of a sample. */
+/** Concatenates along `axis`, where 1 is the first axis of a sample. */
 const concat = kind(z.strictObject({ type: z.literal('concat'), ...joined, axis: natural.min(1).max(8).optional() }), (c, { axis = 1 }) =>
   c.result('Concat', several(c), { axis })
 )
 
 const flatten = kind(z.strictObject({ type: z.literal('flatten'), ...common }), c => c.result('Flatten', [c.x]))
 
-/** `shape` is a sample's; one -1 takes what is left. */
+/** `shape` is the shape of one sample. One dimension may be -1 to infer its size. */
 const reshape = kind(
   z.strictObject({
     type: z.literal('reshape'),
@@ -49,25 +49,25 @@ const reshape = kind(
     const whole = sizeOf(sample)
     const open = shape.filter(d => d === -1).length
     if (shape.includes(0) || open > 1 || (open === 1 ? whole % known !== 0 : whole !== known)) {
-      c.refuse(`makes [${shape.join(', ')}] of samples of shape [${sample.join(', ')}], which hold ${whole} numbers`)
+      c.refuse(`cannot reshape samples of shape [${sample.join(', ')}], which have ${whole} elements, to [${shape.join(', ')}]`)
     }
     return c.result('Reshape', [c.x, c.ints([-1, ...shape.map(d => (d === -1 ? whole / known : d))])])
   }
 )
 
-/** `order` names a sample's axes from 1 on. */
+/** `order` is a permutation of a sample's axes, which are numbered from 1. */
 const transpose = kind(
   z.strictObject({ type: z.literal('transpose'), ...common, order: z.array(natural.min(1).max(8)).min(1).max(8) }),
   (c, { order }) => {
     const rank = c.shape().length - 1
     if (order.length !== rank || new Set(order).size !== rank || order.some(i => i > rank)) {
-      c.refuse(`orders the axes [${order.join(', ')}]; its input has 1 to ${rank}, each to be named once`)
+      c.refuse(`has the order [${order.join(', ')}], but must list each axis from 1 to ${rank} exactly once`)
     }
     return c.result('Transpose', [c.x], { perm: [0, ...order] })
   }
 )
 
-/** Channels of zeros before and after those of the input. */
+/** Adds channels of zeros before and after the input channels. */
 const padChannels = kind(
   z.strictObject({ type: z.literal('padChannels'), ...common, before: natural.optional(), after: natural.optional() }),
   (c, { before = 0, after = 0 }) => {
@@ -79,7 +79,7 @@ const padChannels = kind(
 
 const numbers = z.union([real, z.array(real).min(1).max(65_536)])
 
-/** x·scale + shift, each one number, or one a channel. */
+/** Computes x·scale + shift. Each of the two is either a single number or one number per channel. */
 const affine = kind(
   z.strictObject({ type: z.literal('affine'), ...common, scale: numbers.optional(), shift: numbers.optional() }),
   (c, layer) => {
@@ -95,7 +95,7 @@ const affine = kind(
   }
 )
 
-/** A slope a channel below zero. @see He 2015 */
+/** A ReLU with a trainable negative slope per channel. @see He 2015 */
 const prelu = kind(z.strictObject({ type: z.literal('prelu'), ...trained, weight: parameter.optional() }), (c, layer) => {
   const [channels, ...rest] = c.sample()
   return c.result('PRelu', [c.x, c.parameter('weight', [channels, ...rest.map(() => 1)], { type: 'constant', value: 0.25 }, layer.weight)])

@@ -16,7 +16,7 @@ const sliding = {
   activation: activation.optional()
 }
 
-/** One number an axis. */
+/** Expands a setting to one number per spatial axis. */
 export function each(c: LayerContext, given: number | number[], rank: number, what: string): number[] {
   if (typeof given === 'number') return new Array(rank).fill(given)
   if (given.length !== rank) return c.refuse(`gives ${given.length} numbers as ${what}; its input has ${rank} spatial axes`)
@@ -25,11 +25,11 @@ export function each(c: LayerContext, given: number | number[], rank: number, wh
 
 function spatial(c: LayerContext): number[] {
   const [, ...size] = c.sample()
-  if (size.length === 0 || size.length > 3) return c.refuse(`reads pictures [channels, …], not samples of shape [${c.sample().join(', ')}]`)
+  if (size.length === 0 || size.length > 3) return c.refuse(`needs images [channels, …], not samples of shape [${c.sample().join(', ')}]`)
   return size
 }
 
-/** Padding that leaves ⌈size/stride⌉ windows; what is odd goes to the end. */
+/** Computes the padding that gives ⌈size/stride⌉ windows. If the total is odd, the extra element goes at the end. */
 function same(size: number[], kernel: number[], strides: number[], dilations: number[]): number[] {
   const totals = size.map((s, i) => Math.max(0, (Math.ceil(s / strides[i]) - 1) * strides[i] + (kernel[i] - 1) * dilations[i] + 1 - s))
   return [...totals.map(t => Math.floor(t / 2)), ...totals.map(t => Math.ceil(t / 2))]
@@ -39,16 +39,16 @@ const convolution = kind(z.strictObject({ type: z.literal('convolution'), ...sli
   const size = spatial(c)
   const channels = c.sample()[0]
   const { group = 1 } = layer
-  const made = c.outputs(layer.outputs)
-  if (channels % group !== 0 || made % group !== 0)
-    c.refuse(`has ${group} groups, which divide ${channels} channels and ${made} outputs only with a rest`)
+  const outputCount = c.outputs(layer.outputs)
+  if (channels % group !== 0 || outputCount % group !== 0)
+    c.refuse(`has ${group} groups, which must divide both its ${channels} channels and its ${outputCount} outputs`)
   const kernel = each(c, layer.kernel, size.length, 'kernel')
   const strides = each(c, layer.stride ?? 1, size.length, 'stride')
   const dilations = each(c, layer.dilation ?? 1, size.length, 'dilation')
-  const half = layer.pad === 'same' ? [] : each(c, layer.pad ?? 0, size.length, 'pad')
-  const pads = layer.pad === 'same' ? same(size, kernel, strides, dilations) : [...half, ...half]
-  const inputs = [c.x, c.parameter('weight', [made, channels / group, ...kernel], { type: 'xavier' }, layer.weight)]
-  if (layer.bias !== false) inputs.push(c.parameter('bias', [made], { type: 'constant', value: 0 }, layer.bias))
+  const perSide = layer.pad === 'same' ? [] : each(c, layer.pad ?? 0, size.length, 'pad')
+  const pads = layer.pad === 'same' ? same(size, kernel, strides, dilations) : [...perSide, ...perSide]
+  const inputs = [c.x, c.parameter('weight', [outputCount, channels / group, ...kernel], { type: 'xavier' }, layer.weight)]
+  if (layer.bias !== false) inputs.push(c.parameter('bias', [outputCount], { type: 'constant', value: 0 }, layer.bias))
   return c.result('Conv', inputs, { kernel_shape: kernel, strides, pads, dilations, group })
 })
 
@@ -58,13 +58,13 @@ const deconvolution = kind(
     const size = spatial(c)
     const channels = c.sample()[0]
     const { group = 1 } = layer
-    const made = c.outputs(layer.outputs)
-    if (channels % group !== 0 || made % group !== 0)
-      c.refuse(`has ${group} groups, which divide ${channels} channels and ${made} outputs only with a rest`)
+    const outputCount = c.outputs(layer.outputs)
+    if (channels % group !== 0 || outputCount % group !== 0)
+      c.refuse(`has ${group} groups, which must divide both its ${channels} channels and its ${outputCount} outputs`)
     const kernel = each(c, layer.kernel, size.length, 'kernel')
     const pad = each(c, layer.pad ?? 0, size.length, 'pad')
-    const inputs = [c.x, c.parameter('weight', [channels, made / group, ...kernel], { type: 'xavier' }, layer.weight)]
-    if (layer.bias !== false) inputs.push(c.parameter('bias', [made], { type: 'constant', value: 0 }, layer.bias))
+    const inputs = [c.x, c.parameter('weight', [channels, outputCount / group, ...kernel], { type: 'xavier' }, layer.weight)]
+    if (layer.bias !== false) inputs.push(c.parameter('bias', [outputCount], { type: 'constant', value: 0 }, layer.bias))
     const extra: Record<string, number[]> =
       layer.outputPad === undefined ? {} : { output_padding: each(c, layer.outputPad, size.length, 'outputPad') }
     return c.result('ConvTranspose', inputs, {
@@ -79,8 +79,8 @@ const deconvolution = kind(
 )
 
 /**
- * A fully connected layer. What lies at `axis` and after it is one vector (Caffe's rule; the first axis of a sample is 1); what lies before
- * it is kept, so that axis 2 goes over a sequence element by element.
+ * A fully connected layer. As in Caffe, `axis` and all later axes are flattened into one vector, where 1 is the first axis of a sample.
+ * Earlier axes are kept, so axis 2 applies the layer to each element of a sequence.
  */
 const innerProduct = kind(
   z.strictObject({
@@ -93,17 +93,17 @@ const innerProduct = kind(
   (c, layer) => {
     const { axis = 1 } = layer
     const sample = c.sample()
-    if (axis > sample.length) c.refuse(`joins axes from ${axis} on, and its input has none beyond ${sample.length}`)
+    if (axis > sample.length) c.refuse(`flattens from axis ${axis}, but the last axis of its input is ${sample.length}`)
     const before = sample.slice(0, axis - 1)
     const width = sizeOf(sample.slice(axis - 1))
-    const made = c.outputs(layer.outputs)
+    const outputCount = c.outputs(layer.outputs)
     let flat = c.x
     if (before.length > 0) flat = c.reshape(flat, [-1, width])
     else if (sample.length > 1) flat = c.op('Flatten', [flat])
-    const inputs = [flat, c.parameter('weight', [made, width], { type: 'xavier' }, layer.weight)]
-    if (layer.bias !== false) inputs.push(c.parameter('bias', [made], { type: 'constant', value: 0 }, layer.bias))
+    const inputs = [flat, c.parameter('weight', [outputCount, width], { type: 'xavier' }, layer.weight)]
+    if (layer.bias !== false) inputs.push(c.parameter('bias', [outputCount], { type: 'constant', value: 0 }, layer.bias))
     if (before.length === 0) return c.result('Gemm', inputs, { transB: 1 })
-    return c.result('Reshape', [c.op('Gemm', inputs, { transB: 1 }), c.ints([-1, ...before, made])])
+    return c.result('Reshape', [c.op('Gemm', inputs, { transB: 1 }), c.ints([-1, ...before, outputCount])])
   }
 )
 

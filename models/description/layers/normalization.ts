@@ -5,7 +5,7 @@ import { activation, common, count, factor, parameter, real, trained } from '../
 
 const scaled = { ...trained, weight: parameter.optional(), bias: parameter.optional(), epsilon: z.number().positive().max(1).optional() }
 
-/** Ioffe & Szegedy 2015. `momentum` is the share of the running statistics that a step keeps. */
+/** Batch normalization (Ioffe & Szegedy 2015). `momentum` is the fraction of the running statistics that each step keeps. */
 const batchNorm = kind(
   z.strictObject({
     type: z.literal('batchNorm'),
@@ -29,7 +29,7 @@ const batchNorm = kind(
   }
 )
 
-/** Over the last axis. @see Ba 2016 */
+/** Layer normalization over the last axis. @see Ba 2016 */
 const layerNorm = kind(z.strictObject({ type: z.literal('layerNorm'), ...scaled }), (c, layer) => {
   const width = [c.sample().at(-1)!]
   const weight = c.parameter('weight', width, { type: 'constant', value: 1 }, layer.weight)
@@ -38,8 +38,8 @@ const layerNorm = kind(z.strictObject({ type: z.literal('layerNorm'), ...scaled 
 })
 
 /**
- * Local response normalisation (Krizhevsky 2012, 3.3), x·(k + α/n·Σ x²)^−β over `size` channels; or within a channel over a square of
- * `size`, where k is 1 (as in Caffe).
+ * Local response normalization (Krizhevsky 2012, section 3.3): x·(k + α/n·Σ x²)^−β. The sum is over `size` channels, or over a square of
+ * side `size` within one channel. In the second case k is always 1, as in Caffe.
  */
 const lrn = kind(
   z.strictObject({
@@ -67,7 +67,7 @@ const lrn = kind(
   }
 )
 
-/** Srivastava 2014, scaled in training; nothing happens outside it. */
+/** Dropout (Srivastava 2014). It drops and rescales during training, and does nothing during evaluation. */
 const dropout = kind(z.strictObject({ type: z.literal('dropout'), ...common, ratio: factor.max(0.999).optional() }), (c, { ratio = 0.5 }) =>
   c.result('Dropout', [c.x, c.e.scalar(ratio)])
 )

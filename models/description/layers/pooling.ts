@@ -19,7 +19,7 @@ function attributes(
   layer: { kernel: number | number[]; stride?: number | number[]; pad?: number | number[]; ceil?: boolean }
 ): Record<string, Attribute> {
   const rank = c.shape().length - 2
-  if (rank < 1) c.refuse(`pools pictures [channels, …], not samples of shape [${c.shape().slice(1).join(', ')}]`)
+  if (rank < 1) c.refuse(`needs images [channels, …], not samples of shape [${c.shape().slice(1).join(', ')}]`)
   const kernel = each(c, layer.kernel, rank, 'kernel')
   const pad = each(c, layer.pad ?? 0, rank, 'pad')
   return {
@@ -34,7 +34,7 @@ const maxPool = kind(z.strictObject({ type: z.literal('maxPool'), ...window }), 
   c.result('MaxPool', [c.x], attributes(c, layer))
 )
 
-/** Padding counts in the divisor, as Caffe's does. */
+/** Padding is included in the divisor, as in Caffe. */
 const averagePool = kind(z.strictObject({ type: z.literal('averagePool'), ...window }), (c, layer) => {
   const all = attributes(c, layer)
   return c.result('AveragePool', [c.x], all['pads'] === undefined ? all : { ...all, count_include_pad: 1 })
@@ -46,10 +46,10 @@ const globalAveragePool = kind(z.strictObject({ type: z.literal('globalAveragePo
 
 const globalMaxPool = kind(z.strictObject({ type: z.literal('globalMaxPool'), ...common }), c => c.result('GlobalMaxPool', [c.x]))
 
-/** Every `stride`-th element of each spatial axis, the first one included. */
+/** Takes every `stride`-th element of each spatial axis, starting with the first. */
 const subsample = kind(z.strictObject({ type: z.literal('subsample'), ...common, stride: count }), (c, { stride }) => {
   const rank = c.shape().length - 2
-  if (rank < 1) c.refuse('takes pictures [channels, …]')
+  if (rank < 1) c.refuse('needs images [channels, …]')
   const fill = (value: number) => c.ints(new Array(rank).fill(value))
   const axes = Array.from({ length: rank }, (_, i) => i + 2)
   return c.result('Slice', [c.x, fill(0), fill(2 ** 31 - 1), c.ints(axes), fill(stride)])

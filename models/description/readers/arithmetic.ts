@@ -1,8 +1,7 @@
 import { floatAttribute, intAttribute, stringAttribute } from '../../graph/attributes.ts'
 import { sizeOf } from '../../graph/tensors.ts'
-import type { NodeReader } from '../from-graph.ts'
 import type { Layer } from '../schema.ts'
-import type { Read } from './index.ts'
+import type { NodeReader, Read } from './node-reader.ts'
 
 type Plain = 'relu' | 'relu6' | 'selu' | 'sigmoid' | 'hardSigmoid' | 'tanh' | 'softplus' | 'hardSwish' | 'gelu'
 
@@ -22,7 +21,7 @@ const sloped =
 
 const clip: Read = r => {
   const [x, low, high] = r.node.inputs
-  if (r.number(low) !== 0 || r.number(high) !== 6) r.refuse('it clips at other bounds than 0 and 6')
+  if (r.number(low) !== 0 || r.number(high) !== 6) r.refuse('it clips at bounds other than 0 and 6')
   if (!r.join('relu6')) r.add({ type: 'relu6' }, [x])
 }
 
@@ -31,7 +30,7 @@ const prelu: Read = r => {
   const [channels, ...rest] = r.sample(x)
   const whole = [channels, ...rest.map(() => 1)]
   const own = r.reshaped(slope) ?? slope
-  // Caffe has a number a channel, which is reshaped to meet the others.
+  // Caffe stores one slope per channel as a vector, which is then reshaped for broadcasting.
   const shape = own !== slope && r.graph.types.get(slope)!.shape.join() === whole.join() ? [channels] : whole
   r.add({ type: 'prelu', ...r.weight(own, shape) } as Layer, [x], own)
 }
@@ -47,25 +46,25 @@ const softmax: Read = r => {
 const eltwise =
   (type: 'add' | 'multiply' | 'maximum'): Read =>
   r => {
-    const flowing = r.flowing()
+    const dataInputs = r.dataInputs()
     const [fixed] = r.node.inputs.filter(name => r.fixed(name))
-    if (fixed !== undefined) return withConstant(r, type, flowing, fixed)
-    const shapes = flowing.map(value => r.sample(value).join())
-    if (flowing.length < 2 || new Set(shapes).size > 1) r.refuse('it does not join values of one shape')
-    r.add({ type }, flowing)
+    if (fixed !== undefined) return withConstant(r, type, dataInputs, fixed)
+    const shapes = dataInputs.map(value => r.sample(value).join())
+    if (dataInputs.length < 2 || new Set(shapes).size > 1) r.refuse('its inputs are not two or more values of the same shape')
+    r.add({ type }, dataInputs)
   }
 
-/** A bias after a product without one, a trained vector a position, or a number. */
-function withConstant(r: NodeReader, type: 'add' | 'multiply' | 'maximum', flowing: string[], fixed: string): void {
-  const [x] = flowing
-  if (flowing.length !== 1) r.refuse('it joins values with constants')
+/** Reads arithmetic with a fixed operand: a bias, an affine layer, the scale or bias of a batch norm, or a positional embedding. */
+function withConstant(r: NodeReader, type: 'add' | 'multiply' | 'maximum', dataInputs: string[], fixed: string): void {
+  const [x] = dataInputs
+  if (dataInputs.length !== 1) r.refuse('it combines several values with constants')
   const tensor = r.graph.constants.get(fixed) ?? r.graph.parameters.get(fixed)
   const shape = r.graph.types.get(fixed)!.shape.join()
-  const maker = r.soleMaker(x, 'innerProduct')
-  if (type === 'add' && maker?.type === 'innerProduct' && maker.bias === false && shape === String(maker.outputs)) {
-    const bias = r.parameter(fixed, [maker.outputs as number], 'bias', { of: maker })
-    delete maker.bias
-    if (bias !== undefined) maker.bias = bias
+  const producer = r.soleProducer(x, 'innerProduct')
+  if (type === 'add' && producer?.type === 'innerProduct' && producer.bias === false && shape === String(producer.outputs)) {
+    const bias = r.parameter(fixed, [producer.outputs as number], 'bias', { of: producer })
+    delete producer.bias
+    if (bias !== undefined) producer.bias = bias
     r.same(r.node.outputs[0], x)
     return
   }
@@ -76,27 +75,27 @@ function withConstant(r: NodeReader, type: 'add' | 'multiply' | 'maximum', flowi
   }
   const sample = r.sample(x)
   const perChannel = type !== 'maximum' && tensor !== undefined && isChannels(tensor.shape, sample)
-  if (type !== 'maximum' && !(perChannel && r.graph.constants.has(fixed)) && joinsNorm(r, type, x, fixed)) return
-  // One that is trained would stand still.
+  if (type !== 'maximum' && !(perChannel && r.graph.constants.has(fixed)) && mergeIntoBatchNorm(r, type, x, fixed)) return
+  // Only a constant can become an affine layer, because a parameter would stop being trained.
   const values = perChannel && r.graph.constants.has(fixed) ? r.numbers(fixed) : undefined
   if (values !== undefined) {
     r.add({ type: 'affine', ...(type === 'multiply' ? { scale: values } : { shift: values }) }, [x])
     return
   }
-  if (type !== 'add' || shape !== sample.join() || sample.length !== 2) r.refuse(`it joins its input with the tensor '${fixed}'`)
+  if (type !== 'add' || shape !== sample.join() || sample.length !== 2) r.refuse(`it combines its input with the tensor '${fixed}'`)
   r.add({ type: 'positionalEmbedding', ...r.weight(fixed, sample) } as Layer, [x], fixed)
 }
 
-/** What batch normalisations that have neither scale nor bias can still take; Caffe has them in a layer of their own. */
-const open = new WeakMap<Layer, 'scale and bias' | 'bias'>()
+/** The parts that a batch normalization without scale and bias can still absorb. Caffe has them in a separate Scale layer. */
+const missingParts = new WeakMap<Layer, 'scale and bias' | 'bias'>()
 
-/** Lets a trained factor or summand a channel be part of the batch normalisation before it. @returns whether there is one that takes it */
-function joinsNorm(r: NodeReader, type: 'add' | 'multiply', x: string, fixed: string): boolean {
+/** Merges a trainable per-channel factor or offset into the preceding batch normalization, and returns whether that was possible. */
+function mergeIntoBatchNorm(r: NodeReader, type: 'add' | 'multiply', x: string, fixed: string): boolean {
   const sample = r.sample(x)
   const shape = r.graph.types.get(fixed)!.shape as number[]
   const origin = r.reshaped(fixed)
-  const norm = r.soleMaker(x, 'batchNorm')
-  const takes = norm === undefined ? undefined : open.get(norm)
+  const norm = r.soleProducer(x, 'batchNorm')
+  const takes = norm === undefined ? undefined : missingParts.get(norm)
   const fits = isChannels(shape, sample) || (sample.length === 1 && shape.join() === sample.join())
   if (norm?.type !== 'batchNorm' || takes === undefined || origin === undefined || !fits) return false
   if (type === 'multiply' && takes === 'bias') return false
@@ -105,13 +104,13 @@ function joinsNorm(r: NodeReader, type: 'add' | 'multiply', x: string, fixed: st
   const parameter = r.parameter(origin, [sample[0]], key, { of: norm })
   delete norm[key]
   if (parameter !== undefined) norm[key] = parameter
-  if (type === 'multiply') open.set(norm, 'bias')
-  else open.delete(norm)
+  if (type === 'multiply') missingParts.set(norm, 'bias')
+  else missingParts.delete(norm)
   r.same(r.node.outputs[0], x)
   return true
 }
 
-/** [channels, 1, …], whether the batch has a 1 of its own or not. */
+/** Whether a shape is [channels, 1, …], with or without a leading 1 for the batch. */
 function isChannels(shape: number[], [channels, ...rest]: number[]): boolean {
   const wanted = [channels, ...rest.map(() => 1)].join()
   return rest.length > 0 && (shape.join() === wanted || shape.join() === `1,${wanted}`)
@@ -129,20 +128,20 @@ function scaled(r: NodeReader, shape: number[], weight: string, bias: string) {
 
 const batchNorm: Read = r => {
   const [x, weight, bias, mean, variance] = r.node.inputs
-  if (![mean, variance].every(name => r.graph.states.has(r.origin(name) ?? ''))) r.refuse('its statistics are no running ones')
+  if (![mean, variance].every(name => r.graph.states.has(r.origin(name) ?? ''))) r.refuse('its statistics are not running statistics')
   const momentum = floatAttribute(r.node, 'momentum', 0.9)
-  const moved = Math.abs(momentum - 0.9) < 1e-7 ? {} : { momentum: Number(momentum.toPrecision(7)) }
+  const momentumOption = Math.abs(momentum - 0.9) < 1e-7 ? {} : { momentum: Number(momentum.toPrecision(7)) }
   r.state(mean, 'mean')
   r.state(variance, 'variance')
-  // A net of Caffe's has the statistics in a layer of their own.
+  // A Caffe net has the statistics in a separate layer.
   const called = r.graph.parameters.has(weight) ? weight : r.origin(mean)!.replace(/(\.statistics)?\.mean$/, '')
-  r.add({ type: 'batchNorm', ...moved, ...epsilonOf(r), ...scaled(r, [r.sample(x)[0]], weight, bias) } as Layer, [x], called)
+  r.add({ type: 'batchNorm', ...momentumOption, ...epsilonOf(r), ...scaled(r, [r.sample(x)[0]], weight, bias) } as Layer, [x], called)
   const all = (name: string, value: number) => {
     const given = r.graph.parameters.get(name)?.filler
     const values = given?.type === 'given' ? given.values : r.graph.constants.get(name)?.data
     return values?.every(v => Number(v) === value) === true
   }
-  if (all(weight, 1) && all(bias, 0)) open.set(r.layers.at(-1)!, 'scale and bias')
+  if (all(weight, 1) && all(bias, 0)) missingParts.set(r.layers.at(-1)!, 'scale and bias')
 }
 
 const layerNorm: Read = r => {
@@ -174,7 +173,7 @@ export const arithmetic: Record<string, Read> = {
   Sigmoid: plain('sigmoid'),
   HardSigmoid: r => {
     const usual = Math.abs(floatAttribute(r.node, 'alpha', 0.2) - 0.2) < 1e-6 && Math.abs(floatAttribute(r.node, 'beta', 0.5) - 0.5) < 1e-6
-    if (!usual) r.refuse('its slope or offset is not the usual one')
+    if (!usual) r.refuse('its slope or offset differs from the default')
     plain('hardSigmoid')(r)
   },
   Tanh: plain('tanh'),

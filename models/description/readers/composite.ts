@@ -1,29 +1,18 @@
-import { isStatic } from '../../graph/dims.ts'
 import { elementAt } from '../../graph/tensors.ts'
 import type { Attribute, Graph, GraphNode, Tensor } from '../../graph/types.ts'
 import { Compiler } from '../build.ts'
 import type { ParameterOptions } from '../fields.ts'
-import type { NodeReader } from '../from-graph.ts'
 import type { Layer } from '../schema.ts'
+import { type Composite, Lookup, producersOf } from './lookup.ts'
+import type { NodeReader } from './node-reader.ts'
 import { readRecurrent } from './recurrent.ts'
 
-/*
- * Layers that are several operators: one of these tells what layer it could belong to, the layer is built by itself, and its operators
- * are looked for in the graph.
+/**
+ * Recognizes layers that consist of several operators. A characteristic operator suggests a candidate layer. That layer is built on its own
+ * as a template, and the template's operators are then matched against the graph.
  */
 
-/** Operators that are one layer together. */
-export interface Composite {
-  layer: Layer
-  /** What it reads. */
-  x: string
-  /** Tensors of the graph, with their shapes, by what the layer calls them: `weight`, `output.bias`. */
-  parameters: Map<string, { tensor: string; shape: number[] }>
-  /** Parameters of the graph that are numbers which the layer brings along; a loaded file does not tell them from weights. */
-  settings: string[]
-}
-
-/** A layer that may end in a node, and the shape of a sample that it would read. */
+/** A candidate layer that may end at a node, and the sample shape of its input. */
 interface Guess {
   layer: Layer
   sample: number[]
@@ -31,71 +20,8 @@ interface Guess {
 
 type Guesser = (node: GraphNode, end: GraphNode, g: Lookup) => Guess[]
 
-/** Operators looked at behind the one that tells. */
-const REACH = 12
-/** Largest side of a table that a layer brings along. */
+/** The maximum side length of a square constant that a layer creates. */
 const MAX_SIDE = 4096
-
-export class Lookup {
-  readonly graph: Graph
-  /** Results of recurrent layers that have the time before the batch, as the next such layer reads them. */
-  readonly timeFirst = new Set<string>()
-  readonly #producers: Map<string, GraphNode>
-  readonly #consumers = new Map<string, GraphNode[]>()
-
-  constructor(graph: Graph) {
-    this.graph = graph
-    this.#producers = producersOf(graph)
-    for (const node of graph.nodes) {
-      for (const input of new Set(node.inputs)) {
-        const known = this.#consumers.get(input)
-        if (known === undefined) this.#consumers.set(input, [node])
-        else known.push(node)
-      }
-    }
-  }
-
-  producer(value: string | undefined): GraphNode | undefined {
-    return this.#producers.get(value ?? '')
-  }
-
-  consumers(value: string): GraphNode[] {
-    return this.#consumers.get(value) ?? []
-  }
-
-  /** A node and some of those that depend on it, the nearest first. */
-  behind(node: GraphNode): GraphNode[] {
-    const found = [node]
-    for (const each of found) {
-      for (const next of each.outputs.flatMap(output => this.consumers(output))) {
-        if (found.length < REACH && !found.includes(next)) found.push(next)
-      }
-    }
-    return found
-  }
-
-  /** Elements that are known: a constant's, or those that a parameter came with. */
-  tensor(name: string | undefined): Pick<Tensor, 'shape' | 'data'> | undefined {
-    const parameter = this.graph.parameters.get(name ?? '')
-    if (parameter?.filler.type === 'given') return { shape: parameter.shape, data: parameter.filler.values }
-    return this.graph.constants.get(name ?? '')
-  }
-
-  number(name: string | undefined): number | undefined {
-    const tensor = this.tensor(name)
-    return tensor?.data.length === 1 ? Number(Number(tensor.data[0]).toPrecision(7)) : undefined
-  }
-
-  /** Shape of a value without its dimension `batch`; undefined where that is not known in full. */
-  sample(value: string, batch = 0): number[] | undefined {
-    const shape = this.graph.types.get(value)?.shape.filter((_, i) => i !== batch)
-    return shape !== undefined && isStatic(shape) ? shape : undefined
-  }
-}
-
-function producersOf(graph: Graph): Map<string, GraphNode> {
-  return new Map(graph.nodes.flatMap(node => node.outputs.map(output => [output, node] as const)))
-}
 
 const oneHot: Guesser = (node, end, g) => {
   const table = g.tensor(node.inputs[0])
@@ -152,7 +78,7 @@ const guessers: Record<string, Guesser> = {
   Softmax: selfAttention
 }
 
-/** The nodes of `graph` that are layers together: the last one of each with what they are, the others with nothing. */
+/** Finds the nodes that form composite layers. The last node of each layer maps to that layer, and its other nodes map to undefined. */
 export function findComposites(graph: Graph): Map<GraphNode, Composite | undefined> {
   const g = new Lookup(graph)
   const found = new Map<GraphNode, Composite | undefined>()
@@ -164,7 +90,7 @@ export function findComposites(graph: Graph): Map<GraphNode, Composite | undefin
     for (const inner of match.nodes) found.set(inner, undefined)
     found.set(match.end, match.composite)
   }
-  if (found.size > 0) leaveUnread(graph, found)
+  if (found.size > 0) absorbUnusedNodes(graph, found)
   return found
 }
 
@@ -178,8 +104,8 @@ function search(node: GraphNode, guesser: Guesser, g: Lookup) {
   return undefined
 }
 
-/** What only layers have read that bring it along themselves, such as states that begin as zeros, goes with them. */
-function leaveUnread(graph: Graph, found: Map<GraphNode, Composite | undefined>): void {
+/** Also absorbs the nodes whose results only a composite layer used and that it creates itself, such as zero initial states. */
+function absorbUnusedNodes(graph: Graph, found: Map<GraphNode, Composite | undefined>): void {
   const read = new Set(graph.outputs)
   for (const node of graph.nodes.toReversed()) {
     const composite = found.get(node)
@@ -191,7 +117,7 @@ function leaveUnread(graph: Graph, found: Map<GraphNode, Composite | undefined>)
 
 const NAME = 'layer'
 
-/** Whether the nodes that end in `end` are those that the layer is built of. */
+/** Matches the nodes that end at `end` against the template of the candidate layer. Returns undefined if they differ. */
 function matched({ layer, sample }: Guess, end: GraphNode, g: Lookup): { nodes: Set<GraphNode>; composite: Composite } | undefined {
   const compiler = new Compiler('one layer', sample)
   compiler.layer({ ...layer, name: NAME })
@@ -241,11 +167,11 @@ function equal(one: Tensor, other: Pick<Tensor, 'shape' | 'data'> | undefined): 
 }
 
 function sameOperator(one: GraphNode, other: GraphNode): boolean {
-  return one.op === other.op && one.domain === other.domain && said(one) === said(other)
+  return one.op === other.op && one.domain === other.domain && nonDefaults(one) === nonDefaults(other)
 }
 
-/** The attributes of a node that say something else than what holds anyway. */
-function said({ attributes }: GraphNode): string {
+/** Returns a node's non-default attributes as a canonical string. */
+function nonDefaults({ attributes }: GraphNode): string {
   const usual = (name: string, value: Attribute) =>
     value === 0 ||
     value === 'NOTSET' ||
@@ -255,20 +181,21 @@ function said({ attributes }: GraphNode): string {
   return JSON.stringify(entries.sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-/** Parameters of which a layer says the same. */
-const together = { weight: ['weight', 'recurrence'], outputWeight: ['output.weight'], bias: ['bias', 'output.bias'] }
+/** For each layer option, the parameters that it applies to. */
+const optionGroups = { weight: ['weight', 'recurrence'], outputWeight: ['output.weight'], bias: ['bias', 'output.bias'] }
 
-/** The layer that the nodes up to the reader's are. */
+/** Adds the layer for a composite that ends at the reader's current node. */
 export function readComposite(r: NodeReader, { layer, x, parameters, settings }: Composite): void {
   for (const name of settings) r.settings.add(name)
   const options: Record<string, ParameterOptions> = {}
-  for (const [key, names] of Object.entries(together)) {
-    const said = names.flatMap(name => {
+  for (const [key, names] of Object.entries(optionGroups)) {
+    const nonDefaults = names.flatMap(name => {
       const found = parameters.get(name)
       return found === undefined ? [] : [r.parameter(found.tensor, found.shape, name)]
     })
-    if (new Set(said.map(s => JSON.stringify(s))).size > 1) r.refuse(`its ${names.join(' and ')} begin or learn in different ways`)
-    if (said[0] !== undefined) options[key] = said[0]
+    if (new Set(nonDefaults.map(s => JSON.stringify(s))).size > 1)
+      r.refuse(`its ${names.join(' and ')} have different fillers or multipliers`)
+    if (nonDefaults[0] !== undefined) options[key] = nonDefaults[0]
   }
   r.add({ ...layer, ...options } as Layer, [x], parameters.get('weight')?.tensor)
 }

@@ -1,9 +1,8 @@
-/** How nodes of a graph are read as layers, an operator an entry. */
-import type { NodeReader } from '../from-graph.ts'
+/** The table of readers, which convert graph nodes to layers. It has one entry per operator. */
+
 import { arithmetic } from './arithmetic.ts'
 import { kernels } from './kernels.ts'
 import { movement } from './movement.ts'
-
-export type Read = (r: NodeReader) => void
+import type { Read } from './node-reader.ts'
 
 export const readers: Record<string, Read> = { ...kernels, ...arithmetic, ...movement }

@@ -1,24 +1,23 @@
 import { floatAttribute, intAttribute, intsAttribute } from '../../graph/attributes.ts'
-import type { NodeReader } from '../from-graph.ts'
 import type { Layer } from '../schema.ts'
-import type { Read } from './index.ts'
+import type { NodeReader, Read } from './node-reader.ts'
 
-/** One number where all axes agree. */
+/** Returns a single number if all axes have the same value. */
 function compact(values: number[]): number | number[] {
   return values.every(v => v === values[0]) ? values[0] : values
 }
 
-/** Left out where it is what a description takes anyway. */
+/** Returns the setting, or nothing if it has the default value. */
 function unless(key: string, values: number[], usual: number): Record<string, number | number[]> {
   return values.every(v => v === usual) ? {} : { [key]: compact(values) }
 }
 
-/** Padding that is the same at both ends of each axis. */
+/** Reads the padding, which must be the same at both ends of each axis. */
 function pads(r: NodeReader, rank: number): Record<string, number | number[]> {
   const given = intsAttribute(r.node, 'pads', new Array(2 * rank).fill(0))
   const [begin, end] = [given.slice(0, rank), given.slice(rank)]
   if (begin.join() !== end.join())
-    r.refuse(`it pads [${begin.join(', ')}] in front and [${end.join(', ')}] behind; a layer pads both alike`)
+    r.refuse(`it pads [${begin.join(', ')}] at the start and [${end.join(', ')}] at the end; a layer pads both ends equally`)
   return unless('pad', begin, 0)
 }
 
@@ -49,7 +48,7 @@ const conv: Read = r => {
 
 const convTranspose: Read = r => {
   refuseAuto(r)
-  if (r.node.attributes['output_shape'] !== undefined) r.refuse('it names the shape of its output')
+  if (r.node.attributes['output_shape'] !== undefined) r.refuse('it sets output_shape')
   const [x, w, b] = r.node.inputs
   const shape = r.graph.types.get(w)!.shape as number[]
   const [, each, ...kernel] = shape
@@ -67,11 +66,11 @@ const convTranspose: Read = r => {
   r.add({ type: 'deconvolution', outputs, kernel: compact(kernel), ...rest } as Layer, [x], w)
 }
 
-/** Products that wait for the reshape that gives them their sequence back: by value, the sequence's axes. */
+/** Values whose sequence axes were merged into the batch for a matrix product, with the axes that a later reshape must restore. */
 const sequences = new WeakMap<NodeReader, Map<string, { source: string; before: number[] }>>()
 
-/** A reshape that joins the batch with the sequences' axes, on its way into a product. */
-export function joinsBatch(r: NodeReader): boolean {
+/** Handles a reshape that merges the sequence axes into the batch before a matrix product. Returns false for any other reshape. */
+export function mergesBatch(r: NodeReader): boolean {
   const [x] = r.node.inputs
   const [y] = r.node.outputs
   const shape = r.graph.types.get(y)!.shape
@@ -82,13 +81,13 @@ export function joinsBatch(r: NodeReader): boolean {
   return true
 }
 
-/** The reshape after such a product. */
-export function partsBatch(r: NodeReader): boolean {
+/** Handles the reshape that restores the sequence axes after such a product. Returns false for any other reshape. */
+export function restoresBatch(r: NodeReader): boolean {
   const [x] = r.node.inputs
   const waiting = sequences.get(r)?.get(x)
-  if (waiting === undefined || r.maker(x) === undefined) return false
+  if (waiting === undefined || r.producer(x) === undefined) return false
   const shape = r.sample(r.node.outputs[0])
-  if (shape.slice(0, -1).join() !== waiting.before.join()) r.refuse('it does not give the sequence back that was joined')
+  if (shape.slice(0, -1).join() !== waiting.before.join()) r.refuse('it does not restore the sequence axes that were merged into the batch')
   r.same(r.node.outputs[0], x)
   return true
 }
@@ -112,12 +111,12 @@ const gemm: Read = r => {
   sequences.get(r)!.set(node.outputs[0], joined)
 }
 
-/** A product with weights over the last axis, as exporters write a linear layer of sequences; its bias is added after. */
+/** A product with weights over the last axis, which is how exporters write a linear layer on sequences. A later node adds the bias. */
 const matmul: Read = r => {
   const [x, w] = r.node.inputs
   if (!r.fixed(w)) r.refuse('it multiplies two values that are computed')
   const shape = r.graph.types.get(w)!.shape as number[]
-  if (shape.length !== 2) r.refuse('its weights are no matrix')
+  if (shape.length !== 2) r.refuse('its weights are not a matrix')
   const rank = r.sample(x).length
   r.add(
     { type: 'innerProduct', outputs: shape[1], ...(rank === 1 ? {} : { axis: rank }), ...r.weight(w, shape, true), bias: false } as Layer,
@@ -141,7 +140,7 @@ const pool =
     if (intsAttribute(node, 'dilations', []).some(d => d !== 1)) r.refuse('its windows are dilated')
     if ((node.outputs[1] ?? '') !== '') r.refuse('its indices are used')
     if (type === 'averagePool' && padding['pad'] !== undefined && intAttribute(node, 'count_include_pad', 0) === 0)
-      r.refuse('its padding does not count in the divisor')
+      r.refuse('its padding is not included in the divisor')
     const ceil = intAttribute(node, 'ceil_mode', 0) === 1 ? {} : { ceil: false }
     const stride = strides.join() === kernel.join() ? {} : { stride: compact(strides) }
     r.add({ type, kernel: compact(kernel), ...stride, ...padding, ...ceil } as Layer, [node.inputs[0]])

@@ -212,9 +212,9 @@ t.test('BatchNorm that is to take no running statistics tests by those of the ba
 t.test('layers of BatchNorm that share their statistics move them one after the other', async t => {
   const shared = ['m', 'v', 'f'].map(name => `param { name: "${name}" lr_mult: 0 }`).join(' ')
   const own = `${shared} batch_norm_param { moving_average_fraction: 0.5 }`
-  const twins = (more: string) =>
+  const transposes = (more: string) =>
     data() + layer('a', 'BatchNorm', 'data', 'a', own) + more + layer('b', 'BatchNorm', 'more', 'b', own) + ip('y', 'b', 2) + end
-  const net = twins(layer('more', 'Power', 'data', 'more', 'power_param { shift: 8 }'))
+  const net = transposes(layer('more', 'Power', 'data', 'more', 'power_param { shift: 8 }'))
   const values = { m: ref([1], [4]), v: ref([1], [16]), f: ref([1], [1]) }
   const { parts, feeds } = prepare({ net, data: ref([2, 1, 1, 2], [0, 2, 0, 2]), values })
   t.strictSame(
@@ -233,7 +233,7 @@ t.test('layers of BatchNorm that share their statistics move them one after the 
     moved,
     1e-6
   )
-  const wider = { net: twins(layer('more', 'Concat', ['data', 'data'], 'more')), data: ref([2, 1, 1, 2]) }
+  const wider = { net: transposes(layer('more', 'Concat', ['data', 'data'], 'more')), data: ref([2, 1, 1, 2]) }
   t.throws(() => prepare(wider), { message: /layer 'b' of type BatchNorm: it shares 'm' of shape \[1\] and needs \[2\]/ })
 })
 

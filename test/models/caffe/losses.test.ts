@@ -88,7 +88,7 @@ t.test('HingeLoss in both norms', async t => {
 t.test('ContrastiveLoss of twins that share their parameters', async t => {
   const shared =
     'param { name: "shared w" } param { name: "shared b" } inner_product_param { num_output: 2 weight_filler { type: "xavier" } }'
-  const twins =
+  const transposes =
     layer('s', 'Slice', 'data', ['left', 'right']) +
     layer('a', 'InnerProduct', 'left', 'a', shared) +
     layer('b', 'InnerProduct', 'right', 'b', shared)
@@ -100,7 +100,7 @@ t.test('ContrastiveLoss of twins that share their parameters', async t => {
       'loss',
       `contrastive_loss_param { margin: 2 legacy_version: ${legacy} }`
     )
-    const c: Case = { net: data() + twins + loss, data: normal(createRng(seed), [4, 6]), labels: [1, 0, 0, 1], seed }
+    const c: Case = { net: data() + transposes + loss, data: normal(createRng(seed), [4, 6]), labels: [1, 0, 0, 1], seed }
     const [a, b] = [rows(await blobOf(c, 'a')), rows(await blobOf(c, 'b'))]
     const squares = a.map((row, i) => sum(row.map((v, k) => (v - b[i][k]) ** 2)))
     const far = (s: number) => (legacy ? Math.max(0, 2 - s) : Math.max(0, 2 - Math.sqrt(s)) ** 2)
@@ -113,7 +113,7 @@ t.test('ContrastiveLoss of twins that share their parameters', async t => {
     }
   }
   const equal: Case = {
-    net: data() + twins + layer('loss', 'ContrastiveLoss', ['a', 'b', 'label'], 'loss'),
+    net: data() + transposes + layer('loss', 'ContrastiveLoss', ['a', 'b', 'label'], 'loss'),
     data: ref([1, 6], [1, 2, 3, 1, 2, 3]),
     labels: [0],
     seed

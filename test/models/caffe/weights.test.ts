@@ -86,8 +86,8 @@ t.test('an exported net has plain statistics, which whoever loads it goes on wit
 
 t.test('shared statistics are made plain once', t => {
   const shared = ['m', 'v', 'f'].map(name => `param { name: "${name}" }`).join(' ')
-  const twins = layer('a', 'BatchNorm', 'data', 'a', shared) + layer('b', 'BatchNorm', 'a', 'b', shared)
-  const { graph } = caffeModel(parseNet(data() + twins + ip('x', 'b', 2) + softmaxLoss('loss', 'x'), 'n'), { shape: [1, 2, 2] })
+  const transposes = layer('a', 'BatchNorm', 'data', 'a', shared) + layer('b', 'BatchNorm', 'a', 'b', shared)
+  const { graph } = caffeModel(parseNet(data() + transposes + ip('x', 'b', 2) + softmaxLoss('loss', 'x'), 'n'), { shape: [1, 2, 2] })
   for (const [name, value] of Object.entries({ m: 8, v: 12, f: 4 }))
     graph.states.set(name, { ...graph.states.get(name)!, filler: { type: 'given', values: Float32Array.of(value) } })
   plainStatistics(graph)

@@ -23,10 +23,10 @@ function call(node: GraphNode, x: (Ref | undefined)[], graph: Graph): Call {
   return {
     node,
     x,
-    int: (name, otherwise) => a[name] ?? otherwise,
-    ints: (name, otherwise) => a[name] ?? otherwise,
-    float: (name, otherwise) => Math.fround(a[name]?.float ?? otherwise),
-    text: (name, otherwise) => a[name] ?? otherwise,
+    int: (name, fallback) => a[name] ?? fallback,
+    ints: (name, fallback) => a[name] ?? fallback,
+    float: (name, fallback) => Math.fround(a[name]?.float ?? fallback),
+    text: (name, fallback) => a[name] ?? fallback,
     isInteger: i => integer.has(graph.types.get(node.inputs[i])!.type)
   }
 }

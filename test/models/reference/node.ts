@@ -6,10 +6,10 @@ export interface Call {
   node: GraphNode
   /** Inputs; undefined where left out. */
   x: (Ref | undefined)[]
-  int(name: string, otherwise: number): number
-  ints(name: string, otherwise: number[]): number[]
-  float(name: string, otherwise: number): number
-  text(name: string, otherwise: string): string
+  int(name: string, fallback: number): number
+  ints(name: string, fallback: number[]): number[]
+  float(name: string, fallback: number): number
+  text(name: string, fallback: string): string
   /** Whether the i-th input is of an integer type. */
   isInteger(i: number): boolean
 }

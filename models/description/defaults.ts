@@ -1,26 +1,26 @@
 import type { Activation } from './fields.ts'
 import { kinds, type Layer, type LayerType, type Model } from './schema.ts'
 
-/** Layers whose weights scale or slope, and do not begin as a filler of weights says. */
+/** Layers whose weights are scales or slopes, to which the default filler does not apply. */
 const ownFiller: readonly LayerType[] = ['batchNorm', 'layerNorm', 'prelu']
 
-/** A layer with what the model's defaults say of it spelt out. */
+/** Returns a layer with the model's defaults applied. */
 export function withDefaults<L extends Layer>(layer: L, { activation, filler, lrMult, decayMult }: NonNullable<Model['defaults']>): L {
   const { shape } = kinds[layer.type].schema
   const own = layer as { activation?: Activation; lrMult?: number; decayMult?: number; weight?: { filler?: unknown } }
-  const made: Record<string, unknown> = { ...layer }
+  const result: Record<string, unknown> = { ...layer }
   if (activation !== undefined && own.activation === undefined && 'activation' in shape && 'weight' in shape)
-    made['activation'] = activation
+    result['activation'] = activation
   if ('weight' in shape) {
     if (filler !== undefined && own.weight?.filler === undefined && !ownFiller.includes(layer.type))
-      made['weight'] = { ...own.weight, filler }
-    if (lrMult !== undefined) made['lrMult'] = own.lrMult ?? lrMult
-    if (decayMult !== undefined) made['decayMult'] = own.decayMult ?? decayMult
+      result['weight'] = { ...own.weight, filler }
+    if (lrMult !== undefined) result['lrMult'] = own.lrMult ?? lrMult
+    if (decayMult !== undefined) result['decayMult'] = own.decayMult ?? decayMult
   }
-  return made as unknown as L
+  return result as unknown as L
 }
 
-/** The layers with their names, their inputs and what the model's defaults say of them spelt out. */
+/** Returns the layers with explicit names and inputs, and with the model's defaults applied. */
 export function speltOut(model: Model): (Layer & { name: string; inputs: string[] })[] {
   let last = inputName(model)
   return model.layers.map((layer, i) => {
@@ -31,17 +31,17 @@ export function speltOut(model: Model): (Layer & { name: string; inputs: string[
   })
 }
 
-/** What the first layer reads unless it says otherwise. */
+/** Returns the name of the model input, which the first layer reads by default. */
 export function inputName({ input }: Pick<Model, 'input'>): string {
   return (Array.isArray(input) ? undefined : input?.name) ?? 'data'
 }
 
-/** Shape of a sample; undefined where the model leaves that open. */
+/** Returns the shape of one sample, or undefined if the model does not specify it. */
 export function inputShape({ input }: Pick<Model, 'input'>): number[] | undefined {
   return Array.isArray(input) ? input : input?.shape
 }
 
-/** A model with nothing left open: the shape of its samples and the number of classes written into it. */
+/** Returns a copy of the model with the sample shape and the number of classes filled in. */
 export function settled(model: Model, { shape, classes }: { shape?: number[]; classes?: number }): Model {
   const layers = model.layers.map(layer => {
     const open = layer as { outputs?: unknown; vocabulary?: unknown }

@@ -3,10 +3,10 @@ import { prune } from '../../graph/prune.ts'
 import { copyGraph, type Graph } from '../../graph/types.ts'
 
 /**
- * The graph with what is picked from joined values picked from the one that has it. Exporters join the last states of all recurrent layers, and models
- * read those of one.
+ * Rewrites a Gather from a Concat to read directly from the input that contains the element. Exporters concatenate the final states of all
+ * recurrent layers, and models then select those of one layer.
  */
-export function pickedDirectly(graph: Graph): Graph {
+export function simplifyGathers(graph: Graph): Graph {
   const copy = copyGraph(graph)
   const e = new Emitter(copy, 'picked/')
   const joins = new Map(copy.nodes.filter(n => n.op === 'Concat' && n.domain === '').map(n => [n.outputs[0], n]))
