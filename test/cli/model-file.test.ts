@@ -48,7 +48,7 @@ async function refused(t: Test, bytes: Uint8Array, message: RegExp, name = 'net.
 }
 
 t.test('truncated', async t => {
-  for (const length of [0, 20, 700]) await refused(t, sound.subarray(0, length), /cut off|no graph/)
+  for (const length of [0, 20, 700]) await refused(t, sound.subarray(0, length), /truncated|no graph/)
 })
 
 t.test('another kind of file', async t => {
@@ -84,18 +84,18 @@ t.test('a bias of another length than there are outputs', async t => {
     model.graph!.initializer.push(create(TensorProtoSchema, { name: 'b', dims: [3n], dataType: 1, rawData: new Uint8Array(12) }))
     conv.input.splice(2, 1, 'b')
   })
-  await refused(t, bytes, /node Conv .*input 2 has the shape \[3\] and must have \[\d+\]/)
+  await refused(t, bytes, /node Conv .*input 2 has the shape \[3\], but must have \[\d+\]/)
 })
 
 t.test('missing initializers', async t => {
   const bytes = damaged(model => {
     model.graph!.initializer = model.graph!.initializer.filter(i => i.name !== 'conv.w')
   })
-  await refused(t, bytes, /node Conv 'Conv_0' reads 'conv.w', which no input, initializer or node gives/)
+  await refused(t, bytes, /node Conv 'Conv_0' reads 'conv.w', which no input, initializer or node produces/)
 })
 
 t.test('external data absent or outside the folder of the model', async t => {
-  await refused(t, external('weights.bin'), /data file 'weights.bin' of tensor 'conv.w' is not there/)
+  await refused(t, external('weights.bin'), /data file 'weights.bin' of tensor 'conv.w' does not exist/)
   await refused(t, external('../outside.bin'), /data file '..\/outside.bin' of tensor 'conv.w' lies outside/)
   await refused(t, external('/etc/hostname'), /data file '\/etc\/hostname' of tensor 'conv.w' must be a path inside/)
 })
@@ -121,7 +121,7 @@ t.test('operators, operator sets and control flow that are not known', async t =
     changed(model => {
       model.opsetImport[0]!.version = 7n
     }),
-    /operator set 7 is not one of 13 to 22/
+    /operator set 7 is not supported; convert the model to a version from 13 to 22/
   )
   await refused(
     t,
@@ -138,7 +138,7 @@ t.test('a file that is not there, and a loss that does not exist', async t => {
   t.equal(await w.mesh('train', '--model', 'absent.onnx', '--data', 'digits'), 2)
   t.equal(await w.mesh('train', '--model', 'lenet', '--data', 'digits', '--loss', 'hinge'), 2)
   t.equal(w.stderr.lines.length, 2)
-  t.match(w.stderr.lines, [/absent\.onnx cannot be read \(ENOENT\)/, /no loss is called 'hinge'; there are softmax-ce/])
+  t.match(w.stderr.lines, [/absent\.onnx cannot be read \(ENOENT\)/, /unknown loss 'hinge'; choose one of softmax-ce/])
 })
 
 t.test('a run goes on from its own copy of the model, whatever became of the file', async t => {

@@ -155,7 +155,7 @@ t.test('what cannot be read, written or expressed is one line', async t => {
   await refused(/'net\.txt' is no model: .*\.prototxt/, 'show', 'net.txt')
   await refused(/nothing\.onnx cannot be read/, 'show', 'nothing.onnx')
   await refused(/bad\.yaml:2:12: .*'relo'.*did you mean 'relu'/, 'show', 'bad.yaml')
-  await refused(/open\.yaml: .*what samples it takes/, 'show', 'open.yaml')
+  await refused(/open\.yaml: .*does not specify its input shape/, 'show', 'open.yaml')
   await refused(/--input takes the shape/, 'show', 'lenet', '--input', 'big')
   await refused(/layer 'positions' \(positionalEmbedding\)/, 'convert', 'gpt-nano', 'a.prototxt')
   t.notOk(existsSync(join(w.folder, 'a.prototxt')))

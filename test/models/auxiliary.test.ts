@@ -48,7 +48,7 @@ t.test('losses and gradients of auxiliary classifiers are added with their weigh
   t.not(both.get('early.weight')!.data[0], 0)
 })
 
-t.test('the exported model and its evaluation leave them out', async t => {
+t.test('export and evaluation omit the auxiliary classifiers', async t => {
   const graph = twoHeads(0.3)
   const layout = parameterLayout(graph)
   const arena = new Float32Array(layout.total)

@@ -36,7 +36,7 @@ const value = (name: string) => create(ValueInfoProtoSchema, { name })
 const branch = (name: string, nodes: NodeProto[], output: string, initializer: Weight[] = []) =>
   create(AttributeProtoSchema, { name, type: 5, g: create(GraphProtoSchema, { node: nodes, output: [value(output)], initializer }) })
 
-/** data [N, 1, 2] → y; a branch may read what is outside of it. */
+/** Builds a model from data [N, 1, 2] to y. A branch may read values from the outer graph. */
 function file(nodes: NodeProto[], initializer: Weight[] = []): Uint8Array {
   const dim = [{ case: 'dimParam' as const, value: 'N' }, ...[1n, 2n].map(value => ({ case: 'dimValue' as const, value }))]
   const shape = create(TensorShapeProtoSchema, { dim: dim.map(value => create(TensorShapeProto_DimensionSchema, { value })) })
@@ -57,9 +57,9 @@ function file(nodes: NodeProto[], initializer: Weight[] = []): Uint8Array {
 
 const data = ref([2, 1, 2], [1, -2, 3, 4])
 
-t.test('of an If whose condition follows from shapes the branch that is taken is there alone', async t => {
+t.test('an If whose condition follows from shapes is replaced by the branch that it takes', async t => {
   const squeezed = branch('then_branch', [node('Squeeze', ['data', 'one'], 'x'), node('MatMul', ['x', 'w'], 'r')], 'r')
-  // As PyTorch's older exporter writes squeeze(1): this branch would not even fit.
+  // This is how PyTorch's older exporter writes squeeze(1). This branch would be invalid for the input.
   const kept = (inner: NodeProto[]) =>
     branch('else_branch', [...inner, node('MatMul', ['x', 'v'], 'r')], 'r', [tensor('v', 1, [1, 2, 3], [3, 1])])
   const size = [node('Shape', ['data'], 'shape'), node('Gather', ['shape', 'one'], 'size'), node('Equal', ['size', 'one'], 'is')]
@@ -74,15 +74,15 @@ t.test('of an If whose condition follows from shapes the branch that is taken is
   ])
   t.strictSame([...(await runOrt(graph, feeds)).get('y')!.data], [-5, -6, 15, 22])
   t.ok((await runOrt(train, feeds)).get('gradient/w')!.data.every(Number.isFinite))
-  // The same with the branches the other way round, one in another.
+  // The same, with the branches swapped and nested.
   const inner = node('If', ['is'], 'z', [squeezed, branch('else_branch', [], 'data')])
   const half = [...size, node('If', ['is'], 'y', [kept([])])]
-  t.throws(() => loadOnnx(file(half)), { name: 'MalformedError', message: /node If 'y': its then_branch is no graph with 1 outputs/ })
+  t.throws(() => loadOnnx(file(half)), { name: 'MalformedError', message: /node If 'y': its then_branch is not a graph with 1 outputs/ })
   const turned = node('If', ['not'], 'y', [branch('then_branch', [node('Identity', ['w'], 'r')], 'r'), branch('else_branch', [inner], 'z')])
   t.strictSame([...(await runOrt(loadOnnx(file([...size, node('Not', ['is'], 'not'), turned])), feeds)).get('y')!.data], [-5, -6, 15, 22])
 })
 
-t.test('where the condition shows only when the model runs, both branches are there and one is selected', async t => {
+t.test('if the condition is only known at run time, both branches are computed and one is selected', async t => {
   const test = [node('ReduceSum', ['data'], 'sum'), node('Greater', ['sum', 'limit'], 'is')]
   const own = (name: string, factor: string) => branch(name, [node('MatMul', ['data', 'w'], 'x'), node('Mul', ['x', factor], 'r')], 'r')
   const limits = [tensor('limit', 1, [0], [1, 1, 1]), tensor('a', 1, [1]), tensor('b', 1, [10])]

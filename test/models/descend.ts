@@ -2,7 +2,9 @@ import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { type Graph, initialise, trainingGraph } from '../../models/index.ts'
 
-/** Losses a sample (or position) of plain gradient descent on one random batch, in onnxruntime; text models get random tokens. */
+/**
+ * Runs plain gradient descent on one random batch in ONNX Runtime, and returns the mean loss of each step. Text models get random tokens.
+ */
 export async function descend(graph: Graph, options: { batch: number; steps: number; rate: number; seed: number }): Promise<number[]> {
   const { batch, steps, rate, seed } = options
   const { train, inputs, outputs, layout, state } = trainingGraph(graph)

@@ -30,7 +30,7 @@ const operators = (graph: Graph) => graph.nodes.map(n => n.op).filter(op => op !
 const parameters = (graph: Graph) =>
   parameterLayout(graph).parameters.map(({ name, shape, lrMult, decayMult, filler }) => ({ name, shape, lrMult, decayMult, filler }))
 
-t.test('a graph is described by the layers that build it: operators, names, fillers and rates', async t => {
+t.test('a graph is described by the layers that built it, with their names, fillers and multipliers', async t => {
   for (const name of modelNames) {
     const graph = buildModel(name, modelInput(name))
     const again = buildDescription(describeGraph(graph))
@@ -41,7 +41,7 @@ t.test('a graph is described by the layers that build it: operators, names, fill
   }
 })
 
-t.test('an ONNX file is described likewise, but for the values of its parameters', async t => {
+t.test('an ONNX file is described in the same way, without its weights', async t => {
   for (const name of ['lenet', 'resnet20', 'mobilenet-v2', 'cifar10-full', 'char-lstm', 'gpt-nano']) {
     const graph = buildModel(name, modelInput(name))
     const layout = parameterLayout(graph)
@@ -72,7 +72,7 @@ t.test('sequences, embeddings and biases that are added after a product are laye
   t.strictSame(parameters(again), parameters(graph))
 })
 
-/** Layers that are recurrent, as PyTorch's exporters write them: the time first, and states made of as many zeros as the batch has samples. */
+/** Recurrent layers as PyTorch's exporters write them: time-major, with zero initial states that are sized by the batch. */
 function exportedRecurrent(pick: 'nothing' | 'step' | 'state', reset = 1): Graph {
   const graph = createGraph('recurrent')
   graph.inputs.push('data')
@@ -98,7 +98,7 @@ function exportedRecurrent(pick: 'nothing' | 'step' | 'state', reset = 1): Graph
   const [steps] = e.ops('LSTM', last, { hidden_size: 2 }, 1)
   const ordered = e.op('Transpose', [e.op('Squeeze', [steps, e.ints([1])])], { perm: [1, 0, 2] })
   if (pick === 'state') {
-    // The state of one of two layers, picked from both.
+    // Select the state of one layer from the concatenated states of both.
     const second = e.ops(
       'GRU',
       [e.op('Transpose', [ordered], { perm: [1, 0, 2] }), weight('i', 1, 6, 2), weight('j', 1, 6, 2)],
@@ -112,7 +112,7 @@ function exportedRecurrent(pick: 'nothing' | 'step' | 'state', reset = 1): Graph
   return graph
 }
 
-t.test('recurrent layers are known as exporters write them, and compute the same', async t => {
+t.test('recurrent layers are recognized as exporters write them, and compute the same results', async t => {
   const data = normal(createRng(2), [2, 4, 3])
   const result = async (graph: Graph) => {
     const feeds = new Map([['data', data]])
@@ -134,12 +134,14 @@ t.test('recurrent layers are known as exporters write them, and compute the same
   t.throws(() => describeGraph(exportedRecurrent('nothing', 0)), { message: /cannot be described as a layer/ }, 'another form of GRU')
 })
 
-t.test('what is no layer is refused by its node', async t => {
+t.test('a node that corresponds to no layer is rejected by name', async t => {
   const net = `layer { name: "d" type: "Input" top: "d" input_param { shape { dim: 1 dim: 4 } } } layer { name: "a" type: "AbsVal" bottom: "d" top: "a" }`
-  t.throws(() => describeGraph(caffeModel(parseNet(net, 'net'), { shape: [4] }).graph), { message: /node Abs 'a' .*no layer stands for/ })
+  t.throws(() => describeGraph(caffeModel(parseNet(net, 'net'), { shape: [4] }).graph), {
+    message: /node Abs 'a' .*no layer type corresponds to/
+  })
 })
 
-t.test('a net of Caffe’s says the same as the description that it was written from', async t => {
+t.test('a Caffe net is equivalent to the description that it was written from', async t => {
   const more: [string, Model][] = [
     [
       'all',
@@ -185,12 +187,12 @@ t.test('a net of Caffe’s says the same as the description that it was written 
   }
 })
 
-t.test('what Caffe cannot express is refused by the layer’s name', async t => {
+t.test('a layer that Caffe cannot express is rejected by name', async t => {
   const wrong: [Model, RegExp][] = [
     [describeModel('gpt-nano', modelInput('gpt-nano')), /layer 'positions' \(positionalEmbedding\) .*no such layer/],
     [describeModel('resnet20', modelInput('resnet20')), /layer 'stage2\.1\.every' \(subsample\)/],
     [{ input: [4], layers: [{ type: 'innerProduct', name: 'a', outputs: 3, activation: 'gelu' }] }, /'a' .*no activation 'gelu'/],
-    [{ input: [4], layers: [{ type: 'innerProduct', name: 'a', outputs: 'classes' }] }, /'a' .*say how many/],
+    [{ input: [4], layers: [{ type: 'innerProduct', name: 'a', outputs: 'classes' }] }, /'a' .*the number of classes is unknown/],
     [{ layers: [{ type: 'relu' }] }, /give the description an input/]
   ]
   for (const [model, message] of wrong) t.throws(() => netOf(model), { name: 'InvalidParametersError', message })

@@ -21,7 +21,7 @@ t.comment('seed', seed)
 
 const bytes = (model: Model) => Buffer.from(encodeGraph(buildDescription(model)))
 
-t.test('the zoo survives YAML and JSON: the same graph to the byte', async t => {
+t.test('every zoo model builds a byte-identical graph after a round trip through YAML and JSON', async t => {
   for (const name of modelNames) {
     const model = describeModel(name, modelInput(name))
     const expected = Buffer.from(encodeGraph(buildModel(name, modelInput(name))))
@@ -33,7 +33,7 @@ t.test('the zoo survives YAML and JSON: the same graph to the byte', async t => 
   }
 })
 
-/** Random models out of layers that keep pictures pictures, and a classifier at the end. */
+/** Random models of layers that map images to images, followed by a classifier. */
 const random = fc
   .record({
     shape: fc.tuple(fc.integer({ min: 1, max: 4 }), fc.integer({ min: 6, max: 12 }), fc.integer({ min: 6, max: 12 })),
@@ -67,7 +67,7 @@ const random = fc
     return { model: b.describe(), graph: b.build('logits') }
   })
 
-t.test('what the builder builds, its description builds, after YAML and JSON too', async () => {
+t.test('the builder and its description build the same graph, also after YAML and JSON', async () => {
   fc.assert(
     fc.property(random, ({ model, graph }) => {
       const expected = Buffer.from(encodeGraph(graph))
@@ -81,7 +81,7 @@ t.test('what the builder builds, its description builds, after YAML and JSON too
   )
 })
 
-t.test('a graph of named layers stands in any order', async t => {
+t.test('a graph of named layers may be in any order', async t => {
   const read = parseDescription(
     `
 input: [1, 8, 8]
@@ -113,7 +113,7 @@ training: {updater: {type: sgd, lr: 0.1, momentum: 0.9}, schedule: {policy: step
   t.strictSame(read.training?.updater, { type: 'sgd', lr: 0.1, momentum: 0.9 })
 })
 
-t.test('the builder says all that a file says', async t => {
+t.test('the builder can express everything that a file can', async t => {
   const text = `
 name: net
 input: [1, 8, 8]
@@ -147,10 +147,10 @@ training:
   const { build, ...read } = parseDescription(text, 'net.yaml')
   t.strictSame(net.description(), read)
   t.ok(Buffer.from(encodeGraph(net.build('logits'))).equals(Buffer.from(encodeGraph(build()))), 'and builds the same graph')
-  t.throws(() => net.defaults({ lrMult: 2 }), { message: /before them/ })
+  t.throws(() => net.defaults({ lrMult: 2 }), { message: /before adding any/ })
 })
 
-t.test('defaults hold for layers that say nothing else', async t => {
+t.test('defaults apply to layers that do not override them', async t => {
   const model: Model = {
     input: [4],
     defaults: { activation: 'tanh', filler: { type: 'constant', value: 2 }, lrMult: 3 },
@@ -181,14 +181,14 @@ const wrong: [text: string, message: RegExp][] = [
   ['layer: []', /^net:1:1: .*'layer'; did you mean 'layers'\?/],
   ['layers:\n  - {type: relu}\n  - {type: convoluton}', /^net:3:12: .*'convoluton'.*did you mean 'convolution'/],
   ['layers:\n  - type: convolution\n    kernal: 3', /^net:3:5: .*\(convolution\) has no field 'kernal'; did you mean 'kernel'/],
-  ['layers:\n  - {type: convolution, kernel: 3}', /^net:2:5: .* lacks 'outputs', a number or 'classes'/],
+  ['layers:\n  - {type: convolution, kernel: 3}', /^net:2:5: .* is missing 'outputs', a number or 'classes'/],
   ['layers:\n  - {type: convolution, outputs: ten, kernel: 3}', /^net:2:34: layers\[0\]\.outputs must be a number or 'classes', not 'ten'/],
   ['layers:\n  - {type: innerProduct, outputs: 3, weight: {filler: xaver}}', /^net:2:55: .*'xaver'.*'xavier'/],
   ['layers:\n  - {type: innerProduct, outputs: 3, lrMult: -1}', /^net:2:46: .*at least 0/],
   ['input: [4]\nlayers: [{type: relu}]\ntraining: {updater: {type: sgd, moment: 1}}', /^net:3:33: .*'moment'.*'momentum'/],
-  ['input: [4]\nlayers: [{type: relu, name: a}]\ngraph: {a: {type: relu}}', /^net:1:1: .*either layers or a graph/],
-  ['a: 1\na: 2', /^net:2:1: 'a' is there twice/],
-  ['? [a]: b', /^net:1:3: a key must be a text/],
+  ['input: [4]\nlayers: [{type: relu, name: a}]\ngraph: {a: {type: relu}}', /^net:1:1: .*exactly one of 'layers' and 'graph'/],
+  ['a: 1\na: 2', /^net:2:1: 'a' appears twice/],
+  ['? [a]: b', /^net:1:3: a key must be a string/],
   ['__proto__: 1', /^net:1:1: .*__proto__/],
   ['--- 1\n--- 2', /^net:2:1: /],
   ['!!python/object x', /^net:1:1: /],
@@ -199,16 +199,16 @@ const wrong: [text: string, message: RegExp][] = [
     'input: [1, 4, 4]\nlayers: [{type: convolution, outputs: 3, kernel: 9, name: q}]',
     /^net:2:10: layer 'q' does not fit its input: .*window/
   ],
-  ['layers: [{type: relu}]', /^net: .*does not say what samples it takes/]
+  ['layers: [{type: relu}]', /^net: .*does not specify its input shape/]
 ]
 
-t.test('what is wrong is named with file, line and column, and the nearest key', async t => {
+t.test('errors include the file name, line and column, and suggest the nearest key', async t => {
   for (const [text, message] of wrong) {
     t.throws(() => parseDescription(text, 'net').build(), { name: /^(InvalidParameters|Malformed)Error$/, message, exitCode: 2 }, text)
   }
 })
 
-t.test('documents that grow when they are read are refused quickly', async t => {
+t.test('documents that expand when they are parsed are rejected quickly', async t => {
   let bomb = 'a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1]\n'
   for (let i = 1; i < 12; i++) bomb += `a${i}: &a${i} [${new Array(8).fill(`*a${i - 1}`).join(', ')}]\n`
   t.throws(() => parseDescription(bomb, 'net'), { name: 'MalformedError', message: /^net: .*alias/ })
@@ -219,7 +219,7 @@ t.test('documents that grow when they are read are refused quickly', async t => 
   t.throws(() => parseDescription(keys, 'net'), { message: /^net:1:1: .*'k0'/ })
 })
 
-t.test('changed text never does more than be refused in one line', async () => {
+t.test('mutated text is either accepted or rejected with a one-line error', async () => {
   const text = printYaml({ model: describeModel('lenet', modelInput('lenet')), seed: 1 })
   const changes = fc.array(
     fc.record({
@@ -244,13 +244,13 @@ t.test('changed text never does more than be refused in one line', async () => {
   )
 })
 
-t.test('the builder takes as many outputs as there are classes, once it is told how many', async t => {
+t.test('the builder accepts outputs: classes once it is given the number of classes', async t => {
   const build = (options?: { classes: number }) => layers('open', [4], options).innerProduct('scores', { outputs: 'classes' })
   const net = build({ classes: 3 })
   t.match(net.describe().layers, [{ outputs: 'classes' }], 'the description leaves it to the data')
   t.strictSame(net.build('logits').types.get('logits')!.shape, ['N', 3])
   t.throws(() => build(), {
     name: 'InvalidParametersError',
-    message: /layer 'scores' has as many outputs as there are classes; say how many/
+    message: /layer 'scores' has one output per class, but the number of classes is unknown/
   })
 })

@@ -2,7 +2,7 @@ import t from 'tap'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { createGraph } from '../../models/graph/types.ts'
 
-t.test('a small file cannot ask for shapes without bounds', t => {
+t.test('a small file cannot produce unbounded shapes', t => {
   const e = new Emitter(createGraph('hostile'))
   const input = (name: string, type: 'float32' | 'int64', shape: (number | string)[]) => {
     e.graph.inputs.push(name)

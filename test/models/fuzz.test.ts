@@ -1,4 +1,5 @@
-// Models whose structure is damaged: each is refused in one line that names the file, or is a model after all. GRADMESH_FUZZ_RUNS=5000 for a long run.
+// Fuzzes the structure of models. Each one is either still valid, or is rejected with a one-line error that names the file. Set
+// GRADMESH_FUZZ_RUNS=5000 for a long run.
 import { fromBinary, toBinary } from '@bufbuild/protobuf'
 import t from 'tap'
 import { createRng, GradmeshError, type Rng } from '../../common/index.ts'
@@ -12,7 +13,7 @@ t.comment('seed', seed)
 
 const ODD = [0n, 1n, -1n, 2n, -2n, 3n, 7n, 65_536n, 2n ** 31n, -(2n ** 31n), 2n ** 62n, 2n ** 63n - 1n, -(2n ** 63n)]
 
-/** What AlexNet is made of, in small. */
+/** A small model with the same kinds of layers as AlexNet. */
 const alexnet = layers('alexnet', [3, 15, 15])
   .convolution('conv1', { outputs: 4, kernel: 3, stride: 2, activation: 'relu' })
   .lrn('norm1', { size: 5 })
@@ -28,7 +29,7 @@ function file(graph: Graph): Uint8Array {
   return exportModel(graph, layout, new Float32Array(layout.total))
 }
 
-/** One thing gone wrong. */
+/** Applies one mutation. */
 function damage(graph: GraphProto, rng: Rng): void {
   const pick = <T>(list: T[]): T => list[rng.int(list.length)]
   const node = pick(graph.node)
@@ -75,7 +76,7 @@ function damage(graph: GraphProto, rng: Rng): void {
   pick(kinds)()
 }
 
-t.test('a damaged model is refused in one line that names it, and never hangs or crashes', async t => {
+t.test('a damaged model is rejected with a one-line error that names it, and never hangs or crashes', async t => {
   const whole = [
     buildModel('gpt-nano', { shape: [16], classes: 8 }),
     buildModel('char-lstm', { shape: [4], classes: 8 }),
@@ -106,6 +107,6 @@ t.test('a damaged model is refused in one line that names it, and never hangs or
     slowest = Math.max(slowest, performance.now() - start)
   }
   t.comment(`${sound} of ${runs} are models after all; the slowest took ${Math.round(slowest)} ms`)
-  // A thousand times what they take: only what has no bound comes near it.
+  // The limit is a thousand times the normal duration, so only unbounded work can reach it.
   t.ok(slowest < 20_000)
 })

@@ -39,7 +39,7 @@ for (const [op, attributes, kinks] of kinked) {
   })
 }
 
-t.test('Pow by 0 is flat everywhere, at 0 too', async () => {
+t.test('Pow with exponent 0 has a zero gradient everywhere, including at 0', async () => {
   const x = { value: { shape: [3], data: Float64Array.of(0, 1, -2) } }
   await checkGradient(1, [x], (e, [x]) => e.op('Pow', [x, e.scalar(0)]))
   await checkGradient(1, [x, { value: { shape: [3], data: new Float64Array(3) }, fixed: 'float32' }], (e, x) => e.op('Pow', x))

@@ -6,7 +6,7 @@ import type { Dim } from '../../models/graph/types.ts'
 import { checkGradient, distinct, ints, normal } from './reference/check.ts'
 import { between, narrowed, pick, property, sizes } from './reference/property.ts'
 
-/** The shape with symbols for some dimensions, which values then still fit. */
+/** Replaces some dimensions of a shape with symbols. The values still match it. */
 function open(shape: number[], some: (i: number) => boolean): Dim[] {
   return shape.map((d, i) => (some(i) ? `D${i}` : d))
 }
@@ -108,7 +108,7 @@ property(t, 'GatherElements and ScatterElements', 10, async (rng, seed) => {
     Array.from({ length: n }, () => rng.int(shape[axis]))
   )
   await checkGradient(seed, [{ value: normal(rng, shape) }, { value: at, fixed: 'int64' }], (e, x) => e.op('GatherElements', x, { axis }))
-  // Each row of positions is an order of all: no place is written twice.
+  // Each row of indices is a permutation, so no element is written twice.
   const order = ints(shape, new Array(n).fill(0))
   const lines = axis === 0 ? shape[1] : shape[0]
   for (let line = 0; line < lines; line++) {
@@ -158,7 +158,7 @@ const coordinates = ['half_pixel', 'half_pixel_symmetric', 'asymmetric', 'align_
 
 property(t, 'Resize: nearest, linear and cubic, by scales and sizes, up and down', 20, async (rng, seed) => {
   const spatial = sizes(rng, between(rng, 1, 2), 4)
-  // onnxruntime knows cubic for pictures only.
+  // ONNX Runtime supports cubic mode only for images.
   const mode = pick(rng, ['nearest', 'linear', spatial.length === 2 ? 'cubic' : 'linear'])
   const attributes = {
     mode,
@@ -182,7 +182,7 @@ property(t, 'Resize to the nearest elements: those that onnxruntime takes, where
     coordinate_transformation_mode: pick(rng, coordinates),
     nearest_mode: pick(rng, ['round_prefer_floor', 'round_prefer_ceil', 'floor', 'ceil'])
   }
-  // As TensorFlow's exporter writes it: scales that are there and empty, and a batch of any size.
+  // TensorFlow's exporter writes an empty scales tensor and a dynamic batch size.
   await checkGradient(seed, [{ value: normal(rng, [2, 1, from]), declared: ['N', 1, from] }], (e, [x]) => {
     const sizes = e.op('Concat', [e.op('Shape', [x], { start: 0, end: 2 }), e.ints([to])], { axis: 0 })
     return e.op('Resize', [x, '', e.constant(floats([])), sizes], attributes)

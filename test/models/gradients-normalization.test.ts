@@ -40,7 +40,7 @@ property(t, 'InstanceNormalization and GroupNormalization', 8, async (rng, seed)
   await checkGradient(seed, inputs, (e, x) => e.op('GroupNormalization', x, { epsilon: float(0.01), num_groups: between(rng, 1, 2) }))
 })
 
-property(t, 'InstanceNormalization of images whose size is not known ahead', 4, async (rng, seed) => {
+property(t, 'InstanceNormalization of images whose size is dynamic', 4, async (rng, seed) => {
   const shape = [2, 3, between(rng, 2, 4), between(rng, 1, 3)]
   const inputs = [{ value: normal(rng, shape), declared: ['N', 3, 'H', 'W'] }, { value: normal(rng, [3]) }, { value: normal(rng, [3]) }]
   await checkGradient(seed, inputs, (e, x) => e.op('InstanceNormalization', x, { epsilon: float(0.01) }))

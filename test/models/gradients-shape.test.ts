@@ -31,7 +31,7 @@ for (const op of ['ReduceMax', 'ReduceMin', 'ReduceL1', 'ReduceL2', 'ReduceSumSq
     const axes = shape.map((_, i) => i).filter(() => rng.int(2) === 0)
     const keepdims = rng.int(2)
     const value = distinct(rng, shape)
-    // No element and no norm near 0.
+    // Keep every element and norm away from 0.
     value.data.forEach((v, i) => {
       value.data[i] = Math.fround(v + (v < 0 ? -0.1 : 0.1))
     })
@@ -57,13 +57,13 @@ property(t, 'Flatten, Reshape, Squeeze, Unsqueeze', 8, async (rng, seed) => {
   })
 })
 
-t.test('sizes are divided towards 0, as onnxruntime divides integers', t => {
+t.test('size division rounds towards 0, like integer division in ONNX Runtime', t => {
   const e = new Emitter(createGraph('divided'))
   t.strictSame(e.known(e.op('Div', [e.ints([-7, 7, -1]), e.int(2)])), [-3, 3, 0])
   t.end()
 })
 
-t.test('what expand() leaves as it is, −1 in PyTorch’s exports, has a known size', async t => {
+t.test('a dimension that expand() keeps, written as −1 in PyTorch exports, has a known size', async t => {
   const graph = createGraph('expand')
   graph.types.set('data', { type: 'float32', shape: ['N', 3, 4] })
   graph.types.set('token', { type: 'float32', shape: [1, 1, 4] })

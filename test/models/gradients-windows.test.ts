@@ -10,7 +10,7 @@ import { assertClose, checkGradient, distinct, normal, runOrt } from './referenc
 import { between, pick, property, sizes } from './reference/property.ts'
 import { ref } from './reference/tensor.ts'
 
-/** Window attributes and a spatial shape that they fit. */
+/** Random window attributes, and a spatial shape that is valid for them. */
 function geometry(rng: Rng, rank: number, options: { dilate: boolean; ceil?: boolean }) {
   const kernel = sizes(rng, rank, 3)
   const strides = sizes(rng, rank, 3)
@@ -22,7 +22,7 @@ function geometry(rng: Rng, rank: number, options: { dilate: boolean; ceil?: boo
   if (kind === 1) attributes['pads'] = [...half, ...half]
   if (kind === 2) attributes['pads'] = [...kernel.map(k => rng.int(k)), ...kernel.map(k => rng.int(k))]
   if (kind === 3 && !options.ceil) attributes['auto_pad'] = pick(rng, ['SAME_UPPER', 'SAME_LOWER', 'VALID'])
-  // onnxruntime refuses dilations with automatic padding, and takes strides above the kernel for negative padding.
+  // ONNX Runtime rejects dilations with automatic padding, and treats a stride larger than the kernel as negative padding.
   if (attributes['auto_pad'] !== undefined && attributes['auto_pad'] !== 'VALID') {
     dilations.fill(1)
     for (const [i, k] of kernel.entries()) strides[i] = Math.min(strides[i], k)
@@ -54,7 +54,7 @@ property(t, 'Conv in the layout of this machine, with and without a Relu', 5, as
   const block = await blockHere('cpu')
   const [kernel, strides, dilations] = [sizes(rng, 2, 3), sizes(rng, 2, 2), sizes(rng, 2, 2)]
   const [inputs, outputs] = [pick(rng, [3, 16, 28]), pick(rng, [16, 30, 32])]
-  // Whole numbers, and a bias between them: no sum is near the kink.
+  // Integer values with a fractional bias keep every sum away from the point that is not differentiable.
   const whole = (shape: number[]) => ref(shape, normal(rng, shape, 2).data.map(Math.round))
   const x = whole([pick(rng, [1, 3, 17]), inputs, between(rng, 5, 7), between(rng, 5, 7)])
   const bias = ref(
@@ -142,7 +142,7 @@ property(t, 'ConvTranspose: groups, strides, dilations, padding, output padding'
   const kernel = sizes(rng, rank, 3)
   const strides = sizes(rng, rank, 3)
   const dilations = sizes(rng, rank, 2)
-  // No more than leaves something of an input of three.
+  // Limit the padding so that an input of size 3 still has an output.
   const pads = kernel.map((k, i) => rng.int(Math.floor(((k - 1) * dilations[i]) / 2) + 2))
   const output_padding = strides.map(s => rng.int(s))
   const group = between(rng, 1, 2)

@@ -44,7 +44,7 @@ function exported(): { bytes: Uint8Array; arena: Float32Array } {
   return { bytes: exportModel(graph, layout, arena), arena }
 }
 
-/** The exported model with something changed in the file. */
+/** Exports the model and modifies the file. */
 function changed(change: (model: ModelProto) => void): Uint8Array {
   const model = fromBinary(ModelProtoSchema, exported().bytes)
   change(model)
@@ -55,7 +55,7 @@ function refused(t: Test, change: (model: ModelProto) => void, message: RegExp, 
   t.throws(() => loadOnnx(changed(change), { name: 'x.onnx' }), { name, message })
 }
 
-t.test('what exporters leave behind for training goes, and shared weights are read under their own name', async t => {
+t.test('training-only parts of an export are removed, and shared weights keep their original name', async t => {
   const graph = createGraph('exported for training')
   graph.inputs.push('data')
   graph.types.set('data', { type: 'float32', shape: [5, 2, 3, 3] })
@@ -93,10 +93,10 @@ t.test('what exporters leave behind for training goes, and shared weights are re
   t.strictSame([loaded.nodes[0].inputs[1], [...loaded.states.keys()]], ['scale', ['mean', 'variance']])
   t.strictSame(loaded.types.get('out')!.shape, ['N', 2, 3, 3], 'the batch is open, whatever the example had')
   model.graph!.output[0].name = 'new mean'
-  t.throws(() => loadOnnx(toBinary(ModelProtoSchema, model)), { name: 'InvalidParametersError', message: /'normed'.*new statistics/ })
+  t.throws(() => loadOnnx(toBinary(ModelProtoSchema, model)), { name: 'InvalidParametersError', message: /'normed'.*updated statistics/ })
 })
 
-t.test('what was exported loads with its values and trains the same', async t => {
+t.test('an exported model loads with its weights and trains identically', async t => {
   const { bytes, arena } = exported()
   const graph = loadOnnx(bytes)
   const layout = parameterLayout(graph)
@@ -142,7 +142,7 @@ t.test('frozen parameters are constants, and a pattern that matches nothing is r
   t.throws(() => freezeParameters(buildModel('mlp', { shape: [4], classes: 2 }), ['ip1.bias']), { name: 'InvalidParametersError' })
 })
 
-t.test('older operator sets are brought up', async _t => {
+t.test('older operator sets are upgraded', async _t => {
   const graph = createGraph('old')
   graph.inputs.push('data')
   graph.types.set('data', { type: 'float32', shape: ['N', 4, 6] })
@@ -163,7 +163,7 @@ t.test('older operator sets are brought up', async _t => {
   assertClose('product', (await runOrt(loaded, feeds)).get('product')!, (await runOrt(graph, feeds)).get('product')!, 1e-6)
 })
 
-t.test('an operator that is not known may stand off the gradients’ path, where the file says its shape', t => {
+t.test('an unknown operator is allowed outside the gradient path if the file declares its shape', t => {
   const unknownOperator = (onPath: boolean, opType = 'Multinomial9') =>
     changed(m => {
       const graph = m.graph!
@@ -204,7 +204,7 @@ t.test('nodes in any order load; a cycle does not', async t => {
   )
 })
 
-t.test('each unsound model gives one line that names the file and the place', async t => {
+t.test('each invalid model gives a one-line error with the file name and the location', async t => {
   const { bytes } = exported()
   for (const cut of [0, 1, 10, 100, bytes.length - 1]) {
     t.throws(() => loadOnnx(bytes.subarray(0, cut), { name: 'x.onnx' }), { name: 'MalformedError', message: /^x\.onnx: [^\n]*$/ })
@@ -223,7 +223,7 @@ t.test('each unsound model gives one line that names the file and the place', as
     m => {
       graphOf(m).initializer[0].dims = [2n, 1n, 3n, 4n]
     },
-    /initializer 'conv\.weight'.*needs 96 bytes and has 72/
+    /initializer 'conv\.weight'.*needs 96 bytes, but has 72/
   )
   refused(
     t,
@@ -251,7 +251,7 @@ t.test('each unsound model gives one line that names the file and the place', as
     m => {
       graphOf(m).input[0].type!.value = { case: undefined }
     },
-    /input 'data' is no tensor/
+    /input 'data' is not a tensor/
   )
   refused(
     t,
@@ -308,7 +308,7 @@ t.test('each unsound model gives one line that names the file and the place', as
     m => {
       graphOf(m).node[2].opType = 'Loop'
     },
-    /operator Loop 'relu' is not known/,
+    /operator Loop 'relu' is unknown/,
     'InvalidParametersError'
   )
   refused(
@@ -323,11 +323,11 @@ t.test('each unsound model gives one line that names the file and the place', as
     m => {
       graphOf(m).initializer[0].dataLocation = 1
     },
-    /external data names no file/
+    /external data has no file location/
   )
 })
 
-t.test('changed bytes never do more than be refused', async t => {
+t.test('mutated bytes are either loaded or rejected', async t => {
   const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
   t.comment('seed', seed)
   const { bytes } = exported()
@@ -350,7 +350,7 @@ t.test('changed bytes never do more than be refused', async t => {
   t.pass()
 })
 
-t.test('weights in a file of their own load from the model’s folder only', async t => {
+t.test("external data is loaded only from the model's folder", async t => {
   const root = await mkdtemp(join(tmpdir(), 'gradmesh-onnx-'))
   t.teardown(() => rm(root, { recursive: true, force: true }))
   const folder = join(root, 'model')
@@ -379,7 +379,7 @@ t.test('weights in a file of their own load from the model’s folder only', asy
     ['../secret.bin', /outside/],
     ['link.bin', /outside/],
     [join(root, 'secret.bin'), /inside the model/],
-    ['absent.bin', /'absent\.bin'.*is not there/],
+    ['absent.bin', /'absent\.bin'.*does not exist/],
     ['', /inside the model/]
   ] as const) {
     await t.rejects(open(outside(location)), { name: 'MalformedError', message: why })

@@ -27,7 +27,7 @@ function feeds(loss: LossName): Map<string, Ref> {
   ])
 }
 
-/** Each sample's loss, written down once more. */
+/** An independent implementation of each per-sample loss. */
 const plain: Partial<Record<LossName, (x: number[], t: number[]) => number>> = {
   'soft-ce': (x, t) => {
     const log = Math.log(x.reduce((s, v) => s + Math.exp(v), 0))
@@ -119,7 +119,7 @@ for (const [shape, labelShape, axis] of [
     }
     t.ok(Math.abs(values.get('lossSum')!.data[0] - sum) < 1e-9, `${values.get('lossSum')!.data[0]} is ${sum}`)
     t.equal(values.get('correct')!.data[0], correct)
-    t.equal(values.get('denominator')!.data[0], 2 * positions - 1, 'a label that is no class does not count')
+    t.equal(values.get('denominator')!.data[0], 2 * positions - 1, 'an out-of-range label is ignored')
     assertClose('gradient', values.get(outputs.gradients[0])!, ref([...shape], gradient), 1e-9)
   })
 }
@@ -155,12 +155,12 @@ t.test('a model that ends in its own loss trains on that output and reads the la
   t.throws(() => trainingParts(graph, { loss: 'output:scores' }), { ...wrong, message: /'scores' is float32 \[N, 3\]/ })
 })
 
-t.test('labels are announced with their type and shape', async t => {
+t.test('the training graph reports the type and shape of its labels', async t => {
   t.strictSame(trainingGraph(line()).inputs.labels, { name: 'labels', type: 'int32', shape: [] })
   t.strictSame(trainingGraph(line(), { loss: 'mse' }).inputs.labels, { name: 'labels', type: 'float32', shape: [width] })
 })
 
-t.test('binary cross-entropy is finite for logits of any size, and counts samples that are right everywhere', async t => {
+t.test('binary cross-entropy is finite for any logits, and counts the samples whose elements are all correct', async t => {
   const { train } = trainingParts(layers('one', [2]).innerProduct('ip', { outputs: 2, bias: false }).build('x'), {
     loss: 'bce'
   })
@@ -174,7 +174,7 @@ t.test('binary cross-entropy is finite for logits of any size, and counts sample
   t.ok(Number.isFinite(ran.get('lossSum')!.data[0]))
 })
 
-t.test('an activation at the model’s end that the loss holds itself is not taken twice', async t => {
+t.test('a final activation that the loss applies itself is not applied twice', async t => {
   for (const [loss, op] of [
     ['softmax-ce', 'Softmax'],
     ['soft-ce', 'Softmax'],
@@ -190,7 +190,7 @@ t.test('an activation at the model’s end that the loss holds itself is not tak
     }
     t.strictSame(graph.outputs, ['shares'], 'what is exported keeps it')
   }
-  // What moves the probabilities afterwards moves the scores instead.
+  // Layout operators after the activation are applied to the logits instead.
   const moves: Record<string, (e: Emitter, x: string) => string> = {
     Softmax: (e, x) =>
       e.op('Transpose', [e.op('Reshape', [e.op('Transpose', [x], { perm: [1, 0] }), e.ints([width, -1])])], { perm: [1, 0] }),

@@ -23,7 +23,7 @@ function normalised(rng: Rng): Graph {
   return graph
 }
 
-/** Where a provider has no training mode of batch normalisation, all that comes out is the same. */
+/** The portable form, for providers without a training mode for batch normalization, gives the same results. */
 async function checkPortable(graph: Graph, feeds: Map<string, Ref>): Promise<void> {
   const [one, steps] = [false, true].map(portable => trainingParts(graph, { loss: 'mse', portable }).train)
   if (steps!.nodes.some(node => 'training_mode' in node.attributes)) throw new Error('a node is in training mode')
@@ -31,7 +31,7 @@ async function checkPortable(graph: Graph, feeds: Map<string, Ref>): Promise<voi
   for (const output of one!.outputs) assertClose(output, ran.get(output)!, expected.get(output)!, 1e-4)
 }
 
-t.test('batch normalisation trains by the batch and moves its statistics; evaluation uses them', async t => {
+t.test('batch normalization trains with batch statistics and updates the running statistics, which evaluation uses', async t => {
   const rng = createRng(5)
   const graph = normalised(rng)
   const feeds = feedsOf(graph, rng, 4)
@@ -60,7 +60,7 @@ t.test('batch normalisation trains by the batch and moves its statistics; evalua
   t.strictSame(back.states.get('variance')!.filler, { type: 'given', values: Float32Array.of(3, 4) })
 })
 
-t.test('fully connected layers in a row are kept with their features first, and give what plain ones give', async t => {
+t.test('consecutive fully connected layers use the features-first layout and give the same results', async t => {
   const rng = createRng(12)
   const weights = {
     w1: normal(rng, [520, 5]),
@@ -72,7 +72,7 @@ t.test('fully connected layers in a row are kept with their features first, and 
   const { graph, e } = start([5], weights)
   const h1 = e.op('Tanh', [e.op('Gemm', ['data', 'w1', 'b1'], { transB: 1 })])
   const h2 = e.op('Sigmoid', [e.op('Gemm', [h1, 'w2'])])
-  // One reader that takes the values as they are, beside those that take them the other way.
+  // Add one consumer that needs the original layout, next to those that use the transposed one.
   graph.outputs = [e.op('Add', [e.op('Gemm', [h2, 'w3', 'b3'], { transB: 1 }), e.op('ReduceMean', [h1, e.ints([1])])], {}, 'y')]
   const feeds = feedsOf(graph, rng, 2)
   const { train, evaluate: plain } = await check(graph, feeds, 1)
@@ -80,7 +80,7 @@ t.test('fully connected layers in a row are kept with their features first, and 
   assertClose('loss', evaluate(train, feeds).get('lossSum')!, evaluate(plain, feeds).get('lossSum')!, 1e-12)
 })
 
-t.test('batch normalisation without a scale and a bias to train goes by the batch too', async t => {
+t.test('batch normalization without a trainable scale and bias also uses batch statistics', async t => {
   const rng = createRng(5)
   const { graph, e } = start([3, 4, 4], { w: normal(rng, [2, 3, 3, 3]) }, { mean: normal(rng, [2]), variance: uniform(rng, [2], 0.5, 2) })
   const [ones, zeros] = [e.constant(floats([1, 1])), e.constant(floats([0, 0]))]
@@ -93,7 +93,7 @@ t.test('batch normalisation without a scale and a bias to train goes by the batc
   t.notSame(values.get(outputs.states[0])!.data, feeds.get('mean')!.data)
 })
 
-t.test('a frozen batch normalisation keeps to its statistics', async t => {
+t.test('a frozen batch normalization uses its running statistics', async t => {
   const rng = createRng(6)
   const graph = normalised(rng)
   const { train } = trainingParts(graph, { loss: 'mse', freeze: ['scale', 'bias'] })
@@ -103,7 +103,7 @@ t.test('a frozen batch normalisation keeps to its statistics', async t => {
   t.strictSame(ran.get('state/mean')!.data, feeds.get('mean')!.data)
 })
 
-t.test('dropout depends on the sample’s number alone, keeps its share, and is the identity in evaluation', async t => {
+t.test("dropout depends only on the sample's seed, keeps the right fraction, and is the identity in evaluation", async t => {
   const rng = createRng(7)
   const { graph, e } = start([64], { w: normal(rng, [64]) })
   const scaled = e.op('Mul', ['data', 'w'])
@@ -167,14 +167,14 @@ for (const [op, gates] of [
       ...(biased ? { b: normal(rng, [d, 2 * gates * hidden]) } : {})
     })
     const inputs = [e.op('Transpose', ['data'], { perm: [1, 0, 2] }), 'w', 'r', biased ? 'b' : '']
-    // States to begin with, one a sample and direction.
+    // Initial states, one per sample and direction.
     const batch = e.op('Shape', ['data'], { start: 0, end: 1 })
     const first = () =>
       e.op('Expand', [
         e.constant(floats(normal(rng, [d, 1, hidden]).data, [d, 1, hidden])),
         e.op('Concat', [e.ints([d]), batch, e.ints([hidden])], { axis: 0 })
       ])
-    // Sequences that end sooner, at a step that the sample's data says.
+    // Shorter sequences, whose lengths come from the sample's data.
     const whole = e.op('Cast', [e.op('Abs', [e.op('Mul', [e.op('ReduceSum', ['data', e.ints([1, 2])], { keepdims: 0 }), e.scalar(9)])])], {
       to: 6
     })
@@ -196,7 +196,7 @@ for (const [op, gates] of [
   })
 }
 
-t.test('a recurrent layer that training cannot unroll is refused with what to freeze, and trained around then', async t => {
+t.test('a recurrent layer that cannot be unrolled is rejected with the parameters to freeze, and freezing them works', async t => {
   const rng = createRng(3)
   const { graph, e } = start([3, 2], { w: normal(rng, [1, 6, 2]), r: normal(rng, [1, 6, 2]), scale: normal(rng, [2]) })
   const attributes = { hidden_size: 2, activations: ['Relu', 'Tanh'] }
@@ -204,13 +204,13 @@ t.test('a recurrent layer that training cannot unroll is refused with what to fr
   graph.outputs = [e.op('Mul', [e.op('Squeeze', [last, e.ints([0])]), 'scale'], {}, 'y')]
   t.throws(() => trainingParts(graph, { loss: 'mse' }), {
     name: 'InvalidParametersError',
-    message: /operator GRU 'odd_0' has other activations .*; freeze the parameters that feed it \('w', 'r'\) or replace the operator/
+    message: /operator GRU 'odd_0' has activations other than .*; freeze the parameters that feed it \('w', 'r'\) or replace the operator/
   })
   const held = copyGraph(graph)
   for (const name of ['w', 'r']) held.parameters.set(name, { ...held.parameters.get(name)!, lrMult: 0 })
   const trained = await runOrt(trainingParts(held, { loss: 'mse' }).train, feedsOf(held, rng, 2))
   t.ok(trained.get('gradient/scale')!.data.every(x => Number.isFinite(x) && x !== 0))
-  // A form that a rule does not know is refused likewise.
+  // A form that a gradient rule does not support is rejected in the same way.
   const { graph: clipped, e: on } = start([2], { low: normal(rng, []) })
   clipped.outputs = [on.op('Clip', ['data', 'low'], {}, 'y')]
   t.throws(() => trainingParts(clipped, { loss: 'mse' }), {
@@ -241,7 +241,7 @@ property(t, 'dropout of any share and shape lets the gradient through where it l
   await check(graph, feedsOf(graph, rng, between(rng, 1, 4)), 3)
 })
 
-/** Ways to and from a form in which a value of [N, 2, 3, 4] may meet what is random. */
+/** Conversions to and from the layouts in which a value of shape [N, 2, 3, 4] may reach a random operator. */
 const forms: Record<string, [(e: Emitter, x: string) => string, (e: Emitter, x: string) => string]> = {
   'samples first': [(_, x) => x, (_, x) => x],
   'positions in the batch': [(e, x) => e.op('Reshape', [x, e.ints([-1, 4])]), (e, x) => e.op('Reshape', [x, e.ints([-1, 2, 3, 4])])],
@@ -256,7 +256,7 @@ const forms: Record<string, [(e: Emitter, x: string) => string, (e: Emitter, x: 
   ]
 }
 for (const [form, [to, from]] of Object.entries(forms)) {
-  t.test(`what is random depends on the sample alone: ${form}`, async t => {
+  t.test(`random values depend only on the sample: ${form}`, async t => {
     const rng = createRng(11)
     for (const op of ['Dropout', 'RandomNormalLike', 'RandomUniformLike']) {
       const { graph, e } = start([2, 3, 4], { w: uniform(rng, [2, 3, 4], 1, 2) })
@@ -279,7 +279,7 @@ for (const [form, [to, from]] of Object.entries(forms)) {
   })
 }
 
-t.test('what all samples share is dropped for all alike, and random numbers have their mean and deviation', async t => {
+t.test('a shared value gets one dropout mask for all samples, and random numbers have the right mean and deviation', async t => {
   const rng = createRng(13)
   const { graph, e } = start([1000], { w: uniform(rng, [1, 1000], 1, 2) })
   graph.outputs = [e.op('Mul', ['data', e.op('Dropout', ['w', e.scalar(0.5)])], {}, 'y')]
@@ -304,7 +304,7 @@ t.test('what all samples share is dropped for all alike, and random numbers have
   t.ok(Math.abs(mean - 3) < 0.1 && Math.abs(deviation - 2) < 0.1, `${mean} ± ${deviation}`)
 })
 
-t.test('a loss of the new statistics of a batch normalisation is refused, not differentiated in part', async t => {
+t.test('a loss on the updated statistics of a batch normalization is rejected instead of partly differentiated', async t => {
   const rng = createRng(9)
   const { graph, e } = start([2, 3], { scale: normal(rng, [2]) }, { mean: normal(rng, [2]), variance: uniform(rng, [2], 0.5, 2) })
   const attributes = { training_mode: 1 }
@@ -318,6 +318,6 @@ t.test('a loss of the new statistics of a batch normalisation is refused, not di
   graph.outputs = [e.op('Add', [y, e.op('Reshape', [mean, e.ints([2, 1])])], {}, 'y')]
   t.throws(() => trainingParts(graph, { loss: 'mse' }), {
     name: 'InvalidParametersError',
-    message: /BatchNormalization .* its output .* may not be used/
+    message: /BatchNormalization .* its output .* has no gradient rule/
   })
 })

@@ -40,7 +40,7 @@ for (const op of ['SoftmaxCrossEntropyLoss', 'NegativeLogLikelihoodLoss']) {
     const batch = between(rng, 2, 4)
     const feeds = feedsOf(graph, rng, batch)
     const labels = Array.from({ length: batch * each.reduce((a, b) => a * b, 1) }, () => rng.int(classes))
-    // One label at least counts.
+    // At least one label is not ignored.
     labels[0] = 0
     if (ignored !== undefined) labels[1] = ignored
     feeds.set('target', ref([batch, ...each], labels))

@@ -1,4 +1,4 @@
-// That results stay as they are is checked with every gradient (reference/check.ts).
+// Every gradient check also verifies that these rewrites do not change the results (see reference/check.ts).
 import t from 'tap'
 import { createRng } from '../../common/index.ts'
 import { intsAttribute } from '../../models/graph/attributes.ts'
@@ -21,7 +21,7 @@ t.test('graphs for a GPU have the forms that CUDA has kernels for', t => {
   t.end()
 })
 
-t.test('a pooling that leaves out its last window keeps the operator set that knows of that', t => {
+t.test('a pooling that drops its last window keeps the operator set that supports that', t => {
   const opset = (size: number) => {
     const { graph, e } = start([1, size], { w: normal(createRng(1), [1, 1, 1]) })
     graph.outputs = [e.op('MaxPool', [e.op('Conv', ['data', 'w'])], { kernel_shape: [2], strides: [2], pads: [1, 1], ceil_mode: 1 })]

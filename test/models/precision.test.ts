@@ -10,7 +10,7 @@ import { normal, runOrt } from './reference/check.ts'
 import { ref } from './reference/tensor.ts'
 import { start } from './reference/training.ts'
 
-/** 1, −2, 0.5, 0 and the least positive number of each type. */
+/** The values 1, −2, 0.5, 0 and the smallest positive number, in each type. */
 const weights: Record<string, Tensor> = {
   float16: { type: 'float16', shape: [5], data: Uint16Array.of(0x3c00, 0xc000, 0x3800, 0, 1) },
   bfloat16: { type: 'bfloat16', shape: [5], data: Uint16Array.of(0x3f80, 0xc000, 0x3f00, 0, 1) },
@@ -18,7 +18,7 @@ const weights: Record<string, Tensor> = {
 }
 const least: Record<string, number> = { float16: 2 ** -24, bfloat16: 2 ** -133, float64: 2 ** -30 }
 
-/** A file with weights of a type, that are cast to float32 before they are used or not. */
+/** Builds a file with weights of the given type, which are optionally cast to float32 before use. */
 function file(type: DataType, cast: boolean): Uint8Array {
   const { graph, e } = start([5], {})
   e.constant(weights[type], 'w')
@@ -53,7 +53,7 @@ for (const type of ['float16', 'bfloat16', 'float64'] as const) {
   })
 }
 
-t.test('weights of a part in double precision are trained through it', async t => {
+t.test('gradients flow through a part of the model that computes in double precision', async t => {
   await trains(t, file('float64', false), 'float64')
 })
 
@@ -83,7 +83,7 @@ t.test('a model that computes in half precision is refused by name, unless the w
   t.throws(() => trainingParts(graph, { loss: 'mse', freeze: ['w'] }), { message: /every parameter is frozen/ })
 })
 
-t.test('quantisation between a parameter and the loss is refused by name; its scales are no weights', async t => {
+t.test('quantization between a parameter and the loss is rejected by name, and its scales are not weights', async t => {
   const { graph, e } = start([2], {})
   e.constant({ type: 'float32', shape: [2, 2], data: Float32Array.of(1, 2, 3, 4) }, 'w1')
   e.constant({ type: 'float32', shape: [2, 2], data: Float32Array.of(1, 2, 3, 4) }, 'w2')

@@ -1,5 +1,4 @@
-// starts processes
-// Whole models against PyTorch's autograd, on the files that PyTorch exports. Optional: without PyTorch it says so and passes.
+// Compares whole models with PyTorch's autograd, using files that PyTorch exports. It is skipped with a reason if PyTorch is missing.
 import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'

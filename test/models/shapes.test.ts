@@ -11,7 +11,7 @@ const node = (op: string, inputs: string[], attributes: GraphNode['attributes'] 
   attributes
 })
 
-t.test('elements are followed only where a shape has as many, and few places on the way to them', t => {
+t.test('static content is kept only if it matches its shape and the shape is small', t => {
   const ints = (shape: number[], content: number[]): ValueType => ({ type: 'int64', shape, content })
   const types = new Map<string, ValueType>([
     ['none', ints([0], [])],
@@ -42,12 +42,12 @@ t.test('scales and biases of a layer normalisation have to broadcast to its inpu
   const infer = (...inputs: string[]) => inferNode(node('LayerNormalization', ['x', ...inputs]), types)[0]!.shape
   for (const inputs of [['fit'], ['fit', ''], ['one', 'fit']]) t.same(infer(...inputs), ['N', 4])
   for (const wrong of ['long', 'deep']) {
-    t.throws(() => infer(wrong, 'fit'), { name: 'MalformedError', message: /its scales .* do not go with \[N, 4\]/ })
+    t.throws(() => infer(wrong, 'fit'), { name: 'MalformedError', message: /its scales .* do not match \[N, 4\]/ })
     t.throws(() => infer('fit', wrong), { name: 'MalformedError', message: /its biases/ })
   }
 })
 
-t.test('strides and pads that are too few, too small or beyond 31 bits make no window', async t => {
+t.test('strides and pads are rejected if they are too few, too small or wider than 31 bits', async t => {
   const shapes = { x: ['N', 2, 5, 5], w: [2, 2, 3, 3] }
   const types = new Map<string, ValueType>(Object.entries(shapes).map(([name, shape]) => [name, { type: 'float32', shape }]))
   const wrong: Record<string, number[]>[] = [{ strides: [1] }, { strides: [1, 0] }, { strides: [1, 2 ** 31] }, { pads: [0, 0, 0, -1] }]
@@ -55,7 +55,7 @@ t.test('strides and pads that are too few, too small or beyond 31 bits make no w
     for (const attributes of wrong) {
       t.throws(() => inferNode({ ...node(op, ['x', 'w']), attributes }, types), {
         name: 'MalformedError',
-        message: /do not go with the input/
+        message: /do not match the input/
       })
     }
   }

@@ -1,4 +1,4 @@
-// A training graph cut into stages between gradients: the same numbers, the last layers' first.
+// A training graph that is cut into stages gives the same gradients, starting with those of the last layers.
 
 import t from 'tap'
 import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
@@ -52,7 +52,7 @@ function shared(): Graph {
   return graph
 }
 
-t.test('stages give the bits of the whole graph, in the order of their buckets', async t => {
+t.test('stages give bit-identical results, in the order of their buckets', async t => {
   for (const [name, graph, block] of [
     ['a shared gradient', shared(), 1],
     ['mlp', buildModel('mlp', { shape: [1, 8, 8], classes: 4 }), 1],

@@ -1,4 +1,4 @@
-// Graphs in the forms that PyTorch's newer exporter (torch.onnx.export(…, dynamo=True)) gives them, written by hand.
+// Graphs that are built in the test, in the forms that PyTorch's newer exporter (torch.onnx.export(…, dynamo=True)) produces.
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
@@ -20,9 +20,9 @@ const rng = createRng(5)
 const random = (...shape: number[]): Tensor => floats(Array.from(normal(rng, shape).data), shape)
 
 /**
- * The file of a graph whose `initializers` are constants of it, with what the exporter says of the module.
+ * Builds a file from a graph, with its `initializers` as constants and with the exporter's metadata about the module.
  *
- * @param origins - what initializers were computed from ahead
+ * @param origins - the names that each constant-folded initializer was computed from
  */
 function file(
   initializers: Record<string, Tensor>,
@@ -94,7 +94,7 @@ for (const [version, signature] of Object.entries(signatures)) {
         gain: random(),
         places: random(2, 5, 5),
         lifted_tensor_0: random(2, 1, 1),
-        // fc.weight, transposed ahead, and the √2 of a GELU
+        // The constant-folded transpose of fc.weight, and the √2 of a GELU.
         val_3: random(50, 3),
         val_7: floats([Math.SQRT2], [])
       }
@@ -120,14 +120,14 @@ const scaled = {
   }
 }
 
-t.test('what the exporter computed ahead is trained where it says that a parameter is behind it', t => {
+t.test('a constant-folded initializer is trained if the metadata traces it to a parameter', t => {
   const origins = { val_1: "['gain', 'val_0']", val_2: "['val_0']" }
   const graph = loadOnnx(file(scaled.initializers, signatures['since 2.9'], scaled.build, origins))
   t.strictSame([...graph.parameters.keys()].sort(), ['fc.bias', 'fc.weight', 'val_1'])
   t.end()
 })
 
-t.test('the user hears of parameters that the exporter merged into others', async t => {
+t.test('parameters that the exporter merged into others are reported', async t => {
   const folder = t.testdir({})
   const notes = async (signature: string | undefined, origins = {}) => {
     const path = join(folder, 'net.onnx')
@@ -141,7 +141,7 @@ t.test('the user hears of parameters that the exporter merged into others', asyn
   t.same(more, [])
 })
 
-t.test('a signature of any text is read in time that grows with its length', t => {
+t.test('any signature is parsed in linear time', t => {
   const hostile = ['A', "A: 1>, arg=x(name='", "A target='", 'A: 1', "A: 1>, arg=x(name='',)", ' ', "'", 'PARAMETER target=']
   for (const part of hostile) {
     const text = part.repeat(2_000_000 / part.length)
@@ -188,7 +188,7 @@ t.test('an export that was not optimised trains as the plain graph does', async 
   const exported = loadOnnx(
     file(initializers, signatures['since 2.9'].replace('fc.bias', 'conv.weight'), e => {
       const outputs = e.op('Expand', [e.op('Shape', ['conv.weight'], { start: 0, end: 1 }), e.ints([1])])
-      // What is read for its type alone leads to a parameter.
+      // A value that is read only for its type depends on a parameter.
       const hidden = e.op('Mul', ['data', e.op('ReduceMax', ['conv.weight'], { keepdims: 0 })])
       const zeros = e.op('Expand', [e.op('CastLike', [e.constant(floats([0], [])), hidden]), outputs])
       return head(e, e.op('Conv', ['data', 'conv.weight', zeros]))
@@ -204,7 +204,7 @@ const constantNode = (e: Emitter, value: number) => {
   return output
 }
 
-/** x, or nothing of it, as different exporters and libraries write it. */
+/** The ways in which different exporters and libraries write "keep x or drop it". */
 const dropPaths: Record<string, (e: Emitter, x: string, like: string) => string> = {
   'the older exporter': (e, x, like) => {
     const kept = e.constant(floats([0.8], []))
@@ -222,7 +222,7 @@ const dropPaths: Record<string, (e: Emitter, x: string, like: string) => string>
   }
 }
 for (const [form, dropPath] of Object.entries(dropPaths))
-  t.test(`stochastic depth drops branches in training alone: ${form}`, async t => {
+  t.test(`stochastic depth drops branches only in training: ${form}`, async t => {
     const initializers = { 'fc.weight': random(4, 50) }
     const head = (e: Emitter, x: string) => e.op('Gemm', [e.op('Flatten', [x]), 'fc.weight'], { transB: 1 }, 'scores')
     const graph = loadOnnx(
@@ -247,14 +247,14 @@ for (const [form, dropPath] of Object.entries(dropPaths))
     t.ok(train.inputs.includes('samples'), 'in training it depends on the sample')
   })
 
-t.test('sizes that an exporter computes from constants are known ahead', t => {
+t.test('sizes that an exporter computes from constants are known statically', t => {
   const weights = { 'fc.weight': random(4, 200) }
   const head = (e: Emitter, x: string) => e.op('Gemm', [e.op('Flatten', [x]), 'fc.weight'], { transB: 1 }, 'scores')
   // interpolate(scale_factor=2)
   const scales = (e: Emitter) => e.op('Concat', [e.constant(floats([1, 1], [2])), e.constant(floats([2, 2], [2]))], { axis: 0 })
   const resized = loadOnnx(file(weights, undefined, e => head(e, e.op('Resize', ['data', '', scales(e)], { mode: 'nearest' }))))
   t.ok(trainingParts(resized))
-  // pad: pairs from the last dimension on, turned into all beginnings and all ends
+  // pad: converts pairs that start at the last dimension into all begin pads followed by all end pads.
   const padded = loadOnnx(
     file({ 'fc.weight': random(4, 2 * 7 * 8) }, undefined, e => {
       const pairs = e.op('Reshape', [e.op('Concat', [e.ints([1, 2, 1, 1]), e.ints([0, 0, 0, 0])], { axis: 0 }), e.ints([-1, 2])])

@@ -11,7 +11,7 @@ import { assertClose, normal, runOrt } from './reference/check.ts'
 import { evaluate, slopes } from './reference/evaluate.ts'
 import { type Ref, ref } from './reference/tensor.ts'
 
-/** Everything that a graph of training wants fed, with random data; labels cycle. */
+/** Values for all inputs of a training graph, with random data and cycling labels. */
 function feedsOf(graph: Graph, batch: number, classes: number, seed: number, scale = 1): Map<string, Ref> {
   const { layout } = trainingParts(graph)
   const arena = new Float32Array(layout.total)
@@ -47,7 +47,7 @@ const small: [string, Graph, number][] = [
 ]
 
 for (const [name, graph, scale] of small) {
-  t.test(`${name}: onnxruntime's loss, hits and gradients are the reference's`, async t => {
+  t.test(`${name}: the loss, correct count and gradients in ONNX Runtime match the reference`, async t => {
     const { train, evaluate: forward, outputs, layout } = trainingParts(graph)
     const classes = graph.types.get('logits')!.shape[1] as number
     for (const batch of [1, 3]) {
@@ -78,7 +78,7 @@ for (const [name, graph, scale] of small) {
   })
 }
 
-t.test('gradients are outputs of the names that are announced, last layer first', async t => {
+t.test('gradients are outputs with the reported names, last layer first', async t => {
   const training = trainingGraph(buildModel('lenet', { shape: [1, 28, 28], classes: 10 }))
   const session = await InferenceSession.create(training.train, { intraOpNumThreads: 1 })
   t.strictSame([...session.inputNames], ['data', 'labels', ...training.layout.parameters.map(p => p.name)])
@@ -106,18 +106,18 @@ t.test('onnxruntime computes each gradient as soon as it can, last layer first',
   await session.release()
   const events = JSON.parse(readFileSync(join(folder, readdirSync(folder)[0]!), 'utf8')) as { name: string; args?: { op_name?: string } }[]
   const ran = events.filter(e => e.name.endsWith('_kernel_time')).map(e => e.args?.op_name)
-  // Between the first weight gradient and the last lie the gradients of all inputs.
+  // All input gradients are computed between the first and the last weight gradient.
   const [first, last] = [ran.indexOf('FusedMatMul'), ran.lastIndexOf('FusedMatMul')]
   const conv = ['Conv', 'ConvTranspose']
   t.ok(ran.slice(first, last).filter(op => conv.includes(op!)).length >= 18, 'gradients of weights do not wait for those of all inputs')
 })
 
-t.test('what no parameter needs is never built', async t => {
+t.test('gradients that no parameter needs are never built', async t => {
   const { train } = trainingParts(buildModel('lenet', { shape: [1, 28, 28], classes: 10 }))
   t.equal(train.nodes.filter(n => n.op === 'ConvTranspose').length, 1, 'only the second convolution passes a gradient on')
 })
 
-t.test('a parameter that learns at no rate has no gradient, and what only it needs is never built', async t => {
+t.test('a parameter with lrMult 0 has no gradient, and nodes that only it needs are never built', async t => {
   const still = { weight: { lrMult: 0 }, bias: { lrMult: 0 } }
   const net = (first: object) =>
     layers('net', [4])
@@ -132,7 +132,7 @@ t.test('a parameter that learns at no rate has no gradient, and what only it nee
   t.ok(ran.get('gradient/b.weight')!.data.some(v => v !== 0))
 })
 
-t.test('ties count against the model, and a label outside the classes counts for nothing', async t => {
+t.test('ties count as wrong, and an out-of-range label is ignored', async t => {
   const graph = layers('line', [3]).innerProduct('ip', { outputs: 3, bias: false }).build('logits')
   const { train, outputs } = trainingParts(graph)
   const eye = ref([3, 3], [1, 0, 0, 0, 1, 0, 0, 0, 1])
@@ -172,14 +172,14 @@ t.test('scores of any size give a finite loss', async t => {
   t.ok([...ran.get('gradient/ip.weight')!.data].every(Number.isFinite))
 })
 
-t.test('an operator without a rule on a gradient’s path is refused with its node and what to freeze', async t => {
+t.test('an operator without a gradient rule is rejected with its node and the parameters to freeze', async t => {
   const graph = copyGraph(layers('odd', [4]).innerProduct('ip', { outputs: 3 }).build('scores'))
   const e = new Emitter(graph)
   graph.outputs = [e.op('Hardmax', ['scores'], {}, 'sharp')]
   t.throws(() => trainingGraph(graph), { name: 'InvalidParametersError', message: /Hardmax 'sharp'.*freeze.*'ip.weight'/ })
 })
 
-t.test('what is computed in half precision is refused, not taken for constant', async t => {
+t.test('a half-precision computation is rejected instead of being treated as constant', async t => {
   const graph = copyGraph(layers('halves', [4]).innerProduct('ip', { outputs: 3 }).build('scores'))
   const e = new Emitter(graph)
   graph.outputs = [e.op('Cast', [e.op('Cast', ['scores'], { to: 10 }, 'small')], { to: 1 }, 'back')]
@@ -195,7 +195,7 @@ t.test('unknown losses and outputs that do not fit a loss are refused', async t 
   t.throws(() => trainingGraph(single), { name: 'InvalidParametersError', message: /'one' is \[N\]/ })
 })
 
-t.test('the exported model opens in onnxruntime and scores what the training graph counted', async t => {
+t.test('the exported model runs in ONNX Runtime and has the same accuracy as the training graph', async t => {
   const graph = buildModel('lenet', { shape: [1, 28, 28], classes: 10 })
   const training = trainingGraph(graph)
   const arena = new Float32Array(training.layout.total)

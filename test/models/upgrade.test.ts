@@ -28,7 +28,7 @@ interface Written {
   opset?: number
 }
 
-/** A file whose only node is written as the given operator set has it; its first input is `data`, the others are initializers. */
+/** Builds a file with one node in the given operator set. Its first input is `data`, and the others are initializers. */
 function file({ op, inputs, attributes, opset = 22 }: Written): Uint8Array {
   const graph = createGraph('old')
   graph.inputs.push('data')
@@ -43,7 +43,7 @@ function file({ op, inputs, attributes, opset = 22 }: Written): Uint8Array {
   return toBinary(ModelProtoSchema, model)
 }
 
-t.test('constants of tf2onnx, which writes them as it writes weights, are not trained: single numbers', t => {
+t.test('scalar initializers from tf2onnx are constants and are not trained', t => {
   const model = fromBinary(ModelProtoSchema, file({ op: 'Mul', inputs: [ref([1, 2], [1, 2]), ref([], [1 / 127.5])], attributes: {} }))
   const trained = (producerName: string) => [...loadOnnx(toBinary(ModelProtoSchema, { ...model, producerName })).parameters.keys()]
   t.strictSame(trained('pytorch'), ['w0'])
@@ -51,7 +51,7 @@ t.test('constants of tf2onnx, which writes them as it writes weights, are not tr
   t.end()
 })
 
-/** What the loaded model gives, in onnxruntime; its training graph does what the reference says. */
+/** Returns the loaded model's output in ONNX Runtime, and checks its training graph against the reference. */
 async function ran(written: Written): Promise<{ y: Ref; graph: Graph }> {
   const graph = loadOnnx(file(written))
   const feeds = new Map([['data', written.inputs[0]]])
@@ -66,7 +66,7 @@ async function ran(written: Written): Promise<{ y: Ref; graph: Graph }> {
   return { y, graph }
 }
 
-t.test('GroupNormalization of operator set 18 has one scale a group', async t => {
+t.test('GroupNormalization in operator set 18 has one scale per group', async t => {
   const rng = createRng(1)
   const x = normal(rng, [2, 4, 3])
   const attributes = { num_groups: 2 }
@@ -80,7 +80,7 @@ t.test('GroupNormalization of operator set 18 has one scale a group', async t =>
   )
 })
 
-t.test('Squeeze without axes leaves the batch, of one sample too', async t => {
+t.test('Squeeze without axes keeps the batch dimension, even for one sample', async t => {
   const x = normal(createRng(7), [1, 3, 1, 1])
   t.strictSame((await ran({ op: 'Squeeze', inputs: [x], attributes: {}, opset: 13 })).y.shape, [1, 3])
   t.strictSame((await ran({ op: 'Squeeze', inputs: [ref([1, 3], x.data)], attributes: {} })).y.shape, [1, 3])
@@ -100,7 +100,7 @@ t.test('Resize by scales has the sizes that onnxruntime gives it: 7 for 0.7 of 1
   }
 })
 
-t.test('operators without a gradient stay what they were in the file’s operator sets', async t => {
+t.test("operators without a gradient keep the meaning that they have in the file's operator sets", async t => {
   const rng = createRng(10)
   const grid = () => uniform(rng, [2, 2, 2, 2], -0.9, 0.9)
   const cases: [string, Ref, Ref[], Record<string, Attribute>, number][] = [
@@ -138,7 +138,7 @@ t.test('operators without a gradient stay what they were in the file’s operato
   )
 })
 
-t.test('ConvTranspose pads by itself as the specification says, with strides above the kernel too', async t => {
+t.test('ConvTranspose computes automatic padding as specified, even with strides larger than the kernel', async t => {
   const rng = createRng(2)
   for (const auto_pad of ['SAME_UPPER', 'SAME_LOWER']) {
     for (const [kernel, stride] of [
@@ -166,14 +166,14 @@ async function sameEquation(t: Test, given: [string, number[], number[]], plain:
   t.notMatch(graph.nodes.at(-1)!.attributes['equation'], /\./)
 }
 
-t.test('the ellipsis of an Einsum is written out, and broadcasts', async t => {
+t.test('the ellipsis of an Einsum is expanded and broadcasts', async t => {
   await sameEquation(t, ['...qd,...kd->...qk', [2, 3, 2, 4], [2, 3, 5, 4]], ['bhqd,bhkd->bhqk', [2, 3, 2, 4], [2, 3, 5, 4]])
   await sameEquation(t, ['...d,de->...e', [2, 3, 4], [4, 5]], ['btd,de->bte', [2, 3, 4], [4, 5]])
   await sameEquation(t, ['...ij,...jk', [2, 3, 4, 2], [1, 2, 3]], ['bhij,jk->bhik', [2, 3, 4, 2], [2, 3]])
   const wrong = (equation: string) =>
     loadOnnx(file({ op: 'Einsum', inputs: [normal(createRng(5), [2, 3]), ref([3])], attributes: { equation } }))
   t.throws(() => wrong('...abc,...c->...'), { name: 'MalformedError', message: /'node'.*more dimensions than operand 0/ })
-  t.throws(() => wrong('...a...,a->a'), { name: 'MalformedError', message: /does not go with 2 inputs/ })
+  t.throws(() => wrong('...a...,a->a'), { name: 'MalformedError', message: /does not match 2 inputs/ })
 })
 
 /** data → Scaled (by w, slope 0.25) → Scaled (by w, the usual slope), where Scaled calls Bent. */
@@ -227,7 +227,7 @@ function withFunctions(change: (model: ModelProto) => void = () => {}): Uint8Arr
   return toBinary(ModelProtoSchema, model)
 }
 
-t.test('functions of the model’s own are inlined, and give what onnxruntime makes of them', async t => {
+t.test('local functions are inlined and give the same results as in ONNX Runtime', async t => {
   const data = normal(createRng(6), [4, 3])
   const session = await InferenceSession.create(withFunctions())
   const { y } = await session.run({ data: new Tensor('float32', Float32Array.from(data.data), data.shape) })
@@ -249,5 +249,5 @@ t.test('functions of the model’s own are inlined, and give what onnxruntime ma
   }, /function 'Scaled' calls itself/)
   refused(m => {
     m.functions[0].opsetImport[0].version = 18n
-  }, /function 'Scaled' is written for operator set 18 and the model for 22/)
+  }, /function 'Scaled' uses operator set 18, but the model uses 22/)
 })

@@ -2,16 +2,16 @@ import t from 'tap'
 import { buildModel } from '../../models/index.ts'
 import { descend } from './descend.ts'
 
-const pictures = { shape: [3, 32, 32], classes: 10 }
+const images = { shape: [3, 32, 32], classes: 10 }
 const text = { shape: [16], classes: 20 }
 
 /** The models that are small enough to train here. */
 const small = {
   mlp: { input: { shape: [1, 28, 28], classes: 10 }, rate: 0.002 },
   lenet: { input: { shape: [1, 28, 28], classes: 10 }, rate: 0.002 },
-  'cifar10-quick': { input: pictures, rate: 0.05 },
-  'cifar10-full': { input: pictures, rate: 0.5 },
-  resnet20: { input: pictures, rate: 0.05 },
+  'cifar10-quick': { input: images, rate: 0.05 },
+  'cifar10-full': { input: images, rate: 0.5 },
+  resnet20: { input: images, rate: 0.05 },
   'char-lstm': { input: text, rate: 1 },
   'gpt-nano': { input: text, rate: 0.03 }
 }
@@ -27,7 +27,7 @@ for (const [name, { input, rate }] of Object.entries(small)) {
   })
 }
 
-t.test('a model of small pictures with every other kind of layer descends, too', async t => {
+t.test('the loss also falls for a small image model with all remaining layer types', async t => {
   const { layers } = await import('../../models/index.ts')
   const graph = layers('all', [2, 8, 8])
     .convolution('c1', { outputs: 4, kernel: 3, pad: 'same', stride: 2, activation: 'leakyRelu' })

@@ -20,7 +20,7 @@ const counts: Record<string, number> = {
   'gpt-nano': 3 * (12 * 48 * 48 + 13 * 48) + 2 * 48 + 64 * 48 + 2 * 65 * 48
 }
 
-t.test('models have the parameters that their descriptions count', async t => {
+t.test('models have the published numbers of parameters', async t => {
   t.strictSame(Object.keys(counts).sort(), [...modelNames].sort())
   for (const name of modelNames) t.equal(parameterLayout(buildModel(name, modelInput(name))).total, counts[name], name)
 })
@@ -28,7 +28,7 @@ t.test('models have the parameters that their descriptions count', async t => {
 t.test('a model that was exported has the same parameters when it is loaded: its constants are not trained', async t => {
   for (const name of modelNames) {
     const input = modelInput(name)
-    // AlexNet takes nothing smaller, and GoogLeNet's auxiliary classifiers need their size.
+    // AlexNet accepts no smaller input, and GoogLeNet's auxiliary classifiers need the full size.
     const shape = input.shape.length === 3 && input.shape[1] > 32 && name !== 'googlenet' ? [3, 67, 67] : input.shape
     const graph = buildModel(name, { shape, classes: name === 'alexnet' ? 2 : input.classes })
     const layout = parameterLayout(graph)
@@ -78,7 +78,7 @@ t.test('a layout lists parameters in the order of the forward graph, without gap
   t.ok(parameters.every(p => p.decayMult === 1))
 })
 
-t.test('models take other samples and numbers of classes', async t => {
+t.test('models accept other sample shapes and numbers of classes', async t => {
   for (const name of modelNames) {
     const { shape } = modelInput(name)
     const graph = buildModel(name, { shape, classes: 7 })
@@ -109,7 +109,7 @@ t.test('unknown models, impossible samples and classes are refused by name', asy
   t.throws(() => buildModel('mlp', { shape: [0, 8, 8], classes: 2 }), { name: 'InvalidParametersError' })
 })
 
-t.test('first values depend on the seed and the name of the parameter only', async t => {
+t.test('initial weights depend only on the seed and the name of the parameter', async t => {
   const layout = parameterLayout(buildModel('lenet', mnist))
   const [a, b, c] = [1, 1, 2].map(seed => {
     const arena = new Float32Array(layout.total)

@@ -13,7 +13,7 @@ export interface Case {
   /** Samples, [N, …]. */
   data: Ref
   labels?: number[]
-  /** Values of parameters and states by name; others come from their fillers. */
+  /** The values of parameters and states by name. All others are initialized by their fillers. */
   values?: Record<string, Ref>
   seed?: number
 }
@@ -24,7 +24,7 @@ export interface Prepared {
   feeds: Map<string, Ref>
 }
 
-/** The graphs of a net, with everything that they want fed. */
+/** The graphs of a net, with values for all their inputs. */
 export function prepare({ net, data, labels, values = {}, seed = 1 }: Case): Prepared {
   const model = caffeModel(parseNet(net, 'net.prototxt'), { shape: data.shape.slice(1) })
   const parts = trainingParts(model.train.graph, model.training)
@@ -47,7 +47,7 @@ export function prepare({ net, data, labels, values = {}, seed = 1 }: Case): Pre
   return { model, parts, feeds }
 }
 
-/** The value of a blob in phase TEST or TRAIN, by onnxruntime. */
+/** Computes the value of a blob in phase TEST or TRAIN with ONNX Runtime. */
 export async function blobOf(c: Case, name: string, phase: 'train' | 'test' = 'test'): Promise<Ref> {
   const { model, feeds } = prepare(c)
   const graph: Graph = { ...model[phase].graph, outputs: [name] }
@@ -55,10 +55,10 @@ export async function blobOf(c: Case, name: string, phase: 'train' | 'test' = 't
 }
 
 /**
- * Loss and gradients of a net's training graph: onnxruntime's must be the float64 reference's, and the reference's gradients its own
- * central finite differences, a few elements of each parameter.
+ * Checks the loss and gradients of a net's training graph. ONNX Runtime must agree with the float64 reference, and the reference gradients
+ * must agree with central finite differences for a few elements of each parameter.
  *
- * @returns loss per denominator
+ * @returns the loss divided by the denominator
  */
 export async function checkTraining(c: Case, elements = 6): Promise<number> {
   const { parts, feeds } = prepare(c)

@@ -2,7 +2,7 @@ import { existsSync, readFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 
-/** Folder of Caffe's own model files, where it lies beside the project; they are no part of it. */
+/** The folder with Caffe's own model files, if it exists next to the project. The files are not part of the project. */
 export const caffeFolder: string | undefined = find(dirname(dirname(dirname(dirname(fileURLToPath(import.meta.url))))))
 
 function find(folder: string): string | undefined {
@@ -13,7 +13,7 @@ function find(folder: string): string | undefined {
   return undefined
 }
 
-/** Options of a test that needs those files: it says that it is skipped where they are not. */
+/** Options for a test that needs those files. The test is skipped with a reason if they are missing. */
 export const needsCaffeFiles = caffeFolder === undefined ? { skip: "Caffe's own model files do not lie beside the project" } : {}
 
 export function caffeFile(name: string): string {

@@ -8,7 +8,7 @@ const state = (text: string) => parseText(text, 'NetState', 'state')
 const kept = (text: string, of: Partial<NetState>) =>
   filterLayers(net(text), { phase: 'TRAIN', level: 0, stages: [], ...of }).map(l => l.string('name'))
 
-t.test('a layer is in when any of its include rules matches, or no exclude rule does', async t => {
+t.test('a layer is included if any of its include rules matches, or if no exclude rule does', async t => {
   const text = `
     layer { name: "always" }
     layer { name: "train" include { phase: TRAIN } }
@@ -29,7 +29,7 @@ t.test('a layer is in when any of its include rules matches, or no exclude rule 
   })
 })
 
-t.test("a solver's state counts over the net's, stages of both together", async t => {
+t.test("a solver's state overrides the net's, and their stages are combined", async t => {
   t.strictSame(stateOf('TEST'), { phase: 'TEST', level: 0, stages: [] })
   t.strictSame(stateOf('TRAIN', state('level: 2 stage: "a"'), state('stage: "b" level: 0')), {
     phase: 'TRAIN',
@@ -39,7 +39,7 @@ t.test("a solver's state counts over the net's, stages of both together", async 
   t.equal(stateOf('TRAIN', state('phase: TEST')).phase, 'TEST')
 })
 
-t.test('V1 layers become layers of today', async t => {
+t.test('V1 layers are upgraded to the current format', async t => {
   const [conv, loss] = upgradeNet(
     net(`layers { name: "conv" type: CONVOLUTION bottom: "data" top: "conv" blobs_lr: 1 blobs_lr: 2 weight_decay: 1 weight_decay: 0
            param: "shared" include { phase: TRAIN } convolution_param { num_output: 4 kernel_size: 3 } }
@@ -59,7 +59,7 @@ t.test('V1 layers become layers of today', async t => {
   t.equal(loss.has('param'), false)
 })
 
-t.test('older forms are upgraded or refused by name', async t => {
+t.test('older formats are upgraded or rejected by name', async t => {
   const [input, data] = upgradeNet(
     net('input: "x" input_dim: 1 input_dim: 3 input_dim: 8 input_dim: 9 layer { type: "Data" data_param { scale: 0.5 mirror: true } }')
   ).messages('layer')
@@ -67,9 +67,9 @@ t.test('older forms are upgraded or refused by name', async t => {
   t.strictSame(input.message('input_param').messages('shape')[0].numbers('dim'), [1, 3, 8, 9])
   t.strictSame([data.message('transform_param').number('scale'), data.message('transform_param').bool('mirror')], [0.5, true])
   const refused = (text: string, message: RegExp) => t.throws(() => upgradeNet(net(text)), { name: 'MalformedError', message })
-  refused('layers { layer { name: "c1" type: "conv" } }', /^net\.prototxt:1:8: layer 'c1' of type 'conv' is of the oldest format/)
+  refused('layers { layer { name: "c1" type: "conv" } }', /^net\.prototxt:1:8: layer 'c1' of type 'conv' is in the oldest format/)
   refused('layer {} layers {}', /^net\.prototxt:1:17: a net has either/)
-  refused('layers { name: "n" }', /'n' has no type/)
-  refused('input: "x" input_dim: 1', /four numbers an input/)
+  refused('layers { name: "n" }', /'n' has no valid type/)
+  refused('input: "x" input_dim: 1', /four numbers per input/)
   refused('layer { type: "Data" transform_param { scale: 2 } data_param { scale: 2 } }', /'scale' is given here and in/)
 })

@@ -9,10 +9,10 @@ import { conv, data, ip, layer, pool, softmaxLoss } from './nets.ts'
 const seed = 4711
 t.comment('seed', seed)
 
-/** Loss over whatever the blob `y` holds. */
+/** A loss over the blob `y`. */
 const end = ip('scores', 'y', 3) + softmaxLoss('loss', 'scores')
 
-/** One output of Caffe's pooling, straight from its definition: windows rounded up, clipped to the padded height, then to the input. */
+/** Computes one output of Caffe's pooling from its definition: round up, clip the window to the padded size, then to the input. */
 function pooled(x: Ref, kind: string, kernel: number, stride: number, pad: number): Ref {
   const [n, c, height, width] = x.shape
   const count = (size: number) => {
@@ -80,7 +80,7 @@ t.test('normalisation across channels and within one', async t => {
   t.pass()
 })
 
-/** A bottom of the net, made by a convolution so that gradients flow through what comes behind it. */
+/** A bottom that a convolution produces, so that gradients flow through the layers after it. */
 const base = (rng: Rng, rest: string, shape = [2, 3, 5, 5]) => ({
   net: data() + conv('x', 'data', 4, 2) + rest,
   data: normal(rng, shape),
@@ -91,7 +91,7 @@ const base = (rng: Rng, rest: string, shape = [2, 3, 5, 5]) => ({
 
 const statistics = { 'y.mean': ref([4], [1, 0, -1, 2]), 'y.variance': ref([4], [2, 3, 4, 5]), 'y.factor': ref([1], [2]) }
 
-/** Nets in which each layer type stands between parameters and the loss. */
+/** Nets that place each layer type between the parameters and the loss. */
 const cases: Record<string, string> = {
   'Convolution with groups, dilation and strides': layer(
     'y',
@@ -161,18 +161,18 @@ const cases: Record<string, string> = {
 
 for (const [name, text] of Object.entries(cases)) {
   t.test(`${name}: loss and gradients`, async t => {
-    // Slices of an odd side and layers that need an even one find both: 5 − 2 + 1 = 4.
+    // The side is odd before the convolution and even after it (5 − 2 + 1 = 4), which covers layers that need either.
     t.ok(Number.isFinite(await checkTraining(base(createRng(seed), text + end), 4)), `seed ${seed}`)
   })
 }
 
-t.test('MVN of a channel that is the same everywhere has gradients', async t => {
+t.test('MVN of a constant channel has gradients', async t => {
   const dead = 'convolution_param { num_output: 2 kernel_size: 1 bias_filler { type: "constant" value: -100 } }'
   const net = data() + layer('c', 'Convolution', 'data', 'c', dead) + layer('r', 'ReLU', 'c', 'r') + layer('y', 'MVN', 'r', 'y') + end
   t.ok(Number.isFinite(await checkTraining({ net, data: normal(createRng(seed), [2, 1, 3, 3]) }, 2)))
 })
 
-t.test('a blob that is read before it is written in place is read as it was', async t => {
+t.test('a blob that is read before an in-place write has its earlier value', async t => {
   const rng = createRng(seed + 2)
   const net = [
     data(),
@@ -195,7 +195,7 @@ t.test('a blob that is read before it is written in place is read as it was', as
   t.pass()
 })
 
-t.test('BatchNorm that is to take no running statistics tests by those of the batch', async t => {
+t.test('BatchNorm with use_global_stats: false uses batch statistics in TEST', async t => {
   const x = normal(createRng(seed + 4), [3, 2, 2, 2], 3)
   const net = data() + layer('y', 'BatchNorm', 'data', 'y', 'batch_norm_param { use_global_stats: false }') + end
   const channel = (i: number) => Math.floor(i / 4) % 2
@@ -209,7 +209,7 @@ t.test('BatchNorm that is to take no running statistics tests by those of the ba
   t.pass()
 })
 
-t.test('layers of BatchNorm that share their statistics move them one after the other', async t => {
+t.test('BatchNorm layers that share their statistics update them in sequence', async t => {
   const shared = ['m', 'v', 'f'].map(name => `param { name: "${name}" lr_mult: 0 }`).join(' ')
   const own = `${shared} batch_norm_param { moving_average_fraction: 0.5 }`
   const transposes = (more: string) =>
@@ -234,10 +234,10 @@ t.test('layers of BatchNorm that share their statistics move them one after the 
     1e-6
   )
   const wider = { net: transposes(layer('more', 'Concat', ['data', 'data'], 'more')), data: ref([2, 1, 1, 2]) }
-  t.throws(() => prepare(wider), { message: /layer 'b' of type BatchNorm: it shares 'm' of shape \[1\] and needs \[2\]/ })
+  t.throws(() => prepare(wider), { message: /layer 'b' of type BatchNorm: it shares 'm' of shape \[1\], but needs \[2\]/ })
 })
 
-t.test('BatchNorm keeps sums of statistics as Caffe does, and tests by their means', async t => {
+t.test('BatchNorm keeps running sums as Caffe does, and uses their means in TEST', async t => {
   const rng = createRng(seed + 3)
   const net = data() + layer('y', 'BatchNorm', 'data', 'y', 'batch_norm_param { moving_average_fraction: 0.9 }') + end
   const states = ['y.mean', 'y.variance', 'y.factor']

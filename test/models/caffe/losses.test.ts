@@ -9,7 +9,7 @@ import { data, ip, layer, softmaxLoss } from './nets.ts'
 const seed = 808
 t.comment('seed', seed)
 
-/** Scores [N, 4] of a fully connected layer, and what a loss layer makes of them. */
+/** The scores [N, 4] of a fully connected layer, and the result of a loss layer on them. */
 const scored = (loss: string, labels: number[], n = 3): Case => ({
   net: data() + ip('x', 'data', 4) + loss,
   data: normal(createRng(seed), [n, 5], 2),
@@ -24,7 +24,7 @@ const near = (t: Test, value: number, expected: number) =>
 
 const crossEntropy = (row: number[], label: number) => Math.log(sum(row.map(Math.exp))) - row[label]
 
-t.test('SoftmaxWithLoss is the mean over the batch, or over the labels that count', async t => {
+t.test('SoftmaxWithLoss is the mean over the batch, or over the labels that are not ignored', async t => {
   const labels = [0, 3, 1]
   const plain = scored(softmaxLoss('loss', 'x'), labels)
   const x = rows(await blobOf(plain, 'x'))
@@ -49,7 +49,7 @@ t.test('several losses are added with their weights', async t => {
   t.strictSame(prepare(c).model.graph.outputs, ['z', 'x'], 'the heaviest comes first')
 })
 
-t.test('a loss that diverged is reported as 87.3365 and its gradient goes on', async t => {
+t.test('a diverged loss is reported as 87.3365 and still has a gradient', async t => {
   const c = scored(softmaxLoss('loss', 'x'), [0, 0, 0])
   const { parts, feeds } = prepare({ ...c, values: { 'x.bias': ref([4], [-500, 500, 0, 0]) } })
   const ran = await runOrt(parts.train, feeds)
@@ -57,7 +57,7 @@ t.test('a loss that diverged is reported as 87.3365 and its gradient goes on', a
   assertClose('gradient', ran.get('gradient/x.bias')!, ref([4], [-3, 3, 0, 0]), 1e-6)
 })
 
-t.test('EuclideanLoss is half the squared distance a sample', async t => {
+t.test('EuclideanLoss is half the squared distance per sample', async t => {
   const to = scored(ip('z', 'data', 4) + layer('loss', 'EuclideanLoss', ['x', 'z'], 'loss'), [0, 0, 0])
   const [x, z] = [rows(await blobOf(to, 'x')), rows(await blobOf(to, 'z'))]
   near(t, await checkTraining(to), sum(x.flatMap((row, i) => row.map((v, k) => (v - z[i][k]) ** 2))) / 6)
@@ -85,7 +85,7 @@ t.test('HingeLoss in both norms', async t => {
   near(t, await checkTraining(net('L2')), sum(margins.map(m => m * m)) / 3)
 })
 
-t.test('ContrastiveLoss of twins that share their parameters', async t => {
+t.test('ContrastiveLoss works for a Siamese net with shared parameters', async t => {
   const shared =
     'param { name: "shared w" } param { name: "shared b" } inner_product_param { num_output: 2 weight_filler { type: "xavier" } }'
   const transposes =
@@ -107,7 +107,7 @@ t.test('ContrastiveLoss of twins that share their parameters', async t => {
     t.strictSame([...prepare(c).model.graph.parameters.keys()], ['shared w', 'shared b'])
     if (legacy) near(t, await checkTraining(c), sum(squares.map((s, i) => (c.labels![i] === 1 ? s : far(s)))) / 8)
     else {
-      // Caffe's gradient of the distance is a little less than the distance's own, so that finite differences do not apply.
+      // Caffe's gradient of the distance is slightly smaller than the true one, so finite differences do not apply.
       const { parts, feeds } = prepare(c)
       near(t, evaluate(parts.train, feeds).get('lossSum')!.data[0] / 4, sum(squares.map((s, i) => (c.labels![i] === 1 ? s : far(s)))) / 8)
     }
@@ -145,13 +145,13 @@ t.test('a blob with a weight is part of the objective', async t => {
   )
 })
 
-/** Hits as the graph that scores the test data counts them. */
+/** The number of correct predictions according to the evaluation graph. */
 async function correct(c: Case): Promise<number> {
   const { parts, feeds } = prepare(c)
   return (await runOrt(parts.evaluate, feeds)).get('correct')!.data[0]
 }
 
-t.test('Accuracy counts ties against the model, takes the top k and ignores a label', async t => {
+t.test('Accuracy counts ties as wrong, and supports top_k and ignore_label', async t => {
   const net = (rest: string) =>
     softmaxLoss('loss', 'x') + layer('acc', 'Accuracy', ['x', 'label'], 'acc', `include { phase: TEST } ${rest}`)
   const c = (rest: string, labels = [0, 1, 2]) => ({ ...scored(net(rest), labels), data: ref([3, 5], new Float64Array(15)) })
@@ -164,7 +164,7 @@ t.test('Accuracy counts ties against the model, takes the top k and ignores a la
   t.equal(await correct({ ...c('accuracy_param { ignore_label: 0 }'), ...bias([4, 3, 2, 1]) }), 0)
 })
 
-t.test('Accuracy is the share of the samples that its own layer counts, whatever the loss counts', async t => {
+t.test('Accuracy is a fraction of the samples that its own layer counts, regardless of the loss', async t => {
   const share = async (loss: string, accuracy: string) => {
     const net = layer('loss', 'SoftmaxWithLoss', ['x', 'label'], 'loss', loss) + layer('acc', 'Accuracy', ['x', 'label'], 'acc', accuracy)
     const c = { ...scored(net, [0, 0, 1, 2], 4), data: ref([4, 5]), values: { 'x.bias': ref([4], [4, 3, 2, 1]) } }
@@ -180,7 +180,7 @@ t.test('Accuracy is the share of the samples that its own layer counts, whatever
   near(t, await share(`loss_param ${ignoring(1, 'normalization: BATCH_SIZE')}`, `accuracy_param ${ignoring(1)}`), 2 / 3)
 })
 
-t.test('a net has an accuracy only where something of its test counts hits', async t => {
+t.test('a net has an accuracy only if a layer in phase TEST counts correct predictions', async t => {
   const counts = (net: string) => prepare(scored(net, [0, 1, 2])).parts.outputs.counts
   const hinge = layer('loss', 'HingeLoss', ['x', 'label'], 'loss')
   t.notOk(counts(hinge))
@@ -188,7 +188,7 @@ t.test('a net has an accuracy only where something of its test counts hits', asy
   t.ok(counts(softmaxLoss('loss', 'x')))
 })
 
-t.test('a net without a loss has softmax cross-entropy, before a softmax at its end', async t => {
+t.test('a net without a loss gets softmax cross-entropy, applied before a final softmax', async t => {
   const c = scored(layer('p', 'Softmax', 'x', 'p'), [0, 3, 1])
   const x = rows(await blobOf(c, 'x'))
   near(t, await checkTraining(c), sum(x.map((row, i) => crossEntropy(row, [0, 3, 1][i]))) / 3)

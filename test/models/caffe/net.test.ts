@@ -17,14 +17,14 @@ const grey = { shape: [1, 28, 28] }
 const small = { shape: [3, 32, 32], mean: () => new Float32Array(3 * 32 * 32) }
 const large = { shape: [3, 256, 256], mean: () => new Float32Array(3 * 256 * 256) }
 
-t.test('nets have as many parameters as Caffe gives them', async t => {
+t.test('nets have the same number of parameters as in Caffe', async t => {
   t.equal(total(lenet(), grey), 431_080)
   t.equal(total(quick(), small), 145_578)
   t.equal(total(alexnet(), large), 60_965_224)
   t.equal(total(googlenet(), large), 13_378_280)
 })
 
-t.test("Caffe's own nets have as many, and as many layers in each phase", needsCaffeFiles, async t => {
+t.test("Caffe's own nets have the expected numbers of parameters and of layers in each phase", needsCaffeFiles, async t => {
   t.equal(total(caffeFile('mnist/lenet_train_test.prototxt'), grey), 431_080)
   t.equal(total(caffeFile('cifar10/cifar10_quick_train_test.prototxt'), small), 145_578)
   t.equal(total(caffeFile('bvlc_alexnet/train_val.prototxt'), large), 60_965_224)
@@ -48,7 +48,7 @@ t.test("LeNet from Caffe's net is the LeNet of the zoo", needsCaffeFiles, async 
   t.same(strip(theirs.train.graph), strip(ours))
 })
 
-t.test('factors of rate and decay are 1 where nothing is said, for biases too', async t => {
+t.test('lr_mult and decay_mult default to 1, for biases too', async t => {
   const text =
     data() +
     layer('x', 'InnerProduct', 'data', 'x', 'param { decay_mult: 0 } inner_product_param { num_output: 2 }') +
@@ -78,11 +78,11 @@ t.test('fillers', async t => {
   t.strictSame(filler('type: "uniform" min: -1'), { type: 'uniform', min: -1, max: 1 })
   t.throws(() => filler('type: "orthogonal"'), {
     name: 'InvalidParametersError',
-    message: /^net\.prototxt:\d+:\d+: there is no filler 'orthogonal'/
+    message: /^net\.prototxt:\d+:\d+: unknown filler 'orthogonal'/
   })
 })
 
-t.test('what cannot be trained is refused by place, layer and reason', async t => {
+t.test('a layer that cannot be trained is rejected with its position, name and reason', async t => {
   const refused = (text: string, message: RegExp, shape = [3, 8, 8]) =>
     t.throws(() => trainingOf(text, shape), { message, exitCode: 2 }, text.slice(0, 120))
   const trainingOf = (text: string, shape: number[]) => {
@@ -91,20 +91,20 @@ t.test('what cannot be trained is refused by place, layer and reason', async t =
   }
   const end = ip('x', 'y', 3) + softmaxLoss('loss', 'x')
   const with_ = (type: string, rest = '', bottom = 'data') => data() + layer('y', type, bottom, 'y', rest) + end
-  refused(with_('SPP'), /^net\.prototxt:2:7: layer 'y' is of type 'SPP', which cannot be trained; known are .*Convolution/)
+  refused(with_('SPP'), /^net\.prototxt:2:7: layer 'y' is of type 'SPP', which cannot be trained; the supported types are .*Convolution/)
   refused(with_('constructor'), /layer 'y' is of type 'constructor', which cannot be trained/)
-  refused(with_('ReLU', '', 'conv9'), /layer 'y' reads 'conv9', which no layer before it makes in phase TRAIN/)
+  refused(with_('ReLU', '', 'conv9'), /layer 'y' reads 'conv9', which no earlier layer produces in phase TRAIN/)
   refused(with_('Convolution'), /^net\.prototxt:2:7: layer 'y' of type Convolution: 'kernel_size' is missing/)
   refused(with_('Convolution', 'convolution_param { kernel_size: 3 }'), /'num_output' must be 1 or more/)
   refused(
     with_('Convolution', 'convolution_param { num_output: 2 kernel_size: 3 group: 2 }'),
-    /3 channels and 2 outputs cannot be parted into 2 groups/
+    /3 channels and 2 outputs cannot be split into 2 groups/
   )
   refused(with_('Convolution', 'convolution_param { num_output: 2 kernel_size: 3 kernel_h: 3 }'), /'kernel_size' and 'kernel_h'/)
   refused(with_('Convolution', 'convolution_param { num_output: 2 kernel_size: 9 }'), /larger than the input/)
   refused(with_('Pooling', 'pooling_param { pool: STOCHASTIC kernel_size: 2 }'), /stochastic/)
   refused(with_('Pooling', 'pooling_param { kernel_size: 2 pad: 2 }'), /pad 2 must be smaller/)
-  refused(with_('Pooling', 'pooling_param { kernel_size: 1 stride: 5 }'), /would begin behind/)
+  refused(with_('Pooling', 'pooling_param { kernel_size: 1 stride: 5 }'), /would begin after/)
   refused(with_('LRN', 'lrn_param { local_size: 4 }'), /local_size must be odd/)
   refused(with_('Dropout', 'dropout_param { dropout_ratio: 1 }'), /dropout_ratio/)
   refused(with_('Concat', 'concat_param { axis: 0 }'), /the size of the batch/)
@@ -112,17 +112,14 @@ t.test('what cannot be trained is refused by place, layer and reason', async t =
   refused(with_('Slice', 'slice_param { axis: 0 }'), /samples of a batch/)
   refused(with_('Reshape', 'reshape_param { shape { dim: 64 dim: -1 } }'), /fixes the size of the batch/)
   refused(with_('Reshape', 'reshape_param { shape { dim: -1 dim: 7 } }'), /a sample of \[3, 8, 8\] cannot take the shape \[7\]/)
-  refused(with_('Eltwise'), /of type Eltwise has 1 bottoms and takes 2 or more/)
-  refused(data() + ip('x', 'data', 3) + ip('x', 'x', 4) + softmaxLoss('loss', 'x'), /another layer of this phase has its name/)
-  refused(
-    data() + layer('y', 'Eltwise', ['data', 'label'], 'y') + ip('x', 'y', 2) + softmaxLoss('loss', 'x'),
-    /computes nothing that a loss/
-  )
+  refused(with_('Eltwise'), /of type Eltwise has 1 bottoms, but takes 2 or more/)
+  refused(data() + ip('x', 'data', 3) + ip('x', 'x', 4) + softmaxLoss('loss', 'x'), /another layer in this phase has the same name/)
+  refused(data() + layer('y', 'Eltwise', ['data', 'label'], 'y') + ip('x', 'y', 2) + softmaxLoss('loss', 'x'), /has no output that a loss/)
   refused(
     data() + ip('z', 'data', 2) + softmaxLoss('z', 'z') + layer('y', 'PReLU', 'label', 'y', 'prelu_param { channel_shared: true }'),
     /depends on the labels/
   )
-  refused(ip('x', 'data', 2), /no layer brings data in phase TRAIN/)
+  refused(ip('x', 'data', 2), /there is no data layer in phase TRAIN/)
   refused(data() + layer('more', 'Data', [], 'more') + end, /'more' is a third input/)
   const share = (spec: string) => `param { name: "w" ${spec} } inner_product_param { num_output: 3 bias_term: false }`
   const twice = (spec: string) =>
@@ -130,13 +127,13 @@ t.test('what cannot be trained is refused by place, layer and reason', async t =
     layer('a', 'InnerProduct', 'data', 'a', share('')) +
     layer('b', 'InnerProduct', 'a', 'b', share(spec)) +
     softmaxLoss('loss', 'b')
-  refused(twice(''), /shares 'w' of shape \[3, 192\] and needs \[3, 3\]/)
+  refused(twice(''), /shares 'w' of shape \[3, 192\], but needs \[3, 3\]/)
   refused(twice('share_mode: PERMISSIVE'), /shares 'w'/)
   refused(data() + conv('y', 'data', 3, 3, 'axis: 2') + end, /only axis 1/)
-  refused(data() + conv('x', 'data', 3, 3) + softmaxLoss('loss', 'x'), /a label an element is not known/)
+  refused(data() + conv('x', 'data', 3, 3) + softmaxLoss('loss', 'x'), /per-element labels are not supported/)
 })
 
-t.test('damaged nets are refused by a known error or converted, never anything else', async t => {
+t.test('a damaged net is either converted or rejected with a known error', async t => {
   const random = createRng(seed)
   const pick = <T>(list: readonly T[]): T => list[random.int(list.length)]
   const whole = [lenet(), quick(), alexnet().replace('crop_size: 227', 'crop_size: 20')]
@@ -164,27 +161,27 @@ t.test('damaged nets are refused by a known error or converted, never anything e
   t.ok(refused > 50, `seed ${seed}: ${refused} of 150 refused`)
 })
 
-t.test('windows that would make graphs without bounds are refused, and quickly', async t => {
+t.test('windows that would produce huge graphs are rejected quickly', async t => {
   const trained = (text: string, shape: number[]) => {
     const model = caffeModel(parseNet(`${data()}${text}${ip('x', 'w', 3)}${softmaxLoss('loss', 'x')}`, 'n'), { shape })
     return () => trainingGraph(model.train.graph, model.training)
   }
   const kernel = layer('w', 'Convolution', 'data', 'w', 'convolution_param { num_output: 1 kernel_size: 2000 pad: 1000 }')
-  t.throws(trained(kernel, [1, 28, 28]), { message: /its kernel has 4000000 elements a channel, and at most 4096 are trained/ })
+  t.throws(trained(kernel, [1, 28, 28]), { message: /its kernel has 4000000 elements per channel, but at most 4096 are supported/ })
   const average = layer('w', 'Pooling', 'data', 'w', 'pooling_param { pool: AVE kernel_size: 3 stride: 1 pad: 1 }')
   const deep = `${layer('c', 'Convolution', 'data', 'c', 'convolution_param { num_output: 1 kernel_size: 1 }')}${average.replace('"data"', '"c"')}`
-  t.throws(trained(deep, [1, 2100, 2100]), { message: /it has 4\d+ windows, and at most 4194304 are averaged/ })
+  t.throws(trained(deep, [1, 2100, 2100]), { message: /it has 4\d+ windows, but at most 4194304 are supported/ })
 })
 
-t.test('a parameter that only the tested net has is refused', async t => {
+t.test('a parameter that only the test net has is rejected', async t => {
   const extra = layer('t', 'InnerProduct', 'x', 'x', 'include { phase: TEST } inner_product_param { num_output: 3 }')
   const model = caffeModel(parseNet(data() + ip('x', 'data', 3) + extra + softmaxLoss('loss', 'x'), 'n'), { shape: [4] })
   t.throws(() => trainingGraph(model.train.graph, model.training), {
-    message: /parameter 't.weight' of the graph that scores the test data/
+    message: /parameter 't.weight' of the evaluation graph/
   })
 })
 
-t.test('a gradient that is to stop above layers that learn is refused, and only there', t => {
+t.test('propagate_down: false is rejected only if it would block a trainable layer', t => {
   const text = (end: string, rate = 1) =>
     data() +
     layer(
@@ -202,13 +199,13 @@ t.test('a gradient that is to stop above layers that learn is refused, and only 
     name: 'InvalidParametersError',
     message: /^n:\d+:\d+: layer 'y' passes no gradient to 'x'.*lr_mult: 0/
   })
-  t.throws(() => convert(text(`${stopped} ${stopped}`)), { name: 'MalformedError', message: /2 'propagate_down' and 1 bottoms/ })
+  t.throws(() => convert(text(`${stopped} ${stopped}`)), { name: 'MalformedError', message: /2 'propagate_down' values, but 1 bottoms/ })
   t.doesNotThrow(() => convert(text('')))
   t.doesNotThrow(() => convert(text(stopped, 0)))
   t.end()
 })
 
-t.test('a data layer transforms bytes: mean, scale, and a crop from the middle in TEST', async t => {
+t.test('a data layer applies the mean, the scale and a centre crop in TEST', async t => {
   const x = normal(createRng(seed), [2, 3, 5, 6], 50)
   const end = ip('x', 'data', 2) + softmaxLoss('loss', 'x')
   const scaling = { mean: [10, 20, 30], scale: 1 / 32 }
@@ -250,7 +247,7 @@ t.test('a data layer transforms bytes: mean, scale, and a crop from the middle i
   t.equal(graph.nodes[0].op, 'Flatten', 'what the data does already is not done again')
 })
 
-t.test('CoSData transforms as its first top says', async t => {
+t.test('CoSData uses the transformation of its first top', async t => {
   const top = (name: string, type: string, rest = '') => `top { name: "${name}" type: ${type} channels: 1 height: 2 width: 2 ${rest} }`
   const tops = (transform: string) => top('data', 'RAW_IMAGE', `transform_param { ${transform} }`) + top('label', 'STRING')
   const settings = (transform: string) => `cos_data_param { source: "s" batch_size: 4 shuffle: true ${tops(transform)} }`
@@ -264,7 +261,7 @@ t.test('CoSData transforms as its first top says', async t => {
   t.same(caffeData(parseNet(net('mean_file: "m"'), 'n'), 'TRAIN'), { batch: 4, source: 's', meanFile: 'm' })
 })
 
-t.test('in training crops and mirror images are drawn for each sample, whatever its batch', async t => {
+t.test('random crops and mirroring in training depend on the sample and not on its batch', async t => {
   const x = ref(
     [4, 1, 4, 4],
     Array.from({ length: 64 }, (_, i) => i)
@@ -301,23 +298,23 @@ t.test('in training crops and mirror images are drawn for each sample, whatever 
   t.strictSame([...(await runOrt({ ...graph, outputs: [name] }, one.feeds)).get(name)!.data], alone, 'the third sample by itself')
 })
 
-t.test('mirror images are drawn in testing too, but not by what is exported', async t => {
+t.test('mirroring also applies in TEST, but not in the exported model', async t => {
   const text = data('mirror: true') + ip('x', 'data', 2) + softmaxLoss('loss', 'x')
   const { graph, test, train, training } = caffeModel(parseNet(text, 'n'), { shape: [1, 4, 4] })
   t.strictSame([graph.inputs, test.graph.inputs, train.graph.inputs], [['data'], ['data', 'samples'], ['data', 'samples']])
   t.match(trainingGraph(train.graph, { ...training, loss: 'softmax-ce' }).inputs.samples, { name: 'samples' })
 })
 
-t.test('a transformation that does not fit is refused by name', async t => {
+t.test('an invalid transformation is rejected by name', async t => {
   const refused = (transform: string, message: RegExp, input: CaffeInput = { shape: [3, 8, 8] }) =>
     t.throws(() => caffeModel(parseNet(data(transform) + ip('x', 'data', 2) + softmaxLoss('loss', 'x'), 'net.prototxt'), input), {
       name: 'InvalidParametersError',
       message
     })
   refused('crop_size: 9', /^net\.prototxt:1:7: layer 'data': crop_size 9 is larger than the samples of 3×8×8/)
-  refused('mean_file: "m.binaryproto"', /mean_file 'm.binaryproto' is not there/)
+  refused('mean_file: "m.binaryproto"', /mean_file 'm.binaryproto' does not exist/)
   refused('mean_file: "m" mean_value: 1', /give one of the two/)
-  refused('mean_value: 1 mean_value: 2', /2 'mean_value's do not go with 3 channels/)
+  refused('mean_value: 1 mean_value: 2', /2 'mean_value's do not match 3 channels/)
   refused('force_gray: true', /force_gray/)
   refused('force_color: true', /force_color/, { shape: [1, 8, 8] })
   const memory = layer(
@@ -328,7 +325,7 @@ t.test('a transformation that does not fit is refused by name', async t => {
     'source_class: "com.yahoo.ml.caffe.LMDB" memory_data_param { source: "s" batch_size: 2 channels: 1 height: 28 width: 28 share_in_parallel: false }'
   )
   const net = parseNet(memory + ip('x', 'data', 2) + softmaxLoss('loss', 'x'), 'net.prototxt')
-  t.throws(() => caffeModel(net, { shape: [3, 8, 8] }), { message: /declares samples of 1×28×28 and the data gives 3×8×8/ })
+  t.throws(() => caffeModel(net, { shape: [3, 8, 8] }), { message: /declares samples of 1×28×28, but the data has 3×8×8/ })
   t.doesNotThrow(() => caffeModel(net, grey))
 })
 
@@ -342,7 +339,7 @@ t.test('an older net with Input and a net with states', async t => {
   t.equal(parameterLayout(caffeModel(parseNet(staged, 'n'), { shape: [3] }).train.graph).total, 8)
 })
 
-t.test('blobs are named as in the net, values written in place after their layer', async t => {
+t.test('values are named after their blobs, and in-place results also after their layer', async t => {
   const { model } = prepare({ net: lenet(), data: ref([1, 1, 28, 28]) })
   t.ok(['c1', 'p1', 'f1', 'f1/relu/f1', 'f2'].every(name => model.graph.types.has(name)))
   t.strictSame(

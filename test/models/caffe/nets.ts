@@ -1,6 +1,6 @@
 /** Nets for tests, written layer by layer in Caffe's text format. */
 
-/** A layer; its one bottom and top may be given as blob names, several as lists. */
+/** Writes a layer. A single bottom or top may be given as a name, and several as a list. */
 export function layer(name: string, type: string, bottom: string | string[], top: string | string[], rest = ''): string {
   const lines = (field: string, names: string | string[]) =>
     [names]
@@ -49,7 +49,7 @@ export function softmaxLoss(name: string, scores: string, weight?: number): stri
   return layer(name, 'SoftmaxWithLoss', [scores, 'label'], name, weight === undefined ? '' : `loss_weight: ${weight}`)
 }
 
-/** A net of LeNet's form for 1×28×28 and 10 classes. */
+/** A net like LeNet, for 1×28×28 inputs and 10 classes. */
 export function lenet(): string {
   return [
     data('scale: 0.00390625'),
@@ -65,7 +65,7 @@ export function lenet(): string {
   ].join('')
 }
 
-/** A net of the form of Caffe's quick model for CIFAR-10. */
+/** A net like Caffe's quick model for CIFAR-10. */
 export function quick(): string {
   return [
     data(),
@@ -87,7 +87,7 @@ export function quick(): string {
 const norm = (name: string, bottom: string) => layer(name, 'LRN', bottom, name, 'lrn_param { local_size: 5 alpha: 0.0001 beta: 0.75 }')
 const drop = (blob: string, ratio: number) => layer(`drop/${blob}`, 'Dropout', blob, blob, `dropout_param { dropout_ratio: ${ratio} }`)
 
-/** A net of AlexNet's form, as Caffe has it: for 3×227×227 and 1,000 classes. */
+/** A net like Caffe's AlexNet, for 3×227×227 inputs and 1,000 classes. */
 export function alexnet(): string {
   return [
     data('crop_size: 227 mean_value: 118'),
@@ -117,7 +117,7 @@ export function alexnet(): string {
   ].join('')
 }
 
-/** Outputs of an inception's branches: 1×1, 3×3 and before it, 5×5 and before it, after the pooling. */
+/** The output channels of an Inception module: 1×1, 3×3 and its reduction, 5×5 and its reduction, and the pool projection. */
 type Branches = [one: number, before3: number, three: number, before5: number, five: number, pooled: number]
 
 function inception(name: string, bottom: string, [one, before3, three, before5, five, pooled]: Branches): string {
@@ -149,7 +149,7 @@ function auxiliary(name: string, bottom: string): string {
   ].join('')
 }
 
-/** A net of GoogLeNet's form with both auxiliary heads, for 3×224×224 and 1,000 classes. */
+/** A net like GoogLeNet, with both auxiliary heads, for 3×224×224 inputs and 1,000 classes. */
 export function googlenet(): string {
   const stages: [string, Branches][] = [
     ['3a', [64, 96, 128, 16, 32, 32]],

@@ -2,7 +2,7 @@ import type { Rng } from '../../../common/index.ts'
 import { Message, type Scalar } from '../../../models/caffe/message.ts'
 import { type Field, type MessageType, messageType } from '../../../models/caffe/schema.ts'
 
-/** A message with random fields, in all types of values, some of them awkward. */
+/** Creates a message with random fields of all types, including edge cases. */
 export function randomMessage(rng: Rng, type: string | MessageType, binary: boolean, depth = 0): Message {
   const message = new Message(typeof type === 'string' ? messageType(type) : type)
   for (const field of message.type.fields.values()) {
@@ -28,7 +28,7 @@ function randomValue(rng: Rng, { type }: Field, binary: boolean, depth: number):
   return binary && type === 'float' ? Math.fround(value) : value
 }
 
-/** A message as plain data, to compare. */
+/** Converts a message to plain data for comparison. */
 export function plain(message: Message): unknown {
   return Array.from(message.values, ([name, values]): [string, unknown] => [
     name,

@@ -24,7 +24,7 @@ t.test('a solver has the defaults of caffe.proto', async t => {
     t.equal(solver[absent], undefined, absent)
 })
 
-t.test('no test batches at no interval are no tests', async t => {
+t.test('test_iter and test_interval of 0 disable testing', async t => {
   t.equal(parse('test_iter: 0 test_interval: 0').testIter, undefined)
   t.equal(parse('test_iter: 0').testIter, undefined)
   t.throws(() => parse('test_iter: 0 test_interval: 5'), { message: /'test_iter' must be 1 or more/ })
@@ -46,7 +46,7 @@ t.test('types and policies', async t => {
   t.same(policy('lr_policy: "sigmoid" gamma: -0.1 stepsize: 4'), { policy: 'sigmoid', gamma: -0.1, stepSize: 4 })
 })
 
-t.test('nets by name or within, with states', async t => {
+t.test('a solver may name its nets or contain them, and may have states', async t => {
   const inline =
     'base_lr: 1 max_iter: 9 lr_policy: "fixed" train_net_param { input: "x" } test_net: "t" test_iter: 2 test_state { stage: "s" }'
   const solver = parseSolver(inline, 's')
@@ -55,16 +55,16 @@ t.test('nets by name or within, with states', async t => {
   t.same(solver.testState?.strings('stage'), ['s'])
 })
 
-t.test('what is wrong is named', async t => {
+t.test('an invalid solver is rejected with a specific message', async t => {
   const refused = (text: string, message: RegExp, base = least) =>
     t.throws(() => parse(text, base), { name: 'MalformedError', exitCode: 2, message }, text)
   refused('moment: 0.9', /^solver\.prototxt:2:1: SolverParameter has no field 'moment'/)
-  refused('type: "Lion"', /no solver type 'Lion'; there are SGD, Nesterov/)
+  refused('type: "Lion"', /unknown solver type 'Lion'; choose one of SGD, Nesterov/)
   refused('momentum: 1', /'momentum' must be at least 0 and below 1/)
   refused('type: "AdaGrad" momentum: 0.9', /momentum cannot be used with AdaGrad/)
   refused('type: "SGD" solver_type: SGD', /older 'solver_type'/)
   refused('regularization_type: "L3"', /L1 or L2/)
-  refused('train_net: "other"', /train_net and net do/)
+  refused('train_net: "other"', /this one has train_net and net/)
   refused('test_net: "a" test_net: "b"', /only one net can be tested/)
   refused('test_interval: 10', /'test_interval' needs 'test_iter'/)
   refused('iter_size: 0', /^solver\.prototxt:2:1: 'iter_size' must be 1 or more/)
@@ -73,15 +73,15 @@ t.test('what is wrong is named', async t => {
   const step = 'net: "n" base_lr: 1 max_iter: 1 gamma: 0.1'
   refused('lr_policy: "step" stepsize: 0', /^solver\.prototxt:2:19: 'stepsize' must be above 0, not 0/, step)
   refused('lr_policy: "multistep" stepvalue: 5 stepvalue: 5', /^solver\.prototxt:2:24: each 'stepvalue' must be above/, step)
-  refused('', /none does/, 'base_lr: 1 max_iter: 1 lr_policy: "fixed"')
+  refused('', /this one has none/, 'base_lr: 1 max_iter: 1 lr_policy: "fixed"')
   refused('', /'max_iter' is missing/, 'net: "n" base_lr: 1 lr_policy: "fixed"')
   refused('', /'base_lr'/, 'net: "n" max_iter: 1 lr_policy: "fixed"')
   refused('', /'lr_policy' is missing/, 'net: "n" base_lr: 1 max_iter: 1')
-  refused('', /no lr_policy 'cyclic'/, 'net: "n" base_lr: 1 max_iter: 1 lr_policy: "cyclic"')
+  refused('', /unknown lr_policy 'cyclic'/, 'net: "n" base_lr: 1 max_iter: 1 lr_policy: "cyclic"')
   refused('', /"step" needs 'stepsize'/, 'net: "n" base_lr: 1 max_iter: 1 lr_policy: "step" gamma: 0.1')
 })
 
-t.test('a solver is told from a net by its fields', async t => {
+t.test('a solver is distinguished from a net by its fields', async t => {
   t.equal(isSolver('# comment\nnet: "x"'), true)
   t.equal(isSolver('debug_info: true\nbase_lr: 1'), true)
   t.equal(isSolver('name: "x"\nlayer { }'), false)

@@ -38,16 +38,16 @@ t.test('absent fields have the defaults of caffe.proto', async t => {
   t.equal(parseText('', 'SolverParameter', 'x').number('momentum2'), 0.999)
 })
 
-t.test('what is wrong is named with file, line and column', async t => {
+t.test('errors include the file name, line and column', async t => {
   const cases: [text: string, message: RegExp][] = [
     ['layer {\n  name: "a"\n  kernel: 3\n}', /^net\.prototxt:3:3: LayerParameter has no field 'kernel'; remove it$/],
     [
       'layers { layer { name: "c" type: "conv" num_output: 96 } }',
-      /:1:41: layer 'c' of type 'conv' is of the oldest format \(V0\); write it as 'layer' is today$/
+      /:1:41: layer 'c' of type 'conv' is in the oldest format \(V0\); rewrite it in the current 'layer' format$/
     ],
     ['layer { relu_parm {} }', /^net\.prototxt:1:9: .*did you mean 'relu_param'\?$/],
     ['layer {\n name: "a"', /^net\.prototxt:1:7: the file ends before the '}'/],
-    ['name: "a"\n}', /^net\.prototxt:2:1: a field of NetParameter must come here, not '}'$/],
+    ['name: "a"\n}', /^net\.prototxt:2:1: expected a field of NetParameter, not '}'$/],
     ['layer < name: "a" }', /:1:19: .*not '}'$/],
     ['layer { include { phase: TRIAN } }', /:1:26: 'phase' takes one of TRAIN, TEST, not 'TRIAN'$/],
     ['layer { include { phase: 2 } }', /:1:26: 'phase' takes one of TRAIN, TEST, not '2'$/],
@@ -68,7 +68,7 @@ t.test('what is wrong is named with file, line and column', async t => {
     ['force_backward: 2', /'force_backward' takes true or false, not '2'$/],
     ['layer 5', /'{' must follow 'layer', not '5'$/],
     ['layer:', /'{' must follow 'layer', not the end of the file$/],
-    ['[caffe.extra]: 1', /must come here, not '\['$/],
+    ['[caffe.extra]: 1', /expected a field of NetParameter, not '\['$/],
     ['layer { name: "a" } @', /:1:21: .*not '@'$/]
   ]
   for (const [text, message] of cases) t.throws(() => net(text), { name: 'MalformedError', exitCode: 2, message }, text)
@@ -82,7 +82,7 @@ t.test('depth and size are bounded', async t => {
   t.equal(parseText(solver, 'SolverParameter', 's').message('net_param').messages('layers')[0].message('layer').string('name'), 'old')
 })
 
-t.test('what is printed reads back as it was', async t => {
+t.test('a printed message parses back unchanged', async t => {
   const seed = 20_261
   const rng = createRng(seed)
   for (let i = 0; i < 60; i++) {
@@ -92,7 +92,7 @@ t.test('what is printed reads back as it was', async t => {
   }
 })
 
-t.test('damaged text is refused by a known error or read, never anything else', async t => {
+t.test('damaged text is either parsed or rejected with a known error', async t => {
   const seed = 977
   const rng = createRng(seed)
   const whole = printText(randomMessage(rng, 'NetParameter', false)) + printText(randomMessage(rng, 'NetParameter', false))
@@ -138,14 +138,14 @@ t.test('damaged text is refused by a known error or read, never anything else', 
   t.ok(refused > 100, `seed ${seed}: ${refused} of 400 refused`)
 })
 
-t.test('any number of blanks and comments may stand between two fields', t => {
+t.test('any amount of whitespace and comments may separate two fields', t => {
   for (const gap of [' ', '\n', '#\n']) {
     t.equal(parseText(`name: ${gap.repeat(5_000_000)} "x"`, 'NetParameter', 'x').string('name'), 'x')
   }
   t.end()
 })
 
-t.test("Caffe's own files are read whole and print to what reads the same", needsCaffeFiles, async t => {
+t.test("Caffe's own files are parsed completely and survive a round trip", needsCaffeFiles, async t => {
   const names = globSync('*/*.prototxt', { cwd: caffeFolder })
   t.ok(names.length >= 9)
   for (const name of names) {
@@ -154,6 +154,6 @@ t.test("Caffe's own files are read whole and print to what reads the same", need
   }
 })
 
-t.test('a number of a million digits that is none is refused at once', async t => {
+t.test('an invalid number with a million digits is rejected quickly', async t => {
   t.throws(() => net(`layer { loss_weight: ${'1'.repeat(1e6)}x }`), { name: 'MalformedError', message: /takes a number/ })
 })

@@ -35,7 +35,7 @@ const value = (net: ReturnType<typeof model>) => (name: string) => {
   return { shape, data: values.get(name)! }
 }
 
-t.test('weights that are written read back, in Caffe’s order of layers and blobs', async t => {
+t.test("written weights are read back, in Caffe's order of layers and blobs", async t => {
   const net = model()
   const bytes = Buffer.concat(writeWeights('small', net.train, value(net)))
   const read = readWeights(bytes, 'small.caffemodel')
@@ -70,7 +70,7 @@ t.test('weights that are written read back, in Caffe’s order of layers and blo
   )
 })
 
-t.test('an exported net has plain statistics, which whoever loads it goes on with', async t => {
+t.test('an exported net has plain statistics, which are used when it is loaded again', async t => {
   const { graph } = model()
   const [layout, states] = [parameterLayout(graph), stateLayout(graph)]
   const sums = new Float32Array(states.total)
@@ -84,7 +84,7 @@ t.test('an exported net has plain statistics, which whoever loads it goes on wit
   ])
 })
 
-t.test('shared statistics are made plain once', t => {
+t.test('shared statistics are converted only once', t => {
   const shared = ['m', 'v', 'f'].map(name => `param { name: "${name}" }`).join(' ')
   const transposes = layer('a', 'BatchNorm', 'data', 'a', shared) + layer('b', 'BatchNorm', 'a', 'b', shared)
   const { graph } = caffeModel(parseNet(data() + transposes + ip('x', 'b', 2) + softmaxLoss('loss', 'x'), 'n'), { shape: [1, 2, 2] })
@@ -121,7 +121,7 @@ t.test('older files: four dimensions, V1 layers, doubles', async t => {
   t.same([...readWeights(Buffer.concat(encodeMessage(other)), 'd').get('d')![0].data], [1.5, 2.5])
 })
 
-t.test('only names and blobs are read: a field of another version may have the number of one that is known', async t => {
+t.test('only names and blobs are read, because a field of another version may reuse a known field number', async t => {
   const blob = message('BlobProto').set('data', Float32Array.of(1, 2))
   const field = (number: number, content: Uint8Array) => {
     const tag = 8 * number + 2
@@ -132,7 +132,7 @@ t.test('only names and blobs are read: a field of another version may have the n
   t.same([...readWeights(bytes, 'w')], [['x', [{ shape: [2], data: Float32Array.of(1, 2) }]]])
 })
 
-t.test('weights that do not fit are refused by name', async t => {
+t.test('weights that do not match the net are rejected by name', async t => {
   const layerOf = (name: string, shapes: number[][]) => {
     const blobs = shapes.map(shape =>
       message('BlobProto')
@@ -150,8 +150,8 @@ t.test('weights that do not fit are refused by name', async t => {
       message: expected
     })
   }
-  refused(layerOf('x', [[3, 63], [3]]), /^w\.caffemodel: blob 0 of layer 'x' is \[3, 63\] and the net's \[3, 64\]/)
-  refused(layerOf('x', [[3, 64]]), /layer 'x' has 1 blobs there and 2 in the net/)
+  refused(layerOf('x', [[3, 63], [3]]), /^w\.caffemodel: blob 0 of layer 'x' is \[3, 63\], but the net needs \[3, 64\]/)
+  refused(layerOf('x', [[3, 64]]), /layer 'x' has 1 blobs in the file, but 2 in the net/)
   refused(layerOf('z', [[3, 64]]), /none of its layers is in the net/)
   refused(new Uint8Array(0), /holds no layer with weights/)
   refused(Uint8Array.of(0x89, 0x48, 0x44, 0x46, 0x0d), /is an HDF5 file; have Caffe write it with snapshot_format: BINARYPROTO/)
@@ -160,11 +160,11 @@ t.test('weights that do not fit are refused by name', async t => {
     .set('data', new Float32Array(3))
   refused(
     Buffer.concat(encodeMessage(message('NetParameter').set('layer', [message('LayerParameter').set('name', 'x').set('blobs', [short])]))),
-    /blob 0 of layer 'x' has the shape .* and 3 values/
+    /blob 0 of layer 'x' has the shape .*, but 3 values/
   )
 })
 
-t.test('a solver’s state reads back', async t => {
+t.test('a solver state survives a round trip', async t => {
   const state = {
     iter: 4000,
     learnedNet: 'quick_iter_4000.caffemodel',
@@ -175,6 +175,6 @@ t.test('a solver’s state reads back', async t => {
   t.throws(() => readSolverState(Buffer.from('0a', 'hex'), 's'), { name: 'MalformedError', message: /^s: / })
   t.throws(() => readSolverState(new Uint8Array(0), 's.solverstate'), {
     name: 'MalformedError',
-    message: /^s\.solverstate names no iteration/
+    message: /^s\.solverstate has no iteration count/
   })
 })

@@ -7,7 +7,7 @@ import { plain, randomMessage } from './random.ts'
 
 const bytesOf = (m: Parameters<typeof encodeMessage>[0]) => Buffer.concat(encodeMessage(m))
 
-t.test('what is encoded reads back as it was', async t => {
+t.test('an encoded message decodes unchanged', async t => {
   const seed = 31
   const rng = createRng(seed)
   for (let i = 0; i < 60; i++) {
@@ -18,7 +18,7 @@ t.test('what is encoded reads back as it was', async t => {
   }
 })
 
-t.test('the encoding is protobuf’s: bytes as its specification has them', async t => {
+t.test('the encoding matches the protobuf specification byte for byte', async t => {
   const blob = message('BlobProto')
     .set('shape', message('BlobShape').set('dim', [1, 300]))
     .set('data', Float32Array.of(1, -2))
@@ -51,7 +51,7 @@ t.test('fields of other versions are skipped', async t => {
   t.throws(() => decodeMessage(Buffer.from('9303', 'hex'), 'SolverState', 'x'), { name: 'MalformedError', message: /wire type 3/ })
 })
 
-t.test('cut and damaged bytes are refused by name and byte, or read', async t => {
+t.test('truncated or damaged bytes are either decoded or rejected with the file name and offset', async t => {
   const seed = 5
   const rng = createRng(seed)
   const whole = bytesOf(randomMessage(rng, 'NetParameter', true))
@@ -69,6 +69,6 @@ t.test('cut and damaged bytes are refused by name and byte, or read', async t =>
   }
   t.ok(refused > 50, `seed ${seed}: ${refused} of 400 refused`)
   const huge = Buffer.from('2affffffff0f00000000', 'hex')
-  const message = 'x: 4294967295 bytes are announced and 4 are left at byte 6'
+  const message = 'x: 4294967295 bytes are declared, but only 4 are left at byte 6'
   t.throws(() => decodeMessage(huge, 'BlobProto', 'x'), { name: 'MalformedError', message })
 })

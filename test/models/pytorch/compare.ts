@@ -5,15 +5,15 @@ import { type JobEvent, type JobSpec, startEmbedded } from '../../../actors/trai
 import { openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
 import { runPython } from './python.ts'
 
-/** What both sides train: a residual network with batch normalisation, one epoch of SGD. */
+/** The run that both sides perform: one epoch of SGD on a residual network with batch normalization. */
 export interface Comparison {
   data: string
   widths: number[]
-  /** Residual blocks a width. */
+  /** The number of residual blocks per width. */
   blocks: number
   batch: number
   lr: number
-  /** The rate is multiplied by `gamma` after every `stepSize` steps. */
+  /** The learning rate is multiplied by `gamma` every `stepSize` steps. */
   gamma: number
   stepSize: number
   momentum: number
@@ -27,7 +27,7 @@ export interface Figures {
   accuracy: number
 }
 
-/** Trains the same exported file on the same batches here, by one trainer of an embedded mesh, and in PyTorch, there in double precision too. */
+/** Trains the same exported file on the same batches with one gradmesh trainer and with PyTorch, which also runs in double precision. */
 export async function compare(python: string, of: Comparison): Promise<{ here: Figures; there: Figures; exact: Figures }> {
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-pytorch-'))
   try {

@@ -3,7 +3,10 @@ import { promisify } from 'node:util'
 
 const run = promisify(execFile)
 
-/** A Python that can import PyTorch, or why there is none: `GRADMESH_PYTHON` alone where it is set, else the path's python3 or the system's. */
+/**
+ * Finds a Python that can import PyTorch, or returns why there is none. It tries only `GRADMESH_PYTHON` if that is set, and otherwise
+ * python3 from the PATH and the system's Python.
+ */
 export async function pythonWithTorch(): Promise<{ python: string; version: string } | { reason: string }> {
   const named = process.env['GRADMESH_PYTHON']
   const candidates = named ? [named] : ['python3', '/usr/bin/python3']

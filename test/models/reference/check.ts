@@ -10,12 +10,12 @@ import { keepOnGpu } from '../../../models/portable.ts'
 import { evaluate, slopes } from './evaluate.ts'
 import { type Ref, ref } from './tensor.ts'
 
-/** Builds a piece of a graph over inputs that were declared, and names the result to differentiate. */
+/** Builds part of a graph over the declared inputs, and returns the result to differentiate. */
 export type Build = (e: Emitter, inputs: string[]) => string | string[]
 
 export interface Input {
   value: Ref
-  /** Shape as the graph declares it, where it differs from the value's (symbols). */
+  /** The shape that the graph declares, if it has symbols and so differs from the value's shape. */
   declared?: Dim[]
   /** An input that is fed but not differentiated. */
   fixed?: 'float32' | 'int32' | 'int64' | 'bool'
@@ -31,7 +31,7 @@ export function normal(rng: Rng, shape: number[], scale = 1): Ref {
   )
 }
 
-/** Values of either sign at least `gap` away from every kink in `kinks`. */
+/** Random values of either sign that are at least `gap` away from every non-differentiable point in `kinks`. */
 export function awayFrom(rng: Rng, shape: number[], kinks = [0], gap = 0.05): Ref {
   const x = normal(rng, shape, 1.5)
   for (let i = 0; i < x.data.length; i++) {
@@ -40,7 +40,7 @@ export function awayFrom(rng: Rng, shape: number[], kinks = [0], gap = 0.05): Re
   return x
 }
 
-/** Values in random order of which no two are closer than 0.05: no maximum is near a tie. */
+/** Shuffled values that are all at least 0.05 apart, so that no maximum is close to a tie. */
 export function distinct(rng: Rng, shape: number[]): Ref {
   const n = shape.reduce((a, b) => a * b, 1)
   const values = Array.from({ length: n }, (_, i) => 0.06 * (i - n / 2) + 0.004 * rng.float())
@@ -110,20 +110,20 @@ export function assertClose(what: string, a: Ref, b: Ref, tolerance: number, sca
 }
 
 export interface CheckOptions {
-  /** Elements of each input that are compared with finite differences. @default 24 */
+  /** The number of elements of each input to compare with finite differences. @default 24 */
   samples?: number
   /** Half the distance of the finite difference. @default 1e-5 */
   step?: number
-  /** Leave onnxruntime out. */
+  /** Skips the comparison with ONNX Runtime. */
   referenceOnly?: boolean
-  /** Compare also the graph in onnxruntime's blocked layout, of so many channels a block. */
+  /** Also checks the graph in ONNX Runtime's blocked layout, with this many channels per block. */
   block?: number
 }
 
 /**
- * Checks a gradient three ways. The result r (summed with random weights into a scalar) of the graph that `build` makes is
- * differentiated; the graph of the gradients, evaluated in float64, must agree with central finite differences of the forward graph
- * to 1e-6, and in onnxruntime, also in its form for GPUs, with that to 1e-4, each times max(1, ‖g‖∞).
+ * Checks a gradient in three ways. The result of `build` is summed with random weights into a scalar and differentiated. Evaluated in
+ * float64, the gradients must agree with central finite differences of the forward graph to 1e-6. In ONNX Runtime, both the CPU and the GPU
+ * form of the graph must agree with the float64 result to 1e-4. Each tolerance is multiplied by max(1, ‖g‖∞).
  */
 export async function checkGradient(seed: number, inputs: Input[], build: Build, options: CheckOptions = {}): Promise<void> {
   const { graph, forward, feeds, scalar, summed, gradients } = differentiated(seed, inputs, build)
@@ -134,7 +134,7 @@ export async function checkGradient(seed: number, inputs: Input[], build: Build,
   if (options.referenceOnly === true) return
   const ran = await runOrt(graph, feeds)
   for (const name of gradients.values()) assertClose(`onnxruntime's ${name}`, ran.get(name)!, reference.get(name)!, 1e-4)
-  // Its terms may cancel; their rounding errors do not.
+  // The terms of the sum may cancel, but their rounding errors do not.
   const terms = Math.sqrt(summed.reduce((sum, name) => values.get(name)!.data.reduce((sum, v) => sum + v * v, sum), 0))
   assertClose("onnxruntime's scalar", ran.get(scalar)!, reference.get(scalar)!, 1e-4, terms)
   const portable = copyGraph(graph)
@@ -154,9 +154,9 @@ interface Differentiated {
   forward: Graph
   feeds: Map<string, Ref>
   scalar: string
-  /** The results, whose elements it is a weighted sum of. */
+  /** The results whose weighted sum is differentiated. */
   summed: string[]
-  /** Of every input that is not fixed. */
+  /** The gradient of every input that is not fixed. */
   gradients: Map<string, string>
 }
 
@@ -183,7 +183,7 @@ function differentiated(seed: number, inputs: Input[], build: Build, block = 1):
     return e.op('ReduceSum', [e.op('Mul', [result, weights])], { keepdims: 0 })
   })
   const scalar = parts.length === 1 ? parts[0] : e.op('Sum', parts)
-  // rules may take forward nodes apart
+  // Gradient rules may decompose forward nodes.
   const forward: Graph = { ...graph, nodes: graph.nodes.map(n => ({ ...n })), outputs: [scalar] }
   const sources = names.filter((_, i) => inputs[i].fixed === undefined)
   const gradients = backward(e, scalar, sources)

@@ -1,6 +1,6 @@
 /**
- * A reference evaluator of graphs in float64, for tests: every operator written plainly after ONNX's text, sharing no code with what it
- * judges.
+ * A float64 reference evaluator of graphs, for tests. Every operator is a direct implementation of the ONNX specification and shares no
+ * code with the code under test.
  */
 import type { Graph, GraphNode } from '../../../models/graph/types.ts'
 import { elementwise } from './elementwise.ts'
@@ -39,9 +39,10 @@ export function evaluate(graph: Graph, feeds: ReadonlyMap<string, Ref>): Map<str
 }
 
 /**
- * Central finite differences of the scalar `output` by the elements of `source`. Only the nodes between the two are evaluated anew.
+ * Computes central finite differences of the scalar `output` with respect to the elements of `source`. Only the nodes between the two are
+ * evaluated again.
  *
- * @param values - all values of `graph`, as {@link evaluate} gives them
+ * @param values - all values of `graph`, as returned by {@link evaluate}
  */
 export function slopes(
   graph: Graph,

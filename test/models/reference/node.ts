@@ -1,7 +1,7 @@
 import type { GraphNode } from '../../../models/graph/types.ts'
 import type { Ref } from './tensor.ts'
 
-/** What an operator of the reference sees: read straight from the node, on purpose without the code that is under test. */
+/** The argument of a reference operator. It reads the node directly and deliberately avoids the code under test. */
 export interface Call {
   node: GraphNode
   /** Inputs; undefined where left out. */

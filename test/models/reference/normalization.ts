@@ -39,7 +39,7 @@ function runs(x: Ref, scale: Ref, bias: Ref, length: number, epsilon: number): R
   return y
 }
 
-/** Mean and biased variance of each channel over all else. */
+/** The mean and biased variance of each channel, over all other axes. */
 function batchStatistics(x: Ref): [Ref, Ref] {
   const channels = x.shape[1]
   const area = size(x.shape.slice(2))

@@ -3,7 +3,8 @@ import type { Test } from 'tap'
 import { createRng, type Rng } from '../../../common/index.ts'
 
 /**
- * A property over random cases: `fn` gets a generator that depends on the case only. Prints the seed; GRADMESH_TEST_SEED repeats one.
+ * Tests a property on random cases. `fn` gets a generator that depends only on the case. The seed is printed, and GRADMESH_TEST_SEED
+ * repeats a run.
  */
 export function property(t: Test, claim: string, runs: number, fn: (rng: Rng, seed: number) => Promise<void>): void {
   t.test(claim, async t => {

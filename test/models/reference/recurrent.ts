@@ -3,7 +3,7 @@ import { type Ref, ref } from './tensor.ts'
 
 const sigmoid = (x: number) => 1 / (1 + Math.exp(-x))
 
-/** What one direction has of W, R and B, by gate and unit. */
+/** One direction's part of W, R and B, by gate and unit. */
 interface Weights {
   /** w·x + b of gate `g`, unit `k`. */
   input: (x: ArrayLike<number>, g: number, k: number) => number

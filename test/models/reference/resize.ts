@@ -3,13 +3,13 @@ import { forEachIndex, offset, ref, strides } from './tensor.ts'
 
 const single = Math.fround
 
-/** In onnxruntime's precision: near the middle between two elements it decides which is the nearest. */
+/** Uses ONNX Runtime's precision, which decides the nearest element close to the midpoint between two. */
 function position(mode: string, i: number, scale: number, from: number, to: number): number {
   if (mode === 'asymmetric') return single(i / scale)
   if (mode === 'align_corners') return to === 1 ? 0 : single(single(i * (from - 1)) / (to - 1))
   if (mode === 'pytorch_half_pixel' && to === 1) return 0
   if (mode !== 'half_pixel_symmetric') return single(single((i + 0.5) / scale) - 0.5)
-  // Rounded at the end only, as onnxruntime has it.
+  // Round only at the end, as ONNX Runtime does.
   const offset = single((from / 2) * single(1 - single(to / single(scale * from))))
   return single(offset + (i + 0.5) / scale - 0.5)
 }
@@ -22,7 +22,7 @@ function rounded(mode: string, x: number): number {
   return Math.round(x)
 }
 
-/** Weights of the four elements around a place that lies `s` behind the second of them, as ONNX's own reference has them. */
+/** The weights of the four elements around a position that is `s` past the second one, as in the ONNX reference implementation. */
 function cubic(a: number, s: number): number[] {
   return [
     ((a * (s + 1) - 5 * a) * (s + 1) + 8 * a) * (s + 1) - 4 * a,
@@ -48,7 +48,7 @@ const resize: Operator = c => {
     shape[axis] = sizes === undefined ? Math.floor(single(x.shape[axis] * c.x[2]!.data[k])) : sizes.data[k]
     scale[axis] = single(sizes === undefined ? c.x[2]!.data[k] : shape[axis] / x.shape[axis])
   })
-  // As onnxruntime does it, whatever the scales.
+  // ONNX Runtime does this regardless of the scales.
   if (shape.every((d, i) => d === x.shape[i])) return [x]
   const coordinates = c.text('coordinate_transformation_mode', 'half_pixel')
   const nearest = c.text('mode', 'nearest') === 'nearest'

@@ -28,7 +28,7 @@ export function start(sample: number[], parameters: Record<string, Ref>, states:
   return { graph, e: new Emitter(graph) }
 }
 
-/** Random data, labels and sample numbers for a batch, and the values that parameters and states have. */
+/** Random data, labels and sample seeds for a batch, along with the values of the parameters and states. */
 export function feedsOf(graph: Graph, rng: Rng, batch: number): Map<string, Ref> {
   const sample = graph.types.get('data')!.shape.slice(1) as number[]
   const feeds = new Map<string, Ref>([['data', normal(rng, [batch, ...sample])]])
@@ -46,7 +46,7 @@ export function feedsOf(graph: Graph, rng: Rng, batch: number): Map<string, Ref>
   return feeds
 }
 
-/** The training graph's gradients are those of its own loss, in the reference and in onnxruntime. */
+/** Checks that the training graph's gradients match its own loss, in both the reference and ONNX Runtime. */
 export async function check(graph: Graph, feeds: Map<string, Ref>, samples = 6, loss: LossName = 'mse'): Promise<TrainingParts> {
   const parts = trainingParts(graph, { loss })
   const values = evaluate(parts.train, feeds)

@@ -40,10 +40,10 @@ function geometry(c: Call, spatial: number[], kernel: number[]): Geometry {
   return { kernel, stride, dilation, begin, end, out }
 }
 
-/** Finite differences ask for the same again and again. */
+/** A cache, because finite differences need the same windows many times. */
 const met = new Map<string, Int32Array[]>()
 
-/** For every window and tap the flat spatial index it meets, -1 in the padding and -2 beyond it. */
+/** For every window and tap, the flat spatial index that it reads: -1 in the padding, and -2 beyond the padding. */
 function meets(g: Geometry, spatial: number[]): Int32Array[] {
   const key = JSON.stringify([g, spatial])
   if (met.has(key)) return met.get(key)!

@@ -295,5 +295,5 @@ t.test('another loss and frozen parameters', async t => {
   const path = await folder(t, { 'net.prototxt': net() })
   const { training } = await openModel({ spec: { model: 'net.prototxt', loss: 'mse' }, data }, path)
   t.same(training.inputs.labels, { name: 'labels', type: 'float32', shape: [3] })
-  await t.rejects(openModel({ spec: { model: 'net.prototxt', freeze: ['ip.*'] }, data }, path), { message: /no values/ })
+  await t.rejects(openModel({ spec: { model: 'net.prototxt', freeze: ['ip.*'] }, data }, path), { message: /no trained values/ })
 })

@@ -136,7 +136,7 @@ t.test('an input of integers gets the bytes that an image data set was made of',
   }
   t.throws(() => trainable(loadOnnx(sentences()), { spec: { model: 'x.onnx' }, data: { shape: [12], classes, scaling } }, 'x.onnx'), {
     name: 'InvalidParametersError',
-    message: /input 'tokens' takes int64 and the data is of scaled images/
+    message: /input 'tokens' takes int64, but the data consists of scaled images/
   })
 })
 

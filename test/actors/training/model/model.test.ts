@@ -82,7 +82,7 @@ t.test('a model that does not fit its data, its loss or what is frozen is refuse
   await refused(file(), {}, /takes samples of \[1, 8, 8\] and the data has \[3, 8, 8\]/, { ...data, shape: [3, 8, 8] })
   await refused(file(3), {}, /tells 3 classes apart and the data has 4/)
   await refused(file(3), { loss: 'mse' }, /labels are float32 \[N, 3\]/)
-  await refused(file(), { loss: 'hinge' }, /no loss is called 'hinge'/)
+  await refused(file(), { loss: 'hinge' }, /unknown loss 'hinge'/)
   await refused(file(), { loss: 'output:nothing' }, /no output 'nothing'; there are y/)
   await refused(file(), { freeze: ['nothing*'] }, /'nothing\*' matches no parameter/)
 })
@@ -190,7 +190,7 @@ t.test('names of the zoo are no files, and a wrong name or file is told before a
   await t.rejects(checkModel(spec), {
     name: 'MalformedError',
     exitCode: 2,
-    message: new RegExp(`^${spec.model}: .*cut off after 500 bytes`)
+    message: new RegExp(`^${spec.model}: .*truncated after 500 bytes`)
   })
   const { graph } = await openModel({ spec: { model: 'lenet' }, data: { shape: [1, 28, 28], classes: 10 } }, '')
   t.same([...graph.parameters.keys()], [...buildModel('lenet', { shape: [1, 28, 28], classes: 10 }).parameters.keys()])
