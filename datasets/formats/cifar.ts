@@ -57,7 +57,8 @@ async function open(folder: Folder, name: string): Promise<SourceFile> {
   const file = await openFirst(folder, [name])
   if (file !== undefined) return file
   throw new NotFoundError(
-    `'${folder.displayName}' has no ${name}; a folder of CIFAR-10's binary version holds data_batch_1.bin to data_batch_5.bin and test_batch.bin`
+    `'${folder.displayName}' has no ${name}; a folder of CIFAR-10's binary version holds ` +
+      'data_batch_1.bin to data_batch_5.bin and test_batch.bin'
   )
 }
 
@@ -67,7 +68,8 @@ function countRecords({ size, displayName }: SourceFile): number {
   if (size === 0) throw new MalformedError(`${displayName}: is empty; copy it again`)
   if (size % RECORD_BYTES !== 0) {
     throw new MalformedError(
-      `${displayName}: is truncated or not a CIFAR-10 file: expected ${whole * RECORD_BYTES} bytes (records of ${RECORD_BYTES}), found ${size}`
+      `${displayName}: is truncated or not a CIFAR-10 file: ` +
+        `expected ${whole * RECORD_BYTES} bytes (records of ${RECORD_BYTES}), found ${size}`
     )
   }
   if (whole > MAX_RECORDS) throw new TooLargeError(`${displayName}: ${whole} images exceed the limit of ${MAX_RECORDS}`)

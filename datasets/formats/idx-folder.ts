@@ -74,8 +74,8 @@ async function open(folder: Folder, split: string, kind: 'images' | 'labels', ra
   )
   if (file !== undefined) return file
   throw new NotFoundError(
-    `'${folder.displayName}' has no ${plain[0]} (nor ${plain[0]}.gz); an IDX folder holds train-images-idx3-ubyte, train-labels-idx1-ubyte, ` +
-      't10k-images-idx3-ubyte and t10k-labels-idx1-ubyte'
+    `'${folder.displayName}' has no ${plain[0]} (nor ${plain[0]}.gz); an IDX folder holds train-images-idx3-ubyte, ` +
+      'train-labels-idx1-ubyte, t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte'
   )
 }
 

@@ -52,7 +52,8 @@ export async function readNpy(file: SourceFile, hash: Hash, signal?: AbortSignal
   const begin = from + length
   if (begin + count * elementBytes !== size) {
     throw new MalformedError(
-      `${displayName}: is truncated or damaged: shape [${shape.join(', ')}] needs ${begin + count * elementBytes} bytes, but the file has ${size}`
+      `${displayName}: is truncated or damaged: shape [${shape.join(', ')}] ` +
+        `needs ${begin + count * elementBytes} bytes, but the file has ${size}`
     )
   }
   const bytes = type === 'u1' || type === 'b1'

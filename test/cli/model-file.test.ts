@@ -96,7 +96,7 @@ t.test('missing initializers', async t => {
 
 t.test('external data absent or outside the folder of the model', async t => {
   await refused(t, external('weights.bin'), /data file 'weights.bin' of tensor 'conv.w' does not exist/)
-  await refused(t, external('../outside.bin'), /data file '..\/outside.bin' of tensor 'conv.w' lies outside/)
+  await refused(t, external('../outside.bin'), /data file '..\/outside.bin' of tensor 'conv.w' is outside/)
   await refused(t, external('/etc/hostname'), /data file '\/etc\/hostname' of tensor 'conv.w' must be a path inside/)
 })
 

@@ -83,7 +83,7 @@ t.test('a model that does not fit its data, its loss or what is frozen is refuse
   await refused(file(3), {}, /tells 3 classes apart and the data has 4/)
   await refused(file(3), { loss: 'mse' }, /labels are float32 \[N, 3\]/)
   await refused(file(), { loss: 'hinge' }, /unknown loss 'hinge'/)
-  await refused(file(), { loss: 'output:nothing' }, /no output 'nothing'; there are y/)
+  await refused(file(), { loss: 'output:nothing' }, /no output 'nothing'; its outputs are y/)
   await refused(file(), { freeze: ['nothing*'] }, /'nothing\*' matches no parameter/)
 })
 
