@@ -114,7 +114,7 @@ t.test('operators, operator sets and control flow that are not known', async t =
     changed(model => {
       model.graph!.node[1]!.opType = 'Whatever'
     }),
-    /operator Whatever '.*' is not known/
+    /operator Whatever '.*' is unknown/
   )
   await refused(
     t,
