@@ -57,7 +57,9 @@ export class BlackHoles {
   readonly #init: BlackHolesInit
   readonly #checks = new Map<string, Check>()
   /** The quarantined peers, and whether each has connected again since then, which shows that small packets reach it. */
-  readonly #quarantined = new Map<string, { reconnected: boolean; reported?: string }>()
+  readonly #quarantined = new Map<string, { reconnected: boolean; reported?: BlackHole }>()
+  /** The connections that have passed a check. */
+  readonly #passed = new WeakSet<Connection>()
   readonly #listeners = new Set<(hole: BlackHole) => void>()
   /** The peers that have not been checked in this round. */
   #round: string[] = []
@@ -69,11 +71,17 @@ export class BlackHoles {
     this.#cancelTick = init.clock.setTimer(TICK_MS, () => this.#tick())
   }
 
-  /** Returns whether membership messages may be exchanged with a peer. If not, it checks the peer at once. */
+  /** Returns whether membership messages may be exchanged with a peer. It checks a new connection at once. */
   allows(peer: string): boolean {
-    if (!this.#quarantined.has(peer)) return true
-    this.#check(peer)
-    return false
+    const connection = this.#init.host.connection(peer)
+    if (connection !== undefined && !this.#passed.has(connection)) {
+      // The peer may have been declared dead because of a black hole that another node ran into first.
+      if (!this.#quarantined.has(peer) && this.#init.membership.member(peer)?.state === 'dead') {
+        this.#quarantined.set(peer, { reconnected: false })
+      }
+      this.#check(peer)
+    }
+    return !this.#quarantined.has(peer)
   }
 
   /** Calls back once for each black hole, and again if the diagnosis changes. Returns a function that unsubscribes. */
@@ -136,6 +144,7 @@ export class BlackHoles {
     if (this.#stopped) return
     const quarantine = this.#quarantined.get(peer)
     if (passed) {
+      this.#passed.add(check.connection)
       if (quarantine?.reported !== undefined) logger.info(`large packets to and from ${hostName(peer)} get through again`)
       if (this.#quarantined.delete(peer)) onReleased(peer)
       return
@@ -144,8 +153,10 @@ export class BlackHoles {
     if (quarantine === undefined) this.#quarantined.set(peer, { reconnected: false })
     else if (check.silentTicks >= PEER_TIMEOUT_TICKS) {
       const hole = this.#diagnose(peer)
-      const known = [...this.#quarantined.values()].some(other => other.reported === hole.message)
-      quarantine.reported = hole.message
+      // When the network recovers, the peer may be alive again before the last failed check ends. That is no new diagnosis.
+      if (quarantine.reported !== undefined && hole.culprit === undefined) return
+      const known = [...this.#quarantined.values()].some(other => other.reported?.message === hole.message)
+      quarantine.reported = hole
       if (known) return
       logger.warn(hole.message)
       for (const listener of this.#listeners) listener(hole)

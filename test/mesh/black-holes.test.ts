@@ -9,6 +9,7 @@ import { ManualClock } from '../manual-clock.ts'
 function node(peers: string[]) {
   const clock = new ManualClock()
   const broken = new Set<string>()
+  const dead = new Set<string>()
   const socket = { bytesRead: 0 }
   const connections = new Map<string, Connection>()
   const aborted: string[] = []
@@ -28,7 +29,10 @@ function node(peers: string[]) {
   const released: string[] = []
   const holes = new BlackHoles({
     host: { peer: 'a', peers: () => peers, connection: peer => connections.get(peer) },
-    membership: { alive: () => ['a', ...peers.filter(peer => !broken.has(peer))], member: () => ({}) as Member },
+    membership: {
+      alive: () => ['a', ...peers.filter(peer => !broken.has(peer))],
+      member: peer => ({ state: dead.has(peer) ? 'dead' : 'alive' }) as Member
+    },
     clock,
     logger: silentLogger,
     hostName: peer => `host-${peer}`,
@@ -36,7 +40,7 @@ function node(peers: string[]) {
   })
   const found: BlackHole[] = []
   holes.onFound(hole => void found.push(hole))
-  return { clock, broken, socket, aborted, released, holes, found }
+  return { clock, broken, dead, socket, aborted, released, holes, found }
 }
 
 t.test('a peer that drops large packets is named once and kept out until a check passes', async t => {
@@ -75,4 +79,13 @@ t.test('a congested connection that still delivers bytes is left alone', async t
     await clock.advance(4000)
   }
   t.same([aborted, holes.allows('b')], [[], true])
+})
+
+t.test('a dead peer must pass a check on its new connection before it can return', async t => {
+  const { clock, broken, dead, holes } = node(['b', 'c'])
+  dead.add('b').add('c')
+  broken.add('c')
+  t.same([holes.allows('b'), holes.allows('c')], [false, false])
+  await clock.advance(0)
+  t.same([holes.allows('b'), holes.allows('c')], [true, false])
 })
