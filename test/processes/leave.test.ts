@@ -12,7 +12,7 @@ t.test('a node that leaves hands its trainer back: the job goes on without a pau
   const [a, b, c] = cluster.nodes
   await cluster.members(3)
   // Longer than the test: the command may take its time.
-  const { job } = await a!.client.submit(spec({ epochs: 1000 }))
+  const { job } = await a!.client.submit(spec({ epochs: 1000, lr: 0.002 }))
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
   const leave = cluster.command(['leave', '--node', `${cluster.folder}/c`])
@@ -43,7 +43,7 @@ t.test('a node that leaves a job of gossip hands the weight of its trainer on', 
   const a = await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
-  const { job } = await a.client.submit(spec({ strategy: 'gossip', epochs: 1000 }))
+  const { job } = await a.client.submit(spec({ strategy: 'gossip', epochs: 1000, lr: 0.002 }))
   const watch = new Watch(a.client, job)
   watch.over.catch(() => {})
   await until('both to train', async () => (await a.client.job(job)).members.length === 2 && watch.step() >= 10)
@@ -74,7 +74,7 @@ t.test('a node that is put out of the mesh ends with the reason, and may not com
 t.test('a node that ends alone saves its job first, which goes on from there when the node is back', async t => {
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
-  const { job } = await a.client.submit(spec({ epochs: 1000, logEvery: 1 }))
+  const { job } = await a.client.submit(spec({ epochs: 1000, lr: 0.002, logEvery: 1 }))
   const watch = new Watch(a.client, job)
   watch.over.catch(() => {})
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
@@ -98,7 +98,7 @@ t.test('nodes that end in the same moment save their job, which goes on from the
   const cluster = await Cluster.create(t)
   for (const name of ['a', 'b', 'c']) await cluster.join(name)
   await cluster.members(3)
-  const { job } = await cluster.nodes[0]!.client.submit(spec({ epochs: 1000, logEvery: 1 }))
+  const { job } = await cluster.nodes[0]!.client.submit(spec({ epochs: 1000, lr: 0.002, logEvery: 1 }))
   const watch = new Watch(cluster.nodes[0]!.client, job)
   watch.over.catch(() => {})
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)

@@ -12,7 +12,7 @@ t.test('of two nodes one is killed: the job pauses, says so, and goes on when it
   await cluster.join('b')
   const [a, b] = cluster.nodes
   await cluster.members(2)
-  const { job, warnings } = await b!.client.submit(spec({ data, epochs: 2 }))
+  const { job, warnings } = await b!.client.submit(spec({ data, lr: 0.002, epochs: 2 }))
   t.match(warnings, [/losing one pauses this job/])
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
@@ -38,7 +38,7 @@ t.test('of two nodes one is killed under --on-split continue: the other goes on 
   await cluster.join('b')
   const [a, b] = cluster.nodes
   await cluster.members(2)
-  const { job } = await a!.client.submit(spec({ data, onSplit: 'continue', epochs: 2 }))
+  const { job } = await a!.client.submit(spec({ data, lr: 0.002, onSplit: 'continue', epochs: 2 }))
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
   await a!.kill()
