@@ -6,7 +6,7 @@ import type { JobEvent, JobSpec } from '../../actors/training/index.ts'
 import { Cluster, type ClusterNode, ended, until, Watch } from '../processes/cluster.ts'
 import { type Applied, histogram, oneHotJob, readApplied } from './one-hot.ts'
 
-t.setTimeout(600_000)
+t.setTimeout(1_200_000)
 const cluster = await Cluster.create(t)
 /** The tests act through this node, which is never killed. */
 const { client } = await cluster.join('first')
@@ -166,3 +166,15 @@ for (const strategy of ['gossip', 'd-psgd', 'ad-psgd']) {
     t.ok(warnedOfLoss(watch), 'the job says that its count is not exact')
   })
 }
+
+t.test('gossip: every epoch is reported once although a killed node returns', async t => {
+  const epochs = 30
+  const { watch } = await start({ ...base, batch: BATCH, lr: BATCH, strategy: 'gossip', epochs })
+  await waitForEpochs(watch, 2)
+  const returning = others.shift()!
+  await returning.kill()
+  others.push(await cluster.join(returning.name))
+  await watch.over
+  t.equal(watch.epochs().size, epochs)
+  assertEachEventOnce(t, watch.events)
+})
