@@ -140,7 +140,8 @@ export class Cluster {
 
 /** A job of all trainers on a small data set, long enough for a test to happen to it. */
 export function spec(overrides: Partial<JobSpec> = {}): JobSpec {
-  return { ...defaults, data: 'digits?train=2000&test=100', trainers: 'all', batch: 8, epochs: 2, logEvery: 5, ...overrides }
+  // With batches this small, LeNet diverges at the default learning rate, and that fails the job.
+  return { ...defaults, lr: 0.002, data: 'digits?train=2000&test=100', trainers: 'all', batch: 8, epochs: 2, logEvery: 5, ...overrides }
 }
 
 /** Collects a job's events as one node tells them. */

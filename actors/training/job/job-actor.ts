@@ -49,7 +49,8 @@ export function jobActor(ports: JobPorts): ActorType<JobCalls> {
       const { job, submitted } = jobRecord.decode(state.record)
       if (job !== key) throw new NotFoundError(`the record of job ${job} was handed to job ${key}`)
       state.account = freshAccount(submitted)
-      state.n++
+      // After a forced recovery without a replica, the sequence must continue above the numbers that nodes have already seen.
+      state.n = Math.max(state.n + 1, Date.now())
       context.schedule('look', { after: LOOK, call: 'look' })
     }
     return state as State & { account: Standing['account'] }
