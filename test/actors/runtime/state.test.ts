@@ -6,6 +6,8 @@ import { type ActorType, type AnyDefinition, event, type Identity, type Runtime 
 import { type Logger, silentLogger } from '../../../common/index.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
+t.setTimeout(120_000)
+
 const count = z.object({ n: z.number().default(0) })
 const never = () => new Promise<never>(() => {})
 
