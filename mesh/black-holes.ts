@@ -99,9 +99,11 @@ export class BlackHoles {
   #tick(): void {
     const { host, membership, clock } = this.#init
     // Ticks are counted instead of time, so that a pause of this process is not blamed on the peer.
-    for (const check of this.#checks.values()) {
+    for (const [peer, check] of this.#checks) {
       const bytesRead = socketBytesRead(check.connection)
-      check.silentTicks = bytesRead === check.bytesRead ? check.silentTicks + 1 : 0
+      // If only one direction is blocked, a quarantined peer keeps sending small messages. They do not show that the check progresses.
+      const progress = bytesRead - check.bytesRead >= (this.#quarantined.has(peer) ? CHECK_BYTES : 1)
+      check.silentTicks = progress ? 0 : check.silentTicks + 1
       check.bytesRead = bytesRead
       if (check.silentTicks >= TIMEOUT_TICKS || check.connection.status !== 'open') check.abort.abort()
     }

@@ -89,3 +89,15 @@ t.test('a dead peer must pass a check on its new connection before it can return
   await clock.advance(0)
   t.same([holes.allows('b'), holes.allows('c')], [true, false])
 })
+
+t.test('a dead peer is named even if its own small messages still arrive', async t => {
+  const { clock, broken, dead, socket, holes, found } = node(['b', 'c'])
+  dead.add('c')
+  broken.add('c')
+  holes.allows('c')
+  for (let i = 0; i < 6; i++) {
+    socket.bytesRead += 300
+    await clock.advance(1000)
+  }
+  t.match(found, [{ culprit: 'c' }])
+})
