@@ -2,8 +2,9 @@ import { inspect } from 'node:util'
 import type { Logger } from '../../../common/index.ts'
 import type { LogRequest } from '../sandbox/index.ts'
 
-/** Lines that are kept of one actor, and actors whose lines are. */
+/** Lines retained per actor. */
 const MAX_LINES = 200
+/** Actors whose lines are retained. */
 const MAX_ACTORS = 1000
 
 export interface Line {
@@ -13,7 +14,10 @@ export interface Line {
   text: string
 }
 
-/** What the actors of this node have said last: by address, or by name alone where it is not known which of them spoke. */
+/**
+ * Holds the recent log lines of this node's actors for `mesh logs`. Lines are stored by address, or by actor name alone if it is unknown
+ * which activation wrote them.
+ */
 export class ActorLogs {
   readonly #lines = new Map<string, Line[]>()
   readonly #followers = new Map<string, Set<(line: Line) => void>>()
@@ -21,7 +25,7 @@ export class ActorLogs {
   add(name: string, level: Line['level'], text: string): void {
     const line: Line = { time: Date.now(), level, text }
     const lines = this.#lines.get(name) ?? []
-    // Who spoke last is forgotten last.
+    // Reinserting orders the map by last use, so the actor that has been silent the longest is evicted first.
     this.#lines.delete(name)
     this.#lines.set(name, lines)
     lines.push(line)
@@ -30,30 +34,30 @@ export class ActorLogs {
     for (const follower of this.#followers.get(name) ?? []) follower(line)
   }
 
-  /** `logger`, whose lines are kept, too, as those of actor `name`. */
+  /** Wraps `logger` so that its lines are also recorded for the actor `name`. */
   heard(name: string, logger: Logger): Logger {
-    const say = (level: Line['level']) => (message: string, fields?: Record<string, unknown>) => {
+    const writer = (level: Line['level']) => (message: string, fields?: Record<string, unknown>) => {
       logger[level](message, fields)
-      // Untyped code says errors and the like.
-      const said = typeof message === 'string' ? message : inspect(message)
-      const text = fields === undefined ? said : `${said} ${inspect(fields, { breakLength: Number.POSITIVE_INFINITY })}`
+      // Untyped code may pass an error or another value as the message.
+      const summary = typeof message === 'string' ? message : inspect(message)
+      const text = fields === undefined ? summary : `${summary} ${inspect(fields, { breakLength: Number.POSITIVE_INFINITY })}`
       this.add(name, level, text.slice(0, 2000))
     }
     return {
-      debug: say('debug'),
-      info: say('info'),
-      warn: say('warn'),
-      error: say('error'),
+      debug: writer('debug'),
+      info: writer('info'),
+      warn: writer('warn'),
+      error: writer('error'),
       child: component => this.heard(name, logger.child(component))
     }
   }
 
-  /** The oldest first. */
+  /** Returns the lines of these addresses and names, oldest first. */
   get(names: string[]): Line[] {
     return names.flatMap(name => this.#lines.get(name) ?? []).sort((a, b) => a.time - b.time)
   }
 
-  /** @returns unsubscribes */
+  /** Calls `follower` with each new line. Returns a function that unsubscribes. */
   on(name: string, follower: (line: Line) => void): () => void {
     const followers = this.#followers.get(name) ?? new Set()
     this.#followers.set(name, followers.add(follower))

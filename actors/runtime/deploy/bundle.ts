@@ -4,30 +4,30 @@ import { fileURLToPath } from 'node:url'
 import type { Plugin } from 'esbuild'
 import { AbortedError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
 import { moduleUrl } from '../definition.ts'
-import { MAX_BUNDLE } from './manifest.ts'
+import { MAX_BUNDLE_BYTES } from './manifest.ts'
 
 export { RUNTIME_API } from './manifest.ts'
 
-/** Code that CommonJS packages within a bundle find their `require` in. */
+/** Defines `require` for the CommonJS packages inside a bundle. */
 const BANNER =
   "import { createRequire as __createRequire } from 'node:module'; const { url: __url } = import.meta; var require = __createRequire(__url);"
 
-/** The package's own face is never bundled, also where it is imported by its path, as its examples do. */
+/** Keeps gradmesh itself out of the bundle even if it is imported by a relative path, as in the examples. */
 const external: Plugin = {
   name: 'gradmesh',
   setup(build) {
-    const face = fileURLToPath(moduleUrl(import.meta.url, '../../../index'))
+    const entryPoint = fileURLToPath(moduleUrl(import.meta.url, '../../../index'))
     build.onResolve({ filter: /index\.[jt]s$/ }, ({ path, resolveDir }) =>
-      path.startsWith('.') && resolve(resolveDir, path) === face ? { path: 'gradmesh', external: true } : undefined
+      path.startsWith('.') && resolve(resolveDir, path) === entryPoint ? { path: 'gradmesh', external: true } : undefined
     )
   }
 }
 
 /**
- * One file of an actor's module and all that it imports, but for `gradmesh` and Node's own modules.
+ * Bundles a module and everything that it imports into one file, except for `gradmesh` and Node's built-in modules.
  *
- * @param path - of a TypeScript or JavaScript module
- * @throws InvalidParametersError when it cannot be read or does not compile, TooLargeError
+ * @param path - the path of a TypeScript or JavaScript module
+ * @throws InvalidParametersError if the module cannot be read or compiled, TooLargeError if the bundle exceeds the size limit
  */
 export async function bundleModule(path: string, options: { signal?: AbortSignal } = {}): Promise<Uint8Array> {
   const entry = resolve(path)
@@ -35,7 +35,7 @@ export async function bundleModule(path: string, options: { signal?: AbortSignal
     throw new InvalidParametersError(`${path} cannot be read: ${(error as Error).message}`)
   })
   const { build } = await import('esbuild')
-  if (options.signal?.aborted) throw new AbortedError(`bundling ${path} was given up`)
+  if (options.signal?.aborted) throw new AbortedError(`bundling ${path} was aborted`)
   const result = await build({
     entryPoints: [entry],
     absWorkingDir: dirname(entry),
@@ -54,6 +54,7 @@ export async function bundleModule(path: string, options: { signal?: AbortSignal
     throw new InvalidParametersError(`${path} cannot be bundled: ${where}${first?.text ?? (error as Error).message}`)
   })
   const code = result.outputFiles[0]!.contents
-  if (code.byteLength > MAX_BUNDLE) throw new TooLargeError(`the bundle of ${path} has ${code.byteLength} bytes; the most is ${MAX_BUNDLE}`)
+  if (code.byteLength > MAX_BUNDLE_BYTES)
+    throw new TooLargeError(`the bundle of ${path} has ${code.byteLength} bytes; the limit is ${MAX_BUNDLE_BYTES}`)
   return code
 }

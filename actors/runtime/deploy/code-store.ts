@@ -8,30 +8,30 @@ import { checkCode, type SignedManifest } from './manifest.ts'
 
 const CODE = 'bundle.mjs'
 const ENVELOPE = 'manifest.cbor'
-/** Bundles that one node holds, and their bytes. */
+/** Limits on the number and total size of the bundles on one node. */
 const MAX_BUNDLES = 4096
 const MAX_BYTES = 4 * 1024 * 1024 * 1024
-const name = /^[a-z0-9]{1,128}$/
+const VERSION_PATTERN = /^[a-z0-9]{1,128}$/
 
-/** The bundles that this node holds: a folder each, which is there whole or not at all. */
+/** Stores bundles on this node's disk. Each bundle has its own folder, which is created atomically. */
 export class CodeStore {
   readonly #folder: string
 
   constructor(folder: string) {
     this.#folder = folder
-    // What an earlier life of this node left.
-    for (const entry of this.#entries()) if (!name.test(entry)) rmSync(join(folder, entry), { recursive: true, force: true })
+    // Remove the drafts that an earlier run of this node left behind.
+    for (const entry of this.#entries()) if (!VERSION_PATTERN.test(entry)) rmSync(join(folder, entry), { recursive: true, force: true })
   }
 
   versions(): string[] {
-    return this.#entries().filter(entry => name.test(entry))
+    return this.#entries().filter(entry => VERSION_PATTERN.test(entry))
   }
 
   has(version: string): boolean {
-    return name.test(version) && existsSync(join(this.#folder, version))
+    return VERSION_PATTERN.test(version) && existsSync(join(this.#folder, version))
   }
 
-  /** The signed manifest as it came. @throws NotFoundError */
+  /** Returns the encoded signed manifest as it was received. @throws NotFoundError */
   async envelope(version: string): Promise<Uint8Array> {
     return await this.#read(version, ENVELOPE)
   }
@@ -40,7 +40,7 @@ export class CodeStore {
     return await this.#read(version, CODE)
   }
 
-  /** Where a process finds the code. @throws MalformedError when what is on the disk is not it any more */
+  /** Returns the code's URL and the folder that a process must be allowed to read. @throws MalformedError if the file has changed */
   async open(signed: SignedManifest): Promise<{ url: string; read: string }> {
     const { version } = signed
     checkCode(signed, await this.code(version))
@@ -49,32 +49,32 @@ export class CodeStore {
   }
 
   /**
-   * Of code that is there already the envelope is replaced: the member that signed the last one may be none any more.
+   * Stores a bundle. If it is already stored, only the envelope is replaced, because the previous signer may no longer be a member.
    *
-   * @param code - checked already
-   * @throws OverloadedError when this node holds as much as it may
+   * @param code - code that the caller has already checked against the manifest
+   * @throws OverloadedError if the store is full
    */
   async put({ version, envelope }: Pick<SignedManifest, 'version' | 'envelope'>, code: Uint8Array): Promise<void> {
     if (this.has(version)) {
       const path = join(this.#path(version), ENVELOPE)
-      const made = `${path}.${randomUUID()}`
-      await writeFile(made, envelope, { flush: true })
-      return await rename(made, path)
+      const temporary = `${path}.${randomUUID()}`
+      await writeFile(temporary, envelope, { flush: true })
+      return await rename(temporary, path)
     }
     const sizes = this.versions().map(v => statSync(join(this.#folder, v, CODE), { throwIfNoEntry: false })?.size ?? 0)
     if (sizes.length >= MAX_BUNDLES || sizes.reduce((sum, size) => sum + size, code.byteLength) > MAX_BYTES) {
-      throw new OverloadedError(`this node holds ${sizes.length} bundles and takes no more`)
+      throw new OverloadedError(`this node's bundle store is full (${sizes.length} bundles)`)
     }
     await this.draft(code, async folder => {
       await writeFile(join(folder, ENVELOPE), envelope, { flush: true })
       await rename(folder, this.#path(version)).catch(error => {
-        // It was there already.
+        // A concurrent call has stored the same bundle.
         if (!['ENOTEMPTY', 'EEXIST'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
       })
     })
   }
 
-  /** Code in a folder that is there for as long as `use` takes. */
+  /** Writes the code to a temporary folder that exists until `use` settles. */
   async draft<T>(code: Uint8Array, use: (folder: string, url: string) => Promise<T>): Promise<T> {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 })
     const folder = await mkdtemp(join(this.#folder, 'draft-'))
@@ -90,8 +90,8 @@ export class CodeStore {
     await rm(this.#path(version), { recursive: true, force: true })
   }
 
-  /** Milliseconds since 1970. */
-  async since(version: string): Promise<number> {
+  /** Returns when the bundle's folder was last modified, in milliseconds since 1970. */
+  async modifiedAt(version: string): Promise<number> {
     return (await stat(this.#path(version))).mtimeMs
   }
 
@@ -113,7 +113,7 @@ export class CodeStore {
   }
 
   #path(version: string): string {
-    if (!name.test(version)) throw new MalformedError(`${JSON.stringify(version.slice(0, 80))} is no version of a bundle`)
+    if (!VERSION_PATTERN.test(version)) throw new MalformedError(`invalid bundle version ${JSON.stringify(version.slice(0, 80))}`)
     return join(this.#folder, version)
   }
 }

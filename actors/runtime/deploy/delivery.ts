@@ -13,24 +13,24 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { CodeStore } from './code-store.ts'
 import { checkCode, openManifest, type SignedManifest } from './manifest.ts'
 
-/** Gives a bundle to whoever asks: its signed manifest, then its code. */
+/** Streams a bundle to the requester: first the signed manifest, then the code. */
 const CODE_PROTOCOL = '/gradmesh/code/1.0.0'
-/** Asks a member to keep a bundle, which it fetches from the one that asks. */
+/** Asks a member to store a replica of a bundle. The member fetches it from the requester. */
 const KEEP_PROTOCOL = '/gradmesh/code-keep/1.0.0'
 
-/** Members that keep a bundle. */
-const KEEPERS = 3
-/** Members that are asked for a bundle before it counts as lost. */
-const ASKED = 32
-const KEEP_DEADLINE = 30_000
-/** A holder that has not given all of a bundle by then is passed over, ms. */
-const FETCH_DEADLINE = 120_000
+/** The number of members that store each bundle. */
+const BUNDLE_REPLICAS = 3
+/** The number of members that are asked for a bundle before it counts as lost. */
+const MAX_FETCH_PEERS = 32
+const KEEP_TIMEOUT_MS = 30_000
+/** A member that has not sent the whole bundle within this time is skipped. */
+const FETCH_TIMEOUT_MS = 120_000
 
 export type DeliveryMesh = Pick<Mesh, 'peer' | 'hostName' | 'alive' | 'handle' | 'handleStream' | 'request' | 'stream' | 'verify'>
 
 const requestSchema = z.strictObject({ version: z.string().max(128) })
 
-/** Bundles on their way between members. Whoever holds one may give it: what arrives proves itself. */
+/** Replicates and fetches bundles. Any member may serve a bundle, because the receiver verifies its hash and signature. */
 export class Delivery {
   readonly #mesh: DeliveryMesh
   readonly #store: CodeStore
@@ -43,7 +43,7 @@ export class Delivery {
     this.#store = store
     this.#logger = logger
     this.#offs = [
-      mesh.handleStream(CODE_PROTOCOL, request => this.#give(versionOf(request))),
+      mesh.handleStream(CODE_PROTOCOL, request => this.#serve(versionOf(request))),
       mesh.handle(KEEP_PROTOCOL, async (request, { from, signal }) => {
         await this.obtain(versionOf(request), { first: from, signal })
         return new Uint8Array(0)
@@ -55,36 +55,37 @@ export class Delivery {
     for (const off of this.#offs) off()
   }
 
-  /** Who is to keep a bundle, of `members`. */
+  /** Returns those of `members` that should store a bundle. */
   keepers(version: string, members: readonly string[] = this.#mesh.alive()): string[] {
-    return rendezvousOrder(`code/${version}`, members).slice(0, KEEPERS)
+    return rendezvousOrder(`code/${version}`, members).slice(0, BUNDLE_REPLICAS)
   }
 
   /**
-   * A bundle that this node holds afterwards, from its disk or any holder.
+   * Returns a bundle's verified manifest. If this node has no valid copy of the bundle, it first fetches and stores one.
    *
-   * @throws NotFoundError when no member that was asked holds it
-   * @throws MalformedError, AdmissionError, VersionError when what a holder gave is not it, or not signed by a member
+   * @throws NotFoundError if none of the members asked has the bundle
+   * @throws MalformedError, AdmissionError, VersionError if the bundle is corrupt, is not signed by a member, or needs a newer runtime
    */
   async obtain(version: string, { first, signal }: { first?: string; signal?: AbortSignal } = {}): Promise<SignedManifest> {
     if (this.#store.has(version)) {
       try {
         return openManifest(await this.#store.envelope(version), version, this.#mesh.verify)
       } catch (error) {
-        // Somebody else may have signed the same code since.
+        // The signer is no longer a member, but another member may have signed the same code since.
         if (!(error instanceof AdmissionError)) throw error
       }
     }
-    // Shared by all that ask for it: whoever gives up leaves it to the others.
+    // Concurrent callers share one fetch, which continues if one of them aborts.
     const running = this.#fetching.get(version) ?? this.#search(version, first).finally(() => this.#fetching.delete(version))
     this.#fetching.set(version, running)
     return await orAborted(running, `fetching bundle ${version}`, signal)
   }
 
   /**
-   * Has the keepers of a bundle that this node holds keep it. @returns who does
+   * Replicates a bundle that this node holds. A member that fails is replaced by the next one in rendezvous order.
    *
-   * @param options.refused - told of each that does not, and why
+   * @param options.refused - called with the error of each member that fails
+   * @returns the members that now store the bundle
    */
   async spread(
     version: string,
@@ -93,17 +94,17 @@ export class Delivery {
     const { members = this.#mesh.alive(), signal } = options
     const holders: string[] = []
     for (const peer of rendezvousOrder(`code/${version}`, members)) {
-      if (holders.length >= KEEPERS || signal?.aborted) break
+      if (holders.length >= BUNDLE_REPLICAS || signal?.aborted) break
       if (peer === this.#mesh.peer) {
         holders.push(peer)
         continue
       }
       try {
         const more = signal === undefined ? {} : { signal }
-        await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_DEADLINE, ...more })
+        await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_TIMEOUT_MS, ...more })
         holders.push(peer)
       } catch (error) {
-        this.#logger.warn(`${this.#mesh.hostName(peer)} does not keep bundle ${version}: ${(error as Error).message}`)
+        this.#logger.warn(`${this.#mesh.hostName(peer)} failed to store bundle ${version}: ${(error as Error).message}`)
         options.refused?.(error as Error)
       }
     }
@@ -115,16 +116,14 @@ export class Delivery {
       `code/${version}`,
       this.#mesh.alive().filter(p => p !== this.#mesh.peer && p !== first)
     )
-    let last: Error = new NotFoundError(
-      `no member that is alive holds bundle ${version}; it is there again when a holder is, or deploy it again`
-    )
-    for (const peer of [...(first === undefined ? [] : [first]), ...others].slice(0, ASKED)) {
+    let last: Error = new NotFoundError(`no live member holds bundle ${version}; restart a node that holds it, or deploy it again`)
+    for (const peer of [...(first === undefined ? [] : [first]), ...others].slice(0, MAX_FETCH_PEERS)) {
       try {
         return await this.#fetch(peer, version)
       } catch (error) {
         if (!(error instanceof NotFoundError)) {
           last = error as Error
-          this.#logger.warn(`bundle ${version} from ${this.#mesh.hostName(peer)} was refused: ${last.message}`)
+          this.#logger.warn(`cannot fetch bundle ${version} from ${this.#mesh.hostName(peer)}: ${last.message}`)
         }
       }
     }
@@ -132,7 +131,7 @@ export class Delivery {
   }
 
   async #fetch(peer: string, version: string): Promise<SignedManifest> {
-    const items = this.#mesh.stream(peer, CODE_PROTOCOL, encode({ version }), { signal: AbortSignal.timeout(FETCH_DEADLINE) })
+    const items = this.#mesh.stream(peer, CODE_PROTOCOL, encode({ version }), { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) })
     let signed: SignedManifest | undefined
     const parts: Uint8Array[] = []
     let size = 0
@@ -143,17 +142,17 @@ export class Delivery {
       }
       size += item.byteLength
       if (size > signed.manifest.bytes)
-        throw new MalformedError(`bundle ${version}: more than the ${signed.manifest.bytes} bytes of its manifest`)
+        throw new MalformedError(`bundle ${version}: received more than the ${signed.manifest.bytes} bytes that its manifest declares`)
       parts.push(item)
     }
-    if (signed === undefined) throw new MalformedError(`bundle ${version}: its holder gave nothing`)
+    if (signed === undefined) throw new MalformedError(`bundle ${version}: the peer sent an empty response`)
     const code = Buffer.concat(parts)
     checkCode(signed, code)
     await this.#store.put(signed, code)
     return signed
   }
 
-  async *#give(version: string): AsyncGenerator<Uint8Array> {
+  async *#serve(version: string): AsyncGenerator<Uint8Array> {
     const code = await this.#store.code(version)
     yield await this.#store.envelope(version)
     for (let at = 0; at < code.byteLength; at += MAX_BULK_CHUNK) yield code.subarray(at, at + MAX_BULK_CHUNK)
@@ -164,6 +163,6 @@ function versionOf(request: Uint8Array): string {
   try {
     return requestSchema.parse(decode(request)).version
   } catch {
-    throw new MalformedError('a request for a bundle names its version')
+    throw new MalformedError('malformed bundle request: expected a version')
   }
 }

@@ -6,6 +6,7 @@ import {
   AdmissionError,
   type Clock,
   InvalidParametersError,
+  invariant,
   type Logger,
   MalformedError,
   NotFoundError,
@@ -23,25 +24,24 @@ import { SandboxBehaviour } from '../sandbox/index.ts'
 import { ActorLogs } from './actor-logs.ts'
 import { CodeStore } from './code-store.ts'
 import { Delivery } from './delivery.ts'
-import { MAX_BUNDLE, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
+import { MAX_BUNDLE_BYTES, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
 import { type DeployedVersion, type Deployment, Names } from './names.ts'
 import { onPolicy, policyOf, policySequence } from './policy.ts'
 import { Sandboxes } from './sandboxes.ts'
 import type { Deployed, DeployOptions, RollBackOptions, Told } from './service-types.ts'
 
-/** Asks a member whether it knows a deployment that the asker has just written; one that does not compares its records first. */
+/** Asks a member to confirm that it has a new deployment record. A member that lacks it first syncs its records with the requester. */
 const KNOWN_PROTOCOL = '/gradmesh/deployment-known/1.0.0'
 /** The same for the policy. The request is the sequence number of its record. */
 const POLICY_KNOWN_PROTOCOL = '/gradmesh/actor-policy-known/1.0.0'
-const KNOWN_DEADLINE = 3000
-/** Members that a deployment is made sure of at; the others hear of it as of every record. */
-const TOLD = 64
-/** Between two looks at what is to be kept, renewed and dropped, ms. */
-const LOOK = 60_000
-/** After members have changed, ms. */
-const SETTLE = 2000
-/** A bundle that no name remembers any more is kept for so long, ms. */
-const FORGOTTEN = 86_400_000
+const CONFIRM_TIMEOUT_MS = 3000
+/** At most this many members are asked to confirm a change. The others receive it through ordinary record replication. */
+const MAX_CONFIRMATIONS = 64
+const MAINTENANCE_INTERVAL_MS = 60_000
+/** Maintenance also runs this long after the membership or a deployment changes. */
+const SETTLE_DELAY_MS = 2000
+/** A bundle that no deployment record refers to is deleted once it has been stored for this long. */
+const UNREFERENCED_TTL_MS = 86_400_000
 
 export type DeploymentsMesh = RuntimeMesh & Pick<Mesh, 'sign' | 'verify'>
 
@@ -49,14 +49,14 @@ export interface DeploymentsInit {
   mesh: DeploymentsMesh
   logger: Logger
   clock: Clock
-  /** Folder of this node for bundles and scratch. */
+  /** This node's folder for bundles and scratch folders. */
   folder: string
 }
 
-/** What deployments need of the runtime whose actors they bring. */
+/** The part of the runtime that {@link Deployments} uses. */
 export type DeployTarget = Pick<Runtime, 'registered' | 'active' | 'activate' | 'deactivate' | 'wake'>
 
-/** Code that is brought to the mesh, and runs on whichever node its actors live on. */
+/** Deploys actor code to the mesh, and supplies that code to the runtime when a deployed actor is activated on this node. */
 export class Deployments {
   readonly names: Names
   readonly sandboxes: Sandboxes
@@ -66,10 +66,12 @@ export class Deployments {
   readonly #delivery: Delivery
   readonly #kinds = new WeakMap<DeployedVersion, Kind>()
   readonly #offs: (() => void)[]
+  /** A `version/peer` entry for each replica that a member has confirmed. */
+  readonly #confirmedReplicas = new Set<string>()
   #target: DeployTarget | undefined
-  #own = new Set<string>()
+  #systemActors = new Set<string>()
   #cancel: () => void = () => {}
-  /** When the next look is, by the clock. */
+  /** The clock time of the next maintenance run. */
   #due = Number.POSITIVE_INFINITY
 
   constructor(init: DeploymentsInit) {
@@ -99,19 +101,19 @@ export class Deployments {
       mesh.handle(POLICY_KNOWN_PROTOCOL, async (request, { from }) => await this.#policyKnown(request, from)),
       onPolicy(mesh.records, () => this.sandboxes.applyPolicy()),
       this.names.on(deployment => this.#changed(deployment)),
-      mesh.onMembers(() => this.#schedule(SETTLE))
+      mesh.onMembers(() => this.#schedule(SETTLE_DELAY_MS))
     ]
   }
 
-  /** The runtime is there and its actors may be ended. What is registered by now is the node's own: deployed code does not call it. */
+  /** Connects the runtime. The actors registered so far count as system actors, which deployed code may not call. */
   attach(target: DeployTarget): void {
     this.#target = target
-    this.#own = new Set(target.registered)
+    this.#systemActors = new Set(target.registered)
     if (this.names.list().length > 0) this.#prepare()
-    this.#schedule(LOOK)
+    this.#schedule(MAINTENANCE_INTERVAL_MS)
   }
 
-  /** What is activated under a name. */
+  /** Returns the kind of actor that is currently deployed under a name. */
   kind(name: string): Kind | undefined {
     const current = this.names.get(name)?.current
     if (current === undefined) return undefined
@@ -129,49 +131,51 @@ export class Deployments {
   }
 
   checkTarget({ actor }: Address): void {
-    if (this.#own.has(actor)) throw new AdmissionError(`${actor} is one of the nodes' own actors, which only the nodes may use`)
+    if (this.#systemActors.has(actor)) throw new AdmissionError(`${actor} is one of the nodes' own actors, which only the nodes may use`)
   }
 
   /**
-   * Brings a bundle to the mesh: runs it here to see what it defines, signs it, has members keep it, says under which names it is found.
+   * Deploys a bundle: loads it in a sandbox to learn which actors it defines, signs it, replicates it, and publishes the actors' names.
    *
-   * @throws InvalidParametersError when the module cannot be loaded, defines no actor, or a name is taken by this node's program
-   * @throws AdmissionError when the other members take this node for none of theirs
+   * @throws InvalidParametersError if the module cannot be loaded, defines no actor, or uses a name that this node's program has registered
+   * @throws AdmissionError if the other members do not accept this node as a member
    */
   async deploy(code: Uint8Array, options: DeployOptions = {}): Promise<Deployed> {
     const { api = RUNTIME_API, now = false, signal } = options
     if (api > RUNTIME_API) {
-      throw new VersionError(`the bundle needs version ${api} of the runtime and this node offers ${RUNTIME_API}: update gradmesh here`)
+      throw new VersionError(`the bundle needs runtime API version ${api}, but this node has ${RUNTIME_API}; update gradmesh on this node`)
     }
-    if (code.byteLength > MAX_BUNDLE) throw new TooLargeError(`a bundle has at most ${MAX_BUNDLE} bytes, not ${code.byteLength}`)
+    if (code.byteLength > MAX_BUNDLE_BYTES)
+      throw new TooLargeError(`the bundle has ${code.byteLength} bytes; the limit is ${MAX_BUNDLE_BYTES}`)
     const described = await this.#store.draft(code, (read, url) => this.sandboxes.describe({ url, read }))
-    const actors = this.#named(described, options.name)
+    const actors = this.#assignNames(described, options.name)
     const signed = sealManifest({ api, code: contentId(code), bytes: code.byteLength, actors }, this.#init.mesh.sign)
     const { version } = signed
     await this.#store.put(signed, code)
-    const warnings = actors.flatMap(a => older(a.name, this.names.get(a.name)?.current?.traits.state, a.traits.state))
+    const warnings = actors.flatMap(a => downgradeWarnings(a.name, this.names.get(a.name)?.current?.traits.state, a.traits.state))
     const names = actors.map(a => a.name)
     const { memory } = policyOf(this.#init.mesh.records, names)
-    const most = Math.max(...actors.map(a => a.traits.needs?.memory ?? 0))
-    if (most > memory)
-      warnings.push(`${names.join(', ')}: ${most} bytes are needed, and the mesh lets a process have ${memory}: see mesh policy --memory`)
-    let stranger: Error | undefined
+    const needed = Math.max(...actors.map(a => a.traits.needs?.memory ?? 0))
+    if (needed > memory)
+      warnings.push(`${names.join(', ')}: ${needed} bytes are needed, but the policy allows a process ${memory}; see mesh policy --memory`)
+    let admissionError: Error | undefined
     const refused = (error: Error) => {
-      if (error instanceof AdmissionError) stranger = error
+      if (error instanceof AdmissionError) admissionError = error
     }
     const holders = await this.#delivery.spread(version, { refused, ...(signal === undefined ? {} : { signal }) })
-    if (signal?.aborted) throw new AbortedError('the deployment was given up')
-    if (stranger !== undefined && !holders.some(p => p !== this.#init.mesh.peer)) throw stranger
+    if (signal?.aborted) throw new AbortedError('the deployment was aborted')
+    if (admissionError !== undefined && !holders.some(p => p !== this.#init.mesh.peer)) throw admissionError
     const deployments = actors.map(({ name, defined, traits }) => this.names.deploy(name, { version, defined, traits }, now))
-    return { version, names, holders, warnings, ...(await this.#tell(deployments, signal)) }
+    return { version, names, holders, warnings, ...(await this.#confirmDeployments(deployments, signal)) }
   }
 
   /** Makes an earlier version the current one. @throws NotFoundError, InvalidParametersError */
   async rollBack(name: string, { to, now = false, signal }: RollBackOptions = {}): Promise<Deployed> {
     const before = this.names.get(name)?.current
     const deployment = this.names.rollBack(name, to, now)
-    const { version, traits } = deployment.current!
-    const warnings = older(name, before?.traits.state, traits.state)
+    invariant(deployment.current !== undefined, 'a deployment has a current version after a rollback')
+    const { version, traits } = deployment.current
+    const warnings = downgradeWarnings(name, before?.traits.state, traits.state)
     const options = signal === undefined ? {} : { signal }
     const holders = await this.#delivery
       .obtain(version, options)
@@ -180,12 +184,12 @@ export class Deployments {
         warnings.push((error as Error).message)
         return []
       })
-    return { version, names: [name], holders, warnings, ...(await this.#tell([deployment], signal)) }
+    return { version, names: [name], holders, warnings, ...(await this.#confirmDeployments([deployment], signal)) }
   }
 
-  /** The name stands for nothing; its activations end. Their kept states stay, for a later deployment. @throws NotFoundError */
+  /** Undeploys a name and ends its activations. Their persistent state remains for a later deployment. @throws NotFoundError */
   async undeploy(name: string, { signal }: { signal?: AbortSignal } = {}): Promise<Told> {
-    return await this.#tell([this.names.undeploy(name)], signal)
+    return await this.#confirmDeployments([this.names.undeploy(name)], signal)
   }
 
   /** Waits until the other members have the policy that this node has just written, so that the next call runs under it. */
@@ -194,11 +198,11 @@ export class Deployments {
     if (known < members) this.#init.logger.info(`${known} of ${members} members have confirmed the new policy; the others receive it later`)
   }
 
-  /** Other members keep what this node kept, before it leaves. */
+  /** Replicates this node's bundles to other members before it leaves. */
   async drain(options: { signal?: AbortSignal } = {}): Promise<void> {
     const members = this.#init.mesh.alive().filter(p => p !== this.#init.mesh.peer)
     if (members.length === 0) return
-    for (const version of this.#remembered()) if (this.#store.has(version)) await this.#delivery.spread(version, { members, ...options })
+    for (const version of this.#referenced()) if (this.#store.has(version)) await this.#delivery.spread(version, { members, ...options })
   }
 
   async close(): Promise<void> {
@@ -233,31 +237,31 @@ export class Deployments {
           services,
           sandbox: async () => {
             const { sandbox, signed } = await this.sandboxes.of(version)
-            checkSame(signed, name, defined, traits)
+            checkMatchesManifest(signed, name, defined, traits)
             return sandbox
           }
         })
     }
   }
 
-  #named(described: Described[], name: string | undefined): ManifestActor[] {
+  #assignNames(described: Described[], name: string | undefined): ManifestActor[] {
     const names = described.map(d => d.defined)
     if (name !== undefined && described.length > 1) {
-      throw new InvalidParametersError(`the module defines ${names.join(', ')}: each is deployed under its own name, without --name`)
+      throw new InvalidParametersError(`--name requires a module with one actor, but this module defines ${names.join(', ')}; omit --name`)
     }
     const actors = described.map(({ defined, traits }) => ({ name: name ?? defined, defined, traits }))
     for (const actor of actors) {
       address(actor.name, 'x')
       this.names.checkReadable(actor.name)
       if (this.#target?.registered.includes(actor.name)) {
-        throw new InvalidParametersError(`${actor.name} is a name of this node's own program: deploy it under another, with --name`)
+        throw new InvalidParametersError(`${actor.name} is already registered by this node's own program; choose another name with --name`)
       }
     }
     return actors
   }
 
-  /** Makes sure that the members know what this node has just written. */
-  async #tell(deployments: Deployment[], signal: AbortSignal | undefined): Promise<Told> {
+  /** Waits for the other members to confirm the deployment records that this node has just written. */
+  async #confirmDeployments(deployments: Deployment[], signal: AbortSignal | undefined): Promise<Told> {
     return await this.#confirm(KNOWN_PROTOCOL, encode(deployments.map(({ name, sequence }) => ({ name, sequence }))), signal)
   }
 
@@ -265,20 +269,20 @@ export class Deployments {
   async #confirm(protocol: string, request: Uint8Array, signal: AbortSignal | undefined): Promise<Told> {
     const { mesh } = this.#init
     const alive = mesh.alive()
-    const asked = alive.filter(p => p !== mesh.peer).slice(0, TOLD)
-    const options = { deadline: KNOWN_DEADLINE, ...(signal === undefined ? {} : { signal }) }
+    const asked = alive.filter(p => p !== mesh.peer).slice(0, MAX_CONFIRMATIONS)
+    const options = { deadline: CONFIRM_TIMEOUT_MS, ...(signal === undefined ? {} : { signal }) }
     const answers = await Promise.allSettled(asked.map(peer => mesh.request(peer, protocol, request, options)))
-    if (signal?.aborted) throw new AbortedError('members were not waited for: they hear of it as of every record')
+    if (signal?.aborted) throw new AbortedError('waiting for confirmations was aborted; the other members will still receive the change')
     return { known: 1 + answers.filter(a => a.status === 'fulfilled').length, members: alive.length }
   }
 
   async #known(request: Uint8Array, from: string): Promise<Uint8Array> {
     const wanted = knownSchema.safeParse(decode(request))
-    if (!wanted.success) throw new MalformedError('what is asked for are names of deployments and their sequences')
-    const lacking = () => wanted.data.find(({ name, sequence }) => (this.names.get(name)?.sequence ?? 0) < sequence)
-    if (lacking() !== undefined) await this.#init.mesh.records.compare(from)
-    const missing = lacking()
-    if (missing !== undefined) throw new NotFoundError(`deployment ${missing.name} is not known here`)
+    if (!wanted.success) throw new MalformedError('a request to confirm deployments must list their names and sequence numbers')
+    const findMissing = () => wanted.data.find(({ name, sequence }) => (this.names.get(name)?.sequence ?? 0) < sequence)
+    if (findMissing() !== undefined) await this.#init.mesh.records.compare(from)
+    const missing = findMissing()
+    if (missing !== undefined) throw new NotFoundError(`deployment ${missing.name} has not reached this node yet`)
     return new Uint8Array(0)
   }
 
@@ -300,16 +304,16 @@ export class Deployments {
     await Promise.all(evicted.map(active => this.#replace(target, active, this.names.get(parseAddress(active.name).actor)?.current, limit)))
   }
 
-  /** Ends what the deployment replaces at once. */
+  /** Handles a new deployment record. After an undeploy or a deployment with `now`, it ends the activations of other versions. */
   #changed({ name, current, now }: Deployment): void {
-    this.#schedule(SETTLE)
+    this.#schedule(SETTLE_DELAY_MS)
     this.#prepare()
     const target = this.#target
     if (target === undefined || (!now && current !== undefined) || target.registered.includes(name)) return
     for (const active of target.active()) {
       if (!active.name.startsWith(`${name}/`) || active.version === current?.version) continue
       this.#replace(target, active, current).catch(error =>
-        this.#init.logger.warn(`${active.name} was not replaced in order: ${(error as Error).message}`)
+        this.#init.logger.warn(`cannot replace the activation of ${active.name}: ${(error as Error).message}`)
       )
     }
   }
@@ -325,15 +329,16 @@ export class Deployments {
     const ended = target.deactivate(type, key, limit)
     let stays = pinned
     try {
-      // At once: nobody else gets its place, nor what it has leased.
+      // Reactivate immediately, so that no other actor takes its place or its leases.
       if (pinned && current !== undefined) target.activate(type, key)
     } catch (error) {
-      // The new version needs what this node has not, or is fenced and belongs to another.
-      this.#init.logger.info(`${name} does not stay here: ${(error as Error).message}`)
+      // The new version needs resources that this node lacks, or it is fenced and another node owns it.
+      this.#init.logger.info(`${name} cannot stay on this node: ${(error as Error).message}`)
       stays = false
     }
     await ended
-    // Nobody need ever call one that has a loop. Without its code it wakes nowhere, and this node gives it up for a later deployment.
+    // An actor with a run loop may never be called, so it must be woken. An undeployed actor cannot wake on any node, and the attempt
+    // makes this node release it for a later deployment.
     if (!stays && (current === undefined || current.traits.runs)) target.wake(name)
   }
 
@@ -341,60 +346,58 @@ export class Deployments {
     this.sandboxes.prepare().catch(error => this.#init.logger.error(`deployed actors cannot run here: ${(error as Error).message}`))
   }
 
-  /** Versions that some name remembers. */
-  #remembered(): Set<string> {
+  /** Returns the versions that some deployment record refers to. */
+  #referenced(): Set<string> {
     return new Set(this.names.list().flatMap(d => d.versions.map(v => v.version)))
   }
 
   #schedule(delay: number): void {
     const at = this.#init.clock.now() + delay
-    // A mesh whose members come and go all the time is looked after all the same.
+    // Never postpone a run, or constant membership changes would prevent maintenance altogether.
     if (at >= this.#due) return
     this.#cancel()
     this.#due = at
     this.#cancel = this.#init.clock.setTimer(delay, () => {
       this.#due = Number.POSITIVE_INFINITY
-      this.#look().catch(error => this.#init.logger.warn(`looking after bundles: ${(error as Error).message}`))
-      this.#schedule(LOOK)
+      this.#maintain().catch(error => this.#init.logger.warn(`bundle maintenance failed: ${(error as Error).message}`))
+      this.#schedule(MAINTENANCE_INTERVAL_MS)
     })
   }
 
-  /** Has bundles kept where they belong since members changed, drops what nobody remembers, renews what is about to expire. */
-  async #look(): Promise<void> {
+  /** Restores missing replicas, deletes unreferenced bundles, and renews deployment records before they expire. */
+  async #maintain(): Promise<void> {
     const { mesh } = this.#init
-    const remembered = this.#remembered()
+    const referenced = this.#referenced()
     for (const version of this.#store.versions()) {
-      if (!remembered.has(version)) {
-        if (Date.now() - (await this.#store.since(version)) > FORGOTTEN) await this.#store.remove(version)
+      if (!referenced.has(version)) {
+        if (Date.now() - (await this.#store.modifiedAt(version)) > UNREFERENCED_TTL_MS) await this.#store.remove(version)
         continue
       }
-      const missing = this.#delivery.keepers(version).filter(p => p !== mesh.peer && !this.#spread.has(`${version}/${p}`))
+      const missing = this.#delivery.keepers(version).filter(p => p !== mesh.peer && !this.#confirmedReplicas.has(`${version}/${p}`))
       if (missing.length === 0) continue
-      for (const peer of await this.#delivery.spread(version)) this.#spread.add(`${version}/${peer}`)
+      for (const peer of await this.#delivery.spread(version)) this.#confirmedReplicas.add(`${version}/${peer}`)
     }
-    if (this.#spread.size > 10_000) this.#spread.clear()
+    if (this.#confirmedReplicas.size > 10_000) this.#confirmedReplicas.clear()
     const alive = mesh.alive()
     for (const deployment of this.names.list())
       if (this.#delivery.keepers(deployment.name, alive)[0] === mesh.peer) this.names.renew(deployment)
   }
-
-  /** Who has said that it keeps what. */
-  readonly #spread = new Set<string>()
 }
 
 const knownSchema = z.array(z.strictObject({ name: z.string().max(128), sequence: z.number() })).max(64)
 
-/** What runs is what the name's record says, in all that other nodes go by. @throws MalformedError */
-function checkSame({ version, manifest }: SignedManifest, name: string, defined: string, traits: unknown): void {
+/** Checks that a deployment record, which other nodes rely on for placement, agrees with the signed manifest. @throws MalformedError */
+function checkMatchesManifest({ version, manifest }: SignedManifest, name: string, defined: string, traits: unknown): void {
   const actor = manifest.actors.find(a => a.name === name && a.defined === defined)
   if (actor === undefined || Buffer.compare(encode(actor.traits), encode(traits)) !== 0) {
-    throw new MalformedError(`the record of ${name} says of bundle ${version} what its signed manifest does not: deploy it again`)
+    throw new MalformedError(`the deployment record of ${name} does not match the signed manifest of bundle ${version}; deploy it again`)
   }
 }
 
-function older(name: string, before: number | undefined, after: number | undefined): string[] {
+function downgradeWarnings(name: string, before: number | undefined, after: number | undefined): string[] {
   if (before === undefined || after === undefined || after >= before) return []
   return [
-    `the state of ${name} had version ${before} and this code knows ${after}: actors whose state was written anew meanwhile are refused until newer code is back`
+    `the state of ${name} had version ${before} and this code knows ${after}; ` +
+      'actors whose state was saved in the newer version cannot be activated until the newer code is deployed again'
   ]
 }

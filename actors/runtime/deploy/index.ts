@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Code delivery: a module and what it imports become one bundle, named by its content and signed by a member, kept by a few members and
- * found by name on all of them. There is no register but the records that every member holds.
+ * Deploys actor code to the mesh. A module and its imports become one bundle, which is identified by its content, signed by a member and
+ * stored on a few members. Replicated records map names to bundles, so there is no central registry.
  *
  * @example
  * const deployments = new Deployments({ mesh, logger, clock, folder })

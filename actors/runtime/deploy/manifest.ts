@@ -7,39 +7,37 @@ import type { Traits } from '../sandbox/index.ts'
 import { traitsSchema } from '../sandbox/index.ts'
 import { DEPLOY_FORMAT, withoutFormat } from './format.ts'
 
-/** What bundles see of the runtime: rises when code that was written for it before would not run any more. */
+/** The version of the API that bundles use. Raise it when code written for the previous version would no longer run. */
 export const RUNTIME_API = 1
-/** Largest bundle, bytes. */
-export const MAX_BUNDLE = 16 * 1024 * 1024
-/** Largest signed manifest, bytes. */
-const MAX_ENVELOPE = 128 * 1024
+export const MAX_BUNDLE_BYTES = 16 * 1024 * 1024
+const MAX_ENVELOPE_BYTES = 128 * 1024
 
 /** One actor of a bundle. */
 export interface ManifestActor {
-  /** What it is called on the mesh. */
+  /** The name under which the actor is deployed. */
   name: string
-  /** What it is called in its code. */
+  /** The name that its code passes to `actor()`. */
   defined: string
   traits: Traits
 }
 
-/** What a bundle is, without its code. */
+/** Describes a bundle, so that nodes can place its actors without loading the code. */
 export interface Manifest {
-  /** {@link RUNTIME_API} that its code needs. */
+  /** The {@link RUNTIME_API} version that the code needs. */
   api: number
   /** CID of the code. */
   code: string
-  /** Bytes of the code. */
+  /** Size of the code in bytes. */
   bytes: number
   actors: ManifestActor[]
 }
 
-/** A manifest as members keep it and hand it on. Its version is the CID of its bytes. */
+/** A manifest in the form in which members store and exchange it. Its version is the CID of the encoded manifest. */
 export interface SignedManifest {
   version: string
   manifest: Manifest
   signed: MemberSignature
-  /** All of it, encoded. */
+  /** The encoded manifest together with its signature. */
   envelope: Uint8Array
 }
 
@@ -47,7 +45,7 @@ const text = z.string().min(1).max(128)
 const manifestSchema = z.strictObject({
   api: z.number().int().positive(),
   code: text,
-  bytes: z.number().int().positive().max(MAX_BUNDLE),
+  bytes: z.number().int().positive().max(MAX_BUNDLE_BYTES),
   actors: z
     .array(z.strictObject({ name: text, defined: text, traits: traitsSchema }))
     .min(1)
@@ -56,47 +54,49 @@ const manifestSchema = z.strictObject({
 const bytes = z.custom<Uint8Array<ArrayBuffer>>(value => value instanceof Uint8Array)
 const envelopeSchema = z.strictObject({ manifest: bytes, signer: text, signature: bytes, certificate: bytes })
 
-/** @throws TooLargeError */
+/** Encodes and signs a manifest. @throws TooLargeError */
 export function sealManifest(manifest: Manifest, sign: (bytes: Uint8Array) => MemberSignature): SignedManifest {
   const content = encode({ format: DEPLOY_FORMAT, ...manifest })
   const signed = sign(content)
   const envelope = encode({ manifest: content, ...signed })
-  if (envelope.byteLength > MAX_ENVELOPE)
-    throw new TooLargeError(`the manifest of a bundle has at most ${MAX_ENVELOPE} bytes, not ${envelope.byteLength}`)
+  if (envelope.byteLength > MAX_ENVELOPE_BYTES)
+    throw new TooLargeError(`the bundle's manifest has ${envelope.byteLength} bytes; the limit is ${MAX_ENVELOPE_BYTES}`)
   return { version: contentId(content, dagCbor), manifest, signed, envelope }
 }
 
 /**
- * Checks a signed manifest from anybody.
+ * Decodes and verifies a signed manifest from an untrusted source.
  *
- * @param version - what was asked for; the answer is that or nothing
- * @param verify - throws when the signature is no member's
- * @throws MalformedError when its form is wrong or it is another version, VersionError when it needs a newer runtime, AdmissionError
+ * @param version - the CID that the manifest must have
+ * @param verify - throws AdmissionError unless a member made the signature
+ * @throws MalformedError if the manifest is invalid or has another CID, VersionError if it needs a newer runtime, AdmissionError
  */
 export function openManifest(
   envelope: Uint8Array,
   version: string,
   verify: (bytes: Uint8Array, signed: MemberSignature) => void
 ): SignedManifest {
-  if (envelope.byteLength > MAX_ENVELOPE) throw new MalformedError(`bundle ${version}: a manifest of ${envelope.byteLength} bytes`)
+  if (envelope.byteLength > MAX_ENVELOPE_BYTES)
+    throw new MalformedError(`bundle ${version}: its manifest is too large (${envelope.byteLength} bytes)`)
   const outer = parse(envelopeSchema, envelope, version)
   const { manifest: content, ...signed } = outer
   const actual = contentId(content, dagCbor)
-  if (actual !== version) throw new MalformedError(`bundle ${version}: what arrived is ${actual}`)
+  if (actual !== version) throw new MalformedError(`bundle ${version}: received a different manifest, ${actual}`)
   verify(content, signed)
   const manifest = parse(manifestSchema, content, version)
   if (manifest.api > RUNTIME_API) {
     throw new VersionError(
-      `bundle ${version} needs version ${manifest.api} of the runtime and this node offers ${RUNTIME_API}: update gradmesh here`
+      `bundle ${version} needs runtime API version ${manifest.api}, but this node has ${RUNTIME_API}; update gradmesh on this node`
     )
   }
   return { version, manifest: manifest as Manifest, signed, envelope }
 }
 
-/** @throws MalformedError when `code` is not what the manifest names */
+/** @throws MalformedError if the hash of `code` differs from the one in the manifest */
 export function checkCode({ version, manifest }: SignedManifest, code: Uint8Array): void {
   const actual = contentId(code)
-  if (actual !== manifest.code) throw new MalformedError(`bundle ${version}: its code is ${actual}, its manifest names ${manifest.code}`)
+  if (actual !== manifest.code)
+    throw new MalformedError(`bundle ${version}: its code is ${actual}, but its manifest names ${manifest.code}`)
 }
 
 function parse<T>(schema: z.ZodType<T>, content: Uint8Array, version: string): T {
@@ -109,5 +109,5 @@ function parse<T>(schema: z.ZodType<T>, content: Uint8Array, version: string): T
   const parsed = schema.safeParse(withoutFormat(`the manifest of bundle ${version}`, value))
   if (parsed.success) return parsed.data
   const [issue] = parsed.error.issues
-  throw new MalformedError(`bundle ${version}: its manifest, ${issue?.path.join('.')}: ${issue?.message}`)
+  throw new MalformedError(`bundle ${version}: invalid manifest, ${issue?.path.join('.')}: ${issue?.message}`)
 }

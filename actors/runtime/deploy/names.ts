@@ -7,11 +7,11 @@ import type { Traits } from '../sandbox/index.ts'
 import { traitsSchema } from '../sandbox/index.ts'
 import { formatError, withoutFormat } from './format.ts'
 
-/** Kind of the records that say what a name stands for. */
+/** The kind of the records that map a name to its versions. */
 const DEPLOYMENT = 'deployment'
-/** Versions that a name remembers. */
+/** The length of a name's version history. */
 const MAX_VERSIONS = 16
-const TTL = 180 * 86_400_000
+const RECORD_TTL_MS = 180 * 86_400_000
 
 /** One version that was deployed under a name. */
 export interface DeployedVersion {
@@ -20,23 +20,23 @@ export interface DeployedVersion {
   at: number
   /** Peer id of that node. */
   by: string
-  /** What it is called in its code. */
+  /** The name that its code passes to `actor()`. */
   defined: string
   traits: Traits
 }
 
-/** What a name stands for: a record that every member holds, written by any. */
+/** The versions deployed under one name. Every member holds this record, and any member may write it. */
 export interface Deployment {
   name: string
   /** In the order in which they were deployed. */
   versions: DeployedVersion[]
-  /** The one that new activations run; none once it was undeployed. */
+  /** The version that new activations run. Undefined after an undeploy. */
   current: DeployedVersion | undefined
-  /** The same, or what it was before the name was undeployed. */
+  /** The current version, or after an undeploy the one that was current last. */
   last: DeployedVersion
-  /** Activations of other versions end when they are next between two turns. */
+  /** Whether activations of other versions end as soon as they are between two turns. */
   now: boolean
-  /** Number of this version of the record. */
+  /** The record's sequence number, which rises with every write. */
   sequence: number
 }
 
@@ -44,16 +44,15 @@ const text = z.string().max(128)
 const recordSchema = z.strictObject({
   versions: z.array(z.strictObject({ version: text, at: z.number(), by: text, defined: text, traits: traitsSchema })).max(MAX_VERSIONS),
   current: text,
-  /** It was undeployed while that was current. */
+  /** True after an undeploy. `current` then holds the version that was current last. */
   ended: z.boolean(),
   now: z.boolean()
 })
 
-/** The names under which code is deployed, as this node sees them. There is no other register of them. */
+/** Reads and writes the deployment records, which are the only registry of deployed names. */
 export class Names {
   readonly #mesh: Pick<RuntimeMesh, 'peer' | 'records'>
-  /** By the record that it was read of. */
-  readonly #read = new WeakMap<MeshRecord, Deployment | undefined>()
+  readonly #parsed = new WeakMap<MeshRecord, Deployment | undefined>()
 
   constructor(mesh: Pick<RuntimeMesh, 'peer' | 'records'>) {
     this.#mesh = mesh
@@ -81,7 +80,7 @@ export class Names {
     return all.sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  /** @returns unsubscribes */
+  /** Calls back when a deployment changes. Returns a function that unsubscribes. */
   on(callback: (deployment: Deployment) => void): () => void {
     return this.#mesh.records.on(DEPLOYMENT, record => {
       const deployment = this.#parse(record)
@@ -89,7 +88,7 @@ export class Names {
     })
   }
 
-  /** `version` is what the name stands for from now on. */
+  /** Adds `version` to the name's history and makes it current. */
   deploy(name: string, version: Omit<DeployedVersion, 'at' | 'by'>, now: boolean): Deployment {
     this.checkReadable(name)
     const known = this.get(name)?.versions.filter(v => v.version !== version.version) ?? []
@@ -98,9 +97,9 @@ export class Names {
   }
 
   /**
-   * The version before the current one, or `to`, is what the name stands for from now on; after an end, the one that was current then.
+   * Makes `to` the current version. The default is the version before the current one, or after an undeploy the one that was current last.
    *
-   * @throws NotFoundError when nothing is deployed under the name, InvalidParametersError when there is no such version
+   * @throws NotFoundError if the name was never deployed, InvalidParametersError if there is no such version
    */
   rollBack(name: string, to: string | undefined, now: boolean): Deployment {
     const { versions, current, last } = this.#required(name)
@@ -108,22 +107,22 @@ export class Names {
     const chosen = to === undefined ? versions[place] : versions.find(v => matches(v, to))
     if (chosen === undefined) {
       const known = versions.map(v => v.version.slice(-12)).join(', ')
-      throw new InvalidParametersError(`${name} has no version ${to ?? 'before the current one'}; deployed were, oldest first: ${known}`)
+      throw new InvalidParametersError(`${name} has no version ${to ?? 'before the current one'}; its versions are, oldest first: ${known}`)
     }
     return this.#put(name, versions, { current: chosen.version, now })
   }
 
-  /** The name stands for nothing. @throws NotFoundError */
+  /** Marks the name as undeployed and keeps its history. @throws NotFoundError */
   undeploy(name: string): Deployment {
     const { versions, current } = this.#required(name)
     if (current === undefined) throw new NotFoundError(`nothing is deployed under the name ${name}`)
     return this.#put(name, versions, { current: current.version, now: true, ended: true })
   }
 
-  /** Writes a record that nobody changes anew before it expires. One that stands for nothing may expire. */
+  /** Rewrites a record once half of its lifetime has passed. The record of an undeployed name is left to expire. */
   renew({ name, versions, current }: Deployment): void {
     const record = this.#mesh.records.get(DEPLOYMENT, name)
-    if (record === undefined || current === undefined || record.expiry - Date.now() > TTL / 2) return
+    if (record === undefined || current === undefined || record.expiry - Date.now() > RECORD_TTL_MS / 2) return
     this.#put(name, versions, { current: current.version, now: false })
   }
 
@@ -131,19 +130,22 @@ export class Names {
     this.checkReadable(name)
     const deployment = this.get(name)
     if (deployment === undefined)
-      throw new NotFoundError(`nothing was deployed under the name ${JSON.stringify(name.slice(0, 80))}; mesh ps lists what is`)
+      throw new NotFoundError(`nothing was deployed under the name ${JSON.stringify(name.slice(0, 80))}; mesh ps lists the deployed names`)
     return deployment
   }
 
   #put(name: string, versions: DeployedVersion[], state: { current: string; now: boolean; ended?: boolean }): Deployment {
-    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state }), { ttl: TTL, durable: true })
+    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state }), {
+      ttl: RECORD_TTL_MS,
+      durable: true
+    })
     return this.#parse(record)!
   }
 
-  /** Undefined for what has not the form that it must have. */
+  /** Returns undefined if the record is malformed. */
   #parse(record: MeshRecord): Deployment | undefined {
-    if (!this.#read.has(record)) this.#read.set(record, parse(record))
-    return this.#read.get(record)
+    if (!this.#parsed.has(record)) this.#parsed.set(record, parse(record))
+    return this.#parsed.get(record)
   }
 }
 
@@ -158,7 +160,7 @@ function parse({ key, payload, sequence }: MeshRecord): Deployment | undefined {
   }
 }
 
-/** A version may be named by its end: CIDs begin alike. */
+/** A version may be abbreviated to its last characters, because all CIDs share a prefix. */
 function matches({ version }: DeployedVersion, named: string): boolean {
   return version === named || (named.length >= 6 && version.endsWith(named))
 }

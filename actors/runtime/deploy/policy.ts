@@ -6,35 +6,35 @@ import type { Mesh } from '../../../mesh/index.ts'
 import { defaultLimits, type Limits } from '../sandbox/index.ts'
 import { formatError, withoutFormat } from './format.ts'
 
-/** Kind and key of the record that says what deployed actors may do and use: one for the whole mesh, written by any member. */
+/** The kind and key of the policy record. There is one for the whole mesh, and any member may write it. */
 const POLICY = 'actor-policy'
 const KEY = 'mesh'
-const TTL = 10 * 365 * 86_400_000
+const RECORD_TTL_MS = 10 * 365 * 86_400_000
 const MiB = 1024 * 1024
-/** A process that has loaded its code has 50 to 80 MiB already. */
-const MIN_MEMORY = 100
+/** A process already uses 50 to 80 MiB once it has loaded its code. */
+const MIN_MEMORY_MIB = 100
 
-/** A file or folder, by its absolute path on every node, and the deployed actors that it is opened to. */
+/** Grants the deployed actors of one name access to a file or folder. The path is absolute and applies on every node. */
 export interface PathGrant {
   name: string
   path: string
 }
 
-/** What the members of a mesh let deployed actors do. */
+/** The permissions and resource limits of deployed actors. */
 export interface Policy {
   /** Names of deployed actors whose processes may use the network. */
   network: string[]
-  /** Those that may start other programs, which nothing confines. */
+  /** Names of those that may start child processes, which are not confined. */
   childProcesses: string[]
-  /** Those that may load addons, which nothing confines. */
+  /** Names of those that may load native addons, which are not confined. */
   addons: string[]
-  /** What actors may read besides their scratch folder. */
+  /** Paths that actors may read in addition to their scratch folder. */
   read: PathGrant[]
-  /** What they may read and write. */
+  /** Paths that actors may read and write. */
   write: PathGrant[]
-  /** MiB of resident memory a process. */
+  /** Resident memory per process, in MiB. */
   memory: number
-  /** Processors a process may use on average over a minute. */
+  /** CPUs that a process may use, averaged over a minute. */
   cpus: number
   /** Seconds that an actor may compute without yielding. */
   stall: number
@@ -42,11 +42,11 @@ export interface Policy {
 
 const actorName = z.string().max(128)
 const actorNames = z.array(actorName).max(256).default([])
-// Node takes `*` for a wildcard.
+// Node's permission model treats `*` as a wildcard.
 const plainPath = z
   .string()
   .max(512)
-  .refine(path => isAbsolute(path) && !/[*\p{Cc}]/u.test(path), 'give an absolute path without *')
+  .refine(path => isAbsolute(path) && !/[*\p{Cc}]/u.test(path), 'expected an absolute path without *')
 const pathGrants = z
   .array(z.strictObject({ name: actorName, path: plainPath }))
   .max(32)
@@ -58,12 +58,12 @@ const policySchema = z.strictObject({
   addons: actorNames,
   read: pathGrants,
   write: pathGrants,
-  memory: z.number().int().min(MIN_MEMORY).max(1048576),
+  memory: z.number().int().min(MIN_MEMORY_MIB).max(1048576),
   cpus: z.number().positive().max(1024),
   stall: z.number().positive().max(3600)
 })
 
-const standard: Policy = policySchema.parse({
+const defaultPolicy: Policy = policySchema.parse({
   memory: defaultLimits.memory / MiB,
   cpus: defaultLimits.cpus,
   stall: defaultLimits.stall / 1000
@@ -79,7 +79,7 @@ export function readPolicy(records: Pick<Mesh['records'], 'get'>): Policy {
 /** Returns undefined if the record is damaged. @throws MalformedError if its format is newer */
 function storedPolicy(records: Pick<Mesh['records'], 'get'>): Policy | undefined {
   const record = records.get(POLICY, KEY)
-  if (record === undefined) return standard
+  if (record === undefined) return defaultPolicy
   const newer = formatError('the actor policy', record.payload)
   if (newer !== undefined) throw newer
   try {
@@ -101,12 +101,12 @@ export function onPolicy(records: Pick<Mesh['records'], 'on'>, callback: () => v
 
 /** @throws ZodError if the change is invalid, MalformedError if the stored policy has a newer format */
 export function writePolicy(records: Pick<Mesh['records'], 'get' | 'put'>, change: Partial<Policy>): Policy {
-  const policy = policySchema.parse({ ...(storedPolicy(records) ?? standard), ...change })
-  records.put(POLICY, KEY, encode(policy), { ttl: TTL, durable: true })
+  const policy = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
+  records.put(POLICY, KEY, encode(policy), { ttl: RECORD_TTL_MS, durable: true })
   return policy
 }
 
-/** What a process of the actors of those names may use: what each of them may, since they share it. Without names it is granted nothing. */
+/** Returns the limits of the process that these actors share. It gets only the grants that all of them have; none if `names` is empty. */
 export function policyOf(records: Pick<Mesh['records'], 'get'>, names: string[]): Limits {
   const { network, childProcesses, addons, read, write, memory, cpus, stall } = readPolicy(records)
   const toAll = (granted: string[]) => names.length > 0 && names.every(name => granted.includes(name))

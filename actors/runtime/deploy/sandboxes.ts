@@ -4,34 +4,33 @@ import { type Clock, CrashedError, InvalidParametersError, type Logger, Overload
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Address } from '../address.ts'
 import type { Described, LogRequest } from '../sandbox/index.ts'
-import { emptyScratch, type Limits, pathsHere, removeScratch, Sandbox, writeAssets } from '../sandbox/index.ts'
+import { emptyScratch, type Limits, removeScratch, Sandbox, usablePaths, writeAssets } from '../sandbox/index.ts'
 import type { SignedManifest } from './manifest.ts'
 import { policyOf } from './policy.ts'
 
-/** Processes of bundles that one node runs at a time. */
+/** The number of sandbox processes that one node may run at a time. */
 const MAX_PROCESSES = 128
-/** A process without actors ends after so long, ms. */
-const IDLE = 30_000
-/** Between two looks for such processes, ms. */
-const LOOK = 5000
+/** A process without activations is stopped after this long. */
+const IDLE_TIMEOUT_MS = 30_000
+const IDLE_CHECK_INTERVAL_MS = 5000
 
 /** After a change of policy, turns in the old process may take this long to finish before they are killed. */
 const POLICY_GRACE_MS = 30_000
 
 export interface SandboxesInit {
   self: string
-  /** Lies right in the node's state folder. */
+  /** Must be a direct child of the node's state folder. */
   folder: string
   clock: Clock
   logger: Logger
   records: Mesh['records']
-  /** A bundle, checked, and where its code lies. */
+  /** Fetches and verifies a bundle, and returns the location of its code. */
   open(version: string): Promise<{ signed: SignedManifest; bundle: { url: string; read: string } }>
-  /** @throws AdmissionError when deployed code may not call it */
+  /** @throws AdmissionError if deployed code may not call this actor */
   checkCall(to: Address): void
   /** Ends the activations of a bundle, and kills those that take longer than `graceMs`. */
   evict(version: string, graceMs: number): Promise<void>
-  /** A line of an actor, or of a process where it is not known whose. @param names - what the bundle's actors are called */
+  /** Receives a log line. `address` is undefined if the activation is unknown, and `names` lists the bundle's actors. */
   onLine(address: Address | undefined, names: string[], level: LogRequest['level'], text: string): void
 }
 
@@ -40,13 +39,13 @@ interface Running {
   signed: SignedManifest
 }
 
-/** The processes of this node's deployed actors: one a version of a bundle. */
+/** Manages the processes of this node's deployed actors. Each bundle version has one process. */
 export class Sandboxes {
   readonly #init: SandboxesInit
   readonly #running = new Map<string, Promise<Running>>()
   /** Processes that were started under an earlier policy and are finishing their last turns. */
   readonly #retiring = new Set<Sandbox>()
-  /** Settles when what an earlier life of this node left is gone. */
+  /** Settles when the scratch folders of an earlier run of this node have been removed. */
   readonly #emptied: Promise<void>
   #assets: Promise<{ entry: string; read: string }> | undefined
   #cancel: () => void = () => {}
@@ -54,28 +53,28 @@ export class Sandboxes {
   constructor(init: SandboxesInit) {
     this.#init = init
     this.#emptied = emptyScratch(join(init.folder, 'scratch'), init.logger)
-    this.#look()
+    this.#scheduleIdleCheck()
   }
 
-  /** The process of a version, started when there is none. @throws what fetching it throws, OverloadedError */
+  /** Returns the process of a version, and starts it if necessary. @throws OverloadedError, CrashedError, or the error of the fetch */
   async of(version: string): Promise<Running> {
     const known = this.#running.get(version)
     if (known !== undefined) {
       const running = await known
       if (running.sandbox.phase !== 'failed' && running.sandbox.phase !== 'stopped') return running
-      throw new CrashedError(`the process of ${nameOf(running.signed)} crashed too often and is given up for now`)
+      throw new CrashedError(`the process of ${nameOf(running.signed)} crashed too often; try again later`)
     }
-    if (this.#running.size >= MAX_PROCESSES) await this.#end(0)
-    if (this.#running.size >= MAX_PROCESSES) throw new OverloadedError(`${MAX_PROCESSES} bundles run on this node already`)
-    const meanwhile = this.#running.get(version)
-    if (meanwhile !== undefined) return await meanwhile
+    if (this.#running.size >= MAX_PROCESSES) await this.#stopIdle(0)
+    if (this.#running.size >= MAX_PROCESSES) throw new OverloadedError(`this node already runs the maximum of ${MAX_PROCESSES} bundles`)
+    const concurrent = this.#running.get(version)
+    if (concurrent !== undefined) return await concurrent
     const starting = this.#start(version)
     this.#running.set(version, starting)
     starting.catch(() => this.#running.delete(version))
     return await starting
   }
 
-  /** Applies the current policy to the running processes. Grants and memory are fixed when a process starts, so changing them replaces it. */
+  /** Applies the current policy to the running processes. A change of grants or memory limit replaces a process. */
   applyPolicy(): void {
     for (const [version, starting] of this.#running) {
       // A failed start is reported to the activation that asked for the process.
@@ -113,7 +112,7 @@ export class Sandboxes {
     }
   }
 
-  /** Makes what every process runs, if that has not been done: the first actor waits for less then. */
+  /** Builds the code that every sandbox process runs, once. Calling this early shortens the first activation. */
   prepare(): Promise<{ entry: string; read: string }> {
     if (this.#assets === undefined) {
       this.#assets = writeAssets(this.#init.folder)
@@ -124,13 +123,13 @@ export class Sandboxes {
     return this.#assets
   }
 
-  /** What runs, for whoever asks. */
+  /** Returns the processes that have started successfully. */
   async list(): Promise<Running[]> {
     const settled = await Promise.allSettled(this.#running.values())
     return settled.flatMap(s => (s.status === 'fulfilled' ? [s.value] : []))
   }
 
-  /** What a bundle defines, told by itself in a process that ends with this. @throws InvalidParametersError when it cannot be loaded */
+  /** Loads a bundle in a temporary process and returns the actors that it defines. @throws InvalidParametersError if loading fails */
   async describe(bundle: { url: string; read: string }): Promise<Described[]> {
     const sandbox = await this.#sandbox('a new bundle', [], bundle)
     try {
@@ -180,24 +179,24 @@ export class Sandboxes {
   #limits(names: string[], withheld: (why: string) => void): Limits {
     const { records, folder } = this.#init
     const limits = policyOf(records, names)
-    const here = (paths: string[]) => pathsHere(paths, dirname(folder), withheld)
+    const here = (paths: string[]) => usablePaths(paths, dirname(folder), withheld)
     return { ...limits, read: here(limits.read), write: here(limits.write) }
   }
 
-  #look(): void {
+  #scheduleIdleCheck(): void {
     const { clock, logger } = this.#init
-    this.#cancel = clock.setTimer(LOOK, () => {
-      void this.#end()
-        .catch(error => logger.warn(`processes that nobody needs stay: ${error.message}`))
-        .finally(() => this.#look())
+    this.#cancel = clock.setTimer(IDLE_CHECK_INTERVAL_MS, () => {
+      void this.#stopIdle()
+        .catch(error => logger.warn(`cannot stop idle actor processes: ${error.message}`))
+        .finally(() => this.#scheduleIdleCheck())
     })
   }
 
-  /** Ends processes that nobody has lived in for a while, those that crashed too often among them: the next call may try again. */
-  async #end(after = IDLE): Promise<void> {
+  /** Stops the processes that have had no activations for `idleMs`. That includes those that crashed too often, so a call can retry. */
+  async #stopIdle(idleMs = IDLE_TIMEOUT_MS): Promise<void> {
     for (const [version, starting] of this.#running) {
       const { sandbox } = await starting.catch(() => ({ sandbox: undefined }))
-      if (sandbox?.emptySince === undefined || this.#init.clock.now() - sandbox.emptySince < after) continue
+      if (sandbox?.emptySince === undefined || this.#init.clock.now() - sandbox.emptySince < idleMs) continue
       if (this.#running.get(version) === starting) this.#running.delete(version)
       await sandbox.stop()
     }

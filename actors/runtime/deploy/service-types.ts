@@ -1,13 +1,13 @@
-/** What a node offers of its mesh's actors to whoever stands on the same machine. */
+/** The actor API that a node offers to programs and commands on its machine. */
 import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import type { Policy } from './policy.ts'
 
 export interface DeployOptions {
-  /** Name for the only actor of the bundle, in the place of its own. */
+  /** Deploys the bundle's only actor under this name instead of its own. */
   name?: string | undefined
-  /** Version of the runtime that the bundle was made for. @default this one's */
+  /** The runtime API version that the bundle was built for. @default this node's version */
   api?: number
-  /** Activations of other versions end between two turns; else each stays what it is until it is passivated. @default false */
+  /** Ends activations of other versions between two turns. Otherwise each keeps its version until it is passivated. @default false */
   now?: boolean
   signal?: AbortSignal
 }
@@ -15,15 +15,16 @@ export interface DeployOptions {
 export interface RollBackOptions {
   /** CID of a version, or its last characters. @default the one deployed before the current one */
   to?: string | undefined
-  /** As of {@link DeployOptions}. */
+  /** See {@link DeployOptions.now}. */
   now?: boolean
   signal?: AbortSignal | undefined
 }
 
-/** How far word of a deployment has come. */
+/** How many members have confirmed a change. */
 export interface Told {
-  /** Members that certainly know of it, of all that are alive. */
+  /** The number of members that have confirmed it, including this node. */
   known: number
+  /** The number of live members. */
   members: number
 }
 
@@ -31,18 +32,18 @@ export interface Deployed extends Told {
   /** CID of the signed manifest. */
   version: string
   names: string[]
-  /** Members that keep the bundle. */
+  /** Peer ids of the members that store the bundle. */
   holders: string[]
   warnings: string[]
 }
 
-/** A name and what it stands for. */
+/** A deployed name and its versions. */
 export interface DeploymentStatus {
   name: string
-  /** CID; null when it was undeployed. */
+  /** CID of the current version; null after an undeploy. */
   current: string | null
   methods: string[]
-  /** The oldest first. */
+  /** Oldest first. */
   versions: { version: string; at: number; by: string }[]
 }
 
@@ -52,11 +53,11 @@ export interface ActorStatus {
   address: string
   /** Peer id of its node. */
   node: string
-  /** CID of the bundle; null for what the node's own program registered. */
+  /** CID of the bundle; null for an actor that the node's program registered. */
   version: string | null
   epoch: number
   busy: boolean
-  /** Since its last call, ms. */
+  /** Milliseconds since its last call. */
   idle: number
 }
 
@@ -68,10 +69,10 @@ export interface ProcessStatus {
   pid: number | null
   state: string
   actors: number
-  /** Resident memory, bytes, and what it may be. */
+  /** Resident memory and its limit, in bytes. */
   memory: number
   memoryLimit: number
-  /** Processor time, ms. */
+  /** CPU time in milliseconds. */
   cpu: number
   network: boolean
 }
@@ -85,19 +86,19 @@ export interface LogLine {
 }
 
 export interface ActorCallOptions {
-  /** ms */
+  /** Timeout in milliseconds. */
   deadline?: number | undefined
   signal?: AbortSignal
 }
 
-/** An aborted `signal` ends the waiting with AbortedError; what was changed by then stays so. */
+/** Deploys, calls and inspects actors. Aborting a `signal` rejects with AbortedError, but does not undo changes that were already made. */
 export interface ActorService {
-  /** @param code - a bundle of `bundleModule` */
+  /** @param code - a bundle returned by `bundleModule` */
   deploy(code: Uint8Array, options?: DeployOptions): Promise<Deployed>
   rollBack(name: string, options?: RollBackOptions): Promise<Deployed>
   undeploy(name: string, options?: { signal?: AbortSignal }): Promise<Told>
   deployments(options?: { signal?: AbortSignal }): Promise<DeploymentStatus[]>
-  /** @param address - `name/key` of a deployed actor, or of one that the node knows by its own program */
+  /** @param address - `name/key` of a deployed or registered actor */
   call(address: string, method: string, argument: unknown, options?: ActorCallOptions): Promise<unknown>
   /**
    * Deletes an actor's state and timers without activating it. A turn in progress gets two seconds to finish and is then abandoned.
@@ -118,12 +119,12 @@ export interface ActorService {
    * @returns the peer ids of the nodes on which an activation was killed; empty if the actor was not active
    */
   kill(address: string, options?: { signal?: AbortSignal }): Promise<string[]>
-  /** Active actors of every member that answers. */
+  /** Lists the active actors of every member that responds. */
   actors(options?: { signal?: AbortSignal }): Promise<ActorStatus[]>
-  /** Processes of deployed actors, of every member that answers. */
+  /** Lists the processes of deployed actors on every member that responds. */
   processes(options?: { signal?: AbortSignal }): Promise<ProcessStatus[]>
-  /** What an actor has said, wherever it was; with `live` also what it says from now on. */
+  /** Yields an actor's log lines from all nodes. With `live`, it continues with new lines. */
   logs(address: string, options?: { live?: boolean; signal?: AbortSignal }): AsyncIterable<LogLine>
-  /** What deployed actors may use, after `change` where there is one. */
+  /** Applies `change`, if given, and returns the policy for deployed actors. */
   policy(change?: Partial<Policy>, options?: { signal?: AbortSignal }): Promise<Policy>
 }

@@ -23,13 +23,13 @@ import type {
 
 const STATUS_PROTOCOL = '/gradmesh/actor-status/1.0.0'
 const LOG_PROTOCOL = '/gradmesh/actor-log/1.0.0'
-const STATUS_DEADLINE = 3000
-/** Actors that one node tells of, the last used first. */
-const MAX_TOLD = 2000
-/** Lines that wait for whoever follows; more are dropped. */
-const MAX_WAITING = 1000
-/** A member whose lines have ended is asked for them again after so long, ms. */
-const AGAIN = 1000
+const STATUS_TIMEOUT_MS = 3000
+/** The number of actors that one node reports, most recently used first. */
+const MAX_REPORTED_ACTORS = 2000
+/** The number of log lines that are queued for a reader. Further lines are dropped. */
+const MAX_QUEUED_LINES = 1000
+/** How often log streams that have ended are reopened. */
+const RECONNECT_INTERVAL_MS = 1000
 
 interface NodeStatus {
   actors: Omit<ActorStatus, 'node'>[]
@@ -39,7 +39,9 @@ interface NodeStatus {
 const count = z.number().nonnegative()
 const text = z.string().max(600)
 const statusSchema = z.object({
-  actors: z.array(z.object({ address: text, version: text.nullable(), epoch: count, busy: z.boolean(), idle: z.number() })).max(MAX_TOLD),
+  actors: z
+    .array(z.object({ address: text, version: text.nullable(), epoch: count, busy: z.boolean(), idle: z.number() }))
+    .max(MAX_REPORTED_ACTORS),
   processes: z
     .array(
       z.object({
@@ -59,7 +61,7 @@ const statusSchema = z.object({
 const lineSchema = z.object({ time: z.number(), level: z.enum(['debug', 'info', 'warn', 'error']), text: z.string().max(2000) })
 const logSchema = z.strictObject({ address: z.string().max(600), live: z.boolean() })
 
-/** The actors of the mesh, for the command and for programs. */
+/** Implements {@link ActorService} for the CLI and for `mesh.actors`. */
 export class Actors implements ActorService {
   readonly #mesh: DeploymentsMesh
   readonly #runtime: Runtime
@@ -78,17 +80,17 @@ export class Actors implements ActorService {
   }
 
   async rollBack(name: string, options: RollBackOptions = {}): Promise<Deployed> {
-    unlessAborted(options.signal)
+    throwIfAborted(options.signal)
     return await this.#deployments.rollBack(name, options)
   }
 
   async undeploy(name: string, options: { signal?: AbortSignal } = {}): Promise<Told> {
-    unlessAborted(options.signal)
+    throwIfAborted(options.signal)
     return await this.#deployments.undeploy(name, options)
   }
 
   async deployments({ signal }: { signal?: AbortSignal } = {}): Promise<DeploymentStatus[]> {
-    unlessAborted(signal)
+    throwIfAborted(signal)
     return this.#deployments.names.list().map(({ name, current, versions }) => ({
       name,
       current: current?.version ?? null,
@@ -118,14 +120,14 @@ export class Actors implements ActorService {
   async kill(address: string, options: { signal?: AbortSignal } = {}): Promise<string[]> {
     const target = this.#target(address, options.signal)
     const nodes = await this.#runtime.administration.kill(target, options)
-    unlessAborted(options.signal)
+    throwIfAborted(options.signal)
     if (nodes.length === 0) this.#checkExists(target.actor)
     return nodes
   }
 
   /** Parses the address of an operator's command. @throws AdmissionError for the nodes' own actors */
   #target(address: string, signal: AbortSignal | undefined): Address {
-    unlessAborted(signal)
+    throwIfAborted(signal)
     const target = parseAddress(address)
     this.#deployments.checkTarget(target)
     return target
@@ -141,16 +143,16 @@ export class Actors implements ActorService {
   }
 
   async actors(options: { signal?: AbortSignal } = {}): Promise<ActorStatus[]> {
-    const all = await this.#everywhere(options)
+    const all = await this.#statusOfAllNodes(options)
     return all.flatMap(({ node, actors }) => actors.map(a => ({ node, ...a }))).sort((a, b) => (a.address < b.address ? -1 : 1))
   }
 
   async processes(options: { signal?: AbortSignal } = {}): Promise<ProcessStatus[]> {
-    const all = await this.#everywhere(options)
+    const all = await this.#statusOfAllNodes(options)
     return all.flatMap(({ node, processes }) => processes.map(p => ({ node, ...p })))
   }
 
-  /** Of all members, also of those that come later: an actor may move. */
+  /** Reads from all members, including those that join later, because the actor may move. */
   async *logs(address: string, options: { live?: boolean; signal?: AbortSignal } = {}): AsyncIterable<LogLine> {
     const target = parseAddress(address)
     const name = formatAddress(target)
@@ -159,14 +161,14 @@ export class Actors implements ActorService {
     const over = new AbortController()
     const signal = options.signal === undefined ? over.signal : AbortSignal.any([over.signal, options.signal])
     const request = encode({ address: name, live })
-    const lines = new Queue<LogLine>(MAX_WAITING)
+    const lines = new Queue<LogLine>(MAX_QUEUED_LINES)
     const reading = new Set<string>()
-    /** When each node spoke last, and how many lines of that moment it gave: one that is asked again begins with what it has said before. */
-    const heard = new Map<string, { time: number; count: number }>()
+    // The time of each node's last line and the number of lines with that time. A reopened stream repeats old lines, which are skipped.
+    const positions = new Map<string, { time: number; count: number }>()
     const read = async (node: string) => {
       reading.add(node)
-      const last = heard.get(node) ?? { time: 0, count: 0 }
-      heard.set(node, last)
+      const last = positions.get(node) ?? { time: 0, count: 0 }
+      positions.set(node, last)
       const { time: since, count: known } = last
       let same = 0
       const items = node === this.#mesh.peer ? this.#lines(request, signal) : this.#mesh.stream(node, LOG_PROTOCOL, request, { signal })
@@ -188,23 +190,24 @@ export class Actors implements ActorService {
       return
     }
     const readAll = () => {
+      // A stream that fails is reopened by the next call of this function.
       for (const node of this.#mesh.alive()) if (!reading.has(node)) read(node).catch(() => {})
     }
-    const again = setInterval(readAll, AGAIN).unref()
+    const reconnect = setInterval(readAll, RECONNECT_INTERVAL_MS).unref()
     const off = this.#mesh.onMembers(readAll)
     signal.addEventListener('abort', () => lines.finish(), { once: true })
     try {
       readAll()
       if (!signal.aborted) yield* lines
     } finally {
-      clearInterval(again)
+      clearInterval(reconnect)
       off()
       over.abort()
     }
   }
 
   async policy(change?: Partial<Policy>, { signal }: { signal?: AbortSignal } = {}): Promise<Policy> {
-    unlessAborted(signal)
+    throwIfAborted(signal)
     const { records } = this.#mesh
     if (change === undefined) return readPolicy(records)
     try {
@@ -214,7 +217,7 @@ export class Actors implements ActorService {
     } catch (error) {
       if (!(error instanceof z.ZodError)) throw error
       const [issue] = error.issues
-      throw new InvalidParametersError(`the policy's ${issue?.path.join('.')}: ${issue?.message}`)
+      throw new InvalidParametersError(`invalid policy, ${issue?.path.join('.')}: ${issue?.message}`)
     }
   }
 
@@ -223,7 +226,7 @@ export class Actors implements ActorService {
     const running = await this.#deployments.sandboxes.list()
     return {
       actors: active
-        .slice(0, MAX_TOLD)
+        .slice(0, MAX_REPORTED_ACTORS)
         .map(({ name, version, epoch, busy, idle }) => ({ address: name, version: version ?? null, epoch, busy, idle })),
       processes: running.map(({ sandbox, signed }) => ({
         names: signed.manifest.actors.map(a => a.name),
@@ -239,11 +242,11 @@ export class Actors implements ActorService {
     }
   }
 
-  async #everywhere({ signal }: { signal?: AbortSignal }): Promise<({ node: string } & NodeStatus)[]> {
+  async #statusOfAllNodes({ signal }: { signal?: AbortSignal }): Promise<({ node: string } & NodeStatus)[]> {
     const mesh = this.#mesh
     const answers = mesh.alive().map(async node => {
       if (node === mesh.peer) return { node, ...(await this.#status()) }
-      const options = { deadline: STATUS_DEADLINE, ...(signal === undefined ? {} : { signal }) }
+      const options = { deadline: STATUS_TIMEOUT_MS, ...(signal === undefined ? {} : { signal }) }
       return { node, ...statusSchema.parse(decode(await mesh.request(node, STATUS_PROTOCOL, new Uint8Array(0), options))) }
     })
     return (await Promise.allSettled(answers)).flatMap(a => (a.status === 'fulfilled' ? [a.value] : []))
@@ -251,10 +254,10 @@ export class Actors implements ActorService {
 
   async *#lines(request: Uint8Array, signal: AbortSignal | undefined): AsyncGenerator<Uint8Array> {
     const parsed = logSchema.safeParse(decode(request))
-    if (!parsed.success) throw new MalformedError('who asks for lines names an actor')
+    if (!parsed.success) throw new MalformedError('malformed log request: expected an actor address')
     const { address, live } = parsed.data
     const { logs } = this.#deployments
-    const queue = new Queue<Line>(MAX_WAITING)
+    const queue = new Queue<Line>(MAX_QUEUED_LINES)
     const names = [address, parseAddress(address).actor]
     const offs = live ? names.map(name => logs.on(name, line => queue.push(line))) : []
     const end = () => void queue.close()
@@ -270,6 +273,6 @@ export class Actors implements ActorService {
   }
 }
 
-function unlessAborted(signal: AbortSignal | undefined): void {
-  if (signal?.aborted) throw new AbortedError('the call was given up')
+function throwIfAborted(signal: AbortSignal | undefined): void {
+  if (signal?.aborted) throw new AbortedError('the call was aborted')
 }

@@ -1,14 +1,14 @@
-/** Options of Node that have their value in the next argument, and are of no use to a child with it. */
-const VALUED = /^(-e|-p|-pe|--eval|--print|--input-type|--inspect-port)$/
-const OWN = /^(-e|-p|-pe)$|^--(eval|print|input-type|inspect)\b/
+/** Parent-only options whose value is the next argument, which must be dropped as well. */
+const TAKES_VALUE = /^(-e|-p|-pe|--eval|--print|--input-type|--inspect-port)$/
+const PARENT_ONLY = /^(-e|-p|-pe)$|^--(eval|print|input-type|inspect)\b/
 
 /**
- * Node's own options for a process or thread that starts from a file: without those that belong to how this one was started, such as a
- * program on its command line, or a debugger's port.
+ * Returns the Node.js options for a child process or worker that starts from a file. It omits those that apply only to this process, such
+ * as an inline script or a debugger port.
  *
- * @returns undefined where it can have them all, as it does by itself
+ * @returns undefined if the child can inherit all options, which is Node's default
  */
 export function childArgs(options: readonly string[] = process.execArgv): string[] | undefined {
-  const kept = options.filter((option, i) => !OWN.test(option) && !VALUED.test(options[i - 1] ?? ''))
+  const kept = options.filter((option, i) => !PARENT_ONLY.test(option) && !TAKES_VALUE.test(options[i - 1] ?? ''))
   return kept.length === options.length ? undefined : kept
 }

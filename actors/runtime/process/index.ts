@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Actors in processes of their own: the host that supervises one, the entry that runs in it, and what goes between them.
+ * Runs actors in their own processes: the supervisor in the node, the entry point in the child, and the IPC protocol between them.
  *
  * @example
  * serve(({ key }) => ({ calls: { hello: () => `I am ${key}` } }))

@@ -13,14 +13,14 @@ import {
 import type { IncomingCall } from '../activation/index.ts'
 import { type CallOptions, type CallTarget, DEFAULT_DEADLINE } from '../calls/index.ts'
 
-/** Where a call comes from: what turns hand on to the calls that they make. */
+/** The context that a turn passes on to the calls that it makes. */
 export type Origin = Pick<IncomingCall, 'caller' | 'chain' | 'trace'>
 
-/** What travels between a node and the process of one of its actors, by structured cloning. */
+/** A message between a node and an actor's process. */
 export type IpcMessage =
   | { type: 'init'; actor: string; key: string; self: string; argument: unknown }
   | { type: 'ready' }
-  /** An empty actor name means the receiving process's own actor. `size`: bytes that it came in, where the other side is not trusted. */
+  /** An empty actor name means the receiving process's own actor. The receiver sets `size`, in bytes, if it does not trust the sender. */
   | {
       type: 'call'
       id: number
@@ -33,62 +33,63 @@ export type IpcMessage =
       size?: number
     }
   | { type: 'cancel'; id: number }
-  /** Wants no answer, and is heard however many calls wait for one. */
+  /** A notice has no reply, and is delivered even if the limit on calls in progress has been reached. */
   | { type: 'notice'; argument: unknown }
   | { type: 'reply'; id: number; value: unknown }
   | { type: 'failed'; id: number; error: WireError }
 
-/** One end of what connects a node and the process of an actor. */
+/** One end of the connection between a node and an actor's process. */
 export interface IpcPort {
   readonly connected: boolean
   send(message: IpcMessage): void
-  /** Calls back for each message of the other side. */
+  /** Calls back for each message from the other side. */
   listen(callback: (message: IpcMessage) => void): void
 }
 
-/** Node's own channel to a process that it has forked: `process` in the child, the `ChildProcess` in the parent. */
+/** Wraps Node's IPC channel to a forked process. Pass `process` in the child and the `ChildProcess` in the parent. */
 export function channelPort(end: Pick<ChildProcess, 'send' | 'on' | 'connected'>): IpcPort {
   return {
     get connected() {
       return end.connected
     },
+    // A send fails only if the channel has closed, which both sides detect separately.
     send: message => void end.send(message, () => {}),
     listen: callback => void end.on('message', callback)
   }
 }
 
-/** Calls of one process that are under way. */
+/** The number of calls from one process that may be in progress. */
 const MAX_SERVING = 8192
-/** Bytes that they came in: what a process asks of others fills this one's memory until they answer. */
+/** Their total size. Each call occupies this process's memory until it is answered. */
 const MAX_SERVING_BYTES = 64 * 1024 * 1024
 
-/** Calls in both directions over one process channel. */
+/** Makes and serves calls over one IPC port, with deadlines and cancellation. */
 export class IpcPeer {
   readonly #port: IpcPort
   readonly #pending = new Map<number, { resolve(value: unknown): void; reject(error: unknown): void }>()
   readonly #serving = new Map<number, AbortController>()
   readonly #serve: (call: Extract<IpcMessage, { type: 'call' }>, signal: AbortSignal) => Promise<unknown>
-  readonly #mostBytes: number
+  readonly #maxBytes: number
   #servingBytes = 0
   #sequence = 0
   #closed: Error | undefined
 
-  /** @param mostBytes - of calls that are served at a time, as far as their size is known */
+  /** @param maxBytes - the limit on the total size of the calls being served, counting only those whose size is known */
   constructor(
     port: IpcPort,
     serve: (call: Extract<IpcMessage, { type: 'call' }>, signal: AbortSignal) => Promise<unknown>,
-    mostBytes = MAX_SERVING_BYTES
+    maxBytes = MAX_SERVING_BYTES
   ) {
     this.#port = port
     this.#serve = serve
-    this.#mostBytes = mostBytes
+    this.#maxBytes = maxBytes
   }
 
   send(message: IpcMessage): void {
     if (this.#port.connected) this.#port.send(message)
   }
 
-  /** Handles a message of the other side; `init` and `ready` are the caller's. */
+  /** Handles a message from the other side. The caller must handle `init`, `ready` and `notice` itself. */
   receive(message: IpcMessage): void {
     if (message.type === 'call') void this.#answer(message)
     else if (message.type === 'cancel') this.#serving.get(message.id)?.abort()
@@ -107,7 +108,7 @@ export class IpcPeer {
         finish()
         reject(error)
       }
-      const abort = () => giveUp(new AbortedError(`the call of ${method} was given up`))
+      const abort = () => giveUp(new AbortedError(`the call of ${method} was aborted`))
       const late = () => giveUp(new DeadlineError(`${to.actor}/${to.key}.${method} did not answer within ${deadline} ms`))
       const timer = Number.isFinite(deadline) ? setTimeout(late, deadline) : undefined
       const finish = () => {
@@ -130,7 +131,7 @@ export class IpcPeer {
     })
   }
 
-  /** The other process is gone: nobody can say how far it had come with what is under way. */
+  /** Call this when the other process has exited. Calls in flight fail with OutcomeUnknownError, because they may have been executed. */
   close(reason: string): void {
     this.#closed = new CrashedError(reason)
     for (const pending of this.#pending.values()) pending.reject(new OutcomeUnknownError(reason))
@@ -164,9 +165,9 @@ export class IpcPeer {
   }
 
   #refusal(id: number, size: number): Error | undefined {
-    if (this.#serving.has(id)) return new MalformedError(`call ${id} is under way already`)
-    if (this.#serving.size >= MAX_SERVING) return new OverloadedError(`${MAX_SERVING} calls of this process wait for an answer already`)
-    if (this.#servingBytes + size <= this.#mostBytes) return undefined
-    return new OverloadedError(`calls of this process with ${this.#servingBytes} bytes wait for an answer already`)
+    if (this.#serving.has(id)) return new MalformedError(`call ${id} is already in progress`)
+    if (this.#serving.size >= MAX_SERVING) return new OverloadedError(`this process already has ${MAX_SERVING} calls in progress`)
+    if (this.#servingBytes + size <= this.#maxBytes) return undefined
+    return new OverloadedError(`this process already has ${this.#servingBytes} bytes of calls in progress`)
   }
 }

@@ -15,27 +15,28 @@ import {
 import type { ActorType, AnyDefinition, CallTable } from '../definition.ts'
 import { channelPort, IpcPeer, type Origin } from './ipc.ts'
 
-/** What the process of an actor knows of the world around it. */
+/** The context that {@link serve} passes to an actor's process. */
 export interface ProcessContext<Init> {
   key: string
   /** Peer id of the node that supervises this process. */
   self: string
   argument: Init
-  /** Handle of any actor of the mesh; calls go through the supervising node. */
+  /** Returns a handle to any actor of the mesh. Calls go through the supervising node. */
   at<Calls extends CallTable>(type: ActorType<Calls>, key: string, options?: HandleOptions): Handle<Calls>
 }
 
 /**
- * Turns this process into the actor that its node forked it for. The process ends within milliseconds of its node: without a
- * supervisor nobody would stop it.
+ * Runs an actor in this process, which a node has forked for it. The process exits within milliseconds of its node, because nothing else
+ * would stop it.
  *
- * @param define - makes the actor's behaviour from what the node passed on
+ * @param define - creates the actor's definition from the context that the node passes
  */
 export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefinition | Promise<AnyDefinition>): void {
-  if (process.send === undefined) throw new Error('this module is the process of an actor: a node starts it')
+  if (process.send === undefined)
+    throw new Error('this module is the process of an actor and cannot run directly; start it with node.spawn()')
   // SIGKILL, because process.exit() waits for a worker inside a native call, which may take seconds.
   process.on('disconnect', () => process.kill(process.pid, 'SIGKILL'))
-  // A terminal's Ctrl-C or its end, and a service's stop, reach the whole process group; the node decides what they mean.
+  // Ctrl-C, a closed terminal and a stopping service signal the whole process group. Only the node should react.
   for (const signal of ['SIGINT', 'SIGHUP', 'SIGTERM'] as const) process.on(signal, () => {})
   let activation: Promise<Activation> | undefined
   const port = channelPort(process as any)
@@ -44,7 +45,7 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     const { method, argument, from, deadline, origin } = call
     try {
       const active = await activation
-      // A process that was slow to run reads a call together with its cancellation.
+      // A process that was scheduled late may read a call together with its cancellation.
       signal.throwIfAborted()
       return await active.call({ method, argument, from, signal: () => signal, deadline, reply: 'as-is', ...origin })
     } catch (error) {
@@ -66,7 +67,7 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     activation.then(
       () => {
         peer.send({ type: 'ready' })
-        // What was compiled is kept now: this process is usually killed, and would not come to it at its end.
+        // Node.js writes the compile cache on exit, but this process is usually killed, so write it now.
         setImmediate(() => module.flushCompileCache())
       },
       error => {
@@ -84,5 +85,5 @@ function originOf(options: CallOptions | undefined): Origin {
 }
 
 function unreachable(): never {
-  throw new UnreachableError('a process of its own calls actors, and neither streams nor subscribes')
+  throw new UnreachableError('an actor in its own process can call other actors, but cannot use streams or subscriptions')
 }

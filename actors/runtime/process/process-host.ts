@@ -13,44 +13,44 @@ import { type CallOptions, DEFAULT_DEADLINE } from '../calls/index.ts'
 import { type IpcMessage, IpcPeer, type IpcPort, type Origin } from './ipc.ts'
 
 /** A line that the process's own logger wrote. */
-const LEVELLED = /^(debug|info|warn|error) (.+)/
+const LOG_LINE = /^(debug|info|warn|error) (.+)/
 /**
  * A log line of ONNX Runtime. Lines about device discovery and session state appear on healthy machines, and the executor's lines repeat
  * an error that is also thrown, so these are left to the debug log.
  */
-const MARKED = /\[([WEF]):onnxruntime:(?!.* (?:device_discovery|session_state|sequential_executor)\.cc)[^\]]*\] (.+)/
+const ONNX_LOG_LINE = /\[([WEF]):onnxruntime:(?!.* (?:device_discovery|session_state|sequential_executor)\.cc)[^\]]*\] (.+)/
 /** Output with which Node.js or the C++ runtime explains why it aborts. */
 const FATAL = /FATAL ERROR|what\(\):|Assertion.*failed/
 
-/** A process that has just been started, its output piped, and the way to speak with it. */
+/** A newly started process with piped output, and its IPC port. */
 export interface StartedProcess {
   child: ChildProcess
   port: IpcPort
 }
 
 export interface ProcessHostInit {
-  /** Starts the process; again after each end that is not its last. */
+  /** Starts the process. Called again for each restart. */
   start(): StartedProcess
   restart?: Partial<RestartPolicy> | undefined
   actor: string
   key: string
   /** Peer id of this node. */
   self: string
-  /** What the process is handed, asked for once it has been started. */
+  /** Returns the argument of the `init` message. Called after each start. */
   argument(): unknown
   clock: Clock
   logger: Logger
-  /** Carries the process's own calls to other actors. */
+  /** Routes the process's calls to other actors. */
   route(call: Extract<IpcMessage, { type: 'call' }>, signal: AbortSignal): Promise<unknown>
-  /** What the process says besides its calls. */
+  /** Receives the process's notices, which are messages without a reply. */
   onNotice?(argument: unknown): void
-  /** A line of its output. Without it they are logged, each at the level that it begins with, others at debug. */
+  /** Receives each line of output. By default, a line is logged at the level that it starts with, or else at debug level. */
   onLine?(line: string): void
-  /** The process ended by itself; `final` when it will not be started again. */
+  /** Called when the process exits without having been stopped. `final` is true if it will not be restarted. */
   onExit?(reason: string, final: boolean): void
 }
 
-/** One actor in a process of its own, supervised: started again when it ends by itself, killed when it is told to stop. */
+/** Supervises the process of one actor: restarts it according to the restart policy, and kills it when it is stopped. */
 export class ProcessHost {
   readonly #init: ProcessHostInit
   readonly #supervision
@@ -87,7 +87,7 @@ export class ProcessHost {
   /** Calls the actor once its process is up. */
   async call(method: string, argument: unknown, from: string, options: CallOptions = {}, origin?: Origin): Promise<unknown> {
     if (this.#supervision.phase === 'failed' || this.#supervision.phase === 'stopped') {
-      throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} has ended for good`)
+      throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} has ended and will not be restarted`)
     }
     await this.#whenReady(options.deadline ?? DEFAULT_DEADLINE)
     if (this.#peer === undefined) throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} is down`)
@@ -99,7 +99,7 @@ export class ProcessHost {
     const late = new Promise<never>((_, reject) => {
       const { actor, key } = this.#init
       if (!Number.isFinite(deadline)) return
-      timer = setTimeout(() => reject(new DeadlineError(`the process of ${actor}/${key} is not up after ${deadline} ms`)), deadline)
+      timer = setTimeout(() => reject(new DeadlineError(`the process of ${actor}/${key} did not start within ${deadline} ms`)), deadline)
     })
     try {
       await Promise.race([this.#ready.promise, late])
@@ -108,14 +108,14 @@ export class ProcessHost {
     }
   }
 
-  /** Kills the process for good. Resolves once it is gone. */
+  /** Kills the process permanently. Resolves once it has exited. */
   async stop(): Promise<void> {
     const child = this.#child
     this.#step({ type: 'stop' })
     if (child !== undefined) await this.#exited.promise
   }
 
-  /** Kills the process as a crash would: its supervision decides what follows. @param why - what its callers are told */
+  /** Kills the process as a crash would, so the restart policy applies. @param why - the reason that its callers receive */
   crash(why: string): void {
     this.#why ??= why
     this.#child?.kill('SIGKILL')
@@ -144,8 +144,9 @@ export class ProcessHost {
         if (tail.length > 20) tail.shift()
         if (onLine !== undefined) onLine(line.slice(0, 2000))
         else {
-          const [, mark, said] = MARKED.exec(stripVTControlCharacters(line)) ?? []
-          const [, level = 'debug', text = line] = LEVELLED.exec(line) ?? (mark ? ['', mark === 'W' ? 'warn' : 'error', said] : [])
+          const [, severity, message] = ONNX_LOG_LINE.exec(stripVTControlCharacters(line)) ?? []
+          const [, level = 'debug', text = line] =
+            LOG_LINE.exec(line) ?? (severity ? ['', severity === 'W' ? 'warn' : 'error', message] : [])
           logger[level as 'debug' | 'info' | 'warn' | 'error'](text.slice(0, 2000))
         }
       }
@@ -154,8 +155,8 @@ export class ProcessHost {
     child.stderr?.on('data', log)
     child.on('error', error => logger.error(`cannot start a process: ${error.message}`))
     child.once('close', (code, signal) => {
-      const said = this.#why ?? causeOfExit(signal, tail)
-      const reason = `the process of ${actor}/${key} ended (${signal ?? `exit code ${code}`})${said === undefined ? '' : `: ${said}`}`
+      const cause = this.#why ?? causeOfExit(signal, tail)
+      const reason = `the process of ${actor}/${key} ended (${signal ?? `exit code ${code}`})${cause === undefined ? '' : `: ${cause}`}`
       this.#child = undefined
       this.#up = false
       this.#peer = undefined
@@ -166,12 +167,12 @@ export class ProcessHost {
     peer.send({ type: 'init', actor, key, self, argument: this.#init.argument() })
   }
 
-  /** Tells whoever waits for the process, and has its supervision decide what follows. */
+  /** Rejects the calls that wait for the process to start, and applies the restart policy. */
   #ended(reason: string): void {
+    // There may be no waiting call, and the rejection must not count as unhandled then.
     this.#ready.promise.catch(() => {})
     this.#ready.reject(new CrashedError(reason))
     this.#ready = Promise.withResolvers()
-    this.#ready.promise.catch(() => {})
     this.#step({ type: 'exited', reason })
   }
 
@@ -188,7 +189,7 @@ export class ProcessHost {
         try {
           this.#start()
         } catch (error) {
-          // A full disk, or no descriptors left: it may be better the next time.
+          // A full disk or a lack of file descriptors may be temporary, so this counts as an ordinary crash.
           const { actor, key } = this.#init
           this.#ended(`the process of ${actor}/${key} cannot be started: ${(error as Error).message}`)
         }
@@ -209,7 +210,7 @@ export class ProcessHost {
   }
 }
 
-/** Why a process ended that its host did not kill. Ordinary log lines are never the cause, however recent they are. */
+/** Explains an exit that the supervisor did not cause. Ordinary log lines are never the cause, however recent they are. */
 function causeOfExit(signal: NodeJS.Signals | null, output: readonly string[]): string | undefined {
   if (signal === 'SIGKILL') return 'it was killed from outside, for example by the kernel because memory ran out'
   if (signal !== null)
@@ -217,7 +218,7 @@ function causeOfExit(signal: NodeJS.Signals | null, output: readonly string[]): 
       .findLast(line => FATAL.test(line))
       ?.trim()
       .slice(0, 500)
-  const lines = output.filter(line => (LEVELLED.exec(line)?.[1] ?? 'error') === 'error')
+  const lines = output.filter(line => (LOG_LINE.exec(line)?.[1] ?? 'error') === 'error')
   // Node.js prints a stack and its version after an uncaught error.
   return (lines.findLast(line => /error/i.test(line) && !/^\s+at /.test(line)) ?? lines.at(-1))?.slice(0, 500)
 }

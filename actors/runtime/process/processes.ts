@@ -14,7 +14,7 @@ import { ProcessHost, type StartedProcess } from './process-host.ts'
 export interface SpawnOptions {
   /** Added to the environment of the node, which the process inherits. */
   env?: Record<string, string>
-  /** The process ended by itself; `final` when it is not started again. */
+  /** Called when the process exits without having been stopped. `final` is true if it will not be restarted. */
   onExit?(reason: string, final: boolean): void
 }
 
@@ -23,13 +23,13 @@ export interface ProcessesInit {
   clock: Clock
   logger: Logger
   callable: Callable
-  /** Has what an actor logs kept, if it is to be. */
+  /** Wraps a logger so that `mesh logs` also shows its lines. */
   heard(target: Address, logger: Logger): Logger
-  /** One has ended, by itself or since it was told to: whoever monitors it is told. */
+  /** Called when a process has exited or been stopped, so that its monitors can be notified. */
   ended(name: string, reason: string): void
 }
 
-/** The actors of this node's own program that live in a process each. */
+/** Manages the process actors that this node's program has spawned. */
 export class Processes {
   readonly #init: ProcessesInit
   readonly #hosts = new Map<string, ProcessHost>()
@@ -38,14 +38,14 @@ export class Processes {
     this.#init = init
   }
 
-  /** @throws InvalidParametersError when it already runs or the type has no process */
+  /** @throws InvalidParametersError if the actor is already running or its type is not a `processActor` */
   spawn(type: ActorType<any>, key: string, argument: unknown, { env, onExit }: SpawnOptions): ProcessHost {
     const { self, clock, logger, callable, heard } = this.#init
     const target = address(type.name, key)
     const name = formatAddress(target)
     const { process: definition } = type
     if (definition === undefined) throw new InvalidParametersError(`${type.name} does not run in a process of its own`)
-    if (this.#hosts.has(name)) throw new InvalidParametersError(`${name} already runs here`)
+    if (this.#hosts.has(name)) throw new InvalidParametersError(`${name} already runs on this node`)
     const host = new ProcessHost({
       start: () => forked(definition.process, name, env),
       restart: definition.restart,
@@ -69,13 +69,13 @@ export class Processes {
     return host
   }
 
-  /** Whether it runs here, or is started again soon. */
+  /** Whether the actor is running on this node or waiting to be restarted. */
   runs(name: string): boolean {
     const phase = this.#hosts.get(name)?.phase
     return phase === 'running' || phase === 'waiting'
   }
 
-  /** One that a process monitors is gone: a link ends the process, too. */
+  /** Handles the end of an actor that a process monitors. If the two are linked, the process is killed too. */
   down(name: string, down: Down): void {
     if (down.linked) this.#hosts.get(name)?.crash(`${formatAddress(down)}, which it is linked to, ended: ${down.reason}`)
   }
@@ -99,7 +99,7 @@ export class Processes {
   async call(target: Address, call: IncomingCall): Promise<unknown> {
     const host = this.#hosts.get(formatAddress(target))
     if (call.streams === true || call.input !== undefined) {
-      throw new InvalidParametersError(`${formatAddress(target)} is a process of its own, which takes and gives values, not streams`)
+      throw new InvalidParametersError(`${formatAddress(target)} runs in its own process, which does not support streams`)
     }
     if (host === undefined) throw new UnreachableError(`${formatAddress(target)} does not run on this node`)
     const { deadline, caller, chain, trace } = call
@@ -110,14 +110,14 @@ export class Processes {
   }
 
   async close(): Promise<void> {
-    // Whoever monitors one sees that its node is gone.
+    // Monitors are not notified here, because they detect that the node has gone.
     const hosts = [...this.#hosts.values()]
     this.#hosts.clear()
     await Promise.all(hosts.map(host => host.stop()))
   }
 }
 
-/** A module of this package in a process of its own, with Node's own channel to it. */
+/** Runs a module in a child process that is connected by Node's IPC channel. */
 function forked(module: URL, name: string, env: Record<string, string> | undefined): StartedProcess {
   const execArgv = childArgs()
   const child = fork(startOf(module), [name], {

@@ -4,7 +4,7 @@ import { fileURLToPath } from 'node:url'
 import type { Plugin } from 'esbuild'
 import { moduleUrl } from '../definition.ts'
 
-/** Modules of this package do nothing when they are loaded: those that nothing is taken of are left out. */
+/** Marks relative imports as free of side effects, which holds for this package, so that esbuild drops the modules that are unused. */
 const pure: Plugin = {
   name: 'pure',
   setup(build) {
@@ -16,22 +16,22 @@ const pure: Plugin = {
 }
 
 /**
- * Puts the code that every deployed actor's process runs into a folder of its own, so that such a process may read that and nothing else
- * of this machine: `node_modules/gradmesh` below `folder`, where bundles below it find what they import.
+ * Builds the code that every sandbox process runs into `node_modules/gradmesh` below `folder`. A process then needs read access to no
+ * other part of the package, and bundles stored below `folder` resolve `gradmesh` to this copy.
  *
- * @returns the module to start, and what has to be readable for it
+ * @returns the module to start, and the folder that the process must be allowed to read
  */
 export async function writeAssets(folder: string): Promise<{ entry: string; read: string }> {
   const { build } = await import('esbuild')
   const read = join(folder, 'node_modules', 'gradmesh')
   await mkdir(read, { recursive: true })
-  const source = (name: string) => fileURLToPath(moduleUrl(import.meta.url, `./${name}`))
+  const source = (path: string) => fileURLToPath(moduleUrl(import.meta.url, path))
   await build({
-    entryPoints: { entry: source('entry'), index: source('face') },
+    entryPoints: { entry: source('./entry'), index: source('./face') },
     outdir: read,
     outExtension: { '.js': '.mjs' },
     bundle: true,
-    // What both of them use is there once: an error is of the same class in either.
+    // Both entry points share one copy of their common code, so that `instanceof` works for errors across them.
     splitting: true,
     format: 'esm',
     platform: 'node',

@@ -6,14 +6,13 @@ import { decodeValue, encodeValue } from '../values.ts'
 import { checkReply, checkUnknownPaths } from './checks.ts'
 import type { OpenRequest, TurnRequest } from './messages.ts'
 import type { Sandbox } from './sandbox.ts'
-import { ToldState } from './told-state.ts'
+import { StateSize } from './state-size.ts'
 
-/** How long an actor may take to be made, and to give back what it took, ms. */
-const OPEN = 30_000
-const CLOSE = 5000
+const OPEN_TIMEOUT_MS = 30_000
+const CLOSE_TIMEOUT_MS = 5000
 
 export interface SandboxBehaviourInit {
-  /** The process of this version of the bundle, started when there is none. */
+  /** Returns the process of this bundle version, and starts it if necessary. */
   sandbox(): Promise<Sandbox>
   /** The actor's name in its code. */
   defined: string
@@ -22,19 +21,19 @@ export interface SandboxBehaviourInit {
   services: InstanceServices
 }
 
-/** An activation whose code runs in the process of a bundle. */
+/** The node's side of an activation whose code runs in a sandbox process. It forwards turns and collects their state changes. */
 export class SandboxBehaviour implements Behaviour {
   readonly #init: SandboxBehaviourInit
   #sandbox: Sandbox | undefined
   #id = 0
   #turns = 0
-  /** Turns under way. */
+  /** The number of turns in progress. */
   #busy = 0
   #patch: Patch | undefined
-  /** What the process takes for done, and was refused to a turn under way. */
+  /** The error of an effect that the node refused during a turn. The process assumes that the effect succeeded. */
   #refused: Error | undefined
-  readonly #told = new ToldState()
-  /** Turns whose callers read a stream. */
+  readonly #size = new StateSize()
+  /** The item sink of each streaming turn, by turn number. */
   readonly #gives = new Map<number, NonNullable<TurnInput['give']>>()
 
   constructor(init: SandboxBehaviourInit) {
@@ -44,7 +43,7 @@ export class SandboxBehaviour implements Behaviour {
   async open(kept: KeptState | undefined): Promise<string[]> {
     const { defined, fenced, services } = this.#init
     const { address, epoch, callable, logger, devices } = services
-    this.#told.change({ set: [...(kept?.fields ?? [])], del: [] })
+    this.#size.change({ set: [...(kept?.fields ?? [])], del: [] })
     const sandbox = await this.#init.sandbox()
     this.#sandbox = sandbox
     this.#id = sandbox.enter({
@@ -57,7 +56,8 @@ export class SandboxBehaviour implements Behaviour {
         services.effect(effect)
       },
       refused: error => {
-        // What the process has of its state is not what is kept: it begins anew with that. Of timers and events it has nothing.
+        // The process's state now differs from the stored state, so a fenced actor must reload it. An overload concerns only timers and
+        // events, of which the process has no copy.
         if (fenced && !(error instanceof OverloadedError)) services.effect({ type: 'lost', error })
         else if (this.#busy > 0) this.#refused = error
       },
@@ -72,12 +72,12 @@ export class SandboxBehaviour implements Behaviour {
       devices,
       kept: kept === undefined ? undefined : encodeState(kept)
     }
-    return checkUnknownPaths(await sandbox.ask('open', request, OPEN))
+    return checkUnknownPaths(await sandbox.ask('open', request, OPEN_TIMEOUT_MS))
   }
 
   async turn(t: TurnInput): Promise<unknown> {
     const signal = t.signal()
-    // The handler hears only of an abort that follows its turn.
+    // The handler is notified only of an abort that happens after its turn was sent.
     signal.throwIfAborted()
     const sandbox = this.#sandbox!
     const turn = ++this.#turns
@@ -95,6 +95,7 @@ export class SandboxBehaviour implements Behaviour {
       streams: t.give !== undefined
     }
     if (t.give !== undefined) this.#gives.set(request.turn, t.give)
+    // If the request fails, the process is gone or overloaded. The turn's own request reports the outcome.
     const cancel = () => void sandbox.ask('cancel', request.turn).catch(() => {})
     signal.addEventListener('abort', cancel, { once: true })
     this.#busy++
@@ -103,7 +104,8 @@ export class SandboxBehaviour implements Behaviour {
       const refused = this.#refused
       this.#refused = undefined
       if (error !== undefined) throw fromWireError(error)
-      if (refused !== undefined) throw new OutcomeUnknownError(`${t.method} was executed, but for this: ${refused.message}`)
+      if (refused !== undefined)
+        throw new OutcomeUnknownError(`${t.method} was executed, but one of its effects failed: ${refused.message}`)
       if (value === undefined || t.reply === 'bytes') return value
       return decodeValue(value, `result of ${t.method}`)
     } finally {
@@ -125,7 +127,7 @@ export class SandboxBehaviour implements Behaviour {
   }
 
   async stop(): Promise<void> {
-    // No deadline: the loop may wait for a turn, and what it changes then is told before the answer.
+    // There is no deadline, because the loop may be waiting for a turn. Its last changes arrive before the reply.
     await this.#sandbox?.ask('stop', this.#id)
   }
 
@@ -134,7 +136,7 @@ export class SandboxBehaviour implements Behaviour {
     if (sandbox === undefined) return
     this.#sandbox = undefined
     try {
-      if (sandbox.pid !== undefined) await sandbox.ask(killed ? 'kill' : 'close', this.#id, CLOSE)
+      if (sandbox.pid !== undefined) await sandbox.ask(killed ? 'kill' : 'close', this.#id, CLOSE_TIMEOUT_MS)
     } finally {
       sandbox.leave(this.#id)
     }
@@ -143,11 +145,11 @@ export class SandboxBehaviour implements Behaviour {
   #changed(patch: Uint8Array | undefined): void {
     if (patch === undefined) return
     const decoded = decodePatch(patch)
-    this.#told.change(decoded)
+    this.#size.change(decoded)
     this.#patch = mergePatches(this.#patch, decoded)
   }
 
-  /** Those that were at work when the process ended may be why; the others go on elsewhere or anew. */
+  /** The process has exited. A busy actor may have caused that and counts as crashed. An idle one is simply activated again. */
   #lost(reason: string): void {
     this.#sandbox = undefined
     const error = this.#busy > 0 || this.#init.runs ? new CrashedError(reason) : new UnreachableError(reason)

@@ -7,11 +7,11 @@ import { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from '../state/index.ts'
 import { MAX_VALUE } from '../values.ts'
 import type { CallRequest, Described, EffectRequest, GiveRequest, LogRequest, TurnReply } from './messages.ts'
 
-/** The forms of what the process of a deployed actor says: nothing of it is taken on trust. */
+// Schemas for the messages from a sandbox process, which is not trusted.
 const bytes = (limit: number) =>
-  z.custom<Uint8Array>(value => value instanceof Uint8Array && value.byteLength <= limit, `no bytes, or more than ${limit}`)
+  z.custom<Uint8Array>(value => value instanceof Uint8Array && value.byteLength <= limit, `expected at most ${limit} bytes`)
 const value = bytes(MAX_VALUE)
-/** What a state may hold is seen where the patch is taken apart. */
+/** The size of the state is checked when the patch is decoded. */
 const patch = z.instanceof(Uint8Array).optional()
 const id = z.number().int().nonnegative()
 const text = z.string().max(600)
@@ -54,17 +54,17 @@ const logSchema = z.object({ id: id.optional(), level: z.enum(['debug', 'info', 
 
 const replySchema = z.object({
   value: value.optional(),
-  // As much of it as travels to other nodes.
+  // Truncate the message to the length that is sent to other nodes.
   error: z
     .object({ name: z.string().max(100), message: z.string().transform(message => message.slice(0, 2000)), retryable: z.boolean() })
     .optional()
 })
 
-/** @throws InvalidParametersError when it names no actor */
+/** @throws InvalidParametersError if the name is invalid */
 const actorName = text.transform(name => address(name, 'x').actor)
 
 const count = z.number().int().positive().max(1e9)
-/** What a definition tells of itself, in manifests and records too. */
+/** Also validates the traits in manifests and deployment records. */
 export const traitsSchema = z.strictObject({
   methods: z.array(z.string().max(128)).max(512),
   fenced: z.boolean(),
@@ -103,11 +103,12 @@ function checked<T>(schema: z.ZodType<unknown>, value: unknown, what: string): T
   throw new MalformedError(`${what}, ${issue?.path.join('.')}: ${issue?.message}`)
 }
 
-export const checkCall = (value: unknown) => checked<CallRequest>(callSchema, value, 'a call of a deployed actor')
+export const checkCall = (value: unknown) => checked<CallRequest>(callSchema, value, 'invalid call from a deployed actor')
 export const checkEffect = (value: unknown) =>
-  checked<EffectRequest & { effect: Effect }>(effectSchema, value, 'a wish of a deployed actor')
-export const checkGive = (value: unknown) => checked<GiveRequest>(giveSchema, value, 'an item of a deployed actor')
-export const checkLog = (value: unknown) => checked<LogRequest>(logSchema, value, 'a line of a deployed actor')
-export const checkUnknownPaths = (value: unknown): string[] => checked(unknownPathsSchema, value, 'the unknown fields of a deployed actor')
-export const checkReply = (value: unknown) => checked<TurnReply>(replySchema, value, 'an answer of a deployed actor')
-export const checkDescribed = (value: unknown) => checked<Described[]>(describedSchema, value, 'what the bundle says of its actors')
+  checked<EffectRequest & { effect: Effect }>(effectSchema, value, 'invalid effect from a deployed actor')
+export const checkGive = (value: unknown) => checked<GiveRequest>(giveSchema, value, 'invalid stream item from a deployed actor')
+export const checkLog = (value: unknown) => checked<LogRequest>(logSchema, value, 'invalid log line from a deployed actor')
+export const checkUnknownPaths = (value: unknown): string[] =>
+  checked(unknownPathsSchema, value, 'invalid list of unknown fields from a deployed actor')
+export const checkReply = (value: unknown) => checked<TurnReply>(replySchema, value, 'invalid reply from a deployed actor')
+export const checkDescribed = (value: unknown) => checked<Described[]>(describedSchema, value, 'invalid actor definition in the bundle')

@@ -1,6 +1,6 @@
 import { dirname } from 'node:path'
 
-/** The properties by which Node's errors tell what was denied. */
+/** The properties of Node's errors that identify what was denied. */
 interface Denial extends Error {
   code?: unknown
   syscall?: unknown

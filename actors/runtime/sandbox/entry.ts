@@ -1,6 +1,6 @@
 /**
- * The process of a deployed bundle: started by a node under Node's permission model, spoken with over a pipe. `assets.ts` makes one
- * file of it and of what it imports, so that it needs to read nothing else of the package.
+ * The entry point of a sandbox process. The node starts it under Node's permission model and communicates with it over a pipe.
+ * `assets.ts` bundles it with its imports, so that the process needs no access to the rest of the package.
  */
 import { Socket } from 'node:net'
 import process from 'node:process'
@@ -18,8 +18,9 @@ pipe.on('error', end)
 pipe.on('close', end)
 const port = framedPort(pipe, end)
 const { promise: hosted, resolve, reject } = Promise.withResolvers<Hosted>()
+// load() reports a failure itself and exits.
 hosted.catch(() => {})
-// What the node brings, kept states among it, is the supervisor's to bound.
+// Requests from the node, which may carry whole states, have no size limit here because the node enforces its own.
 const peer = new IpcPeer(port, async call => (await hosted).serve(call.method, call.argument), Number.POSITIVE_INFINITY)
 port.listen(message => (message.type === 'init' ? void load(message) : peer.receive(message)))
 
@@ -31,15 +32,21 @@ async function load({ self, argument }: Extract<IpcMessage, { type: 'init' }>): 
     if (!network) withoutSockets(pipe)
     const module = (await import(bundle)) as Record<string, unknown>
     const actors = new Hosted(module, peer, self, explain)
-    const say =
+    const writer =
       (level: LogRequest['level']) =>
       (first: unknown, ...more: unknown[]) => {
         for (const value of [first, ...more]) explain(value)
         actors.log(level, format(first, ...more))
       }
-    Object.assign(console, { debug: say('debug'), log: say('info'), info: say('info'), warn: say('warn'), error: say('error') })
-    // A promise that nobody waited for is one actor's mistake, and not the end of all that live here.
-    process.on('unhandledRejection', error => console.error('a rejection that nobody handles:', error))
+    Object.assign(console, {
+      debug: writer('debug'),
+      log: writer('info'),
+      info: writer('info'),
+      warn: writer('warn'),
+      error: writer('error')
+    })
+    // One actor's unhandled rejection must not end the other actors in this process.
+    process.on('unhandledRejection', error => console.error('unhandled rejection:', error))
     resolve(actors)
     peer.send({ type: 'ready' })
   } catch (error) {

@@ -1,6 +1,6 @@
 /**
- * What `import … from 'gradmesh'` is inside a deployed bundle: what defines actors, and the errors. The rest of the package's face
- * belongs to nodes and refuses, so that one file may both define actors and be a program.
+ * The `gradmesh` module as a deployed bundle sees it: the functions that define actors, and the errors. The other exports exist but throw
+ * when called, so that one file can both define actors and be a program.
  */
 import { InvalidParametersError } from '../../../common/index.ts'
 
@@ -9,7 +9,7 @@ export { actor, call, event, processActor } from '../definition.ts'
 
 function absent(name: string): (...args: unknown[]) => never {
   return () => {
-    throw new InvalidParametersError(`a deployed actor has no ${name}(): what it needs comes with its context`)
+    throw new InvalidParametersError(`a deployed actor has no ${name}(); use the handler's context instead`)
   }
 }
 

@@ -2,20 +2,21 @@ import type { Duplex } from 'node:stream'
 import { decode, encode } from 'cborg'
 import type { IpcMessage, IpcPort } from '../process/index.ts'
 
-/** Largest message between a node and the process of a deployed actor, bytes: a kept state and its envelope. */
-const MAX_MESSAGE = 40 * 1024 * 1024
-const HEADER = 4
+/** The limit leaves room for a state of the maximum size and its envelope. */
+const MAX_MESSAGE_BYTES = 40 * 1024 * 1024
+const HEADER_BYTES = 4
 
 /**
- * Messages over a pipe: a length of four bytes, big-endian, then CBOR. In the place of Node's own channel, which trusts both of its ends.
+ * Sends messages over a pipe as a four-byte big-endian length followed by CBOR. Node's own IPC channel is unsuitable because it trusts
+ * both ends.
  *
- * @param broken - called once when what arrives is no message; nothing is read any more
+ * @param broken - called once if a malformed message arrives, after which nothing more is read
  */
 export function framedPort(pipe: Duplex, broken: (reason: string) => void): IpcPort {
   let parts: Buffer[] = []
   let held = 0
-  /** Bytes, header included, that the message which begins in `parts` has. */
-  let wanted = HEADER
+  // The size of the message that starts in `parts`, including its header.
+  let wanted = HEADER_BYTES
   let callback: (message: IpcMessage) => void = () => {}
   const fail = (reason: string) => {
     pipe.removeListener('data', take)
@@ -25,15 +26,15 @@ export function framedPort(pipe: Duplex, broken: (reason: string) => void): IpcP
     parts.push(chunk)
     held += chunk.byteLength
     while (held >= wanted) {
-      // Joined once for a message, however many chunks it came in.
+      // Concatenate only once enough bytes have arrived, not for every chunk.
       const all = parts.length === 1 ? parts[0]! : Buffer.concat(parts)
       parts = [all]
       const length = all.readUInt32BE(0)
-      if (length > MAX_MESSAGE) return fail(`a message of ${length} bytes`)
-      wanted = HEADER + length
+      if (length > MAX_MESSAGE_BYTES) return fail(`a message of ${length} bytes is too large`)
+      wanted = HEADER_BYTES + length
       if (held < wanted) return
       try {
-        const message: IpcMessage = decode(all.subarray(HEADER, wanted))
+        const message: IpcMessage = decode(all.subarray(HEADER_BYTES, wanted))
         if (message.type === 'call') message.size = length
         callback(message)
       } catch (error) {
@@ -41,7 +42,7 @@ export function framedPort(pipe: Duplex, broken: (reason: string) => void): IpcP
       }
       parts = [all.subarray(wanted)]
       held -= wanted
-      wanted = HEADER
+      wanted = HEADER_BYTES
     }
   }
   pipe.on('data', take)
@@ -51,15 +52,15 @@ export function framedPort(pipe: Duplex, broken: (reason: string) => void): IpcP
     },
     send(message) {
       const bytes = encode(message)
-      const header = Buffer.alloc(HEADER)
+      const header = Buffer.alloc(HEADER_BYTES)
       header.writeUInt32BE(bytes.byteLength)
       pipe.cork()
       pipe.write(header)
       pipe.write(bytes)
       pipe.uncork()
     },
-    listen(heard) {
-      callback = heard
+    listen(listener) {
+      callback = listener
     }
   }
 }

@@ -5,10 +5,10 @@ import process from 'node:process'
 import v8 from 'node:v8'
 
 /**
- * Takes away what Node's permission model leaves open (tried on Node 26): signals to other processes, priorities of other processes,
- * databases and diagnostic reports outside of the scratch folder, and V8's own switches. To be called before any code of an actor is loaded.
+ * Disables what Node's permission model leaves open as of Node 26: signalling other processes or changing their priority, writing
+ * databases and diagnostic reports outside the scratch folder, and setting V8 flags. Call it before any actor code is loaded.
  *
- * @returns what ends this process at once
+ * @returns a function that kills this process immediately
  */
 export function harden(): () => never {
   const { pid } = process
@@ -30,10 +30,10 @@ export function harden(): () => never {
 }
 
 /**
- * Takes away sockets that have a path, such as Docker's: the permission model of Node 22 and 24 knows of no network, and a network
- * namespace confines none of them.
+ * Disables Unix domain sockets, such as Docker's. The permission model of Node 22 and 24 does not cover the network, and a network
+ * namespace does not confine these sockets.
  *
- * @param pipe - any socket of that kind: all share the prototype of its handle
+ * @param pipe - any Unix domain socket; the handles of all of them share one prototype
  */
 export function withoutSockets(pipe: Socket): void {
   const { _handle: handle } = pipe as unknown as { _handle: object }
@@ -41,7 +41,7 @@ export function withoutSockets(pipe: Socket): void {
   for (const name of ['connect', 'bind', 'listen']) deny(prototype, name, 'sockets: the policy grants it no network', 'Net')
 }
 
-/** @param permission - the name in Node's permission model of the grant that allows it, if there is one */
+/** @param permission - the name in Node's permission model of the grant that would allow the function, if there is one */
 function deny(target: object, name: string, what: string, permission?: string): void {
   if (!(name in target)) return
   const refuse = () => {

@@ -9,7 +9,7 @@ import { type ActorType, type AnyDefinition, identityOf, type Placement } from '
 import type { IpcPeer } from '../process/index.ts'
 import { decodeState, encodePatch, versioned } from '../state/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
-import { Offers, taken } from './iterables.ts'
+import { Offers, readOffer } from './iterables.ts'
 import type {
   CallRequest,
   Described,
@@ -23,12 +23,12 @@ import type {
 } from './messages.ts'
 
 const NODE = { actor: '', key: '' }
-/** Nobody else sets a bound: the node has its own. */
-const NEVER = { deadline: Number.POSITIVE_INFINITY }
-/** Of a stream for which nobody sets one, ms. */
-const LONGEST = 2 ** 31 - 1
+/** Requests to the node have no deadline here, because the node applies its own. */
+const NO_DEADLINE = { deadline: Number.POSITIVE_INFINITY }
+/** The longest delay that a timer supports, and the default deadline of a stream. */
+const MAX_DEADLINE_MS = 2 ** 31 - 1
 
-/** The actors of one bundle, in the process that runs them. */
+/** Runs the actors of one bundle inside the sandbox process. */
 export class Hosted {
   readonly #types: Map<string, ActorType<any>>
   readonly #peer: IpcPeer
@@ -39,16 +39,17 @@ export class Hosted {
   readonly #turns = new Map<number, AbortController>()
   readonly #offers = new Offers()
 
-  /** @param exported - what the bundle's module exports @throws InvalidParametersError when it is no bundle of actors */
+  /** @param exported - the exports of the bundle's module @throws InvalidParametersError if it exports no actor */
   constructor(exported: Record<string, unknown>, peer: IpcPeer, self: string, explain: (error: unknown) => void = () => {}) {
     this.#explain = explain
     this.#peer = peer
     this.#self = self
     this.#types = new Map(Object.values(exported).flatMap(value => (isActor(value) ? [[value.name, value]] : [])))
-    if (this.#types.size === 0) throw new InvalidParametersError('the module exports no actor: export const Counter = actor(…)')
+    if (this.#types.size === 0)
+      throw new InvalidParametersError('the module exports no actor; add one, such as export const Counter = actor(…)')
   }
 
-  /** Answers the node. */
+  /** Handles a request from the node. */
   async serve(method: string, argument: any): Promise<unknown> {
     switch (method) {
       case 'ping':
@@ -79,13 +80,13 @@ export class Hosted {
       case 'end':
         return await this.#offers.end(argument)
       default:
-        throw new NotFoundError(`no request is named ${method}`)
+        throw new NotFoundError(`unknown sandbox request ${method}`)
     }
   }
 
-  /** A line of an actor's, or of none that is known. */
-  log(level: LogRequest['level'], text: string): void {
-    const id = this.#byName.get(currentTurn()?.actor ?? '')
+  /** Sends a log line to the node. By default, the line belongs to the activation whose turn is running, if there is one. */
+  log(level: LogRequest['level'], text: string, id = this.#byName.get(currentTurn()?.actor ?? '')): void {
+    // If the line cannot be delivered, there is nowhere to report that.
     this.#ask('log', { id, level, text: text.slice(0, 2000) } satisfies LogRequest).catch(() => {})
   }
 
@@ -101,15 +102,17 @@ export class Hosted {
       effect: effect => this.#effect(id, effect),
       explain: this.#explain
     })
-    // Whoever gives up on it meanwhile is to find it.
+    // Register the instance first, so that a close request that arrives while it opens can find it.
     this.#instances.set(id, instance)
     try {
       const unknownPaths = await instance.open(kept === undefined ? undefined : decodeState(kept))
+      // Throws if the instance was closed in the meantime.
       this.#instance(id)
       this.#byName.set(formatAddress(address), id)
       return unknownPaths
     } catch (error) {
       this.#instances.delete(id)
+      // The error from opening is the one to report.
       await instance.close().catch(() => {})
       throw error
     }
@@ -131,7 +134,7 @@ export class Hosted {
         trace,
         deadline: performance.now() + deadline,
         signal: () => controller.signal,
-        input: input === undefined ? noInput : taken(what => this.#ask(what, input)),
+        input: input === undefined ? noInput : readOffer(what => this.#ask(what, input)),
         reply: 'bytes',
         give: streams ? item => this.#give({ id, turn, item }) : undefined
       })
@@ -141,7 +144,7 @@ export class Hosted {
     } finally {
       this.#turns.delete(turn)
     }
-    // After an error, too: what a reentrant actor has changed by then stays.
+    // Send changes even after an error, because those of a reentrant actor are not rolled back.
     this.#effect(id, { type: 'changed' })
     return reply
   }
@@ -151,14 +154,14 @@ export class Hosted {
     return this.#ask('give', request)
   }
 
-  /** What was changed leaves as soon as it is looked at: of two changes the later one must not arrive first. */
+  /** Sends an effect to the node. A patch is sent as soon as it is computed, so that patches arrive in order. */
   #effect(id: number, effect: Effect): void {
     const patch = effect.type === 'changed' || effect.type === 'keep' ? this.#patch(id) : undefined
     if (effect.type === 'changed' && patch === undefined) return
     this.#peer.send({ type: 'notice', argument: { id, effect, patch } satisfies EffectRequest })
   }
 
-  /** What was changed since the last time, for the node that has it kept. */
+  /** Encodes the state changes since the previous patch. */
   #patch(id: number): Uint8Array | undefined {
     const patch = this.#instances.get(id)?.patch()
     return patch === undefined ? undefined : encodePatch(patch)
@@ -182,8 +185,8 @@ export class Hosted {
         argument: encodeValue(argument, `argument of ${to.actor}.${method}`),
         ...more,
         deadline: Math.min(
-          LONGEST,
-          more.deadline ?? (what === 'call' ? DEFAULT_DEADLINE : LONGEST),
+          MAX_DEADLINE_MS,
+          more.deadline ?? (what === 'call' ? DEFAULT_DEADLINE : MAX_DEADLINE_MS),
           (scope?.deadline ?? Number.POSITIVE_INFINITY) - performance.now()
         ),
         ...(scope === undefined ? {} : { chain: scope.chain }),
@@ -193,7 +196,7 @@ export class Hosted {
     }
     const open = async (request: Promise<unknown>, signal: AbortSignal | undefined) => {
       const stream = await request
-      return taken(what => this.#ask(what, stream, what === 'next' ? signal : undefined))
+      return readOffer(what => this.#ask(what, stream, what === 'next' ? signal : undefined))
     }
     return {
       call: async (to, method, argument, { deadline, idempotent, trace, signal, input } = {}) => {
@@ -207,7 +210,7 @@ export class Hosted {
         try {
           return decodeValue((await ask('call', to, method, argument, more, signal)) as Uint8Array, `result of ${to.actor}.${method}`)
         } finally {
-          if (offer !== undefined) this.#offers.end(offer).catch(() => {})
+          if (offer !== undefined) this.#offers.withdraw(offer)
         }
       },
       stream: (to, method, argument, options: StreamOptions = {}) => {
@@ -223,7 +226,7 @@ export class Hosted {
           try {
             yield* await open(ask('stream', to, method, argument, more, signal), signal)
           } finally {
-            if (offer !== undefined) offers.end(offer).catch(() => {})
+            if (offer !== undefined) offers.withdraw(offer)
           }
         })()
       },
@@ -232,14 +235,23 @@ export class Hosted {
   }
 
   #logger(id: number): Logger {
-    const say = (level: LogRequest['level']) => (message: string, fields?: Record<string, unknown>) => {
+    const writer = (level: LogRequest['level']) => (message: string, fields?: Record<string, unknown>) => {
       // Untyped code may pass an error as the message.
       this.#explain(message)
-      const said = typeof message === 'string' ? message : inspect(message)
-      const text = fields === undefined ? said : `${said} ${fields instanceof Error ? inspect(fields) : JSON.stringify(fields)}`
-      this.#ask('log', { id, level, text: text.slice(0, 2000) } satisfies LogRequest).catch(() => {})
+      const summary = typeof message === 'string' ? message : inspect(message)
+      this.log(
+        level,
+        fields === undefined ? summary : `${summary} ${fields instanceof Error ? inspect(fields) : JSON.stringify(fields)}`,
+        id
+      )
     }
-    const logger: Logger = { debug: say('debug'), info: say('info'), warn: say('warn'), error: say('error'), child: () => logger }
+    const logger: Logger = {
+      debug: writer('debug'),
+      info: writer('info'),
+      warn: writer('warn'),
+      error: writer('error'),
+      child: () => logger
+    }
     return logger
   }
 
@@ -250,7 +262,7 @@ export class Hosted {
   }
 
   #ask(what: string, argument: unknown, signal?: AbortSignal): Promise<any> {
-    return this.#peer.call(NODE, what, argument, this.#self, signal === undefined ? NEVER : { ...NEVER, signal })
+    return this.#peer.call(NODE, what, argument, this.#self, signal === undefined ? NO_DEADLINE : { ...NO_DEADLINE, signal })
   }
 }
 
@@ -259,20 +271,20 @@ function isActor(value: unknown): value is ActorType<any> {
   return typeof type === 'object' && typeof type?.name === 'string' && typeof type.definition?.calls === 'object'
 }
 
-/** @throws InvalidParametersError when it cannot be told to other nodes */
-function told(name: string, placement: Placement | undefined): Traits['placement'] {
+/** @throws InvalidParametersError if the placement is a function, which cannot be sent to other nodes */
+function serializablePlacement(name: string, placement: Placement | undefined): Traits['placement'] {
   if (typeof placement !== 'object') return placement
   const { near } = placement
   if (typeof near !== 'function') return { near }
   throw new InvalidParametersError(
-    `${name} is placed near another actor by a function, which nodes without its code cannot ask: name the actor, { near: 'room' }`
+    `${name} cannot be deployed because its placement.near is a function; use an actor's name or address, such as { near: 'room' }`
   )
 }
 
-/** @throws InvalidParametersError when it cannot be told to other nodes */
+/** @throws InvalidParametersError if the definition cannot be described to other nodes */
 function describe({ name, definition }: ActorType<any>): Described {
   const { calls, needs, placement, replicas, restart, mailbox, reentrant, idle, state, run, down, events } = definition as AnyDefinition
-  const placed = told(name, placement)
+  const placed = serializablePlacement(name, placement)
   return {
     defined: name,
     traits: {

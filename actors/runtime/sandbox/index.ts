@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Processes of deployed actors: confined by Node's permission model, spoken with over a pipe whose other end nobody trusts, watched by
- * what they use. `entry.ts` and what it imports run inside of one; the rest runs in the node.
+ * Runs deployed actors in sandbox processes. Node's permission model confines each process, the node validates everything that arrives on
+ * its pipe, and a watchdog enforces its resource limits. `entry.ts` and its imports run inside the process; the rest runs in the node.
  *
  * @example
  * const sandbox = new Sandbox({ name, bundle, assets, scratch, limits: defaultLimits, self, clock, logger, onLine })
@@ -12,9 +12,9 @@
 export { writeAssets } from './assets.ts'
 export { SandboxBehaviour } from './behaviour.ts'
 export { traitsSchema } from './checks.ts'
-export { pathsHere } from './grants.ts'
+export { usablePaths } from './grants.ts'
 export { gaps } from './launch.ts'
 export type { Described, LogRequest, Traits } from './messages.ts'
 export { Sandbox } from './sandbox.ts'
 export { emptyScratch, removeScratch } from './scratch.ts'
-export { defaultLimits, type Limits } from './watch.ts'
+export { defaultLimits, type Limits } from './watchdog.ts'

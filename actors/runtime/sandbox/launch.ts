@@ -12,42 +12,43 @@ export interface LaunchOptions {
   entry: string
   /** Folders and files that it may read. */
   read: string[]
-  /** The folder that it may write. */
+  /** The folder that it may write to. */
   scratch: string
-  /** Bytes of resident memory that its supervisor lets it have. */
+  /** Its limit on resident memory, in bytes. */
   memory: number
   grants: Grants
-  /** What came over its pipe is no message. */
+  /** Called if the process sends a malformed message. */
   broken(reason: string): void
 }
 
-/** Of a process's limit, the part that its JavaScript heap may fill; the rest is for buffers, code and stacks. */
-const HEAP_SHARE = 0.75
-/** What a process may map writable beyond its limit: address space that Node reserves and does not fill, bytes. */
-const RESERVED = 1024 * 1024 * 1024
+/** The fraction of the memory limit that the JavaScript heap may use. The rest is for buffers, code and stacks. */
+const HEAP_FRACTION = 0.75
+/** Writable address space that a process may map beyond its limit, because Node reserves more than it uses. */
+const RESERVED_BYTES = 1024 * 1024 * 1024
 
-/** How long the output of a process is read after its end, ms. */
-const LAST_WORDS = 1000
+/** How long the output of a process is still read after it exits. */
+const OUTPUT_DRAIN_MS = 1000
 
 /** Whether this Node's permission model can deny the network. */
 const deniesNetwork = process.allowedNodeEnvironmentFlags.has('--allow-net')
 
-/** What a process of a deployed actor is not kept from on this machine; empty where all that the documentation says holds. */
+/** Returns a warning for each documented restriction that this machine cannot enforce on deployed actors. */
 export function gaps(): string[] {
   const found: string[] = []
   if (!deniesNetwork && namespace() === undefined) {
     found.push(
-      `deployed actors can reach the network here: Node ${process.versions.node} cannot deny it and unshare (util-linux) makes no namespace; Node 25 or newer can`
+      `deployed actors can reach the network on this machine: Node ${process.versions.node} cannot deny it, ` +
+        'and unshare (util-linux) cannot create a network namespace; use Node 25 or newer'
     )
   }
-  if (process.platform !== 'linux') found.push('memory and processor time of deployed actors are not watched here: only Linux has /proc')
-  else if (working('setpriv', ['--pdeathsig', 'KILL', '--']) === undefined) {
-    found.push('a deployed actor that never yields outlives a node that is killed: setpriv (util-linux) is not there')
+  if (process.platform !== 'linux') found.push('the memory and CPU limits of deployed actors are not enforced, because they require Linux')
+  else if (usableCommand('setpriv', ['--pdeathsig', 'KILL', '--']) === undefined) {
+    found.push('a deployed actor that never yields keeps running if this node is killed; install setpriv (util-linux) to prevent that')
   }
   return found
 }
 
-/** Starts a process that Node's permission model confines, with a pipe to it. */
+/** Starts a process under Node's permission model and opens a pipe to it. */
 export function launch({ entry, read, scratch, memory, grants, broken }: LaunchOptions): StartedProcess {
   const { network, childProcesses, addons } = grants
   const write = [scratch, ...grants.write]
@@ -59,7 +60,7 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     ...(network && deniesNetwork ? ['--allow-net'] : []),
     ...(childProcesses ? ['--allow-child-process'] : []),
     addons ? '--allow-addons' : '--no-addons',
-    `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_SHARE) / 1048576))}`,
+    `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_FRACTION) / 1048576))}`,
     '--disable-warning=ExperimentalWarning',
     '--disable-warning=SecurityWarning',
     entry
@@ -68,17 +69,17 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
   const child = spawn(command, args, {
     stdio: ['ignore', 'pipe', 'pipe', 'pipe'],
     cwd: scratch,
-    // A process group of its own, by which its children are found.
+    // Its own process group lets the node kill its children.
     detached: childProcesses,
-    // Nothing of the node's environment: it may hold keys.
+    // The node's environment is not inherited, because it may hold keys.
     env: { TMPDIR: scratch, HOME: scratch, TZ: process.env['TZ'] ?? 'UTC', ...(childProcesses && { PATH: process.env['PATH'] }) }
   })
   if (childProcesses) child.once('exit', () => endChildren(child))
-  // Without descriptors for them it has no pipes at all, and says why only later.
+  // If file descriptors have run out, the child has no pipes and emits its error later, after this function has thrown.
   child.on('error', () => {})
   const pipe = child.stdio?.[3] as unknown as Duplex | undefined
   if (pipe === undefined) throw new OverloadedError('this node has no file descriptors left for the process of a deployed actor')
-  // The end of the process says all that there is to say.
+  // The exit of the process is reported instead.
   pipe.on('error', () => {})
   return { child, port: framedPort(pipe, broken) }
 }
@@ -87,35 +88,35 @@ function endChildren({ pid, stdio }: ChildProcess): void {
   try {
     process.kill(-pid!, 'SIGKILL')
   } catch {
-    // It has left none.
+    // The process group is already empty.
   }
-  // One that has left the group may hold the pipes, whose end the supervisor waits for.
+  // A child that has left the group may hold the pipes open, and the supervisor waits for them to close.
   setTimeout(() => {
     for (const stream of stdio) stream?.destroy()
-  }, LAST_WORDS).unref()
+  }, OUTPUT_DRAIN_MS).unref()
 }
 
-/** Programs that start one another, the last one Node, all in one process: each takes something away. */
+/** Returns a chain of wrapper commands. Each applies one restriction and executes the next in the same process; Node comes last. */
 function confine(memory: number, network: boolean): string[] {
   return [
-    // What is allocated between two looks of the supervisor has a bound, too.
-    ...(working('prlimit', [`--data=${memory + RESERVED}`, '--core=0', '--']) ?? []),
+    // Bounds what the process can allocate between two checks by the watchdog.
+    ...(usableCommand('prlimit', [`--data=${memory + RESERVED_BYTES}`, '--core=0', '--']) ?? []),
     ...(network || deniesNetwork ? [] : (namespace() ?? [])),
-    // One that never yields cannot see that its node is gone.
-    ...(working('setpriv', ['--pdeathsig', 'KILL', '--']) ?? [])
+    // A process that never yields cannot notice that its node has exited.
+    ...(usableCommand('setpriv', ['--pdeathsig', 'KILL', '--']) ?? [])
   ]
 }
 
-/** A network namespace without any network. */
+/** Returns the command that creates an empty network namespace, if this system allows it. */
 function namespace(): string[] | undefined {
   const user = process.getuid?.() === 0 ? [] : ['--user', '--map-current-user']
-  return working('unshare', [...user, '--net', '--'])
+  return usableCommand('unshare', [...user, '--net', '--'])
 }
 
 const tried = new Map<string, boolean>()
 
-/** The command, if it runs here: not every system allows what its programs offer. */
-function working(name: string, args: string[]): string[] | undefined {
+/** Returns the command line if a trial run succeeds. A program may be installed although the system forbids what it does. */
+function usableCommand(name: string, args: string[]): string[] | undefined {
   const path = process.platform === 'linux' ? pathOf(name) : undefined
   if (path === undefined) return undefined
   const command = [path, ...args]
@@ -123,12 +124,12 @@ function working(name: string, args: string[]): string[] | undefined {
   const known = tried.get(key)
   if (known !== undefined) return known ? command : undefined
   const { status } = spawnSync(path, [...args, process.execPath, '--version'], { stdio: 'ignore', timeout: 5000 })
-  // Where it could not be tried, for want of time or descriptors, it is tried again the next time.
+  // A trial that timed out or could not start is repeated next time.
   if (status !== null) tried.set(key, status === 0)
   return status === 0 ? command : undefined
 }
 
-/** Where a program lies: the process that starts it has no PATH. */
+/** Resolves a program on the node's PATH, because the sandbox process has none. */
 function pathOf(name: string): string | undefined {
   for (const folder of (process.env['PATH'] ?? '').split(':')) {
     if (folder === '') continue

@@ -4,13 +4,13 @@ import type { Address } from '../address.ts'
 import type { TraceHeaders } from '../calls/index.ts'
 import type { Needs } from '../definition.ts'
 
-/** What of a definition a node must know that has not its code: where it may live, how its calls wait. Travels in manifests. */
+/** The parts of a definition that a node needs without having the code, such as placement and mailbox size. Stored in manifests. */
 export interface Traits {
   methods: string[]
   fenced: boolean
   runs: boolean
   hasDown: boolean
-  /** What can be subscribed to; nothing when absent. */
+  /** The names of the events that can be subscribed to. Absent if there are none. */
   events?: string[]
   needs?: Needs
   placement?: 'spread' | 'pack' | { near: string | Address }
@@ -19,18 +19,18 @@ export interface Traits {
   mailbox?: number
   reentrant?: boolean
   idle?: number
-  /** Version of the kept state's shape. */
+  /** The version of the state schema. */
   state?: number
 }
 
 /** One kind of actor that a bundle defines. */
 export interface Described {
-  /** As its code calls it. */
+  /** The name that its code passes to `actor()`. */
   defined: string
   traits: Traits
 }
 
-/** Tells a process what it is for. */
+/** The argument of the `init` message that a new process receives. */
 export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
@@ -39,7 +39,7 @@ export interface SandboxInit {
   names: string[]
 }
 
-/** What a node asks of the process, by method. Activations have numbers. */
+/** Asks the process to create an activation. Later requests refer to it by `id`. */
 export interface OpenRequest {
   id: number
   defined: string
@@ -51,36 +51,36 @@ export interface OpenRequest {
 
 export interface TurnRequest {
   id: number
-  /** Of this turn, for a `cancel`. */
+  /** Identifies the turn in `cancel` and `give` requests. */
   turn: number
   method: string
   argument: Uint8Array
   from: string
   caller: string | undefined
   chain: readonly string[]
-  /** Milliseconds. */
+  /** The remaining time in milliseconds. */
   deadline: number
   trace: TraceHeaders | undefined
-  /** Number of an offer of the node's, for a method that reads a stream. */
+  /** The id of the input stream that the node offers, if the call has one. */
   input: number | undefined
-  /** The caller reads a stream, which comes by `give`. */
+  /** Whether the caller expects a stream, whose items are sent as `give` requests. */
   streams: boolean
 }
 
-/** What became of a turn: a value, or an error. What it changed was told before. */
+/** The result or error of a turn. Its state changes are sent before the reply. */
 export interface TurnReply {
   value?: Uint8Array
   error?: WireError
 }
 
-/** An item of the stream of a turn. Without one the stream begins. */
+/** One item of a streaming turn. A request without an item opens the stream. */
 export interface GiveRequest {
   id: number
   turn: number
   item?: Uint8Array | undefined
 }
 
-/** What the process asks of its node. */
+/** Asks the node to make a call, open a stream or subscribe on behalf of an activation. */
 export interface CallRequest {
   id: number
   to: Address & { node?: string }
@@ -91,20 +91,20 @@ export interface CallRequest {
   chain?: readonly string[]
   deadline: number
   trace?: TraceHeaders
-  /** Number of an offer of the process's. */
+  /** The id of the input stream that the process offers, if the call has one. */
   input?: number
 }
 
-/** A notice: whoever asks does not wait for it, and what is asked for first is done first. */
+/** Sent as a notice: the process does not wait for a reply, and the node applies effects in the order sent. */
 export interface EffectRequest {
   id: number
   effect: Effect
-  /** What was changed since the last one, with `changed` and `keep`. */
+  /** The state changes since the previous patch. Only `changed` and `keep` effects carry one. */
   patch: Uint8Array | undefined
 }
 
 export interface LogRequest {
-  /** Of an activation, where it is known whose line it is. */
+  /** The id of the activation that wrote the line, if it is known. */
   id: number | undefined
   level: 'debug' | 'info' | 'warn' | 'error'
   text: string

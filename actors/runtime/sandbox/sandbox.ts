@@ -10,65 +10,65 @@ import type { IpcMessage } from '../process/index.ts'
 import { ProcessHost } from '../process/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { checkCall, checkDescribed, checkEffect, checkGive, checkLog } from './checks.ts'
-import { Offers, taken } from './iterables.ts'
+import { Offers, readOffer } from './iterables.ts'
 import { launch } from './launch.ts'
 import type { CallRequest, Described, EffectRequest, LogRequest, SandboxInit } from './messages.ts'
 import { removeScratch } from './scratch.ts'
-import { defaultLimits, type Limits, LOOK, type Usage, usageOf, Watch } from './watch.ts'
+import { CHECK_INTERVAL_MS, defaultLimits, type Limits, type Usage, usageOf, Watchdog } from './watchdog.ts'
 
-/** Nice value of the processes of actors: the node itself comes first. */
+/** Sandbox processes have a lower CPU priority than the node. */
 const NICE = 5
 
-/** One activation as its process's supervisor knows it. */
+/** The node's view of one activation in a sandbox process. */
 export interface Guest {
   address: Address
   epoch(): number
   callable: Callable
   logger: Logger
   effect(effect: Effect, patch: Uint8Array | undefined): void
-  /** An effect was not carried out, and its process takes it for done. */
+  /** The node refused an effect that the process assumes has succeeded. */
   refused(error: Error): void
-  /** @returns whether the caller of that turn wants another item */
+  /** Passes a stream item to the turn's caller. @returns whether the caller wants another item */
   give(turn: number, item: Uint8Array | undefined): Promise<boolean>
-  /** The process is gone. */
+  /** The process has exited. */
   lost(reason: string): void
 }
 
 export interface SandboxOptions {
-  /** What it is called in messages: the bundle's name and version. */
+  /** The bundle's name and version, for messages. */
   name: string
   /** The names under which the bundle's actors are deployed. */
   names?: string[]
   bundle: { url: string; read: string }
   assets: { entry: string; read: string }
-  /** Each process has a folder of its own in this one. */
+  /** The parent of each process's scratch folder. */
   scratch: string
-  /** Asked for at each start. */
+  /** Called each time the process starts. */
   limits(): Limits
   self: string
   clock: Clock
   logger: Logger
-  /** @throws AdmissionError when what runs here may not call it */
+  /** @throws AdmissionError if deployed code may not call this actor */
   checkCall(to: Address): void
   onLine(address: Address | undefined, level: LogRequest['level'], text: string): void
 }
 
-/** One process of one bundle: its activations, what they ask for, and what it may use. */
+/** Supervises the process of one bundle: tracks its activations, serves their requests and enforces its resource limits. */
 export class Sandbox {
   readonly #options: SandboxOptions
   readonly #host: ProcessHost
   readonly #guests = new Map<number, Guest>()
   readonly #offers = new Offers()
-  #watch = new Watch(defaultLimits)
+  #watchdog = new Watchdog(defaultLimits)
   #usage: Usage = { rss: 0, cpu: 0 }
   #cancel: () => void = () => {}
   #sequence = 0
-  /** The folder that its process may write. */
+  /** The folder that the current process may write to. */
   #scratch = ''
-  /** Settles when those of earlier ones are gone. */
+  /** Settles when the scratch folders of earlier processes have been removed. */
   #cleared: Promise<unknown> = Promise.resolve()
   #onVacated: (() => void) | undefined
-  /** `clock.now()` since which nobody has lived here. */
+  /** The `clock.now()` since which the process has had no activations. Undefined while it has some. */
   emptySince: number | undefined
 
   constructor(options: SandboxOptions) {
@@ -77,7 +77,7 @@ export class Sandbox {
     this.emptySince = clock.now()
     this.#host = new ProcessHost({
       start: () => {
-        this.#watch = new Watch(limits())
+        this.#watchdog = new Watchdog(limits())
         mkdirSync(scratch, { recursive: true, mode: 0o700 })
         this.#scratch = mkdtempSync(join(scratch, 'process-'))
         const started = launch({
@@ -86,11 +86,13 @@ export class Sandbox {
           scratch: this.#scratch,
           memory: this.limits.memory,
           grants: this.limits,
-          broken: reason => this.#host.crash(`it was killed: it said what is no message (${reason})`)
+          broken: reason => this.#host.crash(`it was killed: it sent a malformed message (${reason})`)
         })
         try {
           if (started.child.pid !== undefined) setPriority(started.child.pid, NICE)
-        } catch {}
+        } catch {
+          // The process has already exited, or the system forbids the change. The priority is only an optimization.
+        }
         return started
       },
       actor: 'bundle',
@@ -100,11 +102,11 @@ export class Sandbox {
       clock,
       logger,
       route: (call, signal) => this.#serve(call, signal),
-      onNotice: argument => this.#heard(argument),
+      onNotice: argument => this.#applyEffect(argument),
       onLine: text => options.onLine(undefined, 'info', text),
       onExit: reason => this.#exited(reason)
     })
-    this.#look()
+    this.#checkUsage()
   }
 
   get pid(): number | undefined {
@@ -115,14 +117,14 @@ export class Sandbox {
     return this.#host.phase
   }
 
-  /** What its process may use. */
+  /** The limits of the current process. */
   get limits(): Limits {
-    return this.#watch.limits
+    return this.#watchdog.limits
   }
 
   /** Only the processor limits take effect in a running process. */
   set limits(limits: Limits) {
-    this.#watch.limits = limits
+    this.#watchdog.limits = limits
   }
 
   get usage(): Usage {
@@ -133,7 +135,7 @@ export class Sandbox {
     return [...this.#guests.values()].map(g => g.address)
   }
 
-  /** What the bundle defines. @throws CrashedError when it cannot be loaded */
+  /** Returns the actors that the bundle defines. @throws CrashedError if it cannot be loaded */
   async describe(): Promise<Described[]> {
     return checkDescribed(await this.ask('describe', null))
   }
@@ -173,12 +175,12 @@ export class Sandbox {
     return this.#offers.add(items, guest)
   }
 
-  /** Takes an offer back, whether it was read or not. */
+  /** Ends an offered stream, whether or not it was read. */
   withdraw(offer: number): void {
-    this.#offers.end(offer).catch(() => {})
+    this.#offers.withdraw(offer)
   }
 
-  /** Kills the process for good and takes its scratch folder away. */
+  /** Kills the process permanently and removes its scratch folder. */
   async stop(): Promise<void> {
     this.#cancel()
     await this.#host.stop()
@@ -197,13 +199,12 @@ export class Sandbox {
     this.#vacate()
     this.#offers.close()
     this.#clear()
-    // Whoever reads the lines of one of its actors sees this one, too.
+    // A line without an address appears in the log of every actor of the bundle.
     this.#options.onLine(undefined, 'error', reason)
     for (const guest of guests) guest.lost(reason)
   }
 
-  /** What an activation wants done, in the order in which it wants it. */
-  #heard(argument: unknown): void {
+  #applyEffect(argument: unknown): void {
     const guest = this.#guests.get((argument as EffectRequest | null)?.id ?? 0)
     if (guest === undefined) return
     try {
@@ -230,48 +231,48 @@ export class Sandbox {
         const call = this.#checked(argument)
         const { to, idempotent, deadline } = call
         const value = decodeValue(call.argument, 'argument')
-        const options = { signal, deadline, ...(idempotent === true ? { idempotent } : {}), ...this.#given(call) }
-        return encodeValue(await this.#as(call, callable => callable.call(to, call.method, value, options)), 'result')
+        const options = { signal, deadline, ...(idempotent === true ? { idempotent } : {}), ...this.#inputOf(call) }
+        return encodeValue(await this.#onBehalfOf(call, callable => callable.call(to, call.method, value, options)), 'result')
       }
       case 'stream': {
         const call = this.#checked(argument)
         const { to, deadline } = call
         const value = decodeValue(call.argument, 'argument')
-        const options = { deadline, ...this.#given(call) }
+        const options = { deadline, ...this.#inputOf(call) }
         return this.#offers.add(
-          this.#as(call, callable => callable.stream(to, call.method, value, options)),
+          this.#onBehalfOf(call, callable => callable.stream(to, call.method, value, options)),
           call.id,
           call.argument.byteLength
         )
       }
       case 'subscribe': {
         const call = this.#checked(argument)
-        return this.#offers.add(await this.#as(call, callable => callable.subscribe(call.to, call.method, { signal })), call.id)
+        return this.#offers.add(await this.#onBehalfOf(call, callable => callable.subscribe(call.to, call.method, { signal })), call.id)
       }
       case 'next':
         return await this.#offers.next(argument)
       case 'end':
         return await this.#offers.end(argument)
       default:
-        throw new MalformedError(`a deployed actor asks for ${method.slice(0, 80)}`)
+        throw new MalformedError(`unknown request ${method.slice(0, 80)} from a deployed actor`)
     }
   }
 
-  /** What the process lets a method read. */
-  #given({ input }: CallRequest): { input?: AsyncIterable<unknown> } {
-    return input === undefined ? {} : { input: taken(what => this.ask(what, input)) }
+  /** Returns the `input` option of a call for which the process offers a stream. */
+  #inputOf({ input }: CallRequest): { input?: AsyncIterable<unknown> } {
+    return input === undefined ? {} : { input: readOffer(what => this.ask(what, input)) }
   }
 
   #checked(argument: unknown): CallRequest {
     const call = checkCall(argument)
-    // Those are the runtime's own.
+    // Methods that start with `$` are internal to the runtime.
     if (call.method.startsWith('$')) throw new NotFoundError(`no actor has a method ${JSON.stringify(call.method.slice(0, 80))}`)
     this.#options.checkCall(call.to)
     return call
   }
 
-  /** Runs what an activation asks for in its name, whatever it says that this is. */
-  #as<T>({ id, chain, deadline, trace }: CallRequest, run: (callable: Callable) => T): T {
+  /** Runs a request on behalf of an activation. The caller's address and epoch come from the node, so the process cannot forge them. */
+  #onBehalfOf<T>({ id, chain, deadline, trace }: CallRequest, run: (callable: Callable) => T): T {
     const guest = this.#guests.get(id)
     if (guest === undefined) throw new NotFoundError('that activation has ended')
     if (chain === undefined) return outsideTurns(() => run(guest.callable))
@@ -286,23 +287,23 @@ export class Sandbox {
     return inTurn(scope, () => run(guest.callable))
   }
 
-  #look(): void {
+  #checkUsage(): void {
     const { clock } = this.#options
     const { pid } = this.#host
     const usage = pid === undefined ? undefined : usageOf(pid)
     if (usage !== undefined) {
       this.#usage = usage
-      const watch = this.#watch
-      if (watch.asks(usage, clock.now())) this.#ping(watch)
-      const why = watch.verdict(usage, clock.now())
+      const watchdog = this.#watchdog
+      if (watchdog.shouldPing(usage, clock.now())) this.#ping(watchdog)
+      const why = watchdog.reasonToKill(usage, clock.now())
       if (why !== undefined) this.#host.crash(why)
     }
-    this.#cancel = clock.setTimer(LOOK, () => this.#look())
+    this.#cancel = clock.setTimer(CHECK_INTERVAL_MS, () => this.#checkUsage())
   }
 
-  #ping(watch: Watch): void {
-    const answered = () => watch.answered(this.#usage.cpu)
-    // One that is asked for too much to take this as well says so, and lives.
+  #ping(watchdog: Watchdog): void {
+    const answered = () => watchdog.answered(this.#usage.cpu)
+    // An OverloadedError also proves that the process is responsive.
     this.ask('ping', null).then(answered, answered)
   }
 }

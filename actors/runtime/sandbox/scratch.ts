@@ -3,30 +3,32 @@ import { chmod, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Logger } from '../../../common/index.ts'
 
-/** Takes away a folder that deployed code has written, whatever it has forbidden there. What cannot be removed stays, and the node goes on. */
+/** Removes a scratch folder, even if deployed code has changed its permissions. A failure is logged and not thrown. */
 export async function removeScratch(folder: string, logger: Logger): Promise<void> {
   const remove = () => rm(folder, { recursive: true, force: true })
   try {
     await remove().catch(async () => {
-      await allow(folder)
+      await makeRemovable(folder)
       await remove()
     })
   } catch (error) {
-    logger.warn(`what deployed actors have written stays: ${(error as Error).message}`)
+    logger.warn(`cannot remove the scratch folder of deployed actors: ${(error as Error).message}`)
   }
 }
 
-/** Takes away what is in a folder now, and nothing that comes there meanwhile. */
+/** Removes the entries that a folder has now. Entries that are created in the meantime remain. */
 export async function emptyScratch(folder: string, logger: Logger): Promise<void> {
   let left: string[] = []
   try {
     left = readdirSync(folder)
-  } catch {}
+  } catch {
+    // The folder does not exist until the first process starts.
+  }
   for (const name of left) await removeScratch(join(folder, name), logger)
 }
 
-/** Lets this user list and empty a folder and those below it. */
-async function allow(folder: string): Promise<void> {
+/** Gives this user permission to list and empty a folder and its subfolders. */
+async function makeRemovable(folder: string): Promise<void> {
   await chmod(folder, 0o700)
-  for (const entry of await readdir(folder, { withFileTypes: true })) if (entry.isDirectory()) await allow(join(folder, entry.name))
+  for (const entry of await readdir(folder, { withFileTypes: true })) if (entry.isDirectory()) await makeRemovable(join(folder, entry.name))
 }

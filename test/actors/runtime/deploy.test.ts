@@ -14,7 +14,7 @@ import { Names } from '../../../actors/runtime/deploy/names.ts'
 import { policyOf, readPolicy, writePolicy } from '../../../actors/runtime/deploy/policy.ts'
 import * as face from '../../../actors/runtime/sandbox/face.ts'
 import { framedPort } from '../../../actors/runtime/sandbox/frames.ts'
-import { defaultLimits, Watch } from '../../../actors/runtime/sandbox/watch.ts'
+import { defaultLimits, Watchdog } from '../../../actors/runtime/sandbox/watchdog.ts'
 import { type Clock, rendezvousOrder, silentLogger } from '../../../common/index.ts'
 import * as gradmesh from '../../../index.ts'
 import { type Authority, createIdentity, type MemberSignature, savedAuthority, signAsMember, verifyMember } from '../../../mesh/index.ts'
@@ -52,7 +52,7 @@ t.test('a bundle proves itself: what it is, what it needs, and that a member has
     t.throws(() => openManifest(envelope, version, verify), { name, message })
   t.throws(() => checkCode(sealed, code.subarray(1)), { name: 'MalformedError', message: /its manifest names/ })
   const other = sealManifest({ ...manifest, bytes: 1 }, signer(member))
-  refused(other.envelope, 'MalformedError', /what arrived is/)
+  refused(other.envelope, 'MalformedError', /received a different manifest/)
   refused(new Uint8Array(3), 'MalformedError', /not dag-cbor|manifest/)
   refused(sealed.envelope.slice(0, -1), 'MalformedError', /not dag-cbor/)
 
@@ -99,8 +99,8 @@ t.test('a bundle is kept by the first members of its rendezvous order and found 
     t.same((await delivery.obtain(version)).manifest, manifest)
     t.same(new Uint8Array(await store.code(version)), code)
   }
-  await t.rejects(first!.delivery.obtain('bafyabsent'), { name: 'NotFoundError', message: /no member that is alive holds/ })
-  await t.rejects(first!.delivery.obtain('../etc'), { name: 'MalformedError', message: /no version of a bundle/ })
+  await t.rejects(first!.delivery.obtain('bafyabsent'), { name: 'NotFoundError', message: /no live member holds/ })
+  await t.rejects(first!.delivery.obtain('../etc'), { name: 'MalformedError', message: /invalid bundle version/ })
 })
 
 t.test('code whose signer is no member any more runs again when another member deploys it', async t => {
@@ -260,7 +260,7 @@ t.test('a name remembers its versions, and goes back and forth between them', as
   t.match(there.get('counter'), { now: true, versions: [{ by: 'a' }, {}, {}] })
   t.throws(() => here.rollBack('counter', undefined, false), {
     name: 'InvalidParametersError',
-    message: /before the current one; deployed were/
+    message: /before the current one; its versions are/
   })
   t.equal(here.rollBack('counter', 'ersion3', false).current?.version, 'bafyversion3')
   t.throws(() => here.rollBack('counter', 'n3', false), { name: 'InvalidParametersError' }, 'an end that is too short says nothing')
@@ -339,27 +339,27 @@ t.test('what a bundle imports of this package is there, by every name', async t 
 
 t.test('a process is killed for what it uses, and only for that', async t => {
   const limits = { ...defaultLimits, memory: 100, stall: 1000 }
-  const idle = new Watch(limits)
-  t.equal(idle.asks({ rss: 1, cpu: 10 }, 100), true, 'the first sign of life is asked for: it has loaded its code then')
+  const idle = new Watchdog(limits)
+  t.equal(idle.shouldPing({ rss: 1, cpu: 10 }, 100), true, 'the first sign of life is asked for: it has loaded its code then')
   idle.answered(20)
-  t.equal(idle.asks({ rss: 1, cpu: 30 }, 500), false, 'one that has not worked is not asked')
-  t.equal(idle.verdict({ rss: 1, cpu: 30 }, 1e6), undefined)
-  t.match(idle.verdict({ rss: 101, cpu: 30 }, 1e6), /MiB of memory/)
-  t.equal(idle.asks({ rss: 1, cpu: 30 }, 30_100), true, 'but after a while: its thread may wait for ever')
-  t.match(idle.verdict({ rss: 1, cpu: 30 }, 90_101), /did not yield for 60 s/)
+  t.equal(idle.shouldPing({ rss: 1, cpu: 30 }, 500), false, 'one that has not worked is not asked')
+  t.equal(idle.reasonToKill({ rss: 1, cpu: 30 }, 1e6), undefined)
+  t.match(idle.reasonToKill({ rss: 101, cpu: 30 }, 1e6), /MiB of memory/)
+  t.equal(idle.shouldPing({ rss: 1, cpu: 30 }, 30_100), true, 'but after a while: its thread may wait for ever')
+  t.match(idle.reasonToKill({ rss: 1, cpu: 30 }, 90_101), /did not yield for 60 s/)
 
-  const busy = new Watch(limits)
-  busy.asks({ rss: 1, cpu: 0 }, 0)
-  t.equal(busy.verdict({ rss: 1, cpu: 1000 }, 50_000), undefined, 'a busy machine is no fault of its own')
-  t.match(busy.verdict({ rss: 1, cpu: 1001 }, 50_000), /computed for 1 s without yielding/)
+  const busy = new Watchdog(limits)
+  busy.shouldPing({ rss: 1, cpu: 0 }, 0)
+  t.equal(busy.reasonToKill({ rss: 1, cpu: 1000 }, 50_000), undefined, 'a busy machine is no fault of its own')
+  t.match(busy.reasonToKill({ rss: 1, cpu: 1001 }, 50_000), /computed for 1 s without yielding/)
   busy.answered(1000)
-  t.equal(busy.asks({ rss: 1, cpu: 1500 }, 51_000), true)
-  t.equal(busy.asks({ rss: 1, cpu: 1600 }, 51_100), false, 'one question at a time')
-  t.match(busy.verdict({ rss: 1, cpu: 1600 }, 111_001), /did not yield for 60 s/)
-  const greedy = new Watch(limits)
+  t.equal(busy.shouldPing({ rss: 1, cpu: 1500 }, 51_000), true)
+  t.equal(busy.shouldPing({ rss: 1, cpu: 1600 }, 51_100), false, 'one question at a time')
+  t.match(busy.reasonToKill({ rss: 1, cpu: 1600 }, 111_001), /did not yield for 60 s/)
+  const greedy = new Watchdog(limits)
   for (let at = 0; at < 60_000; at += 1000) {
     greedy.answered(at * 3)
-    const why = greedy.verdict({ rss: 1, cpu: at * 3 }, at)
+    const why = greedy.reasonToKill({ rss: 1, cpu: at * 3 }, at)
     if (at <= 40_000) t.equal(why, undefined)
     else t.match(why, /more than 2 processors/)
   }

@@ -10,7 +10,7 @@ import { type IpcMessage, IpcPeer } from '../../../actors/runtime/process/index.
 import { checkCall, checkEffect, checkReply } from '../../../actors/runtime/sandbox/checks.ts'
 import { framedPort } from '../../../actors/runtime/sandbox/frames.ts'
 import { Offers } from '../../../actors/runtime/sandbox/iterables.ts'
-import { ToldState } from '../../../actors/runtime/sandbox/told-state.ts'
+import { StateSize } from '../../../actors/runtime/sandbox/state-size.ts'
 import { MAX_STATE } from '../../../actors/runtime/state/index.ts'
 import { MAX_VALUE } from '../../../actors/runtime/values.ts'
 import { MalformedError, OverloadedError, silentLogger, systemClock, TooLargeError } from '../../../common/index.ts'
@@ -77,7 +77,7 @@ t.test('what the process of an actor says is no larger than what an actor may sa
 })
 
 t.test('the state that a process tells of change by change grows no larger than a state may be', async t => {
-  const state = new ToldState()
+  const state = new StateSize()
   const part = new Uint8Array(MAX_STATE / 4)
   state.change({ set: ['sa', 'sb', 'sc'].map(name => [name, part]), del: [] })
   const one = { set: [['sd', part]] as [string, Uint8Array][], del: [] }
