@@ -3,26 +3,26 @@ import { AbortedError, AdmissionError, type Clock, type Logger, type Rng, shuffl
 import type { Host } from './host.ts'
 import type { KeyValue } from './state/index.ts'
 
-/** Up to this many members everybody keeps a connection to everybody; in a larger mesh they are made when something is to be said. */
-export const FULL_MESH = 32
-const CHECK_INTERVAL = 500
-/** Waits between dials of one peer, ms: doubled from the first to the last. */
-const FIRST_BACKOFF = 250
-const LAST_BACKOFF = 4000
-/** Refused once, a peer is not asked again for so long, ms. */
-const REFUSED_BACKOFF = 60_000
-/** Of two that miss each other the one with the greater id waits so long, so that they do not both dial, ms. */
-const YIELD = 750
-/** Messages that wait for a connection, for each peer. */
+/** In a mesh of up to this many members, every node stays connected to every other. A larger mesh opens connections on demand. */
+const FULL_MESH_MAX_MEMBERS = 32
+const CHECK_INTERVAL_MS = 500
+/** The delay between dials of one peer doubles from the initial to the maximum backoff. */
+const INITIAL_BACKOFF_MS = 250
+const MAX_BACKOFF_MS = 4000
+/** How long to wait before dialing a peer that has refused admission. */
+const REFUSED_BACKOFF_MS = 60_000
+/** Of two unconnected nodes, the one with the greater id delays its first dial by this long, so that they do not both dial. */
+const DIAL_DELAY_MS = 750
+/** The number of messages per peer that can wait for a connection. */
 const MAX_WAITING = 16
 const MAX_TARGETS = 10_000
-/** Parts of a mesh that lost one another look for each other this often, ms, at so many peers at a time. */
-const SEEK_INTERVAL = 30_000
-const SEEK_AT_ONCE = 8
-/** Lost members are remembered for so long, ms, and so many of them. */
-const LOST_TTL = 90 * 86_400_000
+/** How often a node looks for lost peers, so that a partitioned mesh heals, and how many of them it dials each time. */
+const SEARCH_INTERVAL_MS = 30_000
+const SEARCH_BATCH = 8
+/** How long lost members are remembered, and how many of them. */
+const LOST_TTL_MS = 90 * 86_400_000
 const MAX_LOST = 1000
-/** Nodes of the local network that are tried again. */
+/** The number of peers discovered on the local network that are remembered and dialed again. */
 const MAX_FOUND = 256
 
 /** Settings of {@link Connections}. */
@@ -31,13 +31,13 @@ export interface ConnectionsInit {
   clock: Clock
   random: Rng
   logger: Logger
-  /** Addresses of members, kept over restarts. */
+  /** The addresses of members. They are persisted across restarts. */
   remembered: KeyValue
-  /** The same of members that the mesh has forgotten: it may have come apart. */
+  /** The addresses of members that the mesh has forgotten. They may still be running on the other side of a partition. */
   lost: KeyValue
   /** Multiaddrs that the user gave. */
   peers: string[]
-  /** Members that should be connected, with their addresses; without ourselves. */
+  /** Returns the other members that this node should be connected to, with their addresses. */
   wanted(): { peer: string; addresses: string[] }[]
 }
 
@@ -47,16 +47,19 @@ interface Attempt {
   dialing: boolean
 }
 
-/** Keeps a mesh connected: to every member in a small one, to those that the user named, and after a restart to whom it remembers. */
+/**
+ * Keeps a node connected to its mesh. It dials the addresses that the user gave, every member of a small mesh, and after a restart the
+ * members that it remembers.
+ */
 export class Connections {
   readonly #init: ConnectionsInit
   readonly #attempts = new Map<string, Attempt>()
-  /** Who was found at an address that the user gave without a peer id. */
+  /** The peer that answered at each address that the user gave without a peer id. */
   readonly #answered = new Map<string, string>()
   readonly #waiting = new Map<string, (() => void)[]>()
-  /** Nodes of the local network, with their addresses. */
+  /** The addresses of peers discovered on the local network. */
   readonly #found = new Map<string, string[]>()
-  #sought = 0
+  #lastSearch = 0
   readonly #aborting = new AbortController()
   #cancelTimer = () => {}
 
@@ -65,7 +68,7 @@ export class Connections {
   }
 
   start(): void {
-    this.#sought = this.#init.clock.now()
+    this.#lastSearch = this.#init.clock.now()
     this.#check()
   }
 
@@ -75,7 +78,11 @@ export class Connections {
     this.#waiting.clear()
   }
 
-  /** Runs `send` when there is a connection to `peer`: at once, or after dialing it. Drops it when that fails. @returns false when it is dropped at once */
+  /**
+   * Runs `send` once there is a connection to `peer`, dialing it if necessary. If the dial fails, `send` is dropped.
+   *
+   * @returns false if `send` is dropped immediately
+   */
   whenConnected(peer: string, addresses: string[], send: () => void): boolean {
     const { host } = this.#init
     if (host.connection(peer) !== undefined) {
@@ -84,7 +91,7 @@ export class Connections {
     }
     const waiting = this.#waiting.get(peer)
     if (waiting !== undefined) {
-      // The newest is worth the most to all who speak here.
+      // In every protocol that uses this, the newest message is the most useful.
       if (waiting.push(send) > MAX_WAITING) waiting.shift()
       return true
     }
@@ -98,7 +105,7 @@ export class Connections {
     return true
   }
 
-  /** A node of the local network was found: it is dialed, and now and then from then on. */
+  /** Dials a peer that was discovered on the local network, and remembers it for later attempts. */
   found(peer: string, addresses: string[]): void {
     if (this.#found.has(peer) || this.#found.size < MAX_FOUND) this.#found.set(peer, addresses)
     this.offer(peer, addresses)
@@ -127,7 +134,7 @@ export class Connections {
     } catch (error) {
       attempt.failures++
       const backoff =
-        error instanceof AdmissionError ? REFUSED_BACKOFF : Math.min(LAST_BACKOFF, FIRST_BACKOFF * 2 ** (attempt.failures - 1))
+        error instanceof AdmissionError ? REFUSED_BACKOFF_MS : Math.min(MAX_BACKOFF_MS, INITIAL_BACKOFF_MS * 2 ** (attempt.failures - 1))
       attempt.next = clock.now() + backoff * (0.75 + 0.5 * random.float())
       if (!(error instanceof AbortedError)) logger.debug(`dial failed: ${(error as Error).message}`)
       return false
@@ -136,7 +143,7 @@ export class Connections {
     }
   }
 
-  /** Something changed: look at once instead of at the next check. */
+  /** Runs the periodic check now. Call it when the members or the connections have changed. */
   check(): void {
     this.#cancelTimer()
     this.#cancelTimer = this.#init.clock.setTimer(0, () => this.#check())
@@ -145,7 +152,7 @@ export class Connections {
   /** Dials at once the peers whose dials have failed. Call it when the reason for the failures may be gone. */
   retry(): void {
     for (const attempt of this.#attempts.values()) attempt.next = 0
-    this.#sought = Number.NEGATIVE_INFINITY
+    this.#lastSearch = Number.NEGATIVE_INFINITY
     this.check()
   }
 
@@ -164,10 +171,10 @@ export class Connections {
   forget(peer: string): void {
     const { remembered, lost } = this.#init
     this.#found.delete(peer)
-    for (const kept of [remembered, lost]) if (kept?.get(peer) !== undefined) this.#write(() => kept.delete(peer))
+    for (const store of [remembered, lost]) if (store.get(peer) !== undefined) this.#write(() => store.delete(peer))
   }
 
-  /** The mesh has forgotten a member: it is looked for now and then. */
+  /** Marks a member that the mesh has forgotten as lost. Lost members are still dialed occasionally. */
   lose(peer: string): void {
     const { remembered, lost } = this.#init
     const known = remembered.get(peer)
@@ -178,30 +185,30 @@ export class Connections {
     })
   }
 
-  /** Members that the mesh has forgotten; those of long ago go. */
+  /** Returns the lost members, after deleting those that are too old or exceed the limit. */
   #lost(): { peer: string; addresses: string[] }[] {
     const all = this.#init.lost.entries().map(([peer, bytes]) => ({ peer, ...(decode(bytes) as { addresses: string[]; since: number }) }))
     all.sort((a, b) => b.since - a.since)
-    const kept = all.filter(({ since }, i) => i < MAX_LOST && Date.now() - since < LOST_TTL)
+    const kept = all.filter(({ since }, i) => i < MAX_LOST && Date.now() - since < LOST_TTL_MS)
     for (const { peer } of all) if (!kept.some(k => k.peer === peer)) this.forget(peer)
     return kept
   }
 
-  /** Tries some of those that may belong here and are in no view: the mesh may have come apart, or a port may be open by now. */
-  #seek(wanted: readonly { peer: string }[]): void {
+  /** Dials a few known peers that are not live members. A partition may have healed, or a port may have been opened. */
+  #searchForLostPeers(wanted: readonly { peer: string }[]): void {
     const { host, clock, random } = this.#init
-    if (clock.now() - this.#sought < SEEK_INTERVAL) return
-    this.#sought = clock.now()
+    if (clock.now() - this.#lastSearch < SEARCH_INTERVAL_MS) return
+    this.#lastSearch = clock.now()
     const found = [...this.#found].map(([peer, addresses]) => ({ peer, addresses }))
     const known = new Set([host.peer, ...wanted.map(w => w.peer)])
     const unseen = [...this.remembered(), ...this.#lost(), ...found].filter(
       ({ peer }) => !known.has(peer) && host.connection(peer) === undefined
     )
-    for (const { peer, addresses } of shuffle(unseen, random).slice(0, SEEK_AT_ONCE))
+    for (const { peer, addresses } of shuffle(unseen, random).slice(0, SEARCH_BATCH))
       if (!this.#backingOff(peer)) void this.#dial(peer, addresses)
   }
 
-  /** A full disk keeps nobody from the mesh. */
+  /** Logs a failed write, so that a full disk does not ensureConnected the node out of the mesh. */
   #write(change: () => void): void {
     try {
       change()
@@ -210,7 +217,7 @@ export class Connections {
     }
   }
 
-  /** Members of earlier runs. */
+  /** Returns the members whose addresses are stored, including those from earlier runs. */
   remembered(): { peer: string; addresses: string[] }[] {
     return this.#init.remembered.entries().map(([peer, bytes]) => ({ peer, addresses: decode(bytes) as string[] }))
   }
@@ -230,28 +237,28 @@ export class Connections {
       if (!this.#backingOff(named ?? address)) void this.#dial(named, [address])
     }
     const wanted = this.#init.wanted()
-    if (wanted.length < FULL_MESH) for (const { peer, addresses } of wanted) this.#keep(peer, addresses)
-    this.#seek(wanted)
-    // Alone: a survivor of the last time may be anywhere among those we knew, first of all among those that were there lately.
+    if (wanted.length < FULL_MESH_MAX_MEMBERS) for (const { peer, addresses } of wanted) this.#ensureConnected(peer, addresses)
+    this.#searchForLostPeers(wanted)
+    // A node without any connection dials the peers that it knew, beginning with those that were members most recently.
     if (host.peers().length === 0) {
       for (const { peer, addresses } of [...shuffle(this.remembered(), random), ...shuffle(this.#lost(), random)].slice(0, 64))
         if (peer !== host.peer && !this.#backingOff(peer)) void this.#dial(peer, addresses)
     }
-    this.#cancelTimer = clock.setTimer(CHECK_INTERVAL, () => this.#check())
+    this.#cancelTimer = clock.setTimer(CHECK_INTERVAL_MS, () => this.#check())
   }
 
-  #keep(peer: string, addresses: string[]): void {
+  #ensureConnected(peer: string, addresses: string[]): void {
     const { host, clock } = this.#init
     if (addresses.length === 0 || host.connection(peer) !== undefined || this.#backingOff(peer)) return
     if (host.peer > peer && !this.#attempts.has(peer)) {
-      this.#attempts.set(peer, { failures: 0, next: clock.now() + YIELD, dialing: false })
+      this.#attempts.set(peer, { failures: 0, next: clock.now() + DIAL_DELAY_MS, dialing: false })
       return
     }
     void this.#dial(peer, addresses)
   }
 }
 
-/** The peer id at the end of a multiaddr. */
+/** Returns the peer id at the end of a multiaddr. */
 export function peerOf(address: string): string | undefined {
   return /\/p2p\/(\w+)$/.exec(address)?.[1]
 }

@@ -2,25 +2,25 @@ import { connect } from 'node:net'
 import type { Libp2p } from '@libp2p/interface'
 import type { Multiaddr } from '@multiformats/multiaddr'
 
-/** Between the first packets to two addresses of one peer, ms, as in Happy Eyeballs (RFC 8305, section 5). */
-const STAGGER = 250
+/** The delay between connection attempts to two addresses of one peer, as in Happy Eyeballs (RFC 8305, section 5). */
+const STAGGER_MS = 250
 
 /**
- * Has `libp2p.dial` try several addresses of a peer at once. By itself it waits for one after another, public ones first, so that a few
- * that never answer (behind a firewall, on a cable that is not ours, of a bridge within the peer's machine) use up the time of all.
+ * Makes `libp2p.dial` try several addresses of a peer in parallel. By default it tries them one by one, public addresses first, so a few
+ * that never answer (behind a firewall, on another network, or on a bridge inside the peer's machine) use up the whole dial timeout.
  *
- * @param patience - how long one address is given to accept a connection, ms
+ * @param timeoutMs - how long each address has to accept a connection
  */
-export function dialTogether(libp2p: Libp2p, patience: number): void {
+export function enableParallelDialing(libp2p: Libp2p, timeoutMs: number): void {
   const dial = libp2p.dial.bind(libp2p)
   libp2p.dial = async (target, options = {}) => {
     if (!Array.isArray(target) || target.length < 2) return await dial(target, options)
     const { signal } = options
     const failures: unknown[] = []
-    for await (const { address, error } of answers(target, patience, signal)) {
+    for await (const { address, error } of probeAll(target, timeoutMs, signal)) {
       if (error === undefined) {
         try {
-          // Whoever accepts may still be another machine with the same address: Noise refuses it, and the next has its turn.
+          // Another machine may have the same address. Noise rejects it, and the next address is tried.
           return await dial(address, options)
         } catch (error) {
           failures.push(error)
@@ -28,28 +28,28 @@ export function dialTogether(libp2p: Libp2p, patience: number): void {
       } else failures.push(error)
       signal?.throwIfAborted()
     }
-    throw new AggregateError(failures, 'no address answers')
+    throw new AggregateError(failures, 'none of the addresses answered')
   }
 }
 
-interface Answer {
+interface ProbeResult {
   address: Multiaddr
   error?: Error
 }
 
-/** Tries `addresses` by plain TCP, and yields each when it has accepted or failed. */
-async function* answers(addresses: Multiaddr[], patience: number, signal?: AbortSignal): AsyncGenerator<Answer> {
-  const over = new AbortController()
-  const ended = signal === undefined ? over.signal : AbortSignal.any([signal, over.signal])
+/** Probes `addresses` with plain TCP and yields each result as it arrives. */
+async function* probeAll(addresses: Multiaddr[], timeoutMs: number, signal?: AbortSignal): AsyncGenerator<ProbeResult> {
+  const finished = new AbortController()
+  const ended = signal === undefined ? finished.signal : AbortSignal.any([signal, finished.signal])
   const untried = [...addresses]
-  const trying = new Map<Multiaddr, Promise<Answer>>()
+  const trying = new Map<Multiaddr, Promise<ProbeResult>>()
   try {
     while (untried.length > 0 || trying.size > 0) {
       const next = untried.shift()
-      if (next !== undefined) trying.set(next, probe(next, patience, ended))
+      if (next !== undefined) trying.set(next, probe(next, timeoutMs, ended))
       let timer: NodeJS.Timeout | undefined
       const turn = new Promise<undefined>(resolve => {
-        if (untried.length > 0) timer = setTimeout(() => resolve(undefined), STAGGER)
+        if (untried.length > 0) timer = setTimeout(() => resolve(undefined), STAGGER_MS)
       })
       const answer = await Promise.race([...trying.values(), turn])
       clearTimeout(timer)
@@ -58,12 +58,12 @@ async function* answers(addresses: Multiaddr[], patience: number, signal?: Abort
       yield answer
     }
   } finally {
-    over.abort()
+    finished.abort()
   }
 }
 
-/** Whether `address` accepts a connection, which is closed at once. What is no plain TCP address is left to libp2p. */
-function probe(address: Multiaddr, patience: number, signal: AbortSignal): Promise<Answer> {
+/** Checks whether `address` accepts a TCP connection, which is closed immediately. Other kinds of address pass and are left to libp2p. */
+function probe(address: Multiaddr, timeoutMs: number, signal: AbortSignal): Promise<ProbeResult> {
   const [network, transport] = address.getComponents()
   const family = { ip4: 4, ip6: 6, dns4: 4, dns6: 6, dns: 0 }[network?.name ?? '']
   if (family === undefined || transport?.name !== 'tcp') return Promise.resolve({ address })
@@ -76,7 +76,7 @@ function probe(address: Multiaddr, patience: number, signal: AbortSignal): Promi
       resolve(error === undefined ? { address } : { address, error })
     }
     const aborted = () => end(signal.reason)
-    const timer = setTimeout(() => end(new DOMException(`no answer within ${patience} ms`, 'TimeoutError')), patience)
+    const timer = setTimeout(() => end(new DOMException(`no answer within ${timeoutMs} ms`, 'TimeoutError')), timeoutMs)
     signal.addEventListener('abort', aborted, { once: true })
     socket.once('connect', () => end()).on('error', end)
     if (signal.aborted) aborted()

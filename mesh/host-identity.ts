@@ -2,8 +2,8 @@ import { createHash } from 'node:crypto'
 import { readFileSync, readlinkSync } from 'node:fs'
 
 /**
- * Who can share memory by name: processes that one kernel runs and that see the same process numbers. A hash, so that it tells
- * nothing else. @returns undefined where the kernel does not say
+ * Returns an id that is equal for processes that can share named memory, which requires the same kernel and the same PID namespace. The id
+ * is a hash, so it reveals nothing else. It is undefined if the kernel does not provide this information.
  */
 export function hostIdentity(): string | undefined {
   try {

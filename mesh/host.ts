@@ -20,21 +20,21 @@ import {
   VersionError
 } from '../common/index.ts'
 import { AdmissionGate, type Authority, type CertificateChain, type GateLimits, type RefusalListener } from './admission/index.ts'
-import { dialTogether } from './dialing.ts'
+import { coalescingEncrypter } from './coalescing-encrypter.ts'
+import { enableParallelDialing } from './dialing.ts'
 import { LocalDiscovery } from './discovery.ts'
-import { gathered } from './gathered.ts'
 import { isLoopback, OwnAddresses } from './own-addresses.ts'
 
 const MAX_CONNECTIONS = 4096
-/** Nodes found on the local network that are told to whoever asks later. */
+/** The number of peers discovered on the local network that are replayed to later subscribers. */
 const MAX_FOUND = 256
-/** For all addresses of a peer together. */
-const DIAL_TIMEOUT = 15_000
-/** For one address: some of a machine’s are not routed to us and never answer. */
-const ADDRESS_TIMEOUT = 5000
-/** For opening a stream, and for identify. */
-const STREAM_TIMEOUT = 5000
-/** Streams of one protocol on one connection; the protocols above it bound their own further. */
+/** The timeout for dialing all addresses of a peer. */
+const DIAL_TIMEOUT_MS = 15_000
+/** The timeout for a single address. Some addresses of a machine are not reachable from here and never answer. */
+const ADDRESS_TIMEOUT_MS = 5000
+/** The timeout for opening a stream and for the identify protocol. */
+const STREAM_TIMEOUT_MS = 5000
+/** The maximum number of streams per protocol and connection. Individual protocols set lower limits. */
 const MAX_STREAMS = 512
 
 /** Settings of {@link createHost}. */
@@ -42,7 +42,7 @@ export interface HostInit {
   authority: Authority
   /** Multiaddrs to listen on; port 0 takes a free one. */
   listen: string[]
-  /** Multiaddrs by which others reach this machine, told before its own; port 0 stands for the one it listens on. @default none */
+  /** Multiaddrs at which others reach this machine, announced before its own. Port 0 means the listening port. @default none */
   announce?: string[]
   /** Find other nodes on the local network. Always off when every listening address is loopback. @default false */
   mdns?: boolean
@@ -50,13 +50,13 @@ export interface HostInit {
   isWaiting?: () => boolean
   logger?: Logger
   limits?: Partial<GateLimits>
-  /** Inbound connections wait for it before they are answered: until then nobody here can speak with them. */
+  /** Inbound connections are not admitted until this resolves, which gives the caller time to register its handlers. */
   hold?: Promise<unknown>
   /** Offered before yamux with its standard window; both ends of a connection must know them. */
   streamMuxers?: ((components: any) => StreamMuxerFactory)[]
 }
 
-/** Who opened a stream to us. */
+/** The peer that opened an inbound stream. */
 export interface Remote {
   peer: string
   certificate: CertificateChain
@@ -66,50 +66,50 @@ export interface Remote {
 /** Called for every stream of a protocol that an admitted peer opens. */
 export type HostHandler = (stream: Stream, from: Remote) => void | Promise<void>
 
-/** A libp2p node on which nothing but admission is spoken with strangers. */
+/** A libp2p node that allows no protocol except admission until a peer has been admitted. */
 export interface Host {
   peer: string
   libp2p: Libp2p
   authority: Authority
-  /** Multiaddrs with our peer id, as they are now. */
+  /** Returns the current multiaddrs, including this node's peer id. */
   addresses(): string[]
-  /** Multiaddrs of the interfaces it listens on, without a peer id. */
+  /** Returns the multiaddrs of the listening interfaces, without a peer id. */
   listening(): string[]
-  /** Answers `protocol` to admitted peers. @param options.maxInboundStreams - per connection, 512 by default */
+  /** Serves `protocol` to admitted peers. @param options.maxInboundStreams - per connection, 512 by default */
   handle(protocol: string, handler: HostHandler, options?: { maxInboundStreams?: number }): Promise<void>
   unhandle(protocol: string): Promise<void>
   /**
-   * An admitted connection to `peer`; an existing one where there is.
+   * Returns an admitted connection to `peer`, reusing an existing one if possible.
    *
-   * @param addresses - where to dial; without any, only an existing connection serves
+   * @param addresses - the addresses to dial; if there are none, a connection must already exist
    * @throws UnreachableError, AdmissionError
    */
   connect(peer: string | undefined, addresses: string[], options?: { signal?: AbortSignal }): Promise<Connection>
-  /** An admitted, open connection to `peer`. */
+  /** Returns an admitted, open connection to `peer`, if there is one. */
   connection(peer: string): Connection | undefined
-  /** What the peer of an admitted connection showed. */
+  /** Returns the certificate that a connected peer presented. */
   certificate(peer: string): CertificateChain | undefined
-  /** Whether other nodes are looked for on the local network. */
+  /** Whether discovery on the local network is enabled. */
   discovers: boolean
   /** Makes mDNS queries frequent again for a while. Call it when the network may have changed. */
   rediscover(): void
-  /** Resolves once both ends of `connection` may speak. @throws AdmissionError */
+  /** Resolves once both ends of `connection` have admitted each other. @throws AdmissionError */
   admission(connection: Connection): Promise<unknown>
   /** Peers with an admitted connection. */
   peers(): string[]
   /**
    * Opens a stream on an existing connection.
    *
-   * @throws UnreachableError without a connection, VersionError when the peer does not speak `protocol`, NotDeliveredError
+   * @throws UnreachableError if there is no connection, VersionError if the peer does not support `protocol`, NotDeliveredError
    */
   openStream(peer: string, protocol: string, options?: { signal?: AbortSignal }): Promise<Stream>
-  /** Calls back when the first connection to a peer is admitted and when the last one is gone. @returns unsubscribes */
+  /** Calls back when the first connection to a peer is admitted and when the last one closes. @returns a function that unsubscribes */
   onPeer(callback: (peer: string, connected: boolean, certificate: CertificateChain) => void): () => void
-  /** Calls back when either side refuses the other. @returns unsubscribes */
+  /** Calls back when either side refuses the other. @returns a function that unsubscribes */
   onRefused(callback: RefusalListener): () => void
-  /** Calls back with the multiaddrs of nodes found on the local network, those found before among them. @returns unsubscribes */
+  /** Calls back for each node discovered on the local network, including earlier discoveries. @returns a function that unsubscribes */
   onDiscovered(callback: (peer: string, addresses: string[]) => void): () => void
-  /** Ends every connection to `peer`. */
+  /** Closes every connection to `peer`. */
   disconnect(peer: string): Promise<void>
   stop(): Promise<void>
 }
@@ -120,10 +120,10 @@ interface Tracked {
 }
 
 /**
- * Starts a libp2p node: TCP, Noise, yamux, identify, ping; mDNS where asked.
+ * Starts a libp2p node with TCP, Noise, yamux, identify, ping and optionally mDNS.
  *
- * @throws InUseError when a port is taken
- * @throws InvalidParametersError when an address is none
+ * @throws InUseError if a port is in use
+ * @throws InvalidParametersError if an address is invalid
  */
 export async function createHost(init: HostInit): Promise<Host> {
   const { authority } = init
@@ -152,7 +152,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     try {
       authority.adopt(bytes)
     } catch (error) {
-      log.warn(`a member issued a certificate that does not verify: ${(error as Error).message}`)
+      log.warn(`a member issued an invalid certificate: ${(error as Error).message}`)
     }
   }
 
@@ -172,12 +172,13 @@ export async function createHost(init: HostInit): Promise<Host> {
     })
     if (tracked.connections.length > 1) return
     for (const callback of peerCallbacks) callback(peer, true, certificate)
-    void identified(connection)
+    void identifyPeer(connection)
   }
 
-  /** What a peer speaks, and, where it dialed us, at which address. */
-  async function identified(connection: Connection): Promise<void> {
-    const answer = await libp2p.services.identify.identify(connection, { signal: AbortSignal.timeout(STREAM_TIMEOUT) }).catch(() => {})
+  /** Learns which protocols a peer supports and, for an inbound connection, at which address it reached this node. */
+  async function identifyPeer(connection: Connection): Promise<void> {
+    // The answer only affects the order of this node's addresses, so a failure can be ignored.
+    const answer = await libp2p.services.identify.identify(connection, { signal: AbortSignal.timeout(STREAM_TIMEOUT_MS) }).catch(() => {})
     if (connection.direction === 'inbound' && answer?.observedAddr !== undefined) own.reachedAt(answer.observedAddr)
   }
 
@@ -195,7 +196,7 @@ export async function createHost(init: HostInit): Promise<Host> {
   })
   await gate.attach(libp2p)
   discovery?.start()
-  // Every stranger's id would otherwise stay in libp2p's peer store.
+  // Otherwise the id of every unauthenticated peer would stay in libp2p's peer store. A failed deletion only leaves one entry behind.
   libp2p.addEventListener('peer:disconnect', event => void libp2p.peerStore.delete(event.detail).catch(() => {}))
 
   const connection = (peer: string) => peers.get(peer)?.connections.find(c => c.status === 'open')
@@ -203,8 +204,8 @@ export async function createHost(init: HostInit): Promise<Host> {
   async function dial(peer: string | undefined, addresses: Multiaddr[]): Promise<Connection> {
     let opened: Connection
     try {
-      // A member that has found us may have dialed first; but there it is we who must be asked, and a joiner can admit nobody.
-      opened = await libp2p.dial(addresses, { signal: AbortSignal.timeout(DIAL_TIMEOUT), force: authority.chain() === undefined })
+      // A joining node forces a new connection. A member may have dialed it first, but only the listening side can issue a certificate.
+      opened = await libp2p.dial(addresses, { signal: AbortSignal.timeout(DIAL_TIMEOUT_MS), force: authority.chain() === undefined })
     } catch (error) {
       throw new UnreachableError(`${peer ?? addresses[0]} does not answer at ${addresses.join(', ')}: ${dialReason(error)}`, {
         cause: error
@@ -237,7 +238,7 @@ export async function createHost(init: HostInit): Promise<Host> {
       const targets = dialable(peer, addresses)
       if (targets.length === 0) throw new UnreachableError(`no address of ${peer ?? 'the peer'} is known`)
       const key = peer ?? targets.join()
-      // Shared by all who ask for the same peer, so that no single caller's signal ends it.
+      // All callers for the same peer share one dial, so no single caller's signal may cancel it.
       const dialing = dials.get(key) ?? dial(peer, targets).finally(() => dials.delete(key))
       dials.set(key, dialing)
       return await orAborted(dialing, `dialing ${key}`, options.signal)
@@ -251,7 +252,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     async openStream(peer, protocol, options = {}) {
       const open = connection(peer)
       if (open === undefined) throw new UnreachableError(`there is no connection to ${peer}`)
-      const signal = AbortSignal.any([AbortSignal.timeout(STREAM_TIMEOUT), ...(options.signal ? [options.signal] : [])])
+      const signal = AbortSignal.any([AbortSignal.timeout(STREAM_TIMEOUT_MS), ...(options.signal ? [options.signal] : [])])
       try {
         return await open.newStream(protocol, { signal, maxOutboundStreams: MAX_STREAMS })
       } catch (error) {
@@ -259,7 +260,7 @@ export async function createHost(init: HostInit): Promise<Host> {
           throw new VersionError(`${peer} does not speak ${protocol}; run the same release on both machines`, { cause: error })
         }
         if (options.signal?.aborted) throw new AbortedError(`opening ${protocol} to ${peer} was aborted`, { cause: error })
-        throw new NotDeliveredError(`${peer} did not take a stream of ${protocol}: ${(error as Error).message}`, { cause: error })
+        throw new NotDeliveredError(`${peer} did not accept a stream for ${protocol}: ${(error as Error).message}`, { cause: error })
       }
     },
     onPeer: callback => subscribe(peerCallbacks, callback),
@@ -293,41 +294,42 @@ async function startLibp2p(
       privateKey: init.authority.identity.privateKey,
       addresses: { listen, announceFilter: own.announced },
       transports: [tcp({ inboundSocketInactivityTimeout: 0, outboundSocketInactivityTimeout: 0 } as object)],
-      connectionEncrypters: [gathered(noise())],
-      // A reader that pauses must have room for a whole window: libp2p resets a stream with more than 4 MiB unread.
+      connectionEncrypters: [coalescingEncrypter(noise())],
+      // A paused reader must be able to buffer a whole window, and libp2p resets a stream that has more than 4 MiB unread.
       streamMuxers: [...(init.streamMuxers ?? []), yamux({ streamOptions: { maxStreamWindowSize: 2 ** 20 } })],
       connectionGater: gate.gater,
       peerDiscovery: discovery === undefined ? [] : [discovery.service],
       connectionManager: {
-        // Peers restart in numbers, several nodes share a host, and admission bounds strangers: the defaults (5 a second, 10 pending) starve a mesh.
+        // The defaults (5 per second, 10 pending) are too low: many peers restart at once, and several nodes can share a host. The
+        // admission gate limits unauthenticated connections instead.
         inboundConnectionThreshold: 256,
         maxIncomingPendingConnections: 256,
         maxConnections: MAX_CONNECTIONS,
         maxParallelDials: 32,
-        dialTimeout: DIAL_TIMEOUT,
-        addressDialTimeout: ADDRESS_TIMEOUT,
+        dialTimeout: DIAL_TIMEOUT_MS,
+        addressDialTimeout: ADDRESS_TIMEOUT_MS,
         reconnectRetries: 0
       },
-      // Membership judges who is alive. A ping that a busy core answers late must not end a connection.
+      // The membership protocol detects failures. A ping that a busy node answers late must not close a connection.
       connectionMonitor: { enabled: false },
       services: {
-        // Identify would otherwise be asked before admission, and refused.
+        // Otherwise identify would run before admission and be refused.
         identify: identify({ runOnConnectionOpen: false }),
         ping: ping(),
         gate: (components: { registrar: Registrar }) => installMiddleware(components.registrar, gate.middleware),
         addresses: own.service
       }
     })
-    // Who is there answers at once, and libp2p tells of each peer a single time.
+    // Subscribe before starting: peers answer immediately, and libp2p reports each peer only once.
     libp2p.addEventListener('peer:discovery', onDiscovery)
-    dialTogether(libp2p, ADDRESS_TIMEOUT)
+    enableParallelDialing(libp2p, ADDRESS_TIMEOUT_MS)
     await libp2p.start()
-    // libp2p is content when all IPv4 addresses work and no IPv6 one does.
-    const sixes = listen.filter(address => address.startsWith('/ip6/'))
-    if (sixes.length > 0 && !own.listening().some(address => address.startsWith('/ip6/'))) {
+    // libp2p does not report an error if all IPv4 addresses work and no IPv6 address does.
+    const ipv6Addresses = listen.filter(address => address.startsWith('/ip6/'))
+    if (ipv6Addresses.length > 0 && !own.listening().some(address => address.startsWith('/ip6/'))) {
       await libp2p.stop()
       throw new InUseError(
-        `this machine cannot listen on ${sixes.join(', ')}: the port is in use, or there is no IPv6; give another --listen`
+        `this machine cannot listen on ${ipv6Addresses.join(', ')}: the port is in use, or there is no IPv6; give another --listen`
       )
     }
     return libp2p
@@ -349,15 +351,15 @@ interface Registrar {
 }
 
 /**
- * Puts `middleware` in front of every protocol. `registrar.use` serves one protocol, and libp2p 3.3 pushes each stream's handler onto
- * the very array that was given to it, so that the second stream would run two handlers: a fresh array each time does not.
+ * Puts `middleware` in front of every protocol. `registrar.use` only covers one protocol, and libp2p 3.3 appends each stream's handler to
+ * the array that it was given, so the second stream would run two handlers. Returning a new array each time avoids that.
  */
 function installMiddleware(registrar: Registrar, middleware: StreamMiddleware): object {
   registrar.getMiddleware = () => [middleware]
   return {}
 }
 
-/** @throws InvalidParametersError when `address` is no multiaddr */
+/** @throws InvalidParametersError if `address` is not a multiaddr */
 export function checkAddress(address: string): Multiaddr {
   try {
     return multiaddr(address)
@@ -366,7 +368,7 @@ export function checkAddress(address: string): Multiaddr {
   }
 }
 
-/** The multiaddrs to dial for `peer`: each ends in its id, so that Noise refuses anybody else who listens there. */
+/** Returns the multiaddrs to dial for `peer`. Each ends in the peer's id, so that Noise rejects any other node at that address. */
 function dialable(peer: string | undefined, addresses: string[]): Multiaddr[] {
   const targets: Multiaddr[] = []
   for (const address of addresses.slice(0, 16)) {
@@ -374,7 +376,7 @@ function dialable(peer: string | undefined, addresses: string[]): Multiaddr[] {
     try {
       parsed = multiaddr(address)
     } catch {
-      // What a peer says of itself is not always of use; its other addresses may be.
+      // A peer may announce an invalid address. Its other addresses can still work.
       continue
     }
     const named = parsed.getComponents().findLast(c => c.name === 'p2p')?.value

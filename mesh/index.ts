@@ -1,8 +1,9 @@
 /**
  * @packageDocumentation
  *
- * A mesh of nodes with no driver: who is in it and alive, what each has, requests and streams to any of them, records that all hold,
- * agreement of a few on one value, and bulk bytes between trainers. Nothing is spoken with a stranger but admission.
+ * A peer-to-peer mesh of nodes with no central coordinator. It provides membership and failure detection, node capabilities, requests and
+ * streams between nodes, replicated records, consensus, and bulk transfers between trainers. A peer must be admitted before it can use any
+ * of them.
  *
  * @example
  * import { startMesh, openFirstFree } from './mesh/index.ts'
@@ -40,6 +41,7 @@ export {
   type RequestOptions,
   type StreamHandler
 } from './control/index.ts'
+export type { CredentialsSource } from './credentials.ts'
 export { createHost, type Host, type HostHandler, type HostInit, type Remote } from './host.ts'
 export { hostIdentity } from './host-identity.ts'
 export { rewritingLogger } from './host-names.ts'
@@ -49,5 +51,4 @@ export * from './membership/index.ts'
 export { startMesh } from './mesh.ts'
 export type { MemberSignature, Mesh, MeshInit } from './mesh-types.ts'
 export type { KindRule, MeshRecord, PutOptions, Records } from './records/index.ts'
-export type { StandingSource } from './standing.ts'
 export * from './state/index.ts'

@@ -1,44 +1,44 @@
 import { AbortedError, AdmissionError, GradmeshError, UnreachableError } from '../common/index.ts'
 import { ClockSkewError, otherMesh } from './admission/index.ts'
 import { peerOf } from './connections.ts'
+import type { Credentials } from './credentials.ts'
 import type { Host } from './host.ts'
-import type { Standing } from './standing.ts'
 
-/** How long a joiner looks for members on the local network when those it knows do not answer, ms. */
-const DISCOVERY_TIME = 6000
-/** How often each is tried: one that is busy, or has just come up, may answer the next time. */
+/** How long a joining node looks for members on the local network if the known addresses do not answer. */
+const DISCOVERY_TIMEOUT_MS = 6000
+/** How many times each address is tried. A member that is busy or still starting may answer the next time. */
 const ROUNDS = 3
-const BETWEEN_ROUNDS = 300
-/** How long members are given to say more of an invite that has expired by our clock, ms. */
-const EXPIRED_TIME = 10_000
-/** How long a start waits for a first connection, ms. */
-const FIRST_CONTACT = 3000
+const ROUND_DELAY_MS = 300
+/** How long to wait for a member's verdict on an invite that has expired according to the local clock. */
+const EXPIRED_INVITE_TIMEOUT_MS = 10_000
+/** How long a starting node waits for its first connection. */
+const FIRST_CONTACT_TIMEOUT_MS = 3000
 
 /**
- * Dials those that may admit us, one after another, then whoever is on the local network.
+ * Joins a mesh with an invite. Dials the known members one by one, and then the nodes discovered on the local network.
  *
- * @throws AdmissionError when one refused us and none admitted us
- * @throws UnreachableError when none answers
+ * @throws AdmissionError if a node refused this one and none admitted it
+ * @throws UnreachableError if no node answers
  */
-export async function joinByInvite(host: Host, standing: Standing, peers: string[], signal?: AbortSignal): Promise<void> {
-  if (standing.expired !== undefined) {
-    if (await membersKnowBetter(host, [...peers, ...standing.addresses], signal)) return
-    throw standing.expired
+export async function joinByInvite(host: Host, credentials: Credentials, peers: string[], signal?: AbortSignal): Promise<void> {
+  if (credentials.expired !== undefined) {
+    if (await tryExpiredInvite(host, [...peers, ...credentials.addresses], signal)) return
+    throw credentials.expired
   }
   const failures: Error[] = []
-  /** What a member of the mesh said to the invite: the others would say the same. */
+  /** Returns a refusal from a member of the invite's mesh. The other members would refuse too. */
   const refusal = () => failures.find(error => error instanceof AdmissionError && otherMesh(error) === undefined)
   const discovered: { peer: string; addresses: string[] }[] = []
   const stopListening = host.onDiscovered((peer, addresses) => discovered.push({ peer, addresses }))
   try {
     for (let round = 0; round < ROUNDS && refusal() === undefined; round++) {
-      if (round > 0) await new Promise(resolve => setTimeout(resolve, BETWEEN_ROUNDS))
-      for (const [peer, addresses] of groupByPeer([...peers, ...standing.addresses])) {
+      if (round > 0) await new Promise(resolve => setTimeout(resolve, ROUND_DELAY_MS))
+      for (const [peer, addresses] of groupByPeer([...peers, ...credentials.addresses])) {
         if (await attempt(peer, addresses)) return
       }
       for (const found of discovered.splice(0)) if (await attempt(found.peer, found.addresses)) return
     }
-    const end = performance.now() + (host.discovers ? DISCOVERY_TIME : 0)
+    const end = performance.now() + (host.discovers ? DISCOVERY_TIMEOUT_MS : 0)
     while (performance.now() < end && refusal() === undefined) {
       const found = discovered.shift()
       if (found === undefined) await new Promise(resolve => setTimeout(resolve, 100))
@@ -49,7 +49,7 @@ export async function joinByInvite(host: Host, standing: Standing, peers: string
   }
   const refused = refusal() ?? failures.find(error => error instanceof AdmissionError)
   if (refused !== undefined) throw refused
-  const tried = standing.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
+  const tried = credentials.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
   throw new UnreachableError(`no member answers at the invite's addresses (${tried}); name one that runs with --peer`, {
     cause: failures.at(-1)
   })
@@ -67,20 +67,20 @@ export async function joinByInvite(host: Host, standing: Standing, peers: string
   }
 }
 
-/** Shows an invite that has expired by our clock to a member all the same: it says so too, or admits us by its own clock. */
-async function membersKnowBetter(host: Host, known: string[], signal?: AbortSignal): Promise<boolean> {
-  const late = AbortSignal.timeout(EXPIRED_TIME)
+/** Presents an invite that has expired according to the local clock, which may be wrong. Returns whether a member accepted it. */
+async function tryExpiredInvite(host: Host, known: string[], signal?: AbortSignal): Promise<boolean> {
+  const timeout = AbortSignal.timeout(EXPIRED_INVITE_TIMEOUT_MS)
   const members = [...groupByPeer(known)]
   for (const [peer, addresses] of members) {
-    if (late.aborted) return false
-    // One that is gone leaves time for the others.
-    const patience = AbortSignal.any([
-      late,
-      AbortSignal.timeout(EXPIRED_TIME / Math.min(3, members.length)),
+    if (timeout.aborted) return false
+    // An unreachable member must not use up the time for the others.
+    const dialSignal = AbortSignal.any([
+      timeout,
+      AbortSignal.timeout(EXPIRED_INVITE_TIMEOUT_MS / Math.min(3, members.length)),
       ...(signal === undefined ? [] : [signal])
     ])
     try {
-      await host.connect(peer, addresses, { signal: patience })
+      await host.connect(peer, addresses, { signal: dialSignal })
       return host.authority.chain() !== undefined
     } catch (error) {
       if (signal?.aborted) throw new AbortedError('joining was aborted')
@@ -91,11 +91,11 @@ async function membersKnowBetter(host: Host, known: string[], signal?: AbortSign
   return false
 }
 
-/** Waits a moment for a connection to somebody, so that a caller sees a mesh and not a node alone. */
-export async function firstContact(host: Host, named: string[], remembers: boolean, signal?: AbortSignal): Promise<void> {
+/** Waits briefly for a first connection, so that the caller sees the mesh and not an isolated node. */
+export async function waitForFirstContact(host: Host, named: string[], remembers: boolean, signal?: AbortSignal): Promise<void> {
   if (host.peers().length > 0 || (named.every(address => peerOf(address) === host.peer) && !remembers)) return
   const { promise, resolve } = Promise.withResolvers<void>()
-  const timer = setTimeout(resolve, FIRST_CONTACT)
+  const timer = setTimeout(resolve, FIRST_CONTACT_TIMEOUT_MS)
   const unsubscribe = host.onPeer(() => resolve())
   signal?.addEventListener('abort', () => resolve(), { once: true })
   await promise
@@ -104,7 +104,7 @@ export async function firstContact(host: Host, named: string[], remembers: boole
   if (signal?.aborted) throw new AbortedError('starting the node was aborted')
 }
 
-/** Our multiaddrs for others: those that other machines can use first. */
+/** Returns the multiaddrs to announce, with loopback addresses last. */
 export function announced(host: Host): string[] {
   const loopback = (address: string) => (/^\/ip4\/127\.|^\/ip6\/::1\//.test(address) ? 1 : 0)
   return host.addresses().sort((a, b) => loopback(a) - loopback(b))

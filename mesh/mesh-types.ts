@@ -3,27 +3,27 @@ import type { Agreement } from './agreement/index.ts'
 import type { BlackHole } from './black-holes.ts'
 import type { Capabilities, Device, Fabric } from './capabilities/index.ts'
 import type { Control } from './control/index.ts'
+import type { CredentialsSource } from './credentials.ts'
 import type { Host } from './host.ts'
 import type { Member, MemberChange, Membership, MembershipSettings } from './membership/index.ts'
 import type { Records } from './records/index.ts'
-import type { StandingSource } from './standing.ts'
 import type { State } from './state/index.ts'
 
-/** What {@link startMesh} takes. */
+/** Options of {@link startMesh}. */
 export interface MeshInit {
   /** The node's state folder. The mesh does not close it. */
   state: State
   /** Multiaddrs to listen on. @default TCP on a free port of every interface, IPv4 and IPv6 */
   listen?: string[]
-  /** Multiaddrs by which others reach this machine, where they are not its own: behind a router, in a container. @default none */
+  /** Multiaddrs at which others reach this machine, if it is behind a router or in a container. @default none */
   announce?: string[]
-  /** Multiaddrs of members to dial, and to dial again as long as they are not connected. */
+  /** Multiaddrs of members to dial. They are dialed again whenever they are not connected. */
   peers?: string[]
-  /** A token like `gm1…`; an empty text for none. @default the environment's GRADMESH_INVITE */
+  /** A token like `gm1…`, or an empty string for none. @default the environment variable GRADMESH_INVITE */
   invite?: string
   /** Path of a shared key file. */
   keyFile?: string
-  /** Asked for an invite where nothing else says which mesh it is, before a new one is founded. */
+  /** Returns an invite from another node on this machine. It is called before creating a new mesh, if no other option selects a mesh. */
   neighbour?: () => Promise<string | undefined>
   /** Look for nodes on the local network. @default true unless every listening address is loopback */
   mdns?: boolean
@@ -40,52 +40,52 @@ export interface MeshInit {
   logger?: Logger
   membership?: Partial<MembershipSettings>
   /**
-   * Called before the first other member can reach us: the place to register handlers, so that no early request finds none. Only
-   * `handle`, `handleStream`, `onNotify`, `records`, `agreement` and what this node says of itself are of use in it.
+   * Called before other members can reach this node. Register handlers here, so that no early request is missed. Only `handle`,
+   * `handleStream`, `onNotify`, `records`, `agreement` and information about this node itself are usable at that point.
    */
   prepare?: (mesh: Mesh) => void | Promise<void>
-  /** Wall clock, ms. @default Date.now */
+  /** Returns the time in milliseconds since 1970. @default Date.now */
   wallClock?: () => number
 }
 
-/** A signature that stands for itself: it can be checked without its signer, by any member. */
+/** A signature with the signer's certificate, so that any member can verify it without contacting the signer. */
 export interface MemberSignature {
   signer: string
   signature: Uint8Array
   certificate: Uint8Array
 }
 
-/** A node's place in a mesh, and its way to all the other members. */
+/** A node's interface to its mesh and to the other members. */
 export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotify' | 'request' | 'stream' | 'notify'> {
-  /** Our peer id. */
+  /** This node's peer id. */
   readonly peer: string
   /** The mesh's name: a hash of its founding public key. */
   readonly name: string
-  /** By what we belong to it. */
-  readonly source: StandingSource
+  /** How this node obtained its membership. */
+  readonly source: CredentialsSource
   readonly host: Host
   readonly membership: Membership
   readonly agreement: Agreement
   readonly records: Records
-  /** What the user should know, one line each; grows. */
+  /** Warnings for the user, one line each. The list grows while the node runs. */
   readonly warnings: readonly string[]
   /** Resolves when this node was removed from the mesh (its id was revoked), with the reason. */
   readonly removed: Promise<Error>
-  /** Multiaddrs with our peer id. */
+  /** Returns this node's multiaddrs, including its peer id. */
   addresses(): string[]
-  /** All that are known, ourselves included, dead and left ones until they are forgotten. */
+  /** Returns all known members, including this node. Members that died or left are included until they are forgotten. */
   members(): Member[]
-  /** Members of an earlier run of this node that it has not met in this one, until it would have forgotten dead ones. */
+  /** Returns the members from an earlier run that have not been seen in this run. The list is empty once `forgetAfter` has passed. */
   missing(): string[]
-  /** Peers believed alive, ourselves included; sorted. */
+  /** Returns the sorted ids of the members that are believed to be alive, including this node. */
   alive(): string[]
-  /** Peers with a connection to us. */
+  /** Returns the members that are connected to this node. */
   connected(): string[]
   /** @returns unsubscribes */
   onMembers(callback: (change: MemberChange) => void): () => void
   /** Calls back when large packets between this node and a peer are dropped while small ones pass. @returns unsubscribes */
   onBlackHole(callback: (hole: BlackHole) => void): () => void
-  /** What `peer` says it has; undefined when that is not known, or no longer. */
+  /** Returns the capabilities that `peer` has published, or undefined if they are unknown or have expired. */
   capabilities(peer: string): Capabilities | undefined
   /**
    * Names a node for people: `gpu1 (10.0.0.2)`, or `gpu1/node-1 (10.0.0.2)` if several nodes share the host. It also works for nodes
@@ -100,22 +100,22 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   isWaiting(): boolean
   /** What currently keeps nodes from connecting and needs an operator, such as a wrong clock. Each problem is one line. */
   problems(): string[]
-  /** Changes what we say of ourselves. */
+  /** Updates the capabilities that this node publishes. */
   publishCapabilities(update: Partial<Omit<Capabilities, 'peer'>>): void
   /** @returns unsubscribes */
   onCapabilities(callback: (capabilities: Capabilities) => void): () => void
-  /** A token that lets its bearer join, through any member. @param options.ttl - ms until it expires, a day by default */
+  /** Creates a token with which a node can join through any member. @param options.ttl - the lifetime in ms, one day by default */
   invite(options?: { ttl?: number }): string
-  /** A certificate for a trainer process of this node; `savedAuthority` takes it together with the mesh's name. */
+  /** Issues a certificate for a trainer process of this node. Pass it to `savedAuthority` together with the mesh's name. */
   certifyTrainer(peer: string): Uint8Array
-  /** Our signature under `bytes`, with what proves that we are a member. */
+  /** Signs `bytes` and attaches this node's certificate. */
   sign(bytes: Uint8Array): MemberSignature
-  /** @throws AdmissionError when the signature is wrong, or its signer is no node of this mesh, or no longer */
+  /** @throws AdmissionError if the signature is invalid, or if the signer is not currently a node of this mesh */
   verify(bytes: Uint8Array, signed: MemberSignature): void
-  /** `peer` counts as no member from now on, on every node. */
+  /** Revokes the membership of `peer` on every node. */
   revoke(peer: string): void
-  /** Leaves for good: tells the others, signed, forgets the saved membership, stops. */
+  /** Leaves permanently: sends a signed notice to the other members, deletes the saved membership and stops. */
   leave(options?: { signal?: AbortSignal }): Promise<void>
-  /** Stops speaking. The membership stays saved, and the others will find this node silent. */
+  /** Stops without leaving. The membership stays saved, and the other members will detect this node as failed. */
   stop(): Promise<void>
 }

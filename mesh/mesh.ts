@@ -1,45 +1,47 @@
 import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
-import { type Authority, ago, CLOCK_TOLERANCE, ClockSkewError } from './admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, ClockSkewError, formatDuration } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
 import { CAPABILITIES, type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
+import { deleteCredentials, resolveCredentials, saveCredentials } from './credentials.ts'
 import { checkAddress } from './host.ts'
 import { HostNames, rewritingLogger } from './host-names.ts'
 import { loadIdentity, verifySignature } from './identity/index.ts'
-import { announced, firstContact, joinByInvite } from './joining.ts'
+import { announced, joinByInvite, waitForFirstContact } from './joining.ts'
 import { hostOnLastPort } from './last-port.ts'
 import { MemberLog } from './member-log.ts'
 import { signAsMember, verifyMember } from './member-signature.ts'
 import { createMembership, defaultMembershipSettings, MEMBERSHIP_PROTOCOL } from './membership/index.ts'
 import type { Mesh, MeshInit } from './mesh-types.ts'
-import { everywhere, isLoopback } from './own-addresses.ts'
+import { defaultListenAddresses, isLoopback } from './own-addresses.ts'
 import { createRecords } from './records/index.ts'
 import { Refusals } from './refusals.ts'
 import { createRevocations } from './revocation.ts'
-import { forgetStanding, saveStanding, takeStanding } from './standing.ts'
+import type { KeyValue } from './state/index.ts'
 
-/** Between looks at our own addresses, ms: nobody says when a cable or a lease brings another. */
-const READDRESS_INTERVAL = 2000
-/** How long a leave may take to be on its way, ms. */
-const LEAVE_TIME = 2000
+/** How often the node polls its own addresses. There is no event for a new cable or a new DHCP lease. */
+const ADDRESS_POLL_INTERVAL_MS = 2000
+/** The timeout for each step of sending a leave notice. */
+const LEAVE_TIMEOUT_MS = 2000
 /** How long a start waits for a connected node to become a member. */
 const FIRST_SYNC_MS = 1000
-/** Members that are waited for. */
+/** The number of members that are asked to confirm that they received a leave notice. */
 const LEAVE_WITNESSES = 8
 const GOODBYE_PROTOCOL = '/gradmesh/goodbye/1.0.0'
-/** Multiaddrs in an invite. */
+/** The maximum number of multiaddrs in an invite. */
 const INVITE_ADDRESSES = 12
 
 /**
- * Starts a node and finds its mesh: by an invite, the membership it saved, a shared key file, or a neighbour's invite; else it founds a new one.
+ * Starts a node and connects it to its mesh. It uses the first of these that exists: an invite, a saved membership, a shared key file, or
+ * an invite from another node on this machine. Otherwise it creates a new mesh.
  *
- * @throws AdmissionError when the invite is malformed, expired or refused, or the saved membership is not valid any more
- * @throws UnreachableError when a joiner reaches no member
- * @throws InUseError when a listening address is taken
+ * @throws AdmissionError if the invite is malformed, expired or refused, or if the saved membership is no longer valid
+ * @throws UnreachableError if a joining node cannot reach any member
+ * @throws InUseError if a listening address is in use
  */
 export async function startMesh(init: MeshInit, options: { signal?: AbortSignal } = {}): Promise<Mesh> {
   const { state } = init
@@ -52,19 +54,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   const identity = loadIdentity(state.kv('identity'))
   const invite = init.invite ?? process.env['GRADMESH_INVITE']
   const known = { identity, membership: membershipKv, keyFile: init.keyFile, logger: plainLogger, wallClock }
-  let standing = takeStanding({ ...known, invite })
+  let credentials = resolveCredentials({ ...known, invite })
   const peers = init.peers ?? []
-  const invited = standing.source === 'founded' && peers.length === 0 ? await init.neighbour?.() : undefined
-  if (invited !== undefined) standing = takeStanding({ ...known, invite: invited })
-  if (standing.source === 'founded' && peers.length > 0) {
+  const invited = credentials.source === 'founded' && peers.length === 0 ? await init.neighbour?.() : undefined
+  if (invited !== undefined) credentials = resolveCredentials({ ...known, invite: invited })
+  if (credentials.source === 'founded' && peers.length > 0) {
     throw new AdmissionError(
-      `${peers[0]} is of a mesh that this node is no member of; join it with --invite (a member prints one: mesh invite)`
+      `this node is not a member of the mesh at ${peers[0]}; join it with --invite (run 'mesh invite' on a member to get one)`
     )
   }
   for (const address of peers) checkAddress(address)
-  const names = new HostNames(state.kv(`hosts/${standing.authority.mesh}`), plainLogger)
+  const names = new HostNames(state.kv(`hosts/${credentials.authority.mesh}`), plainLogger)
   const withHostNames = (error: Error): Error => Object.assign(error, { message: names.rewrite(error.message) })
-  const warnings = [...standing.warnings]
+  const warnings = [...credentials.warnings]
   for (const warning of warnings) logger.warn(warning)
   const warn = (line: string) => {
     if (warnings.includes(line) || warnings.length >= 100) return
@@ -72,11 +74,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     logger.warn(line)
   }
 
-  const authority = saving(standing.authority, () => saveStanding(membershipKv, authority))
+  const authority = withSaveOnAdopt(credentials.authority, () => saveCredentials(membershipKv, authority))
   const ready = Promise.withResolvers<void>()
-  const listen = init.listen ?? everywhere()
-  // Until the node runs, it has found nobody.
-  let isWaiting = (): boolean => standing.source !== 'founded'
+  const listen = init.listen ?? defaultListenAddresses()
+  // Until the node is running, it has not found any other member.
+  let isWaiting = (): boolean => credentials.source !== 'founded'
   const hostOn = (listen: string[]) =>
     hostOnLastPort(
       {
@@ -90,14 +92,14 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       state.kv('listen')
     )
-  // IPv6 that nobody asked for, and that is there and does not work, is done without.
+  // If the default IPv6 address does not work, fall back to IPv4 only.
   const host = await hostOn(listen).catch(error => {
     if (init.listen !== undefined || listen.length === 1) throw error
     return hostOn(listen.slice(0, 1))
   })
-  const undo: (() => void | Promise<void>)[] = [() => host.stop()]
+  const cleanups: (() => void | Promise<void>)[] = [() => host.stop()]
   const stopAll = async () => {
-    for (const stop of undo.splice(0).reverse()) await stop()
+    for (const stop of cleanups.splice(0).reverse()) await stop()
   }
   if (!listen.every(isLoopback) && host.addresses().every(isLoopback))
     warn('this machine has no address but loopback: nodes on other machines cannot reach this one until it has another')
@@ -106,24 +108,24 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     host,
     logger,
     clock: systemClock,
-    // A joiner with an invite fails with the reason instead.
+    // A node that joins with an invite throws the refusal instead.
     isWaiting: () => authority.chain() !== undefined && isWaiting(),
     onOtherMesh(other) {
-      if (standing.source === 'founded')
-        warn(`another mesh (${other}) is on this network; to join it instead, run 'mesh leave' and join with an invite of it`)
+      if (credentials.source === 'founded')
+        warn(`another mesh (${other}) is on this network; to join it instead, run 'mesh leave' and join with an invite from it`)
     }
   })
   try {
     if (signal?.aborted) throw new AbortedError('starting the node was aborted')
-    if (standing.source === 'invite') await joinByInvite(host, standing, peers, signal)
-    saveStanding(membershipKv, authority)
+    if (credentials.source === 'invite') await joinByInvite(host, credentials, peers, signal)
+    saveCredentials(membershipKv, authority)
     return await run()
   } catch (error) {
     await stopAll()
     if (error instanceof GradmeshError) withHostNames(error)
     if (invited === undefined || !(error instanceof UnreachableError) || membershipKv.get('mesh') !== undefined) throw error
-    // It has just ended, or is in a container that shares no network with this node.
-    logger.warn(`founds a mesh of its own: ${error.message}`)
+    // The node that gave the invite has just stopped, or runs in a container that shares no network with this node.
+    logger.warn(`creating a new mesh instead: ${error.message}`)
     const { neighbour: _, ...alone } = init
     return startMesh(alone, options)
   }
@@ -143,14 +145,14 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       logger,
       remembered: store('addresses'),
       lost: store('lost-addresses'),
-      peers: [...peers, ...standing.addresses],
+      peers: [...peers, ...credentials.addresses],
       wanted: () => membership.members().filter(m => m.peer !== identity.peer && (m.state === 'alive' || m.state === 'suspect'))
     })
     const send = (protocol: string) => (peer: string, bytes: Uint8Array) =>
       connections.whenConnected(peer, address(peer), () => control.notify(peer, protocol, bytes))
 
     const control = await createControl({ host, addresses: address, logger })
-    undo.push(() => control.stop())
+    cleanups.push(() => control.stop())
     control.handle(GOODBYE_PROTOCOL, () => new Uint8Array(0))
 
     const membership = createMembership({
@@ -170,35 +172,37 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     })
     let ownAddresses = new Set(announced(host))
     let clockOffset = wallClock() - clock.now()
-    const readdress = () => {
+    const pollAddressesAndClock = () => {
       const addresses = announced(host)
       membership.setAddresses(addresses)
       names.learnMember(identity.peer, addresses, addresses[0])
       if (addresses.some(address => !ownAddresses.has(address))) host.rediscover()
       ownAddresses = new Set(addresses)
       const step = wallClock() - clock.now() - clockOffset
-      if (Math.abs(step) > CLOCK_TOLERANCE) {
+      if (Math.abs(step) > CLOCK_TOLERANCE_MS) {
         clockOffset += step
         // Clocks are compared when a connection is made, so the earlier comparisons no longer hold.
-        logger.warn(`this machine's clock has jumped ${step > 0 ? 'forward' : 'back'} by ${ago(Math.abs(step))}, so the node reconnects`)
+        logger.warn(
+          `this machine's clock has jumped ${step > 0 ? 'forward' : 'back'} by ${formatDuration(Math.abs(step))}, so the node reconnects`
+        )
         board.publish({})
         for (const peer of host.peers()) void host.disconnect(peer)
         connections.retry()
       }
-      cancelReaddress = clock.setTimer(READDRESS_INTERVAL, readdress)
+      cancelPoll = clock.setTimer(ADDRESS_POLL_INTERVAL_MS, pollAddressesAndClock)
     }
-    let cancelReaddress = clock.setTimer(READDRESS_INTERVAL, readdress)
-    undo.push(() => cancelReaddress())
-    undo.push(() => membership.stop())
+    let cancelPoll = clock.setTimer(ADDRESS_POLL_INTERVAL_MS, pollAddressesAndClock)
+    cleanups.push(() => cancelPoll())
+    cleanups.push(() => membership.stop())
     const blackHoles: BlackHoles = new BlackHoles({
       host,
       membership,
       clock,
       logger,
       hostName: peer => names.name(peer),
-      onReleased: peer => met(peer)
+      onReleased: peer => syncWith(peer)
     })
-    undo.push(() => blackHoles.stop())
+    cleanups.push(() => blackHoles.stop())
     control.onNotify(MEMBERSHIP_PROTOCOL, (from, bytes) => blackHoles.allows(from) && membership.receive(from, bytes))
 
     const registers = store('agreement')
@@ -216,7 +220,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         }
       }
     })
-    undo.push(() => agreement.stop())
+    cleanups.push(() => agreement.stop())
     control.onNotify(AGREEMENT_PROTOCOL, (from, bytes) => agreement.receive(from, bytes))
 
     const isNode = (peer: string) => membership.member(peer) !== undefined && host.connection(peer) !== undefined
@@ -230,24 +234,24 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       // Nodes of release 0.1.0 do not compare clocks when they connect. But a node's capabilities are never more than a minute old.
       onRecordTime(author, kind, time) {
         if (kind !== CAPABILITIES) return
-        if (Math.abs(time - wallClock()) <= CLOCK_TOLERANCE) refusals.clearProblem(author)
+        if (Math.abs(time - wallClock()) <= CLOCK_TOLERANCE_MS) refusals.clearProblem(author)
         else refusals.reportClockSkew(author, new ClockSkewError(author, time, wallClock()))
       },
       kv: store('records'),
       logger
     })
-    undo.push(() => records.stop())
+    cleanups.push(() => records.stop())
 
-    // Kept by every node: a job outlives the node that took it, and a restart of the whole mesh.
+    // Every node persists jobs, so that they outlive the node that accepted them and a restart of the whole mesh.
     records.define('job', { owner: 'first', kept: true })
-    // Else no job of a full queue could come to its end.
+    // Without the extra capacity, no job could finish once the queue is full.
     records.define('job-control', { owner: 'any', kept: true, room: 2 })
-    // Else jobs would fail with their next checkpoint once the queue is full.
+    // Without the extra capacity, jobs would fail at their next checkpoint once the queue is full.
     records.define('job-files', { owner: 'any', kept: true, room: 2 })
     records.define('deployment', { owner: 'any', kept: true })
     records.define('actor-policy', { owner: 'any', kept: true })
     const revocations = createRevocations({ records, authority, host, clock, wallClock })
-    undo.push(() => revocations.stop())
+    cleanups.push(() => revocations.stop())
 
     const board = createCapabilityBoard({
       records,
@@ -265,13 +269,13 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         free: (init.devices ?? []).map(d => d.id)
       }
     })
-    undo.push(() => board.stop())
+    cleanups.push(() => board.stop())
 
     const memberLog = new MemberLog(logger, clock)
     const learnAddress = (peer: string) => names.learnMember(peer, address(peer), host.connection(peer)?.remoteAddr.toString())
     names.learnMember(identity.peer, announced(host), announced(host)[0])
     names.learnCapabilities(board.get(identity.peer) as Capabilities)
-    undo.push(
+    cleanups.push(
       () => memberLog.stop(),
       board.on(capabilities => {
         const { peer } = capabilities
@@ -288,20 +292,21 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       })
     )
 
-    // A member has admitted a node that came with an invite. A node with a key has certified itself, so nobody may know of it yet.
-    let expectsFirstContact = standing.source !== 'invite' && (standing.source === 'key' || peers.length + standing.addresses.length > 0)
+    // A node with an invite has been admitted by a member. A node with a key has certified itself, so no member may know of it yet.
+    let expectsFirstContact =
+      credentials.source !== 'invite' && (credentials.source === 'key' || peers.length + credentials.addresses.length > 0)
     // A connection is not enough: the other node may be unable to exchange membership messages with this one.
-    const hasCompany = () =>
+    const hasLivePeer = () =>
       host.peers().some(peer => membership.member(peer)?.state === 'alive' || membership.member(peer)?.state === 'suspect')
-    isWaiting = () => !hasCompany() && (expectsFirstContact || connections.remembered().length > 0)
-    const met = (peer: string) => {
+    isWaiting = () => !hasLivePeer() && (expectsFirstContact || connections.remembered().length > 0)
+    const syncWith = (peer: string) => {
       if (host.certificate(peer)?.leaf.role !== 'node') return
       membership.join([peer])
-      records.compare(peer).catch(error => logger.debug(`records were not compared with ${peer}: ${(error as Error).message}`))
+      records.compare(peer).catch(error => logger.debug(`cannot compare records with ${peer}: ${(error as Error).message}`))
     }
-    undo.push(
+    cleanups.push(
       host.onPeer((peer, connected) => {
-        if (connected) met(peer)
+        if (connected) syncWith(peer)
         else {
           membership.hint(peer)
           connections.check()
@@ -313,7 +318,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         if (change === 'left') connections.forget(member.peer)
         else if (change === 'forgotten') connections.lose(member.peer)
         else if (member.state === 'alive') connections.remember(member.peer, member.addresses)
-        // What was asked of it will not be answered. (Not so when this is the end of an earlier life: then the next is here.)
+        // Disconnecting fails the pending requests to a dead member. The state is checked again because a restarted member is reported as
+        // dead and then immediately as alive.
         if (change === 'dead')
           clock.setTimer(0, () => membership.member(member.peer)?.state === 'dead' && void host.disconnect(member.peer))
         if (change === 'joined' || change === 'alive' || change === 'dead' || change === 'left') connections.check()
@@ -326,7 +332,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     const mesh: Mesh = {
       peer: identity.peer,
       name: authority.mesh,
-      source: standing.source,
+      source: credentials.source,
       host,
       membership,
       agreement,
@@ -374,16 +380,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       revoke: peer => revocations.revoke(peer),
       async leave(options = {}) {
         if (options.signal?.aborted) throw new AbortedError('leaving was aborted')
-        // A leave goes to the members that we know: one that has just joined waits to know those it is connected to.
-        const strangers = () =>
+        // The leave notice only goes to known members, so a node that has just joined waits until it knows the nodes it is connected to.
+        const hasUnknownPeers = () =>
           host.peers().some(peer => host.certificate(peer)?.leaf.role === 'node' && membership.member(peer) === undefined)
-        for (let waited = 0; strangers() && waited < LEAVE_TIME; waited += 20) await new Promise(resolve => setTimeout(resolve, 20))
+        for (let waited = 0; hasUnknownPeers() && waited < LEAVE_TIMEOUT_MS; waited += 20)
+          await new Promise(resolve => setTimeout(resolve, 20))
         await membership.leave()
-        await control.flush({ signal: AbortSignal.timeout(LEAVE_TIME) })
-        // A reply proves that what went before it on the same connection has arrived, which the end of the connection might cut off.
-        const told = host.peers().filter(isNode).slice(0, LEAVE_WITNESSES)
-        await Promise.allSettled(told.map(peer => control.request(peer, GOODBYE_PROTOCOL, new Uint8Array(0), { deadline: LEAVE_TIME })))
-        forgetStanding(membershipKv)
+        await control.flush({ signal: AbortSignal.timeout(LEAVE_TIMEOUT_MS) })
+        // Closing a connection can discard data in flight. A reply proves that the earlier messages on that connection have arrived.
+        const witnesses = host.peers().filter(isNode).slice(0, LEAVE_WITNESSES)
+        await Promise.allSettled(
+          witnesses.map(peer => control.request(peer, GOODBYE_PROTOCOL, new Uint8Array(0), { deadline: LEAVE_TIMEOUT_MS }))
+        )
+        deleteCredentials(membershipKv)
         for (const { peer } of connections.remembered()) connections.forget(peer)
         await stop()
       },
@@ -392,10 +401,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     await init.prepare?.(mesh)
     ready.resolve()
     membership.start()
-    for (const peer of host.peers()) met(peer)
+    for (const peer of host.peers()) syncWith(peer)
     connections.start()
-    undo.push(() => connections.stop())
-    // Who has gone while this node was down is forgotten as late as one that dies while it runs. A node that is alone may need them all.
+    cleanups.push(() => connections.stop())
+    // A member that disappeared while this node was down is forgotten after the same delay as a dead one. An isolated node keeps them
+    // all, because it may need any of them to reconnect.
     const forgetAbsent = () => {
       const absent =
         membership.alive().length > 1 ? connections.remembered().filter(({ peer }) => membership.member(peer) === undefined) : []
@@ -403,15 +413,15 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       cancelForgetting = clock.setTimer(forgetAfter, forgetAbsent)
     }
     let cancelForgetting = clock.setTimer(forgetAfter, forgetAbsent)
-    undo.push(() => cancelForgetting())
-    if (standing.source !== 'founded')
-      await firstContact(host, [...peers, ...standing.addresses], connections.remembered().length > 0, signal)
+    cleanups.push(() => cancelForgetting())
+    if (credentials.source !== 'founded')
+      await waitForFirstContact(host, [...peers, ...credentials.addresses], connections.remembered().length > 0, signal)
     // The first membership messages follow the connection by a moment, and the caller should not report that the node is waiting.
     for (let waited = 0; isWaiting() && host.peers().length > 0 && waited < FIRST_SYNC_MS; waited += 10)
       await new Promise(resolve => setTimeout(resolve, 10))
     return mesh
 
-    /** Our own addresses, then one of each of some others: the invite serves when we are gone. */
+    /** Returns this node's addresses and one address each of some other members, so that the invite still works if this node is gone. */
     function inviteAddresses(): string[] {
       const own = announced(host)
       const others = membership.members().filter(m => m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
@@ -420,8 +430,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   }
 }
 
-/** `authority`, calling `save` whenever a member gives us a certificate. */
-function saving(authority: Authority, save: () => void): Authority {
+/** Wraps `authority` so that `save` is called whenever a member issues a certificate to this node. */
+function withSaveOnAdopt(authority: Authority, save: () => void): Authority {
   return {
     ...authority,
     adopt(bytes) {
@@ -431,10 +441,10 @@ function saving(authority: Authority, save: () => void): Authority {
   }
 }
 
-/** A life's number is above those of all lives before, also when the clock was set back. */
-function nextEpoch(life: { get(key: string): Uint8Array | undefined; put(key: string, value: Uint8Array): void }, now: number): number {
-  const last = life.get('epoch')
+/** Returns a membership epoch that is greater than those of all earlier runs, even if the clock was set back. */
+function nextEpoch(store: KeyValue, now: number): number {
+  const last = store.get('epoch')
   const epoch = Math.max(Math.floor(now), last === undefined ? 0 : (decode(last) as number) + 1)
-  life.put('epoch', encode(epoch))
+  store.put('epoch', encode(epoch))
   return epoch
 }

@@ -1,11 +1,11 @@
 import { type NetworkInterfaceInfo, networkInterfaces } from 'node:os'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 
-/** A free port of every interface. Of IPv6 only where the machine has it: loopback will do, as the others may come later. */
-export function everywhere(): string[] {
+/** Returns multiaddrs for a free port on every interface. IPv6 is included if the machine has it, even if only on loopback so far. */
+export function defaultListenAddresses(): string[] {
   const usable = ({ family, address }: NetworkInterfaceInfo) => family === 'IPv6' && !address.startsWith('fe80:')
-  const sixes = Object.values(networkInterfaces()).some(entries => entries?.some(usable))
-  return ['/ip4/0.0.0.0/tcp/0', ...(sixes ? ['/ip6/::/tcp/0'] : [])]
+  const hasIpv6 = Object.values(networkInterfaces()).some(entries => entries?.some(usable))
+  return ['/ip4/0.0.0.0/tcp/0', ...(hasIpv6 ? ['/ip6/::/tcp/0'] : [])]
 }
 
 interface Listeners {
@@ -13,41 +13,41 @@ interface Listeners {
 }
 
 /**
- * Under which addresses a host is told to others: those that the user gave, then those of all interfaces it listens on, as they are at this
- * moment. libp2p by itself keeps a public one back until another peer has confirmed it, which nobody does here.
+ * Decides which addresses a host announces: those that the user gave, followed by the current addresses of all listening interfaces. By
+ * default libp2p withholds a public address until another peer has confirmed it, and no peer in a mesh does that.
  */
 export class OwnAddresses {
   readonly #peer: string
   readonly #given: string[]
-  /** Of the interfaces' addresses, those at which peers have reached us. */
+  /** The interface addresses at which peers have reached this node. */
   readonly #reached = new Set<string>()
   #listeners: Listeners = { getAddrs: () => [] }
 
-  /** @param given - multiaddrs by which others reach this machine; port 0 stands for the one that it listens on */
+  /** @param given - multiaddrs at which others reach this machine; port 0 means the listening port */
   constructor(peer: string, given: string[]) {
     this.#peer = peer
     this.#given = given
   }
 
-  /** For libp2p's `services`: the only way to its listeners. */
+  /** Register this in libp2p's `services`, which is the only way to access its listeners. */
   readonly service = ({ transportManager }: { transportManager: Listeners }): object => {
     this.#listeners = transportManager
     return {}
   }
 
-  /** Of the interfaces, without our peer id; first those of use to others, as not everywhere there is room for all. */
+  /** Returns the interface addresses without a peer id. Addresses that peers have reached come first, because some callers truncate the list. */
   listening(): string[] {
     const addresses = [...new Set(this.#listeners.getAddrs().map(address => address.toString()))]
     return addresses.sort((a, b) => Number(this.#reached.has(b)) - Number(this.#reached.has(a)))
   }
 
-  /** A peer has dialed us at `address`, as it says. */
+  /** Records that a peer reports having dialed this node at `address`. */
   reachedAt(address: Multiaddr): void {
     const [bare = ''] = address.toString().split('/p2p/')
     if (this.listening().includes(bare)) this.#reached.add(bare)
   }
 
-  /** For libp2p's `announceFilter`, in place of those that it would tell. */
+  /** Pass this as libp2p's `announceFilter`. It replaces the addresses that libp2p would announce. */
   readonly announced = (): Multiaddr[] => {
     const listening = this.listening()
     const given = this.#given.map(address => address.split('/p2p/')[0]!.replace(/\/tcp\/0$/, `/tcp/${portFor(address, listening)}`))
@@ -55,7 +55,7 @@ export class OwnAddresses {
   }
 }
 
-/** The port behind a router's address: on an interface that it can reach, of the same family where there is one. */
+/** Returns the listening port for an announced address. It prefers an interface that is not loopback and has the same address family. */
 function portFor(address: string, listening: string[]): string {
   const outward = listening.filter(own => !isLoopback(own))
   const alike = outward.find(own => own.slice(0, 5) === address.slice(0, 5))

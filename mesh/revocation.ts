@@ -4,21 +4,21 @@ import type { Authority } from './admission/index.ts'
 import type { Host } from './host.ts'
 import type { MeshRecord, Records } from './records/index.ts'
 
-/** Kind of the records that say who was revoked; the key is the peer id. */
+/** The kind of the records that store revocations. The key is the revoked peer's id. */
 const REVOCATION = 'revocation'
-const TTL = 10 * 365 * 86_400_000
-/** So long what is told to a revoked peer still reaches it, ms. */
-const GRACE = 1000
+const REVOCATION_TTL_MS = 10 * 365 * 86_400_000
+/** How long the connection to a revoked peer stays open, so that it learns of its revocation. */
+const DISCONNECT_DELAY_MS = 1000
 
-/** Who counts as no member any more, on every node and over restarts. */
+/** Revokes memberships. A revocation is replicated to every node and persists across restarts. */
 export interface Revocations {
   revoke(peer: string): void
-  /** Resolves when we ourselves were revoked, with the reason. */
+  /** Resolves with the reason when this node itself is revoked. */
   removed: Promise<Error>
   stop(): void
 }
 
-/** @throws AdmissionError where this node is known to have been revoked */
+/** @throws AdmissionError if this node is already known to be revoked */
 export function createRevocations(init: {
   records: Records
   authority: Authority
@@ -29,12 +29,12 @@ export function createRevocations(init: {
   const { records, authority, host, clock, wallClock } = init
   const removed = Promise.withResolvers<Error>()
   const cancels = new Set<() => void>()
-  // More than any other kind has: whoever fills the mesh with records can still be put out.
+  // Revocations have more capacity than any other kind, so that a node that fills the record store can still be revoked.
   records.define(REVOCATION, { owner: 'any', kept: true, room: 3 })
 
-  const word = ({ author }: MeshRecord) => new AdmissionError(`this node was removed from the mesh by ${author}`)
+  const removalError = ({ author }: MeshRecord) => new AdmissionError(`this node was removed from the mesh by ${author}`)
   const own = records.get(REVOCATION, host.peer)
-  if (own !== undefined && timeOf(own.payload) !== undefined) throw word(own)
+  if (own !== undefined && timeOf(own.payload) !== undefined) throw removalError(own)
 
   const learn = (record: MeshRecord) => {
     const { key, payload } = record
@@ -42,25 +42,25 @@ export function createRevocations(init: {
     if (at === undefined || authority.revoked(key) !== undefined) return
     authority.revoke(key, at)
     if (key === host.peer) {
-      removed.resolve(word(record))
+      removed.resolve(removalError(record))
       return
     }
     records.forgetAuthor(key)
-    // Not at once: the same news is on its way to the peer itself, on the connection that ends.
-    cancels.add(clock.setTimer(GRACE, () => void host.disconnect(key)))
+    // The revocation may still be in flight to the peer on this connection, so do not close it yet.
+    cancels.add(clock.setTimer(DISCONNECT_DELAY_MS, () => void host.disconnect(key)))
   }
 
   for (const record of records.list(REVOCATION)) learn(record)
   const unsubscribe = records.on(REVOCATION, learn)
   return {
     revoke(peer) {
-      // What it has written is dropped everywhere, and whom it put out would be in again.
+      // Every node drops the records of a revoked peer. Rewrite its revocations, or the nodes that it revoked would be members again.
       for (const { key, author, payload } of records.list(REVOCATION)) {
-        if (author === peer && key !== host.peer) records.put(REVOCATION, key, payload, { ttl: TTL })
+        if (author === peer && key !== host.peer) records.put(REVOCATION, key, payload, { ttl: REVOCATION_TTL_MS })
       }
-      // It may have filled the mesh with them.
+      // Drop the peer's records first, because they may have filled the store.
       if (peer !== host.peer) records.forgetAuthor(peer)
-      records.put(REVOCATION, peer, encode({ at: wallClock() }), { ttl: TTL })
+      records.put(REVOCATION, peer, encode({ at: wallClock() }), { ttl: REVOCATION_TTL_MS })
     },
     removed: removed.promise,
     stop() {

@@ -12,59 +12,58 @@ import {
 import { claimInvite, createInvite, type Invite, verifyClaim } from './invite.ts'
 
 /**
- * No certificate outlives the one above it, and the founding key is thrown away: were those of later nodes shorter, the mesh would end
- * soon after its founder was gone. A revocation lasts as long.
+ * The lifetime of a node's certificate, and also of a revocation. No certificate outlives its issuer's, and the founding key is discarded.
+ * If later nodes had shorter lifetimes, the mesh would expire soon after its first node was gone.
  */
-const LIFETIME = 10 * 365 * 86_400_000
-/** A trainer's certificate is made anew with each of its processes. */
-const TRAINER_LIFETIME = 30 * 86_400_000
-const MIN_INVITE_TTL = 1000
-/** How long an invite is good for when nothing else is asked, ms. */
-export const DEFAULT_INVITE_TTL = 86_400_000
+const NODE_LIFETIME_MS = 10 * 365 * 86_400_000
+/** Each trainer process gets a new certificate. */
+const TRAINER_LIFETIME_MS = 30 * 86_400_000
+const MIN_INVITE_TTL_MS = 1000
+const DEFAULT_INVITE_TTL_MS = 86_400_000
 
-/** What is shown to the other side of a connection. */
-export interface Credentials {
+/** What a process presents to the other side of a connection. */
+export interface PresentedCredentials {
   mesh: string
   certificate?: Uint8Array
   claim?: { grant: Uint8Array; proof: Uint8Array }
 }
 
-/** How this process stands in its mesh: what it shows, whom it admits. */
+/** Holds the credentials of this process, verifies those of its peers, and issues certificates and invites. */
 export interface Authority {
   readonly identity: Identity
   readonly mesh: string
-  /** This process's own chain; undefined as long as it holds only an invite. */
+  /** Returns this process's own chain, or undefined while it only has an invite. */
   chain(): CertificateChain | undefined
-  credentials(): Credentials
+  credentials(): PresentedCredentials
   /** The wall clock that certificates are checked against, in milliseconds since 1970. */
   now(): number
-  /** Takes a chain that a member issued for this process. @throws AdmissionError when it is not valid for it */
+  /** Installs a chain that a member issued for this process. @throws AdmissionError if the chain is not valid for this process */
   adopt(bytes: Uint8Array): void
   /** Verifies `peer`'s chain. @throws AdmissionError */
   verify(bytes: Uint8Array, peer: string): CertificateChain
-  /** Admits `peer` as a node on the strength of an invite. @throws AdmissionError */
+  /** Verifies an invite and issues a node certificate to `peer`. @throws AdmissionError */
   admit(grant: Uint8Array, proof: Uint8Array, peer: string): CertificateChain
-  /** A shorter chain for a verified member, so that it can admit others for longer; undefined where ours would not be. */
+  /** Reissues a verified member's certificate with a shorter chain, if possible. A node whose chain is at the limit cannot admit nodes. */
   shorten(chain: CertificateChain): Uint8Array | undefined
   certifyTrainer(peer: string): Uint8Array
-  /** A token like `gm1…`. @param ttl - ms */
+  /** Creates a token like `gm1…`. @param ttl - the lifetime in ms, one day by default */
   invite(addresses: string[], ttl?: number): string
   revoked(peer: string): number | undefined
-  /** `peer` counts as no member from `at` on (wall clock, ms). */
+  /** Revokes `peer` from the time `at`, in milliseconds since 1970. */
   revoke(peer: string, at: number): void
 }
 
-/** How {@link createAuthority} comes by its standing. */
+/** Options of {@link createAuthority}. */
 export interface AuthorityInit {
   identity: Identity
   mesh: string
   chain?: CertificateChain
   invite?: Invite
-  /** Wall clock, ms. @default Date.now */
+  /** Returns the time in milliseconds since 1970. @default Date.now */
   wallClock?: () => number
 }
 
-/** An authority over a chain or an invite; see {@link foundMesh}, {@link keyAuthority} and {@link savedAuthority} for the others. */
+/** Creates an authority from a chain or an invite. See also {@link foundMesh}, {@link keyAuthority} and {@link savedAuthority}. */
 export function createAuthority(init: AuthorityInit): Authority {
   const { identity, mesh, invite } = init
   const wallClock = init.wallClock ?? Date.now
@@ -74,7 +73,7 @@ export function createAuthority(init: AuthorityInit): Authority {
   const revoked = (peer: string) => revocations.get(peer)
   const check = (): Verification => ({ mesh, now: wallClock(), revoked })
   const issue = (peer: string, role: Role, lifetime: number): CertificateChain => {
-    if (chain === undefined) throw new AdmissionError('this node is itself still joining and admits nobody yet; try again in a moment')
+    if (chain === undefined) throw new AdmissionError('this node is still joining and cannot admit others yet; try again in a moment')
     const now = wallClock()
     return issueCertificate(identity, chain, { mesh, peer, role, issued: now, expiry: now + lifetime, delegate: role === 'node' })
   }
@@ -95,18 +94,18 @@ export function createAuthority(init: AuthorityInit): Authority {
     admit(grant, proof, peer) {
       if (revoked(peer) !== undefined) throw new AdmissionError(`${peer} was revoked`)
       verifyClaim(grant, proof, peer, check())
-      return issue(peer, 'node', LIFETIME)
+      return issue(peer, 'node', NODE_LIFETIME_MS)
     },
     shorten({ leaf, links }) {
       if (leaf.role !== 'node' || chain === undefined || chain.links.length + 1 >= links.length || chain.leaf.expiry < leaf.expiry)
         return undefined
-      // As of the day of its admission: should this node turn out to have been revoked, its member still is one.
+      // Keep the original issue time, so that the certificate stays valid if this node turns out to have been revoked since then.
       return issueCertificate(identity, chain, leaf).bytes
     },
-    certifyTrainer: peer => issue(peer, 'trainer', TRAINER_LIFETIME).bytes,
-    invite(addresses, ttl = DEFAULT_INVITE_TTL) {
-      if (chain === undefined) throw new AdmissionError('this node is itself still joining and invites nobody yet; try again in a moment')
-      return createInvite(identity, chain, addresses, wallClock(), Math.max(MIN_INVITE_TTL, ttl))
+    certifyTrainer: peer => issue(peer, 'trainer', TRAINER_LIFETIME_MS).bytes,
+    invite(addresses, ttl = DEFAULT_INVITE_TTL_MS) {
+      if (chain === undefined) throw new AdmissionError('this node is still joining and cannot create invites yet; try again in a moment')
+      return createInvite(identity, chain, addresses, wallClock(), Math.max(MIN_INVITE_TTL_MS, ttl))
     },
     revoked,
     revoke(peer, at) {
@@ -115,21 +114,21 @@ export function createAuthority(init: AuthorityInit): Authority {
   }
 }
 
-/** A new mesh, whose first member `identity` is. The founding key is not kept: no node is special afterwards. */
+/** Creates a new mesh with `identity` as its first member. The founding key is discarded, so no node is special afterwards. */
 export function foundMesh(identity: Identity, wallClock: () => number = Date.now): Authority {
   return byFoundingKey(identity, createIdentity(), wallClock)
 }
 
-/** Membership through a shared key file, see `readKeyFile`: whoever has the key certifies itself. */
+/** Creates an authority from a shared key file (see `readKeyFile`). Every node that has the key certifies itself. */
 export function keyAuthority(identity: Identity, founding: Identity, wallClock: () => number = Date.now): Authority {
   return byFoundingKey(identity, founding, wallClock)
 }
 
 /**
- * The membership that an earlier run of this node was given.
+ * Restores the membership that an earlier run of this node was given.
  *
- * @param bytes - the chain that it saved
- * @throws AdmissionError when it is not valid, or no longer
+ * @param bytes - the saved chain
+ * @throws AdmissionError if the chain is invalid or has expired
  */
 export function savedAuthority(identity: Identity, mesh: string, bytes: Uint8Array, wallClock: () => number = Date.now): Authority {
   const chain = verifyFor(bytes, identity.peer, { mesh, now: wallClock() })
@@ -139,8 +138,16 @@ export function savedAuthority(identity: Identity, mesh: string, bytes: Uint8Arr
 function byFoundingKey(identity: Identity, founding: Identity, wallClock: () => number): Authority {
   const mesh = meshName(founding.privateKey.publicKey.raw)
   const now = wallClock()
-  // When it was issued matters only where its issuer is revoked, which this one cannot be: a clock that is set later locks nobody out.
-  const leaf: Omit<Certificate, 'issuer'> = { mesh, peer: identity.peer, role: 'node', issued: 0, expiry: now + LIFETIME, delegate: true }
+  // The issue time only matters if the issuer is revoked, which the founding key cannot be. Using 0 keeps the certificate valid if the
+  // clock is corrected later.
+  const leaf: Omit<Certificate, 'issuer'> = {
+    mesh,
+    peer: identity.peer,
+    role: 'node',
+    issued: 0,
+    expiry: now + NODE_LIFETIME_MS,
+    delegate: true
+  }
   return createAuthority({ identity, mesh, chain: issueCertificate(founding, undefined, leaf), wallClock })
 }
 

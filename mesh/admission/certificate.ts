@@ -3,10 +3,10 @@ import { decode, encode } from '@ipld/dag-cbor'
 import { AdmissionError, checkFormatVersion } from '../../common/index.ts'
 import { type Identity, peerFromKey, publicKeyOf, verifySignature } from '../identity/index.ts'
 
-/** What a process is in its mesh: a node speaks all protocols and may admit others; a trainer belongs to one node. */
+/** The role of a process. A node may use all protocols and admit others. A trainer belongs to one node. */
 export type Role = 'node' | 'trainer'
 
-/** One signed link of a chain. Times are milliseconds of the wall clock. */
+/** One signed link of a chain. Times are in milliseconds since 1970. */
 export interface Certificate {
   mesh: string
   peer: string
@@ -14,7 +14,7 @@ export interface Certificate {
   issuer: string
   issued: number
   expiry: number
-  /** May itself certify others. */
+  /** Whether the holder may certify others. */
   delegate: boolean
 }
 
@@ -28,34 +28,34 @@ export interface CertificateChain {
 /** What a chain is checked against. */
 export interface Verification {
   mesh: string
-  /** Wall clock, ms. */
+  /** The current time in milliseconds since 1970. */
   now: number
   revoked?: Revoked
 }
 
-/** When `peer` was revoked, ms of the wall clock, or undefined when it was not. */
+/** Returns when `peer` was revoked, in milliseconds since 1970, or undefined if it was not. */
 export type Revoked = (peer: string) => number | undefined
 
-/** Clocks of members may differ by this much, ms. */
-export const CLOCK_TOLERANCE = 600_000
-/** Links of a node's chain: how often admission may have been passed on. A trainer has one more. */
+/** The maximum difference between the clocks of two members. */
+export const CLOCK_TOLERANCE_MS = 600_000
+/** The maximum number of links in a node's chain, which limits how often admission can be delegated. A trainer's chain has one more. */
 export const MAX_CHAIN = 64
-/** Largest encoded chain, bytes. */
+/** The maximum size of an encoded chain. */
 export const MAX_CHAIN_BYTES = 16 * 1024
 
 const CONTEXT = new TextEncoder().encode('gradmesh certificate 1\n')
 
-/** The name of the mesh whose founding public key is `publicKey` (32 bytes): 32 characters of base32. */
+/** Returns the name of the mesh with the given 32-byte founding public key. The name is 32 characters of base32. */
 export function meshName(publicKey: Uint8Array): string {
   const hash = createHash('sha256').update('gradmesh mesh 1\n').update(publicKey).digest()
   return base32(hash.subarray(0, 20))
 }
 
 /**
- * A chain with one more link, signed by `issuer`.
+ * Returns the issuer's chain with one more link, signed by `issuer`.
  *
- * @param parent - the issuer's own chain; none when `issuer` is the founding key
- * @throws AdmissionError when the issuer may not certify
+ * @param parent - the issuer's own chain, or undefined if `issuer` is the founding key
+ * @throws AdmissionError if the issuer may not certify others
  */
 export function issueCertificate(
   issuer: Identity,
@@ -66,11 +66,11 @@ export function issueCertificate(
     if (!parent.leaf.delegate || parent.leaf.role !== 'node') throw new AdmissionError(`${issuer.peer} may not admit others`)
     if (parent.links.length >= MAX_CHAIN && certificate.role === 'node') {
       throw new AdmissionError(
-        `admission was passed on ${MAX_CHAIN} times to ${issuer.peer}; admit through an older member, or form the mesh by a shared key (mesh key new)`
+        `the certificate chain of ${issuer.peer} has reached the limit of ${MAX_CHAIN} links; join through an older member, or form the mesh with a shared key (mesh key new)`
       )
     }
   }
-  // A link never outlives the one above it: a verifier would refuse it anyway.
+  // A verifier would reject a link that outlives its issuer's.
   const expiry = parent === undefined ? certificate.expiry : Math.min(certificate.expiry, parent.leaf.expiry)
   const leaf = { ...certificate, issuer: issuer.peer, expiry }
   const payload = encodeLink(leaf)
@@ -80,9 +80,9 @@ export function issueCertificate(
 }
 
 /**
- * Decodes and verifies a chain from anybody.
+ * Decodes and verifies an untrusted chain.
  *
- * @throws AdmissionError that names what is wrong: form, mesh, signature, expiry, revocation
+ * @throws AdmissionError that says what is wrong: the format, the mesh, a signature, an expiry or a revocation
  */
 export function verifyChain(bytes: Uint8Array, check: Verification): CertificateChain {
   const parts = split(bytes)
@@ -93,7 +93,7 @@ export function verifyChain(bytes: Uint8Array, check: Verification): Certificate
     if (link.mesh !== check.mesh) throw new AdmissionError(`the certificate is of mesh ${link.mesh}, this one is ${check.mesh}`)
     if (parent === undefined) {
       if (meshName(publicKeyOf(link.issuer)) !== check.mesh)
-        throw new AdmissionError('the certificate does not go back to the founding key of this mesh')
+        throw new AdmissionError('the certificate chain does not start at the founding key of this mesh')
     } else if (parent.peer !== link.issuer || !parent.delegate || parent.role !== 'node') {
       throw new AdmissionError(`the certificate of ${link.peer} was issued by ${link.issuer}, which may not admit others`)
     }
@@ -108,16 +108,18 @@ export function verifyChain(bytes: Uint8Array, check: Verification): Certificate
 }
 
 function checkTimes(link: Certificate, parent: Certificate | undefined, check: Verification): void {
-  if (check.now > link.expiry + CLOCK_TOLERANCE) {
-    throw new AdmissionError(`the certificate of ${link.peer} expired ${ago(check.now - link.expiry)} ago; join with a fresh invite`)
-  }
-  if (link.issued > check.now + CLOCK_TOLERANCE) {
+  if (check.now > link.expiry + CLOCK_TOLERANCE_MS) {
     throw new AdmissionError(
-      `the certificate of ${link.peer} is from ${ago(link.issued - check.now)} in the future; set the clocks of both machines`
+      `the certificate of ${link.peer} expired ${formatDuration(check.now - link.expiry)} ago; join with a fresh invite`
+    )
+  }
+  if (link.issued > check.now + CLOCK_TOLERANCE_MS) {
+    throw new AdmissionError(
+      `the certificate of ${link.peer} is from ${formatDuration(link.issued - check.now)} in the future; set the clocks of both machines`
     )
   }
   if (parent !== undefined && link.expiry > parent.expiry) throw new AdmissionError(`the certificate of ${link.peer} outlives its issuer's`)
-  // An issuer's revocation takes away what it issued since, not the members that it had admitted before.
+  // Revoking an issuer invalidates the certificates that it issued afterwards. Members that it admitted earlier stay valid.
   const issuerRevoked = parent === undefined ? undefined : check.revoked?.(link.issuer)
   if (issuerRevoked !== undefined && link.issued >= issuerRevoked) {
     throw new AdmissionError(`the certificate of ${link.peer} was issued by ${link.issuer} after that was revoked`)
@@ -150,11 +152,11 @@ function decodeLink(payload: Uint8Array): Certificate {
 
 function split(bytes: Uint8Array): [Uint8Array, Uint8Array][] {
   if (bytes.byteLength === 0 || bytes.byteLength > MAX_CHAIN_BYTES) {
-    throw new AdmissionError(`a certificate has 1 to ${MAX_CHAIN_BYTES} bytes, not ${bytes.byteLength}`)
+    throw new AdmissionError(`a certificate must have 1 to ${MAX_CHAIN_BYTES} bytes, not ${bytes.byteLength}`)
   }
   const parts = decodeArray(bytes)
   if (parts.length === 0 || parts.length > MAX_CHAIN + 1)
-    throw new AdmissionError(`a certificate has 1 to ${MAX_CHAIN + 1} links, not ${parts.length}`)
+    throw new AdmissionError(`a certificate must have 1 to ${MAX_CHAIN + 1} links, not ${parts.length}`)
   for (const part of parts) {
     const valid = Array.isArray(part) && part.length === 2 && part[0] instanceof Uint8Array && part[1] instanceof Uint8Array
     if (!valid) throw new AdmissionError('the certificate is malformed')
@@ -162,7 +164,7 @@ function split(bytes: Uint8Array): [Uint8Array, Uint8Array][] {
   return parts as [Uint8Array, Uint8Array][]
 }
 
-/** A dag-cbor array from hostile bytes whose size was checked. @throws AdmissionError */
+/** Decodes a dag-cbor array from untrusted bytes. The caller must have checked their size. @throws AdmissionError */
 export function decodeArray(bytes: Uint8Array, length?: number): unknown[] {
   let value: unknown
   try {
@@ -199,8 +201,8 @@ export function decodeVersioned(what: string, bytes: Uint8Array, length: number)
   return items.slice(1)
 }
 
-/** A duration for people. */
-export function ago(ms: number): string {
+/** Formats a duration in its largest unit, such as "3 hours". */
+export function formatDuration(ms: number): string {
   const units: [number, string][] = [
     [86_400_000, 'day'],
     [3_600_000, 'hour'],

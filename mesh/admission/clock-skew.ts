@@ -1,17 +1,17 @@
 import { AdmissionError } from '../../common/index.ts'
-import { ago, CLOCK_TOLERANCE } from './certificate.ts'
+import { CLOCK_TOLERANCE_MS, formatDuration } from './certificate.ts'
 
 /**
- * The clocks of two machines differ by more than {@link CLOCK_TOLERANCE}. Records and certificates carry wall-clock times, so such nodes
+ * The clocks of two machines differ by more than {@link CLOCK_TOLERANCE_MS}. Records and certificates carry wall-clock times, so such nodes
  * would reject each other's jobs and devices while still being chosen to coordinate jobs and to vote. They do not connect at all.
  */
 export class ClockSkewError extends AdmissionError {
   /** Both times are in milliseconds since 1970. */
   constructor(peer: string, theirTime: number, ourTime: number) {
-    const difference = `${ago(Math.abs(theirTime - ourTime))} ${theirTime > ourTime ? 'ahead of' : 'behind'}`
+    const difference = `${formatDuration(Math.abs(theirTime - ourTime))} ${theirTime > ourTime ? 'ahead of' : 'behind'}`
     super(
       `the clock of ${peer} is ${difference} this machine's clock (${minuteOf(theirTime)} there, ${minuteOf(ourTime)} here, UTC); ` +
-        `nodes cannot work together if their clocks differ by more than ${ago(CLOCK_TOLERANCE)}, so correct the wrong clock, ` +
+        `nodes cannot work together if their clocks differ by more than ${formatDuration(CLOCK_TOLERANCE_MS)}, so correct the wrong clock, ` +
         "for example with 'timedatectl set-ntp true'"
     )
   }

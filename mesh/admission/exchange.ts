@@ -2,17 +2,17 @@ import type { Stream } from '@libp2p/interface'
 import { type LengthPrefixedStream, lpStream } from '@libp2p/utils'
 import { AdmissionError, GradmeshError, UnreachableError } from '../../common/index.ts'
 import type { Authority } from './authority.ts'
-import { type CertificateChain, CLOCK_TOLERANCE, MAX_CHAIN_BYTES } from './certificate.ts'
+import { type CertificateChain, CLOCK_TOLERANCE_MS, MAX_CHAIN_BYTES } from './certificate.ts'
 import { ClockSkewError } from './clock-skew.ts'
 import { Hello, Verdict } from './pb/admission.ts'
 
 /** The first protocol of every connection, and the only one until both sides have accepted each other. */
 export const ADMISSION_PROTOCOL = '/gradmesh/admission/1.0.0'
 
-/** Largest message of the exchange, bytes. */
-const MAX_MESSAGE = 2 * MAX_CHAIN_BYTES + 4096
+/** The maximum size of an admission message. */
+const MAX_MESSAGE_BYTES = 2 * MAX_CHAIN_BYTES + 4096
 
-/** What an exchange told. */
+/** The result of a successful admission handshake. */
 export interface Admitted {
   chain: CertificateChain
   /** A certificate that the other side issued for this process. */
@@ -20,9 +20,9 @@ export interface Admitted {
 }
 
 /**
- * The dialer's half: shows who we are, checks who they are.
+ * Runs the dialer's side of the admission handshake: presents this process's credentials and verifies the listener's.
  *
- * @param accept - called when the other side is accepted, before it learns so: from here on its streams are answered
+ * @param accept - called once the listener is accepted, before it is notified, so that its first streams are served
  * @throws AdmissionError when either side refuses the other
  */
 export async function requestAdmission(
@@ -32,7 +32,7 @@ export async function requestAdmission(
   accept: (chain: CertificateChain) => void,
   signal: AbortSignal
 ): Promise<Admitted> {
-  const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE, maxBufferSize: 2 * MAX_MESSAGE })
+  const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
   const { mesh, certificate, claim } = authority.credentials()
   const hello = { mesh, certificate: owned(certificate), grant: owned(claim?.grant), proof: owned(claim?.proof) }
   await lp.write(Hello.encode({ ...hello, time: Math.round(authority.now()) }), { signal })
@@ -42,7 +42,7 @@ export async function requestAdmission(
   let chain: CertificateChain
   try {
     chain = authority.verify(verdict.certificate, peer)
-    // A joiner that cannot use what it was given, as where the clocks differ, is no member.
+    // Joining fails if the issued certificate is not valid here, for example because the clocks differ.
     if (authority.chain() === undefined) authority.verify(verdict.issued, authority.identity.peer)
   } catch (error) {
     await refuse(lp, error, signal)
@@ -50,15 +50,16 @@ export async function requestAdmission(
   }
   accept(chain)
   await writeVerdict(lp, { accepted: true }, signal)
-  // The listener's last word: it counts us as admitted now, and what we open next is answered.
+  // The listener's final message confirms that it has admitted this process and will serve its streams.
   const welcome = await readVerdict(lp, signal)
   if (!welcome.accepted) throw refusal(peer, welcome)
+  // The handshake is complete, so an error while closing its stream does not matter.
   void stream.close().catch(() => {})
   return { chain, issued: verdict.issued.byteLength > 0 ? verdict.issued : undefined }
 }
 
 /**
- * The listener's half: checks who they are, and admits a joiner who holds an invite.
+ * Runs the listener's side of the admission handshake: verifies the dialer, and issues a certificate if it presents a valid invite.
  *
  * @throws AdmissionError when either side refuses the other
  */
@@ -69,12 +70,12 @@ export async function answerAdmission(
   accept: (chain: CertificateChain) => void,
   signal: AbortSignal
 ): Promise<Admitted> {
-  const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE, maxBufferSize: 2 * MAX_MESSAGE })
+  const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
   const hello = await readMessage(lp, signal, bytes => Hello.decode(bytes))
   let chain: CertificateChain
   let issued: Uint8Array | undefined
   try {
-    ;({ chain, issued } = judge(hello, peer, authority))
+    ;({ chain, issued } = verifyHello(hello, peer, authority))
   } catch (error) {
     await refuse(lp, error, signal, error instanceof ClockSkewError ? Math.round(authority.now()) : undefined)
     throw error
@@ -84,37 +85,39 @@ export async function answerAdmission(
   if (!answer.accepted) throw refusal(peer, answer)
   accept(chain)
   await writeVerdict(lp, { accepted: true }, signal)
+  // The handshake is complete, so an error while closing its stream does not matter.
   void stream.close().catch(() => {})
   return { chain }
 }
 
-function judge(hello: Hello, peer: string, authority: Authority): { chain: CertificateChain; issued?: Uint8Array } {
+function verifyHello(hello: Hello, peer: string, authority: Authority): { chain: CertificateChain; issued?: Uint8Array } {
   if (authority.chain() === undefined) throw new UnreachableError('this node is itself still joining; try again in a moment')
   if (hello.mesh !== authority.mesh) {
+    // Other nodes, including those of earlier releases, parse this message with `otherMesh`.
     throw new AdmissionError(
-      `mesh ${clean(hello.mesh).slice(0, 64)} was asked for, this is mesh ${authority.mesh}; join with an invite of it`
+      `mesh ${sanitize(hello.mesh).slice(0, 64)} was asked for, this is mesh ${authority.mesh}; join with an invite from this mesh`
     )
   }
   // This comes before the certificate, because a wrong clock makes valid certificates and invites look expired or not yet valid.
-  if (hello.time !== undefined && Math.abs(hello.time - authority.now()) > CLOCK_TOLERANCE)
+  if (hello.time !== undefined && Math.abs(hello.time - authority.now()) > CLOCK_TOLERANCE_MS)
     throw new ClockSkewError(peer, hello.time, authority.now())
   if (hello.certificate.byteLength > 0) {
     const chain = authority.verify(hello.certificate, peer)
     return { chain, issued: authority.shorten(chain) }
   }
   if (hello.grant.byteLength === 0)
-    throw new AdmissionError('neither a certificate nor an invite was shown; join with an invite of this mesh')
+    throw new AdmissionError('neither a certificate nor an invite was presented; join with an invite from this mesh')
   const chain = authority.admit(hello.grant, hello.proof, peer)
   return { chain, issued: chain.bytes }
 }
 
-/** What the other side's refusal means here. */
+/** Converts the other side's refusal to an error. */
 function refusal(peer: string, { reason, later }: Verdict): GradmeshError {
-  const message = `${peer} refused this node: ${clean(reason)}`
+  const message = `${peer} refused this node: ${sanitize(reason)}`
   return later ? new UnreachableError(message) : new AdmissionError(message)
 }
 
-/** The mesh that the other side of a refused connection belongs to, when that is why. */
+/** If a connection was refused because the peer belongs to another mesh, returns the name of that mesh. */
 export function otherMesh(error: Error): string | undefined {
   return /refused this node: mesh \w+ was asked for, this is mesh (\w+);/.exec(error.message)?.[1]
 }
@@ -138,16 +141,16 @@ async function readMessage<T>(lp: LengthPrefixedStream<Stream>, signal: AbortSig
   try {
     return decode(bytes)
   } catch (error) {
-    throw new AdmissionError('the other side does not speak admission', { cause: error })
+    throw new AdmissionError('the peer sent a malformed admission message', { cause: error })
   }
 }
 
-/** The generated codecs ask for arrays over an ArrayBuffer, which all of ours are. */
+/** The generated codecs require arrays that are backed by an ArrayBuffer, which all arrays here are. */
 function owned(bytes: Uint8Array | undefined): Uint8Array<ArrayBuffer> | undefined {
   return bytes as Uint8Array<ArrayBuffer> | undefined
 }
 
-/** Text from a peer, for one line of a log. */
-function clean(text: string): string {
+/** Makes a string from a peer safe to print on one line of a log. */
+function sanitize(text: string): string {
   return text.replace(/[\p{Cc}\p{Cf}]+/gu, ' ').slice(0, 300)
 }

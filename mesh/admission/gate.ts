@@ -4,11 +4,11 @@ import type { Authority } from './authority.ts'
 import type { CertificateChain } from './certificate.ts'
 import { ADMISSION_PROTOCOL, type Admitted, answerAdmission, requestAdmission } from './exchange.ts'
 
-/** Bytes that one connection may send before it is admitted, Noise and the muxer included. */
+/** How many bytes a connection may send before it is admitted, including the overhead of Noise and the multiplexer. */
 const MAX_UNADMITTED_BYTES = 96 * 1024
-/** How long it may take, ms. */
-const MAX_UNADMITTED_TIME = 5000
-/** How many inbound ones there may be. */
+/** How long a connection may take to be admitted. */
+const ADMISSION_TIMEOUT_MS = 5000
+/** How many inbound connections may wait for admission at once. */
 const MAX_UNADMITTED = 64
 
 /** The limits on connections that are not yet admitted. */
@@ -27,8 +27,8 @@ interface Pending {
   timer: ReturnType<typeof setTimeout>
 }
 
-interface Standing {
-  /** Set once we accept the other side; its streams are answered from then on. */
+interface AdmissionState {
+  /** Set once this side has accepted the peer. The peer's streams are served from then on. */
   chain?: CertificateChain
   /** Settles when both sides have accepted each other. */
   admitted: PromiseWithResolvers<CertificateChain>
@@ -36,8 +36,8 @@ interface Standing {
 }
 
 /**
- * Holds every connection at the door until both sides have verified each other's certificate: counts what an unadmitted one sends,
- * how long it takes and how many there are, and lets no protocol but admission through, identify included.
+ * Blocks every protocol except admission, including identify, until both sides of a connection have verified each other's certificate.
+ * It also limits the bytes, the duration and the number of connections that are not yet admitted.
  */
 export class AdmissionGate {
   readonly #authority: Authority
@@ -46,7 +46,7 @@ export class AdmissionGate {
   readonly #hold: Promise<unknown> | undefined
   readonly #pending = new Map<object, Pending>()
   #inbound = 0
-  readonly #standing = new WeakMap<Connection, Standing>()
+  readonly #state = new WeakMap<Connection, AdmissionState>()
   readonly #onAdmitted: (connection: Connection, admitted: Admitted) => void
   readonly #onRefused: RefusalListener
 
@@ -60,7 +60,7 @@ export class AdmissionGate {
   }) {
     this.#authority = init.authority
     this.#log = init.log
-    this.#limits = { bytes: MAX_UNADMITTED_BYTES, time: MAX_UNADMITTED_TIME, connections: MAX_UNADMITTED, ...init.limits }
+    this.#limits = { bytes: MAX_UNADMITTED_BYTES, time: ADMISSION_TIMEOUT_MS, connections: MAX_UNADMITTED, ...init.limits }
     this.#hold = init.hold
     this.#onAdmitted = init.onAdmitted
     this.#onRefused = init.onRefused ?? (() => {})
@@ -69,7 +69,7 @@ export class AdmissionGate {
   /** For libp2p's `connectionGater`. */
   readonly gater: ConnectionGater = {
     denyInboundConnection: connection => {
-      if (this.#inbound >= this.#limits.connections) this.#makeRoom()
+      if (this.#inbound >= this.#limits.connections) this.#evictOldest()
       this.#watch(connection, true)
       return false
     },
@@ -77,48 +77,48 @@ export class AdmissionGate {
       this.#watch(connection, false)
       return false
     },
-    // The gate's own concern is who speaks, not where they are: loopback and private addresses are ordinary for a mesh.
+    // The gate checks identities and not addresses. Loopback and private addresses are normal in a mesh.
     denyDialMultiaddr: () => false
   }
 
-  /** In front of the handler of every protocol and of every stream we open. */
+  /** Runs before the handler of every inbound stream and before every outbound stream is used. */
   readonly middleware: StreamMiddleware = (stream, connection, next) => {
     if (stream.protocol !== ADMISSION_PROTOCOL) {
-      const standing = this.#standing.get(connection)
-      const open = stream.direction === 'inbound' ? standing?.chain !== undefined : standing?.complete === true
+      const state = this.#state.get(connection)
+      const open = stream.direction === 'inbound' ? state?.chain !== undefined : state?.complete === true
       if (!open) throw new AdmissionError(`${connection.remotePeer} is not admitted`)
     }
     next(stream, connection)
   }
 
-  /** Begins to admit `libp2p`'s connections. */
+  /** Starts running the admission handshake on the connections of `libp2p`. */
   async attach(libp2p: Libp2p): Promise<void> {
     libp2p.addEventListener('connection:open', event => this.#opened(event.detail))
     const handler = async (stream: Parameters<typeof answerAdmission>[0], connection: Connection) => {
-      const standing = this.#standing.get(connection)
-      if (standing === undefined || standing.chain !== undefined || connection.direction !== 'inbound') {
-        stream.abort(new AdmissionError('admission is asked for once a connection, by its dialer'))
+      const state = this.#state.get(connection)
+      if (state === undefined || state.chain !== undefined || connection.direction !== 'inbound') {
+        stream.abort(new AdmissionError('only the dialer may request admission, and only once per connection'))
         return
       }
       const peer = connection.remotePeer.toString()
-      await this.#run(connection, standing, async signal => {
+      await this.#run(connection, state, async signal => {
         await raceSignal(this.#hold, signal)
-        return await answerAdmission(stream, peer, this.#authority, chain => this.#accept(connection, standing, chain), signal)
+        return await answerAdmission(stream, peer, this.#authority, chain => this.#accept(connection, state, chain), signal)
       })
     }
     await libp2p.handle(ADMISSION_PROTOCOL, handler, { maxInboundStreams: 1, maxOutboundStreams: 1 })
   }
 
-  /** The verified chain of the other side of `connection`, once we have accepted it. */
+  /** Returns the verified chain of the peer on `connection`, once it has been accepted. */
   chain(connection: Connection): CertificateChain | undefined {
-    return this.#standing.get(connection)?.chain
+    return this.#state.get(connection)?.chain
   }
 
   /** Resolves when `connection` is admitted. @throws AdmissionError when it is refused */
   async admission(connection: Connection): Promise<CertificateChain> {
-    const standing = this.#standing.get(connection)
-    if (standing === undefined) throw new AdmissionError(`the connection to ${connection.remotePeer} is closed`)
-    return await standing.admitted.promise
+    const state = this.#state.get(connection)
+    if (state === undefined) throw new AdmissionError(`the connection to ${connection.remotePeer} is closed`)
+    return await state.admitted.promise
   }
 
   stop(): void {
@@ -126,14 +126,14 @@ export class AdmissionGate {
     this.#pending.clear()
   }
 
-  /** The one that has waited longest goes: whoever means to be admitted is so in a moment, and silent ones shut nobody out. */
-  #makeRoom(): void {
+  /** Closes the oldest pending inbound connection. Real peers are admitted quickly, so idle connections cannot lock them out. */
+  #evictOldest(): void {
     const oldest = Array.from(this.#pending).find(([, { inbound }]) => inbound)
     if (oldest === undefined) return
     const [key, { connection }] = oldest
-    this.#log.debug('closed a connection: too many await admission', { limit: this.#limits.connections })
+    this.#log.debug('closed a connection because too many are waiting for admission', { limit: this.#limits.connections })
     this.#release(key)
-    connection.abort(new AdmissionError('others wait for admission'))
+    connection.abort(new AdmissionError('too many connections are waiting for admission'))
   }
 
   #watch(connection: MultiaddrConnection, inbound: boolean): void {
@@ -147,7 +147,7 @@ export class AdmissionGate {
     let bytes = 0
     const counted = connection as MultiaddrConnection & { onData(data: { byteLength: number }): void }
     const deliver = counted.onData
-    // The transport hands what it reads to `onData`; standing in front of it counts before anything is parsed.
+    // The transport passes received data to `onData`. Wrapping it counts the bytes before anything parses them.
     counted.onData = data => {
       bytes += data.byteLength
       if (this.#pending.has(key) && bytes > this.#limits.bytes) {
@@ -165,52 +165,53 @@ export class AdmissionGate {
     clearTimeout(pending.timer)
     this.#pending.delete(key)
     if (pending.inbound) this.#inbound--
-    // The prototype's own `onData` is back from here on.
+    // This restores the prototype's `onData`.
     Reflect.deleteProperty(pending.connection, 'onData')
   }
 
   #opened(connection: Connection): void {
-    const standing: Standing = { admitted: Promise.withResolvers(), complete: false }
-    standing.admitted.promise.catch(() => {})
-    this.#standing.set(connection, standing)
+    const state: AdmissionState = { admitted: Promise.withResolvers(), complete: false }
+    // Nothing may be waiting for this promise. Refusals are reported through `onRefused`.
+    state.admitted.promise.catch(() => {})
+    this.#state.set(connection, state)
     if (connection.direction !== 'outbound') {
-      // Of an outbound one the exchange itself tells, and knows why.
+      // For an outbound connection the handshake rejects the promise itself, with a more precise reason.
       connection.addEventListener('close', () => {
-        standing.admitted.reject(new AdmissionError(`${connection.remotePeer} closed the connection before it was admitted`))
+        state.admitted.reject(new AdmissionError(`${connection.remotePeer} closed the connection before it was admitted`))
       })
       return
     }
     const peer = connection.remotePeer.toString()
-    void this.#run(connection, standing, async signal => {
+    void this.#run(connection, state, async signal => {
       const stream = await connection.newStream(ADMISSION_PROTOCOL, { signal })
-      return await requestAdmission(stream, peer, this.#authority, chain => this.#accept(connection, standing, chain), signal)
+      return await requestAdmission(stream, peer, this.#authority, chain => this.#accept(connection, state, chain), signal)
     })
   }
 
-  #accept(connection: Connection, standing: Standing, chain: CertificateChain): void {
-    standing.chain = chain
-    if (connection.direction === 'inbound') standing.complete = true
+  #accept(connection: Connection, state: AdmissionState, chain: CertificateChain): void {
+    state.chain = chain
+    if (connection.direction === 'inbound') state.complete = true
   }
 
-  async #run(connection: Connection, standing: Standing, exchange: (signal: AbortSignal) => Promise<Admitted>): Promise<void> {
+  async #run(connection: Connection, state: AdmissionState, exchange: (signal: AbortSignal) => Promise<Admitted>): Promise<void> {
     const peer = connection.remotePeer.toString()
     try {
       const admitted = await exchange(AbortSignal.timeout(this.#limits.time))
-      standing.complete = true
+      state.complete = true
       this.#release(connection.timeline)
       this.#onAdmitted(connection, admitted)
-      standing.admitted.resolve(admitted.chain)
+      state.admitted.resolve(admitted.chain)
     } catch (error) {
-      standing.chain = undefined
-      standing.complete = false
-      // Not a refusal but silence or a lost connection: worth another try.
+      state.chain = undefined
+      state.complete = false
+      // Any other error is a timeout or a lost connection. That is not a refusal, so it is worth retrying.
       const refusal =
         error instanceof AdmissionError || error instanceof UnreachableError
           ? error
           : new UnreachableError(`${peer} did not finish admission: ${(error as Error).message}`, { cause: error })
-      standing.admitted.reject(refusal)
+      state.admitted.reject(refusal)
       this.#onRefused(peer, refusal, connection.direction, connection.remoteAddr.toString())
-      // The refusal itself is still on its way to the other side: a graceful close flushes it.
+      // A graceful close flushes the refusal, which may not have been sent yet.
       await connection.close().catch(() => connection.abort(refusal))
     }
   }

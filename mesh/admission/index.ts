@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Who belongs to a mesh: certificates that go back to its founding key, invites, shared key files, and the gate that keeps every
- * connection from speaking anything but admission until both sides have verified each other.
+ * Decides which processes belong to a mesh. Membership is proven by a certificate chain that starts at the mesh's founding key, and is
+ * obtained with an invite or a shared key file. A gate blocks all other protocols until both sides of a connection have verified each other.
  *
  * @example
  * import { createIdentity } from './mesh/identity/index.ts'
@@ -14,21 +14,12 @@
  * const { grant, proof } = joiner.credentials().claim!
  * joiner.adopt(founder.admit(grant, proof, joiner.identity.peer).bytes)
  */
+export { type Authority, createAuthority, foundMesh, keyAuthority, savedAuthority } from './authority.ts'
 export {
-  type Authority,
-  type AuthorityInit,
-  type Credentials,
-  createAuthority,
-  DEFAULT_INVITE_TTL,
-  foundMesh,
-  keyAuthority,
-  savedAuthority
-} from './authority.ts'
-export {
-  ago,
   type Certificate,
   type CertificateChain,
-  CLOCK_TOLERANCE,
+  CLOCK_TOLERANCE_MS,
+  formatDuration,
   meshName,
   type Role,
   UnsupportedVersionError,

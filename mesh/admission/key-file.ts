@@ -6,7 +6,7 @@ import { checkVersion } from './certificate.ts'
 
 const PREFIX = 'gradmesh-key-1:'
 
-/** The content of a new shared key file. Whoever has it is a founder of the same mesh. */
+/** Returns the contents of a new shared key file. All nodes that have the file belong to the same mesh. */
 export function newKey(): string {
   return `${PREFIX}${randomBytes(32).toString('base64url')}\n`
 }
@@ -18,13 +18,15 @@ export function writeKeyFile(path: string): void {
   } catch (error) {
     const exists = (error as NodeJS.ErrnoException).code === 'EEXIST'
     throw new InvalidParametersError(
-      exists ? `${path} exists; a key is never overwritten` : `the key file ${path} cannot be written: ${(error as Error).message}`
+      exists
+        ? `${path} already exists; a key file is never overwritten`
+        : `the key file ${path} cannot be written: ${(error as Error).message}`
     )
   }
 }
 
 /**
- * The founding key that the file at `path` stands for: the same file gives the same key on every node.
+ * Derives the founding key from the key file at `path`. The same file gives the same key on every node.
  *
  * @throws InvalidParametersError when it cannot be read
  * @throws AdmissionError when it is not a key file

@@ -2,36 +2,36 @@ import type { Stream } from '@libp2p/interface'
 import { FrameReader, prefixLength, writePrefix } from './frames.ts'
 import { updateSparingly } from './window.ts'
 
-/** A larger piece would hold up the other streams of its connection. */
-const SLICE = 64 * 1024
+/** The maximum size of one write. A larger write would delay the other streams of the connection. */
+const SLICE_BYTES = 64 * 1024
 
 /** Settings of a {@link Channel}. */
 export interface ChannelInit {
-  /** Largest frame accepted, bytes. */
+  /** The maximum size of a received frame, in bytes. */
   maxFrame: number
-  /** Bytes that may wait to be written. */
+  /** The maximum size of the send queue, in bytes. */
   maxQueue: number
   onFrame: (frame: Uint8Array) => void
-  /** Called once, with the reason unless both ends closed in good order. */
+  /** Called once when the stream ends. The error is undefined if both sides closed it gracefully. */
   onClose: (error?: Error) => void
 }
 
-/** Tells what became of a frame: `handed` turns true once its first byte has left the queue. */
+/** Tracks a queued frame. `handed` becomes true once its first byte has left the queue. */
 export interface Ticket {
   handed: boolean
 }
 
 interface Queued {
   message: Uint8Array
-  /** Bytes of the message that have left. */
+  /** The number of bytes of the message that have been sent. */
   sent: number
   ticket: Ticket
 }
 
 /**
- * A libp2p stream cut into frames, with a bounded queue in front of it. What is sent within one turn of the event loop leaves together,
- * since encrypting and writing cost more than small frames do. Frames go out in order, in slices between which other streams of the
- * connection have their turn. A frame that breaks the rules ends the stream.
+ * Sends and receives length-prefixed frames on a libp2p stream, with a bounded send queue. Frames sent in one turn of the event loop are
+ * written together, because encrypting and writing have a high fixed cost. Frames are sent in order and in slices, so that other streams of
+ * the connection can send in between. An invalid frame aborts the stream.
  */
 export class Channel {
   readonly stream: Stream
@@ -51,7 +51,7 @@ export class Channel {
     this.#reader = new FrameReader(init.maxFrame)
     updateSparingly(stream)
     stream.addEventListener('close', ({ error }) => {
-      // What has come while reading was paused is read first.
+      // Data that arrived while reading was paused is delivered first.
       if (error !== undefined || stream.readBufferLength === 0) this.#ended(error)
       else stream.addEventListener('end', () => this.#ended())
     })
@@ -68,7 +68,7 @@ export class Channel {
     return !this.#closed && !this.#closing && this.stream.writeStatus === 'writable'
   }
 
-  /** Bytes that wait to be written. */
+  /** The number of bytes in the send queue. */
   get queued(): number {
     return this.#queued
   }
@@ -83,7 +83,7 @@ export class Channel {
     return ticket
   }
 
-  /** Resolves when at most `bytes` wait, when the stream is gone, or when `signal` is aborted. */
+  /** Resolves when at most `bytes` are queued, when the stream has ended, or when `signal` is aborted. */
   async drained(bytes: number, signal: AbortSignal): Promise<void> {
     while (this.#queued > bytes && !this.#closed && !signal.aborted) {
       const { promise, resolve } = Promise.withResolvers<void>()
@@ -96,7 +96,7 @@ export class Channel {
     }
   }
 
-  /** Stops reading until {@link resume}: the other side is held up once its window is used. */
+  /** Stops reading until {@link resume} is called. The sender blocks once its window is full. */
   pause(): void {
     if (this.stream.readStatus === 'readable') this.stream.pause()
   }
@@ -105,7 +105,7 @@ export class Channel {
     if (this.stream.readStatus === 'paused') this.stream.resume()
   }
 
-  /** Writes what is queued, then ends our half. */
+  /** Sends the queued frames and then closes the writing side. */
   close(): void {
     if (this.#closing || this.#closed) return
     this.#closing = true
@@ -126,7 +126,7 @@ export class Channel {
     }
   }
 
-  /** Once all that this turn of the event loop has to say is said: ticks come after the promises that are settled by then. */
+  /** Schedules a write for the end of this turn of the event loop. The tick runs after the promise callbacks that are pending by then. */
   #schedule(): void {
     if (this.#scheduled) return
     this.#scheduled = true
@@ -143,7 +143,7 @@ export class Channel {
       if (this.#queue.length > 0 && !this.#full && !this.#closed) {
         this.#full = !this.stream.send(this.#slice())
         if (this.#queue.length > 0 && !this.#full) {
-          // Between slices the other streams have their turn.
+          // Let the other streams send between slices.
           this.#full = true
           setImmediate(() => {
             this.#full = this.stream.writableNeedsDrain
@@ -161,7 +161,7 @@ export class Channel {
 
   /** Takes the next bytes off the queue: whole frames while they fit, or a part of a large one. */
   #slice(): Uint8Array {
-    const slice = Buffer.allocUnsafe(Math.min(this.#queued, SLICE))
+    const slice = Buffer.allocUnsafe(Math.min(this.#queued, SLICE_BYTES))
     let at = 0
     let taken = 0
     while (taken < this.#queue.length) {
@@ -186,8 +186,8 @@ export class Channel {
 
   #remoteClosed(): void {
     if (this.stream.status === 'aborted' || this.stream.status === 'reset') return
-    // A protocol here ends by its own frames; a half-closed stream has nothing left to say.
-    if (this.#reader.buffered > 0) this.abort(new Error('the stream ended within a frame'))
+    // Protocols signal completion with their own frames, so nothing needs to be sent on a half-closed stream.
+    if (this.#reader.buffered > 0) this.abort(new Error('the stream ended in the middle of a frame'))
     else this.close()
   }
 

@@ -1,14 +1,14 @@
 import type { Stream } from '@libp2p/interface'
 import { AbortedError, DeadlineError, deadlines, NotDeliveredError, OutcomeUnknownError, OverloadedError } from '../../common/index.ts'
 import { Channel, type Ticket } from './channel.ts'
-import { MAX_FRAME, MAX_IN_FLIGHT, MAX_QUEUE } from './limits.ts'
+import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES } from './limits.ts'
 import { cancelFrame, decodeFrame, errorOf, requestFrame } from './messages.ts'
 import type { RequestOptions } from './types.ts'
 
 interface Pending {
   protocol: string
   ticket: Ticket
-  /** Milliseconds, and when they are over. */
+  /** The timeout in milliseconds, and the value of `performance.now()` at which it expires. */
   deadline: number
   deadlineAt: number
   signal: AbortSignal | undefined
@@ -17,7 +17,7 @@ interface Pending {
   reject(error: Error): void
 }
 
-/** Our requests to one peer, all on one stream: numbered, so that replies may come in any order. */
+/** Multiplexes the requests to one peer on a single stream. Requests are numbered, so replies can arrive in any order. */
 export class RequestLink {
   readonly #peer: string
   readonly #channel: Channel
@@ -27,8 +27,8 @@ export class RequestLink {
   constructor(peer: string, stream: Stream) {
     this.#peer = peer
     this.#channel = new Channel(stream, {
-      maxFrame: MAX_FRAME,
-      maxQueue: MAX_QUEUE,
+      maxFrame: MAX_FRAME_BYTES,
+      maxQueue: MAX_QUEUE_BYTES,
       onFrame: frame => this.#receive(frame),
       onClose: error => this.#lost(error)
     })
@@ -41,18 +41,18 @@ export class RequestLink {
   /** @see Control.request */
   request(protocol: string, message: Uint8Array, deadline: number, options: RequestOptions): Promise<Uint8Array> {
     if (this.#pending.size >= MAX_IN_FLIGHT) {
-      throw new OverloadedError(`${MAX_IN_FLIGHT} requests to ${this.#peer} wait for their replies; slow down`)
+      throw new OverloadedError(`${MAX_IN_FLIGHT} requests to ${this.#peer} are waiting for replies; slow down`)
     }
     const id = this.#takeId()
     const ticket = this.#channel.send(requestFrame(id, protocol, message, deadline))
     if (ticket === undefined) {
-      if (this.open) throw new OverloadedError(`${MAX_QUEUE} bytes wait to be sent to ${this.#peer}; slow down`)
-      throw new NotDeliveredError(`the connection to ${this.#peer} was lost before ${protocol} was asked`)
+      if (this.open) throw new OverloadedError(`${MAX_QUEUE_BYTES} bytes are waiting to be sent to ${this.#peer}; slow down`)
+      throw new NotDeliveredError(`the connection to ${this.#peer} was lost before the request for ${protocol} was sent`)
     }
     const { signal } = options
     return new Promise((resolve, reject) => {
       const onAbort =
-        signal && (() => this.#giveUp(id, new AbortedError(`${protocol} to ${this.#peer} was aborted`, { cause: signal.reason })))
+        signal && (() => this.#cancel(id, new AbortedError(`${protocol} to ${this.#peer} was aborted`, { cause: signal.reason })))
       if (onAbort !== undefined) signal?.addEventListener('abort', onAbort, { once: true })
       this.#pending.set(id, { protocol, ticket, deadline, deadlineAt: performance.now() + deadline, signal, onAbort, resolve, reject })
       if (this.#pending.size === 1) deadlines.watch(this)
@@ -62,7 +62,7 @@ export class RequestLink {
   sweep(now: number): boolean {
     for (const [id, { protocol, deadline, deadlineAt }] of this.#pending) {
       if (deadlineAt > now) continue
-      this.#giveUp(id, new DeadlineError(`${this.#peer} did not answer ${protocol} within ${Math.round(deadline)} ms`))
+      this.#cancel(id, new DeadlineError(`${this.#peer} did not answer ${protocol} within ${Math.round(deadline)} ms`))
     }
     return this.#pending.size > 0
   }
@@ -78,14 +78,14 @@ export class RequestLink {
     return this.#nextId
   }
 
-  #giveUp(id: number, error: Error): void {
+  #cancel(id: number, error: Error): void {
     const pending = this.#take(id)
     if (pending === undefined) return
     this.#channel.send(cancelFrame(id))
     pending.reject(error)
   }
 
-  /** Whoever takes a request ends it. */
+  /** Removes a pending request. The caller must settle it. */
   #take(id: number): Pending | undefined {
     const pending = this.#pending.get(id)
     if (pending === undefined) return undefined
@@ -96,7 +96,7 @@ export class RequestLink {
 
   #receive(bytes: Uint8Array): void {
     const { id, reply, failure } = decodeFrame(bytes)
-    // A reply to a request that was given up is nobody's.
+    // A reply to a cancelled request is ignored.
     if (reply !== undefined) this.#take(id)?.resolve(reply)
     else if (failure !== undefined) this.#take(id)?.reject(errorOf(failure))
   }
@@ -106,7 +106,7 @@ export class RequestLink {
       this.#take(id)
       const options = { cause: error }
       if (ticket.handed) reject(new OutcomeUnknownError(`the connection to ${this.#peer} was lost before it answered ${protocol}`, options))
-      else reject(new NotDeliveredError(`the connection to ${this.#peer} was lost before ${protocol} was asked`, options))
+      else reject(new NotDeliveredError(`the connection to ${this.#peer} was lost before the request for ${protocol} was sent`, options))
     }
   }
 }

@@ -12,7 +12,7 @@ import {
 import type { Role } from '../admission/index.ts'
 import type { Host, Remote } from '../host.ts'
 import { RequestLink } from './client.ts'
-import { DEFAULT_DEADLINE, MAX_STREAMS_PER_PROTOCOL } from './limits.ts'
+import { DEFAULT_DEADLINE_MS, MAX_STREAMS_PER_PROTOCOL } from './limits.ts'
 import { Notifier } from './notify.ts'
 import { checkProtocol, Registry } from './registry.ts'
 import { answer, checkSize, serveRequests } from './server.ts'
@@ -25,20 +25,20 @@ const STREAM_PROTOCOL = '/gradmesh/stream/1.0.0'
 /** Settings of {@link createControl}. */
 export interface ControlInit {
   host: Host
-  /** Where a member that has no connection to us can be dialed. Without it only connected peers are asked. */
+  /** Returns the addresses at which to dial a member. Without it, requests can only go to connected peers. */
   addresses?: (peer: string) => string[]
-  /** Whose requests are answered. @default ['node'] */
+  /** The roles that may send requests. @default ['node'] */
   roles?: Role[]
   logger?: Logger
 }
 
-/** A deadline that timers take: they know neither fractions nor more than 31 bits. @throws InvalidParametersError */
+/** Rounds and clamps a deadline, because timers only accept 31-bit integers. @throws InvalidParametersError */
 function wholeMilliseconds(protocol: string, deadline: number): number {
-  if (Number.isNaN(deadline)) throw new InvalidParametersError(`the deadline of ${protocol} is no number; give milliseconds`)
+  if (Number.isNaN(deadline)) throw new InvalidParametersError(`the deadline of ${protocol} is not a number; give it in milliseconds`)
   return Number.isFinite(deadline) ? Math.min(Math.max(Math.ceil(deadline), 0), 2 ** 31 - 1) : deadline
 }
 
-/** Resolves as `promise` does, unless the caller gives up or its time is over first. */
+/** Waits for `promise`, but rejects if `signal` or `timeout` is aborted first. */
 async function settled<T>(promise: Promise<T>, what: string, deadline: number, signal?: AbortSignal, timeout?: AbortSignal): Promise<T> {
   if (signal === undefined && timeout === undefined) return await promise
   const { promise: given, reject } = Promise.withResolvers<never>()
@@ -54,7 +54,7 @@ async function settled<T>(promise: Promise<T>, what: string, deadline: number, s
   }
 }
 
-/** Requests, streamed replies and one-way messages over `host`. */
+/** Provides requests, streamed replies and one-way messages on top of `host`. */
 export async function createControl(init: ControlInit): Promise<Control> {
   const { host } = init
   const log = (init.logger ?? silentLogger).child('control')
@@ -68,22 +68,22 @@ export async function createControl(init: ControlInit): Promise<Control> {
   const streaming = new Map<string, number>()
   const stopping = new AbortController()
 
-  const mayAsk = (stream: { abort(error: Error): void }, remote: Remote): boolean => {
+  const isAllowed = (stream: { abort(error: Error): void }, remote: Remote): boolean => {
     if (roles.includes(remote.certificate.leaf.role)) return true
-    stream.abort(new AdmissionError(`a ${remote.certificate.leaf.role} may not ask here`))
+    stream.abort(new AdmissionError(`a ${remote.certificate.leaf.role} may not send requests to this process`))
     return false
   }
 
   await host.handle(
     REQUEST_PROTOCOL,
     (stream, remote) => {
-      if (mayAsk(stream, remote)) serveRequests(stream, remote.peer, requests, log)
+      if (isAllowed(stream, remote)) serveRequests(stream, remote.peer, requests, log)
     },
     { maxInboundStreams: 4 }
   )
   const answering = new Map<string, number>()
   await host.handle(STREAM_PROTOCOL, (stream, remote) => {
-    if (mayAsk(stream, remote)) serveStream(stream, remote.peer, streams, answering, log)
+    if (isAllowed(stream, remote)) serveStream(stream, remote.peer, streams, answering, log)
   })
   const unsubscribe = host.onPeer((peer, connected) => {
     if (!connected) links.delete(peer)
@@ -94,7 +94,7 @@ export async function createControl(init: ControlInit): Promise<Control> {
     if (host.connection(peer) === undefined) await host.connect(peer, init.addresses?.(peer) ?? [], { signal })
   }
 
-  /** The link is shared by all that wait for it, so that no single caller's signal ends its opening. */
+  /** Opens the link to `peer`. All waiting callers share the attempt, so no single caller's signal may cancel it. */
   function openLink(peer: string): Promise<RequestLink> {
     const running = opening.get(peer)
     if (running !== undefined) return running
@@ -108,7 +108,7 @@ export async function createControl(init: ControlInit): Promise<Control> {
     return link
   }
 
-  async function askSelf(protocol: string, message: Uint8Array, deadline: number, signal?: AbortSignal): Promise<Uint8Array> {
+  async function requestLocally(protocol: string, message: Uint8Array, deadline: number, signal?: AbortSignal): Promise<Uint8Array> {
     const timeout = Number.isFinite(deadline) ? AbortSignal.timeout(deadline) : undefined
     const both = AbortSignal.any([signal, timeout].filter(s => s !== undefined))
     const reply = answer(requests, protocol, message, {
@@ -116,7 +116,7 @@ export async function createControl(init: ControlInit): Promise<Control> {
       signal: both,
       deadline: Number.isFinite(deadline) ? deadline : undefined
     })
-    return await settled(reply, `${protocol} to ourselves`, deadline, signal, timeout)
+    return await settled(reply, `${protocol} to this node`, deadline, signal, timeout)
   }
 
   return {
@@ -125,19 +125,19 @@ export async function createControl(init: ControlInit): Promise<Control> {
     onNotify(protocol, handler) {
       checkProtocol(protocol)
       const remove = notices.add(protocol, handler)
-      notifier.listen(protocol, mayAsk, handler).catch(error => log.debug(`${protocol} is not listened to: ${(error as Error).message}`))
+      notifier.listen(protocol, isAllowed, handler).catch(error => log.debug(`cannot listen for ${protocol}: ${(error as Error).message}`))
       return () => {
         remove()
-        host.unhandle(protocol).catch(() => {})
+        host.unhandle(protocol).catch(error => log.debug(`cannot stop listening for ${protocol}: ${(error as Error).message}`))
       }
     },
     async request(peer, protocol, message, options: RequestOptions = {}) {
       checkProtocol(protocol)
       checkSize(protocol, message)
       const { signal } = options
-      const deadline = wholeMilliseconds(protocol, options.deadline ?? DEFAULT_DEADLINE)
+      const deadline = wholeMilliseconds(protocol, options.deadline ?? DEFAULT_DEADLINE_MS)
       if (signal?.aborted) throw new AbortedError(`${protocol} to ${peer} was aborted`)
-      if (peer === host.peer) return await askSelf(protocol, message, deadline, signal)
+      if (peer === host.peer) return await requestLocally(protocol, message, deadline, signal)
       const link = links.get(peer)
       if (link?.open) return await link.request(protocol, message, deadline, options)
       const start = performance.now()
@@ -164,7 +164,7 @@ export async function createControl(init: ControlInit): Promise<Control> {
       const key = `${peer} ${protocol}`
       const running = streaming.get(key) ?? 0
       if (running >= MAX_STREAMS_PER_PROTOCOL)
-        throw new OverloadedError(`${MAX_STREAMS_PER_PROTOCOL} streamed replies of ${peer} to ${protocol} are being read; end one`)
+        throw new OverloadedError(`${MAX_STREAMS_PER_PROTOCOL} streams of ${protocol} from ${peer} are already open; close one first`)
       streaming.set(key, running + 1)
       try {
         await connect(peer, signal)

@@ -1,16 +1,16 @@
 import { Uint8ArrayList } from 'uint8arraylist'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 
-/** Bytes of the longest length prefix that is accepted: 2²⁸ − 1, beyond every limit in use. */
-const MAX_PREFIX = 4
+/** The maximum size of a length prefix. It allows frames of up to 2²⁸ − 1 bytes, which is above every limit in use. */
+const MAX_PREFIX_BYTES = 4
 
-/** Bytes of the length prefix of `message`. */
+/** Returns the size of the length prefix of `message`, in bytes. */
 export function prefixLength(message: Uint8Array): number {
   const n = message.byteLength
   return n < 0x80 ? 1 : n < 0x4000 ? 2 : n < 0x200000 ? 3 : 4
 }
 
-/** Writes the length of `message` to `out` at `at`, as an unsigned varint. @returns where the message goes */
+/** Writes the length of `message` to `out` at offset `at`, as an unsigned varint. @returns the offset after the prefix */
 export function writePrefix(message: Uint8Array, out: Uint8Array, at: number): number {
   let rest = message.byteLength
   for (; rest >= 0x80; rest >>>= 7) out[at++] = (rest & 0x7f) | 0x80
@@ -18,7 +18,7 @@ export function writePrefix(message: Uint8Array, out: Uint8Array, at: number): n
   return at
 }
 
-/** `message` with its length in front. */
+/** Returns `message` with a length prefix. */
 export function encodeFrame(message: Uint8Array): Uint8Array {
   const frame = new Uint8Array(prefixLength(message) + message.byteLength)
   frame.set(message, writePrefix(message, frame, 0))
@@ -26,33 +26,33 @@ export function encodeFrame(message: Uint8Array): Uint8Array {
 }
 
 /**
- * Cuts a byte stream into frames. The length is checked before anything is kept for it, so that a hostile prefix costs nothing; what
- * waits here is less than one frame plus one chunk.
+ * Splits a byte stream into frames. The length is checked before any data is buffered, so a malicious prefix costs nothing. The buffer
+ * holds less than one frame plus one chunk.
  */
 export class FrameReader {
   readonly #max: number
-  /** The beginning of a frame, if one has begun. */
+  /** The received part of an incomplete frame. */
   #waiting = new Uint8ArrayList()
-  /** Bytes that it takes to make a frame of what waits, as far as is known. */
+  /** The size of the incomplete frame including its prefix, or 0 while that is unknown. */
   #needed = 0
-  /** Of the message whose prefix was read last. */
+  /** The length in the prefix that was read last. */
   #length = 0
 
-  /** @param max - largest frame, bytes, its prefix excluded; under 2²⁸ */
+  /** @param max - the maximum frame size in bytes, excluding the prefix; it must be below 2²⁸ */
   constructor(max: number) {
     this.#max = max
   }
 
-  /** Bytes kept until their frame is whole. */
+  /** The number of buffered bytes of an incomplete frame. */
   get buffered(): number {
     return this.#waiting.byteLength
   }
 
   /**
-   * Takes a chunk. @returns the frames that it completes; they share its memory
+   * Adds a chunk and returns the frames that it completes. The frames share the chunk's memory.
    *
    * @throws TooLargeError when a frame announces more than `max` bytes
-   * @throws MalformedError when a length prefix is none
+   * @throws MalformedError if a length prefix is invalid
    */
   push(chunk: Uint8Array | Uint8ArrayList): Uint8Array[] {
     const frames: Uint8Array[] = []
@@ -78,17 +78,17 @@ export class FrameReader {
     return frames
   }
 
-  /** Reads the length prefix at `at`. @returns where the message begins; 0 when the prefix is not whole */
+  /** Reads the length prefix at `at`. @returns the offset of the message, or 0 if the prefix is incomplete */
   #start(bytes: Uint8Array, at: number): number {
     this.#length = 0
-    for (let i = 0; i < MAX_PREFIX; i++) {
+    for (let i = 0; i < MAX_PREFIX_BYTES; i++) {
       if (at + i === bytes.byteLength) return 0
       const byte = bytes[at + i]!
       this.#length += (byte & 0x7f) * 2 ** (7 * i)
       if (byte >= 0x80) continue
-      if (this.#length > this.#max) throw new TooLargeError(`a frame of ${this.#length} bytes was announced; the most is ${this.#max}`)
+      if (this.#length > this.#max) throw new TooLargeError(`a frame of ${this.#length} bytes was announced; the limit is ${this.#max}`)
       return at + i + 1
     }
-    throw new MalformedError(`a frame's length prefix is longer than ${MAX_PREFIX} bytes`)
+    throw new MalformedError(`a frame's length prefix is longer than ${MAX_PREFIX_BYTES} bytes`)
   }
 }

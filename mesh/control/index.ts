@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * What members say to each other: requests with one reply, requests with a sequence of replies, and one-way messages. Protobuf frames
- * behind a length prefix, on long-lived streams, all of it bounded; errors travel as the closed set they are.
+ * Control messages between members: requests with one reply, requests with a stream of replies, and one-way messages. They are sent as
+ * length-prefixed protobuf frames on long-lived streams, and every queue is bounded. The error classes in common/ keep their type on the wire.
  *
  * @example
  * import { createControl } from './mesh/control/index.ts'

@@ -2,13 +2,13 @@ import type { Stream } from '@libp2p/interface'
 import { type Logger, MAX_CONTROL_MESSAGE } from '../../common/index.ts'
 import type { Host, Remote } from '../host.ts'
 import { Channel } from './channel.ts'
-import { MAX_NOTIFY_QUEUE } from './limits.ts'
+import { MAX_NOTIFY_QUEUE_BYTES } from './limits.ts'
 import type { NotifyHandler } from './types.ts'
 
-/** Messages that wait while their stream is being opened. */
+/** The maximum number of messages that are queued while their stream is opening. */
 const MAX_WAITING = 256
 
-interface Outlet {
+interface OutboundStream {
   channel?: Channel
   /** Settles when the stream is open, or could not be opened. */
   opened: Promise<void>
@@ -17,39 +17,39 @@ interface Outlet {
   bytes: number
 }
 
-/** One-way messages: a long-lived stream for each peer and protocol, under the protocol's own id. */
+/** Sends and receives one-way messages. Each peer and protocol has one long-lived stream, which uses the protocol's own id. */
 export class Notifier {
   readonly #host: Host
   readonly #log: Logger
-  readonly #outlets = new Map<string, Map<string, Outlet>>()
+  readonly #outboundStreams = new Map<string, Map<string, OutboundStream>>()
   #stopped = false
 
   constructor(host: Host, log: Logger) {
     this.#host = host
     this.#log = log
     host.onPeer((peer, connected) => {
-      if (!connected) this.#outlets.delete(peer)
+      if (!connected) this.#outboundStreams.delete(peer)
     })
   }
 
   /** @see Control.notify */
   notify(peer: string, protocol: string, message: Uint8Array): boolean {
     if (this.#stopped) return false
-    const outlet = this.#outlets.get(peer)?.get(protocol)
-    if (outlet === undefined) return this.#open(peer, protocol, message)
-    if (outlet.channel !== undefined) {
-      if (outlet.channel.send(message) !== undefined) return true
-      if (outlet.channel.open) return false
-      this.#drop(peer, protocol, outlet)
+    const outbound = this.#outboundStreams.get(peer)?.get(protocol)
+    if (outbound === undefined) return this.#open(peer, protocol, message)
+    if (outbound.channel !== undefined) {
+      if (outbound.channel.send(message) !== undefined) return true
+      if (outbound.channel.open) return false
+      this.#drop(peer, protocol, outbound)
       return this.#open(peer, protocol, message)
     }
-    if (outlet.waiting.length >= MAX_WAITING || outlet.bytes + message.byteLength > MAX_NOTIFY_QUEUE) return false
-    outlet.waiting.push(message)
-    outlet.bytes += message.byteLength
+    if (outbound.waiting.length >= MAX_WAITING || outbound.bytes + message.byteLength > MAX_NOTIFY_QUEUE_BYTES) return false
+    outbound.waiting.push(message)
+    outbound.bytes += message.byteLength
     return true
   }
 
-  /** Takes one-way messages of `protocol`. */
+  /** Passes received one-way messages of `protocol` to `handler`. */
   async listen(protocol: string, allowed: (stream: Stream, remote: Remote) => boolean, handler: NotifyHandler): Promise<void> {
     await this.#host.handle(
       protocol,
@@ -62,26 +62,26 @@ export class Notifier {
           onClose: () => {}
         })
       },
-      // One at a time; a second is there for a moment when the peer opens anew.
+      // A peer uses one stream at a time, but streams briefly overlap when it opens a new one.
       { maxInboundStreams: 4 }
     )
   }
 
-  /** Resolves when all that was taken is with the transport, or `signal` is aborted. */
+  /** Resolves when all queued messages have been passed to the transport, or when `signal` is aborted. */
   async flush(signal: AbortSignal): Promise<void> {
-    for (const outlets of Array.from(this.#outlets.values())) {
-      for (const outlet of Array.from(outlets.values())) {
-        await Promise.race([outlet.opened, aborted(signal)])
-        await outlet.channel?.drained(0, signal)
+    for (const outboundStreams of Array.from(this.#outboundStreams.values())) {
+      for (const outbound of Array.from(outboundStreams.values())) {
+        await Promise.race([outbound.opened, aborted(signal)])
+        await outbound.channel?.drained(0, signal)
       }
     }
   }
 
   stop(): void {
     this.#stopped = true
-    // Closed, not reset: what was said last, a leave perhaps, is still on its way.
-    for (const outlets of this.#outlets.values()) for (const outlet of outlets.values()) outlet.channel?.close()
-    this.#outlets.clear()
+    // Close instead of resetting, because the last messages, such as a leave notice, may still be in flight.
+    for (const outboundStreams of this.#outboundStreams.values()) for (const outbound of outboundStreams.values()) outbound.channel?.close()
+    this.#outboundStreams.clear()
   }
 
   #deliver(handler: NotifyHandler, from: string, protocol: string, frame: Uint8Array): void {
@@ -95,41 +95,41 @@ export class Notifier {
   #open(peer: string, protocol: string, message: Uint8Array): boolean {
     if (this.#host.connection(peer) === undefined) return false
     const { promise, resolve } = Promise.withResolvers<void>()
-    const outlet: Outlet = { opened: promise, waiting: [message], bytes: message.byteLength }
-    const outlets = this.#outlets.get(peer) ?? new Map<string, Outlet>()
-    outlets.set(protocol, outlet)
-    this.#outlets.set(peer, outlets)
+    const outbound: OutboundStream = { opened: promise, waiting: [message], bytes: message.byteLength }
+    const outboundStreams = this.#outboundStreams.get(peer) ?? new Map<string, OutboundStream>()
+    outboundStreams.set(protocol, outbound)
+    this.#outboundStreams.set(peer, outboundStreams)
     this.#host
       .openStream(peer, protocol)
       .then(
         stream => {
-          if (this.#stopped || this.#outlets.get(peer)?.get(protocol) !== outlet) {
-            stream.abort(new Error('no longer wanted'))
+          if (this.#stopped || this.#outboundStreams.get(peer)?.get(protocol) !== outbound) {
+            stream.abort(new Error('the stream is no longer needed'))
             return
           }
-          outlet.channel = new Channel(stream, {
+          outbound.channel = new Channel(stream, {
             maxFrame: 0,
-            maxQueue: MAX_NOTIFY_QUEUE,
+            maxQueue: MAX_NOTIFY_QUEUE_BYTES,
             onFrame: () => {},
-            onClose: () => this.#drop(peer, protocol, outlet)
+            onClose: () => this.#drop(peer, protocol, outbound)
           })
-          for (const message of outlet.waiting) outlet.channel.send(message)
-          outlet.waiting = []
+          for (const message of outbound.waiting) outbound.channel.send(message)
+          outbound.waiting = []
         },
         error => {
-          this.#drop(peer, protocol, outlet)
-          this.#log.debug(`no stream of ${protocol} to ${peer}: ${(error as Error).message}`)
+          this.#drop(peer, protocol, outbound)
+          this.#log.debug(`cannot open a stream of ${protocol} to ${peer}: ${(error as Error).message}`)
         }
       )
       .finally(resolve)
     return true
   }
 
-  #drop(peer: string, protocol: string, outlet: Outlet): void {
-    const outlets = this.#outlets.get(peer)
-    if (outlets?.get(protocol) !== outlet) return
-    outlets.delete(protocol)
-    if (outlets.size === 0) this.#outlets.delete(peer)
+  #drop(peer: string, protocol: string, outbound: OutboundStream): void {
+    const outboundStreams = this.#outboundStreams.get(peer)
+    if (outboundStreams?.get(protocol) !== outbound) return
+    outboundStreams.delete(protocol)
+    if (outboundStreams.size === 0) this.#outboundStreams.delete(peer)
   }
 }
 

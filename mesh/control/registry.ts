@@ -19,14 +19,14 @@ export class Registry<H> {
     return this.#handlers.get(protocol)
   }
 
-  /** @throws VersionError when another version is answered here, NotFoundError when none is */
+  /** @throws VersionError if only other versions of the protocol have a handler, NotFoundError if none has */
   get(protocol: string): H {
     const handler = this.#handlers.get(protocol)
     if (handler !== undefined) return handler
     const family = familyOf(protocol)
     const known = Array.from(this.#handlers.keys()).filter(id => familyOf(id) === family)
     if (known.length > 0)
-      throw new VersionError(`${known.join(', ')} is spoken here, not ${protocol}; run the same release on all machines`)
+      throw new VersionError(`this node supports ${known.join(', ')}, not ${protocol}; run the same release on all machines`)
     throw new NotFoundError(`nothing answers ${protocol.slice(0, MAX_PROTOCOL_NAME)} here`)
   }
 }

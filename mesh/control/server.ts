@@ -1,14 +1,14 @@
 import type { Stream } from '@libp2p/interface'
 import { type Logger, MAX_CONTROL_MESSAGE, MalformedError, OverloadedError, TooLargeError, UnreachableError } from '../../common/index.ts'
 import { Channel } from './channel.ts'
-import { MAX_FRAME, MAX_IN_FLIGHT, MAX_QUEUE, MAX_REPLIES } from './limits.ts'
+import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES, MAX_UNREAD_REPLY_BYTES } from './limits.ts'
 import { decodeFrame, failureFrame, replyFrame } from './messages.ts'
 import type { Request } from './pb/control.ts'
 import type { Registry } from './registry.ts'
 import type { RequestContext, RequestHandler } from './types.ts'
 
-/** A request that is being answered. Most are before anybody asks whether their caller still waits: the signal for that is made then. */
-class Answering implements RequestContext {
+/** The context of a request in progress. The abort signal is created lazily, because most handlers never read it. */
+class ActiveRequest implements RequestContext {
   readonly from: string
   readonly deadline?: number
   #controller: AbortController | undefined
@@ -33,23 +33,23 @@ class Answering implements RequestContext {
   }
 }
 
-/** Answers the requests that `from` sends on `stream`, many at a time, until it ends. */
+/** Serves the requests that `from` sends on `stream` concurrently, until the stream ends. */
 export function serveRequests(stream: Stream, from: string, handlers: Registry<RequestHandler>, log: Logger): void {
-  const running = new Map<number, Answering>()
+  const running = new Map<number, ActiveRequest>()
   let bytes = 0
 
   const channel = new Channel(stream, {
-    maxFrame: MAX_FRAME,
-    maxQueue: MAX_REPLIES,
+    maxFrame: MAX_FRAME_BYTES,
+    maxQueue: MAX_UNREAD_REPLY_BYTES,
     onFrame(frame) {
       const { id, request, cancel } = decodeFrame(frame)
       if (request !== undefined) accept(id, request)
       else if (cancel !== undefined) running.get(id)?.abort()
-      else throw new MalformedError(`${from} sent a frame that is no request`)
+      else throw new MalformedError(`${from} sent a frame that is not a request`)
     },
     onClose(error) {
-      if (error !== undefined) log.debug(`requests of ${from} ended: ${error.message}`)
-      // Not given up: who asked may ask again.
+      if (error !== undefined) log.debug(`the request stream from ${from} ended: ${error.message}`)
+      // The reason shows handlers that the caller did not cancel and may retry.
       const lost = new UnreachableError(`the connection to ${from} was lost`)
       for (const answering of running.values()) answering.abort(lost)
     }
@@ -58,12 +58,12 @@ export function serveRequests(stream: Stream, from: string, handlers: Registry<R
   function accept(id: number, request: Request): void {
     if (running.has(id)) throw new MalformedError(`${from} used request number ${id} twice`)
     const size = request.payload.byteLength
-    if (size > MAX_CONTROL_MESSAGE) throw new TooLargeError(`${from} sent a request of ${size} bytes; the most is ${MAX_CONTROL_MESSAGE}`)
-    if (running.size >= MAX_IN_FLIGHT || bytes + size > MAX_QUEUE || channel.queued > MAX_QUEUE) {
-      send(failureFrame(id, new OverloadedError('too many requests wait here; slow down')))
+    if (size > MAX_CONTROL_MESSAGE) throw new TooLargeError(`${from} sent a request of ${size} bytes; the limit is ${MAX_CONTROL_MESSAGE}`)
+    if (running.size >= MAX_IN_FLIGHT || bytes + size > MAX_QUEUE_BYTES || channel.queued > MAX_QUEUE_BYTES) {
+      send(failureFrame(id, new OverloadedError('too many requests are in progress on this node; slow down')))
       return
     }
-    const context = new Answering(from, request.deadline)
+    const context = new ActiveRequest(from, request.deadline)
     running.set(id, context)
     bytes += size
     void answer(handlers, request.protocol, request.payload, context)
@@ -78,7 +78,7 @@ export function serveRequests(stream: Stream, from: string, handlers: Registry<R
   }
 
   function send(frame: Uint8Array): void {
-    // A peer that asks and never reads would otherwise fill the memory with its replies.
+    // Otherwise a peer that sends requests and never reads would fill this node's memory with replies.
     if (channel.send(frame) === undefined && channel.open) channel.abort(new OverloadedError(`${from} does not read its replies`))
   }
 }
@@ -98,5 +98,5 @@ export async function answer(
 /** @throws TooLargeError */
 export function checkSize(protocol: string, message: Uint8Array): void {
   if (message.byteLength <= MAX_CONTROL_MESSAGE) return
-  throw new TooLargeError(`a message of ${protocol} has ${message.byteLength} bytes; the most is ${MAX_CONTROL_MESSAGE}`)
+  throw new TooLargeError(`a message of ${protocol} has ${message.byteLength} bytes; the limit is ${MAX_CONTROL_MESSAGE}`)
 }

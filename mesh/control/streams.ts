@@ -9,14 +9,14 @@ import {
   OverloadedError
 } from '../../common/index.ts'
 import { Channel } from './channel.ts'
-import { MAX_FRAME, MAX_STREAMS_PER_PROTOCOL, STREAM_BUFFER } from './limits.ts'
+import { MAX_FRAME_BYTES, MAX_STREAMS_PER_PROTOCOL, STREAM_BUFFER_BYTES } from './limits.ts'
 import { decodeFrame, endFrame, errorOf, failureFrame, itemFrame, requestFrame } from './messages.ts'
 import type { Registry } from './registry.ts'
 import { checkSize } from './server.ts'
 import type { RequestContext, StreamHandler } from './types.ts'
 
 /**
- * Asks on a stream of its own and yields what comes back. The peer is held up when {@link STREAM_BUFFER} bytes wait here.
+ * Sends a request on a dedicated stream and yields the replies. Backpressure applies once {@link STREAM_BUFFER_BYTES} bytes are unread.
  *
  * @throws what the handler threw; OutcomeUnknownError when the connection is lost before the end; AbortedError
  */
@@ -34,23 +34,23 @@ export async function* readStream(
   let failure: Error | undefined
   let wake = () => {}
   const channel = new Channel(stream, {
-    maxFrame: MAX_FRAME,
-    // Our one message, of whatever size is allowed.
-    maxQueue: MAX_FRAME,
+    maxFrame: MAX_FRAME_BYTES,
+    // The only message that this side sends is the request.
+    maxQueue: MAX_FRAME_BYTES,
     onFrame(frame) {
       const { item, end, failure: failed } = decodeFrame(frame)
       if (item !== undefined) {
         items.push(item)
         waiting += item.byteLength + 1
-        if (waiting > STREAM_BUFFER) channel.pause()
+        if (waiting > STREAM_BUFFER_BYTES) channel.pause()
       } else if (end !== undefined) ended = true
       else if (failed !== undefined) failure = errorOf(failed)
-      else throw new MalformedError(`${peer} sent a frame that is no item`)
+      else throw new MalformedError(`${peer} sent a frame that is not a stream item`)
       wake()
     },
     onClose(error) {
       if (!ended)
-        failure ??= new OutcomeUnknownError(`the connection to ${peer} was lost within the reply to ${protocol}`, { cause: error })
+        failure ??= new OutcomeUnknownError(`the connection to ${peer} was lost during the reply to ${protocol}`, { cause: error })
       wake()
     }
   })
@@ -67,7 +67,7 @@ export async function* readStream(
       const item = items.shift()
       if (item !== undefined) {
         waiting -= item.byteLength + 1
-        if (waiting <= STREAM_BUFFER / 2) channel.resume()
+        if (waiting <= STREAM_BUFFER_BYTES / 2) channel.resume()
         yield item
       } else if (failure !== undefined) throw failure
       else if (ended) return
@@ -84,12 +84,12 @@ export async function* readStream(
   }
 }
 
-/** What a handler knows of who reads. */
+/** Creates the context that is passed to a stream handler. */
 export function contextOf(from: string, signal: AbortSignal, deadline: number): RequestContext {
   return Number.isFinite(deadline) ? { from, signal, deadline } : { from, signal }
 }
 
-/** Answers one streamed request. The handler is asked for its next item only when the network has taken the ones before. */
+/** Serves one streamed request. The handler's next item is only requested when the send buffer has room. */
 export function serveStream(
   stream: Stream,
   from: string,
@@ -101,11 +101,11 @@ export function serveStream(
   const { signal } = controller
   let asked = false
   const channel = new Channel(stream, {
-    maxFrame: MAX_FRAME,
-    maxQueue: 2 * MAX_FRAME,
+    maxFrame: MAX_FRAME_BYTES,
+    maxQueue: 2 * MAX_FRAME_BYTES,
     onFrame(frame) {
       const { request } = decodeFrame(frame)
-      if (request === undefined || asked) throw new MalformedError(`${from} sent a frame that is no request`)
+      if (request === undefined || asked) throw new MalformedError(`${from} sent an unexpected frame instead of a single request`)
       asked = true
       void run(request.protocol, request.payload, request.deadline || Number.POSITIVE_INFINITY)
     },
@@ -119,7 +119,8 @@ export function serveStream(
     const key = `${from} ${protocol}`
     const count = running.get(key) ?? 0
     try {
-      if (count >= MAX_STREAMS_PER_PROTOCOL) throw new OverloadedError(`${count} replies to ${protocol} are being streamed; end one`)
+      if (count >= MAX_STREAMS_PER_PROTOCOL)
+        throw new OverloadedError(`${count} replies to ${protocol} are being streamed; close one first`)
       running.set(key, count + 1)
       await give(protocol, payload, deadline).finally(() => {
         const left = running.get(key)! - 1
@@ -136,7 +137,7 @@ export function serveStream(
     for await (const item of abortable(handlers.get(protocol)(payload, contextOf(from, signal, deadline)), signal)) {
       checkSize(protocol, item)
       channel.send(itemFrame(item))
-      await channel.drained(STREAM_BUFFER, signal)
+      await channel.drained(STREAM_BUFFER_BYTES, signal)
       if (signal.aborted) return
     }
     channel.send(endFrame())

@@ -1,20 +1,20 @@
-/** Who asks, and whether it still waits. */
+/** Information about the caller of a request. */
 export interface RequestContext {
-  /** Peer id of the asker; our own when a node asks itself. */
+  /** The caller's peer id. It is this node's own id for a local request. */
   from: string
-  /** Aborted when the asker gave up, its deadline passed, or its connection is gone. */
+  /** Aborted when the caller cancels, its deadline passes, or its connection is lost. */
   signal: AbortSignal
-  /** Milliseconds from receipt after which nobody waits; undefined when the asker set none. */
+  /** How long the caller waits, in milliseconds from receipt. It is undefined if the caller set no deadline. */
   deadline?: number
 }
 
-/** Answers requests of one protocol. What it throws travels back as the error it is. */
+/** Handles the requests of one protocol. An error that it throws is rethrown at the caller. */
 export type RequestHandler = (request: Uint8Array, context: RequestContext) => Promise<Uint8Array> | Uint8Array
 
-/** Answers requests of one protocol with a sequence; it is asked for the next item only when the reader has room. */
+/** Handles the requests of one protocol with a stream of replies. The next item is only requested when the reader has room. */
 export type StreamHandler = (request: Uint8Array, context: RequestContext) => AsyncIterable<Uint8Array>
 
-/** Takes one-way messages of one protocol, in the order in which one peer sent them. */
+/** Handles the one-way messages of one protocol. Messages from one peer arrive in order. */
 export type NotifyHandler = (from: string, message: Uint8Array) => void
 
 export interface RequestOptions {
@@ -25,13 +25,13 @@ export interface RequestOptions {
 
 export interface ReadOptions {
   signal?: AbortSignal
-  /** Milliseconds after which nobody reads any more. The handler is told; it is `signal` that ends the reading. @default Infinity */
+  /** How long the caller will read, in milliseconds. It is only passed to the handler; use `signal` to stop reading. @default Infinity */
   deadline?: number
 }
 
 /** Requests, streamed replies and one-way messages between the members of a mesh. */
 export interface Control {
-  /** Answers `protocol`, an id like `/gradmesh/jobs/1.0.0`. @returns stops answering */
+  /** Registers the handler for `protocol`, an id like `/gradmesh/jobs/1.0.0`. @returns a function that removes the handler */
   handle(protocol: string, handler: RequestHandler): () => void
   /** @see Control.handle */
   handleStream(protocol: string, handler: StreamHandler): () => void
@@ -40,23 +40,23 @@ export interface Control {
   /**
    * Sends a request of at most 4 MiB and waits for its reply.
    *
-   * @throws UnreachableError when there is no way to the peer: nothing was sent
-   * @throws NotDeliveredError when the request never left: nothing was executed
-   * @throws OverloadedError when either side is full: nothing was executed
-   * @throws OutcomeUnknownError when the connection was lost before the reply
-   * @throws DeadlineError, AbortedError, NotFoundError or VersionError (the peer does not answer that protocol), TooLargeError
-   * @throws what the handler threw, when it is of the closed set of errors
+   * @throws UnreachableError if the peer cannot be reached; nothing was sent
+   * @throws NotDeliveredError if the request was never sent; nothing was executed
+   * @throws OverloadedError if a queue on either side is full; nothing was executed
+   * @throws OutcomeUnknownError if the connection was lost before the reply
+   * @throws DeadlineError, AbortedError, TooLargeError, and NotFoundError or VersionError if the peer does not serve the protocol
+   * @throws the handler's error, if it is one of the error classes in common/
    */
   request(peer: string, protocol: string, message: Uint8Array, options?: RequestOptions): Promise<Uint8Array>
-  /** Like {@link Control.request}, for a handler that answers with a sequence. Ending the iteration ends the handler's. */
+  /** Like {@link Control.request}, but for a stream handler. Ending the iteration also ends the handler's iteration. */
   stream(peer: string, protocol: string, message: Uint8Array, options?: ReadOptions): AsyncIterable<Uint8Array>
   /**
-   * Sends a message that nobody confirms, in order with the others of the same peer and protocol.
+   * Sends a message without acknowledgement. Messages to the same peer and protocol stay in order.
    *
-   * @returns false when it was dropped at once: no connection, or a full queue
+   * @returns false if the message was dropped immediately, because there is no connection or the queue is full
    */
   notify(peer: string, protocol: string, message: Uint8Array): boolean
-  /** Resolves when the one-way messages that were taken so far are with the transport. */
+  /** Resolves when all queued one-way messages have been passed to the transport. */
   flush(options: { signal: AbortSignal }): Promise<void>
   stop(): void
 }

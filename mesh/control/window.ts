@@ -1,20 +1,20 @@
 import type { Stream } from '@libp2p/interface'
 
-/** What a stream of yamux has beside what libp2p asks of streams. */
+/** The fields that a yamux stream has in addition to libp2p's stream interface. */
 interface Windowed {
   state: number
-  /** Bytes that the sender may have under way, and how many of them it has not used. */
+  /** The number of bytes that the sender may have in flight, and how many of them are unused. */
   recvWindow: number
   recvWindowCapacity: number
   sendWindowUpdate(): void
 }
 
-/** yamux's state of a stream that both sides know of. */
+/** The state of a yamux stream that both sides have acknowledged. */
 const ESTABLISHED = 3
 
 /**
- * Has `stream` tell its sender of new room once half of the window is used. yamux does so after each message, in a frame of its own, which
- * costs both sides as much as a short message does.
+ * Makes `stream` send a window update only when half of the window is used. By default yamux sends one after every message, in a separate
+ * frame that costs both sides as much as a short message.
  */
 export function updateSparingly(stream: Stream): void {
   const windowed = stream as Stream & Partial<Windowed>

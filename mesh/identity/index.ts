@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Who a process is: an Ed25519 key pair and the libp2p peer id that names it. Signing and verifying are synchronous.
+ * The identity of a process: an Ed25519 key pair and its libp2p peer id. Signing and verifying are synchronous.
  *
  * @example
  * import { createIdentity, verifySignature } from './mesh/identity/index.ts'

@@ -6,23 +6,23 @@ import { MalformedError } from '../../common/index.ts'
 import type { KeyValue } from '../state/index.ts'
 import { ed25519PublicFromSeed } from './seed.ts'
 
-/** A key pair and its name. */
+/** A key pair and its peer id. */
 export interface Identity {
   /** The libp2p peer id, base58. */
   peer: string
   privateKey: PrivateKey
-  /** 64 bytes, Ed25519. */
+  /** Returns a 64-byte Ed25519 signature. */
   sign(data: Uint8Array): Uint8Array
   /** The private key in libp2p's protobuf form, for a file or a child process. Keep it secret. */
   bytes(): Uint8Array
 }
 
-/** A fresh key pair. */
+/** Generates a new key pair. */
 export function createIdentity(): Identity {
   return identityFromSeed(randomBytes(32))
 }
 
-/** The key pair of a 32-byte seed; the same seed gives the same identity. */
+/** Derives a key pair from a 32-byte seed. The same seed gives the same identity. */
 export function identityFromSeed(seed: Uint8Array): Identity {
   if (seed.byteLength !== 32) throw new MalformedError(`an Ed25519 seed has 32 bytes, not ${seed.byteLength}`)
   const raw = new Uint8Array(64)
@@ -31,7 +31,7 @@ export function identityFromSeed(seed: Uint8Array): Identity {
   return fromPrivateKey(privateKeyFromRaw(raw) as Ed25519PrivateKey)
 }
 
-/** The identity that {@link Identity.bytes} gave. @throws MalformedError when they are no Ed25519 key */
+/** Restores an identity from the result of {@link Identity.bytes}. @throws MalformedError if the bytes are not an Ed25519 key */
 export function identityFromBytes(bytes: Uint8Array): Identity {
   let key: PrivateKey
   try {
@@ -43,7 +43,7 @@ export function identityFromBytes(bytes: Uint8Array): Identity {
   return fromPrivateKey(key)
 }
 
-/** The identity that `kv` holds, which is made and put there the first time. */
+/** Loads the identity from `kv`. The first call generates and stores it. */
 export function loadIdentity(kv: KeyValue): Identity {
   const saved = kv.get('key')
   if (saved !== undefined) return identityFromBytes(saved)

@@ -8,16 +8,16 @@ const SPKI = Uint8Array.from([0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x
 const CACHED_KEYS = 4096
 const keys = new Map<string, KeyObject>()
 
-/** The 32 bytes of the Ed25519 public key that `peer` names. @throws MalformedError when it names none */
+/** Returns the 32-byte Ed25519 public key in a peer id. @throws MalformedError if the id does not contain one */
 export function publicKeyOf(peer: string): Uint8Array {
-  if (peer.length > 64) throw new MalformedError(`a peer id of ${peer.length} characters is none of an Ed25519 key`)
+  if (peer.length > 64) throw new MalformedError(`invalid peer id: ${peer.length} characters is too long for an Ed25519 key`)
   try {
     const id = peerIdFromString(peer)
     if (id.type === 'Ed25519') return id.publicKey.raw
   } catch (error) {
     throw new MalformedError(`'${peer}' is not a peer id`, { cause: error })
   }
-  throw new MalformedError(`the peer id ${peer} is not of an Ed25519 key`)
+  throw new MalformedError(`the peer id ${peer} does not contain an Ed25519 key`)
 }
 
 /** The peer id of a 32-byte Ed25519 public key. */
@@ -26,7 +26,7 @@ export function peerFromKey(publicKey: Uint8Array): string {
   return peerIdFromPublicKey(publicKeyFromRaw(publicKey)).toString()
 }
 
-/** Whether `signature` is `peer`'s over `data`. Anything malformed is a plain no. */
+/** Returns whether `signature` is `peer`'s signature of `data`. Malformed input gives false. */
 export function verifySignature(peer: string, data: Uint8Array, signature: Uint8Array): boolean {
   if (signature.byteLength !== 64) return false
   try {

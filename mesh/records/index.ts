@@ -1,9 +1,9 @@
 /**
  * @packageDocumentation
  *
- * Small facts that every member should know (what a node has, which jobs there are, who was revoked): signed records with a version
- * and an expiry, the newest of each (kind, key) on every node. Changes are pushed at once; comparing digests with a random member
- * every two seconds makes up for what was lost.
+ * Replicates small values that every member needs, such as node capabilities, jobs and revocations. A record is signed and has a version
+ * and an expiry, and every node stores the newest version of each (kind, key). Changes are pushed immediately. Anti-entropy repairs lost
+ * pushes: about every two seconds, each node compares digests with a random member.
  *
  * @example
  * import type { Records } from './mesh/records/index.ts'

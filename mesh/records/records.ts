@@ -1,5 +1,5 @@
 import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffle, silentLogger } from '../../common/index.ts'
-import { type Authority, CLOCK_TOLERANCE } from '../admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'
 import type { KeyValue } from '../state/index.ts'
 import { Difference, Digest, type Entry, Records as RecordsMessage, Wanted, Record as Wire } from './pb/records.ts'
@@ -20,14 +20,14 @@ const PUSH_PROTOCOL = '/gradmesh/records/1.0.0'
 const DIGEST_PROTOCOL = '/gradmesh/records-digest/1.0.0'
 const WANTED_PROTOCOL = '/gradmesh/records-wanted/1.0.0'
 
-/** Time between comparisons with a random member, ms. */
-const COMPARE_INTERVAL = 2000
-const COMPARE_DEADLINE = 5000
-/** In a mesh smaller than this a change goes to all at once. */
+/** The mean time between comparisons with a random member. */
+const COMPARE_INTERVAL_MS = 2000
+const COMPARE_TIMEOUT_MS = 5000
+/** A node with fewer peers than this pushes a change to all of them. */
 const SMALL_MESH = 8
-/** In a larger one each node passes news on to so many. */
+/** A node with more peers pushes or forwards a change to this many random ones. */
 const FANOUT = 3
-/** Records of one message, and bytes. */
+/** The maximum number of records, and of bytes, in one message. */
 const MAX_BATCH = 1024
 const MAX_BATCH_BYTES = 1024 * 1024
 const MAX_ENTRIES = 20_000
@@ -35,7 +35,7 @@ const MAX_ENTRIES = 20_000
 export interface PutOptions {
   /** Milliseconds until the record counts as absent. @default a day */
   ttl?: number
-  /** This node writes it again after its own restart, while it has not expired. @default false */
+  /** Whether this node persists the record, so that it replicates it again after a restart until it expires. @default false */
   durable?: boolean
 }
 
@@ -43,13 +43,13 @@ export interface PutOptions {
 export interface RecordsInit {
   authority: Authority
   control: Control
-  /** Members that can be reached now, without ourselves. */
+  /** Returns the other members that are currently reachable. */
   peers(): string[]
   clock: Clock
   random: Rng
-  /** Wall clock, ms. @default Date.now */
+  /** Returns the time in milliseconds since 1970. @default Date.now */
   wallClock?: () => number
-  /** Records that are held. @default 10000 */
+  /** The maximum number of records. @default 10000 */
   most?: number
   /** Called for each record that its author sends itself, before any check, with the time that the author has put on it. */
   onRecordTime?: (author: string, kind: string, time: number) => void
@@ -57,12 +57,12 @@ export interface RecordsInit {
   logger?: Logger
 }
 
-/** A map of signed, versioned, expiring records that every member holds a copy of. */
+/** A map of signed, versioned, expiring records that is replicated on every member. */
 export interface Records {
-  /** Says who may write records of `kind`; a kind that nobody defined may be written by any member. */
+  /** Sets the rule for records of `kind`. Any member may write a kind that has no rule. */
   define(kind: string, rule: KindRule): void
   /**
-   * Writes a record and spreads it.
+   * Writes a record and replicates it.
    *
    * @throws InvalidParametersError when it belongs to another node
    * @throws TooLargeError when it is over 64 KiB, OverloadedError when 10,000 records are held
@@ -70,16 +70,16 @@ export interface Records {
   put(kind: string, key: string, payload: Uint8Array, options?: PutOptions): MeshRecord
   get(kind: string, key: string): MeshRecord | undefined
   list(kind: string): MeshRecord[]
-  /** Calls back for every new version, our own included. @returns unsubscribes */
+  /** Calls back for every new version, including those that this node writes. @returns a function that unsubscribes */
   on(kind: string, callback: (record: MeshRecord) => void): () => void
-  /** Drops what a node that is no member any more has written. */
+  /** Deletes the records of a node that is no longer a member. */
   forgetAuthor(author: string): void
   /** Compares all records with `peer` and exchanges what differs. */
   compare(peer: string, options?: { signal?: AbortSignal }): Promise<void>
   stop(): void
 }
 
-const DAY = 86_400_000
+const DEFAULT_TTL_MS = 86_400_000
 
 export function createRecords(init: RecordsInit): Records {
   return new ReplicatedRecords(init)
@@ -91,7 +91,7 @@ class ReplicatedRecords implements Records {
   readonly #store: RecordStore
   readonly #certificates = new CertificateCache()
   readonly #callbacks = new Map<string, Set<(record: MeshRecord) => void>>()
-  readonly #undo: (() => void)[]
+  readonly #cleanups: (() => void)[]
   /** Members whose records were refused for a reason that an operator can fix, which is logged once for each member. */
   readonly #warned = new Set<string>()
   #cancelTimer: () => void = () => {}
@@ -102,7 +102,7 @@ class ReplicatedRecords implements Records {
     this.#store = new RecordStore(init.most)
     this.#log = (init.logger ?? silentLogger).child('records')
     const { control } = init
-    this.#undo = [
+    this.#cleanups = [
       control.onNotify(PUSH_PROTOCOL, (from, bytes) => this.#receive(from, RecordsMessage.decode(bytes, LIMITS))),
       control.handle(DIGEST_PROTOCOL, bytes => this.#answerDigest(Digest.decode(bytes, { limits: { buckets: BUCKETS } }))),
       control.handle(WANTED_PROTOCOL, bytes => this.#answerWanted(Wanted.decode(bytes, { limits: { entries: MAX_ENTRIES } })))
@@ -121,17 +121,17 @@ class ReplicatedRecords implements Records {
     const author = authority.identity.peer
     this.#store.checkOwner(kind, key, author, now)
     const known = this.#store.get(kind, key, now, true)
-    // Written before this node's clock was set: the others refused it, as they would all that counts on from there.
-    if (known !== undefined && known.author === author && known.sequence > now + CLOCK_TOLERANCE) {
+    // The known version was written while this node's clock was ahead. Other nodes rejected it, and would reject any higher sequence too.
+    if (known !== undefined && known.author === author && known.sequence > now + CLOCK_TOLERANCE_MS) {
       this.#store.remove(known)
       return this.put(kind, key, payload, options)
     }
-    const expiry = Math.round(now + Math.min(MAX_TTL, options.ttl ?? DAY))
+    const expiry = Math.round(now + Math.min(MAX_TTL, options.ttl ?? DEFAULT_TTL_MS))
     const record = signRecord({ kind, key, author, sequence: Math.max(now, (known?.sequence ?? 0) + 1), expiry, payload }, authority)
     this.#store.accept(record, now)
     if (options.durable || this.#store.rule(kind).kept) this.#save(record)
     this.#push([record], undefined)
-    this.#tell(record)
+    this.#emit(record)
     return record
   }
 
@@ -160,24 +160,24 @@ class ReplicatedRecords implements Records {
 
   async compare(peer: string, options: { signal?: AbortSignal } = {}): Promise<void> {
     const { control } = this.#init
-    const ask = { ...options, deadline: COMPARE_DEADLINE }
+    const ask = { ...options, deadline: COMPARE_TIMEOUT_MS }
     const digest = this.#store.digest(this.#now())
     const { buckets, entries } = Difference.decode(await control.request(peer, DIGEST_PROTOCOL, Digest.encode({ buckets: digest }), ask), {
       limits: { buckets: BUCKETS, entries: MAX_ENTRIES }
     })
     if (buckets.length === 0) return
     const theirs = new Map(entries.map(entry => [`${entry.kind}\n${entry.key}`, entry]))
-    const lacking = this.#store.inBuckets(new Set(buckets), this.#now()).filter(record => {
+    const differing = this.#store.inBuckets(new Set(buckets), this.#now()).filter(record => {
       const entry = theirs.get(`${record.kind}\n${record.key}`)
       return entry === undefined || entry.sequence !== record.sequence || entry.author !== record.author
     })
-    for (const batch of batches(lacking.filter(r => !isOlder(r, theirs.get(`${r.kind}\n${r.key}`))))) this.#send(peer, batch)
+    for (const batch of batches(differing.filter(r => !isOlder(r, theirs.get(`${r.kind}\n${r.key}`))))) this.#send(peer, batch)
     let wanted = entries.filter(entry => this.#store.isNews(entry, this.#now()))
     while (wanted.length > 0) {
       const reply = await control.request(peer, WANTED_PROTOCOL, Wanted.encode({ entries: wanted }), ask)
       this.#receive(peer, RecordsMessage.decode(reply, LIMITS))
       const rest = wanted.filter(entry => this.#store.isNews(entry, this.#now()))
-      // A peer that does not give what it announced is not asked again in this round.
+      // Stop if the peer returns none of the records that it listed.
       if (rest.length === wanted.length) return
       wanted = rest
     }
@@ -186,7 +186,7 @@ class ReplicatedRecords implements Records {
   stop(): void {
     this.#stopped = true
     this.#cancelTimer()
-    for (const undo of this.#undo) undo()
+    for (const cleanup of this.#cleanups) cleanup()
   }
 
   #now(): number {
@@ -194,16 +194,15 @@ class ReplicatedRecords implements Records {
   }
 
   #schedule(): void {
-    const delay = COMPARE_INTERVAL * (0.75 + 0.5 * this.#init.random.float())
+    const delay = COMPARE_INTERVAL_MS * (0.75 + 0.5 * this.#init.random.float())
     this.#cancelTimer = this.#init.clock.setTimer(delay, () => {
       if (this.#stopped) return
-      for (const { kind, key } of this.#store.forget(this.#now())) this.#keep(`${kind}\n${key}`, undefined)
+      for (const { kind, key } of this.#store.forget(this.#now())) this.#persist(`${kind}\n${key}`, undefined)
       const peers = this.#init.peers()
       const peer = peers[peers.length > 0 ? this.#init.random.int(peers.length) : 0]
       if (peer !== undefined) {
         this.compare(peer).catch(error => {
-          if (!(error instanceof AbortedError) && !this.#stopped)
-            this.#log.debug(`records were not compared with ${peer}: ${error.message}`)
+          if (!(error instanceof AbortedError) && !this.#stopped) this.#log.debug(`cannot compare records with ${peer}: ${error.message}`)
         })
       }
       this.#schedule()
@@ -217,9 +216,9 @@ class ReplicatedRecords implements Records {
       const record = this.#accept(from, wire)
       if (record !== undefined) news.push(record)
     }
-    // In a small mesh the author told everybody itself; comparison covers the rest.
+    // In a small mesh the author has pushed to every member itself, and anti-entropy covers any losses.
     if (news.length > 0 && this.#init.peers().length >= SMALL_MESH) this.#push(news, from)
-    for (const record of news) this.#tell(record)
+    for (const record of news) this.#emit(record)
   }
 
   #accept(from: string, wire: Wire): SignedRecord | undefined {
@@ -238,7 +237,7 @@ class ReplicatedRecords implements Records {
     }
   }
 
-  #tell(record: SignedRecord): void {
+  #emit(record: SignedRecord): void {
     for (const callback of this.#callbacks.get(record.kind) ?? []) {
       try {
         callback(record)
@@ -273,11 +272,11 @@ class ReplicatedRecords implements Records {
   }
 
   #save(record: SignedRecord): void {
-    this.#keep(`${record.kind}\n${record.key}`, Wire.encode(toWire(record)))
+    this.#persist(`${record.kind}\n${record.key}`, Wire.encode(toWire(record)))
   }
 
-  /** Changes what a restart finds. Where the disk is full this node still hears of everything, and the others tell it again after a restart. */
-  #keep(id: string, value: Uint8Array | undefined): void {
+  /** Persists or deletes a record. If the disk is full, the node keeps working from memory and gets the record again after a restart. */
+  #persist(id: string, value: Uint8Array | undefined): void {
     const { kv } = this.#init
     try {
       if (value === undefined) kv?.delete(id)
@@ -295,7 +294,7 @@ class ReplicatedRecords implements Records {
       try {
         wire = Wire.decode(bytes)
         const record = verifyRecord(wire, this.#init.authority, now, this.#certificates)
-        // There was room for it, by the rule of its kind, which nobody has defined yet.
+        // No kinds are defined yet, so their limits are unknown. The record was within its limit when it was stored.
         if (this.#store.accept(record, now, Number.POSITIVE_INFINITY)) continue
       } catch (error) {
         if (wire !== undefined && mayBecomeReadable(wire, now)) {
@@ -304,7 +303,7 @@ class ReplicatedRecords implements Records {
         }
         this.#log.warn(`a saved record was dropped: ${(error as Error).message}`)
       }
-      this.#keep(id, undefined)
+      this.#persist(id, undefined)
     }
     if (skipped.length > 0)
       this.#log.warn(
@@ -317,14 +316,14 @@ const LIMITS = { limits: { records: MAX_BATCH } }
 
 /** Whether a record that was refused could be read after an upgrade, or after a clock has been corrected. */
 function mayBecomeReadable(wire: Wire, now: number): boolean {
-  return (wire.format ?? 1) > RECORD_FORMAT || wire.sequence > now + CLOCK_TOLERANCE
+  return (wire.format ?? 1) > RECORD_FORMAT || wire.sequence > now + CLOCK_TOLERANCE_MS
 }
 
 function isOlder(record: SignedRecord, entry: Entry | undefined): boolean {
   return entry !== undefined && entry.author === record.author && entry.sequence > record.sequence
 }
 
-/** Cuts `records` into messages of bounded size. */
+/** Splits `records` into messages of bounded size. */
 function* batches(records: SignedRecord[]): Generator<SignedRecord[]> {
   let batch: SignedRecord[] = []
   let bytes = 0

@@ -1,26 +1,24 @@
 import { hash32, InvalidParametersError, MAX_RECORDS, OverloadedError } from '../../common/index.ts'
 import { type SignedRecord, sizeOf } from './record.ts'
 
-/**
- * Who may write a key of a kind: only the node that the key names (`self`), the node that wrote it first (`first`), or any member.
- */
+/** Who may write a key: only the node whose id is the key (`self`), the node that wrote it first (`first`), or any member (`any`). */
 export type Ownership = 'self' | 'first' | 'any'
 
-/** What holds for all records of a kind. */
+/** The settings for all records of one kind. */
 export interface KindRule {
   owner: Ownership
-  /** Every node keeps them over its own restarts, not only their author. @default false */
+  /** Whether every node persists these records across restarts. @default false */
   kept?: boolean
-  /** So many times the limits of the store count for them: there is room for what makes room, or lets go on what has begun. @default 1 */
+  /** A multiplier on the store's limits. Raise it for records that free space or let running work finish in a full store. @default 1 */
   room?: number
 }
 
-/** Parts into which the digest divides what a node holds: two nodes compare a hash of each. */
+/** The number of buckets in a digest. Two nodes compare one hash per bucket. */
 export const BUCKETS = 256
-/** Bytes of all records together. */
+/** The maximum total size of all records. */
 const MAX_TOTAL_BYTES = 128 * 1024 * 1024
-/** An expired record stays this long, so that an older version which outlives it is not taken for news, ms. */
-const REMEMBER = 3_600_000
+/** How long an expired record is retained, so that an older version with a later expiry is not accepted as new. */
+const EXPIRED_RETENTION_MS = 3_600_000
 
 /** The newest version of every record. Expired ones count as absent. */
 export class RecordStore {
@@ -29,7 +27,7 @@ export class RecordStore {
   readonly #most: number
   #bytes = 0
 
-  /** @param most - records that it holds */
+  /** @param most - the maximum number of records */
   constructor(most = MAX_RECORDS) {
     this.#most = most
   }
@@ -41,12 +39,12 @@ export class RecordStore {
     }
   }
 
-  /** A kind that nothing here has defined is only passed on: any member may write it. */
+  /** Returns the rule of a kind. A kind that is not defined on this node is still replicated, and any member may write it. */
   rule(kind: string): KindRule {
     return this.#rules.get(kind) ?? { owner: 'any' }
   }
 
-  /** The live version, or with `expired` also one that is past its time. */
+  /** Returns the current version. An expired one is only returned if `expired` is true. */
   get(kind: string, key: string, now: number, expired = false): SignedRecord | undefined {
     const record = this.#records.get(idOf(kind, key))
     return record !== undefined && (expired || record.expiry > now) ? record : undefined
@@ -56,22 +54,22 @@ export class RecordStore {
     return Array.from(this.#records.values()).filter(r => r.kind === kind && r.expiry > now)
   }
 
-  /** Whether `record` would replace what is here. */
+  /** Returns whether `record` would replace the stored version. */
   isNews(record: Pick<SignedRecord, 'kind' | 'key' | 'author' | 'sequence'>, now: number): boolean {
     const { owner } = this.rule(record.kind)
     if (owner === 'self' && record.author !== record.key) return false
     const known = this.#records.get(idOf(record.kind, record.key))
     if (known === undefined) return true
-    // Of two that both wrote first, unknown to each other, the same one wins on every node. Once its record has expired the key is free.
+    // If two nodes both wrote first, the smaller id wins on every node. The key is free again once the winner's record has expired.
     if (owner === 'first' && known.author !== record.author && known.expiry > now) return record.author < known.author
     if (record.sequence !== known.sequence) return record.sequence > known.sequence
     return record.author > known.author
   }
 
   /**
-   * Takes a verified record. @returns whether it was news
+   * Stores a verified record and returns whether it was new.
    *
-   * @param room - how many times the limits count
+   * @param room - a multiplier on the store's limits
    * @throws OverloadedError when the store is full
    */
   accept(record: SignedRecord, now: number, room = this.rule(record.kind).room ?? 1): boolean {
@@ -82,7 +80,9 @@ export class RecordStore {
     if (this.#isFull(known === undefined, size, room)) {
       this.forget(now, 0)
       if (this.#isFull(known === undefined, size, room))
-        throw new OverloadedError(`this mesh holds ${this.#most} records, as many as it can; those of ended jobs go within an hour`)
+        throw new OverloadedError(
+          `this mesh has reached its limit of ${this.#most} records; the records of finished jobs expire within an hour`
+        )
     }
     this.#records.set(id, record)
     this.#bytes += size
@@ -99,8 +99,8 @@ export class RecordStore {
     }
   }
 
-  /** Drops what expired more than `after` ms ago. @returns it */
-  forget(now: number, after = REMEMBER): SignedRecord[] {
+  /** Removes and returns the records that expired at least `after` ms ago. */
+  forget(now: number, after = EXPIRED_RETENTION_MS): SignedRecord[] {
     const old = Array.from(this.#records.values()).filter(record => record.expiry + after <= now)
     for (const record of old) this.#remove(idOf(record.kind, record.key), record)
     return old
@@ -110,14 +110,14 @@ export class RecordStore {
     this.#remove(idOf(record.kind, record.key), record)
   }
 
-  /** @returns what it drops */
+  /** Removes and returns the records of `author`. */
   forgetAuthor(author: string): SignedRecord[] {
     const gone = Array.from(this.#records.values()).filter(record => record.author === author)
     for (const record of gone) this.remove(record)
     return gone
   }
 
-  /** One hash for each bucket of live records; nodes that hold the same have the same. */
+  /** Returns one hash per bucket of unexpired records. Nodes with equal records have equal digests. */
   digest(now: number): number[] {
     const buckets = new Array<number>(BUCKETS).fill(0)
     for (const record of this.#records.values()) {
@@ -128,7 +128,7 @@ export class RecordStore {
     return buckets
   }
 
-  /** The live records of some buckets. */
+  /** Returns the unexpired records in the given buckets. */
   inBuckets(buckets: Set<number>, now: number): SignedRecord[] {
     return Array.from(this.#records.values()).filter(r => r.expiry > now && buckets.has(bucketOf(r)))
   }

@@ -6,9 +6,9 @@ import { machineIdentity } from './machine.ts'
 import { makeFolder } from './make-folder.ts'
 import { type KeyValue, Store } from './store.ts'
 
-/** File of a state folder that says which machine made it. */
-const MACHINE = 'machine'
-/** Nodes that one machine may run under {@link openFirstFree}. */
+/** The file in a state folder that identifies the machine that last opened it. */
+const MACHINE_FILE = 'machine'
+/** The number of node names that {@link openFirstFree} tries. */
 const MAX_NODES = 256
 const DEFAULT_NAME = 'node'
 
@@ -16,25 +16,25 @@ const DEFAULT_NAME = 'node'
 export interface State {
   /** Absolute path. */
   directory: string
-  /** The folder's own name: what this node is called on its machine. */
+  /** The folder's name, which is also the node's name on its machine. */
   name: string
-  /** How many times this folder has been opened, this time included: a restart is told from its predecessor by it. */
+  /** How many times this folder has been opened, including this time. It distinguishes the runs of a node. */
   boot: number
   kv(namespace: string): KeyValue
-  /** Frees the folder for another process. */
+  /** Releases the lock on the folder. */
   close(): void
 }
 
-/** What {@link openFirstFree} answers. */
+/** The result of {@link openFirstFree}. */
 export interface FirstFree {
   state: State
-  /** Names that other processes held, in the order tried; empty for the first node on a machine. */
+  /** The names that other processes had locked, in the order tried. It is empty for the first node on a machine. */
   taken: string[]
-  /** Folders that were passed over because another machine made them: its disk was copied, or is shared. */
+  /** The folders that were skipped because they belong to another machine, whose disk was cloned or is shared. */
   foreign: string[]
 }
 
-/** Where the state folders of this user's nodes are: `$XDG_STATE_HOME/gradmesh`. */
+/** Returns the parent of this user's state folders, `$XDG_STATE_HOME/gradmesh`. */
 export function stateBase(environment: NodeJS.ProcessEnv = process.env): string {
   const home = environment['XDG_STATE_HOME']
   // The XDG specification says that a relative path is to be ignored.
@@ -42,8 +42,8 @@ export function stateBase(environment: NodeJS.ProcessEnv = process.env): string 
 }
 
 /**
- * Opens a state folder, which is created (mode 0700) when absent, and locks it until `close` or the end of the process. From then on it is
- * this machine's.
+ * Opens a state folder, creating it with mode 0700 if necessary, and locks it until `close` is called or the process exits. The folder is
+ * marked as belonging to this machine.
  *
  * @param directory - by default the folder of the first node on this machine
  * @throws InUseError when another process holds it
@@ -52,12 +52,12 @@ export function stateBase(environment: NodeJS.ProcessEnv = process.env): string 
  */
 export function openState(directory: string = join(stateBase(), DEFAULT_NAME)): State {
   const path = resolve(directory)
-  return begin(path, openStore(path), machineIdentity())
+  return createState(path, openStore(path), machineIdentity())
 }
 
 /**
- * Opens the first of `node`, `node-1`, `node-2` … under `base` that no running process holds and no other machine has made: two nodes with
- * one identity would overrule each other for ever.
+ * Opens the first of `node`, `node-1`, `node-2` … under `base` that is not locked and does not belong to another machine. Two nodes with the
+ * same identity would override each other's membership forever.
  *
  * @throws InUseError when all 256 names are held
  */
@@ -67,25 +67,25 @@ export function openFirstFree(base: string = stateBase(), name: string = DEFAULT
   for (let i = 0; i < MAX_NODES; i++) {
     const candidate = i === 0 ? name : `${name}-${i}`
     const path = resolve(base, candidate)
-    const maker = makerOf(path)
-    if (machine !== undefined && maker !== undefined && maker !== machine) {
+    const owner = machineOf(path)
+    if (machine !== undefined && owner !== undefined && owner !== machine) {
       foreign.push(path)
       continue
     }
     try {
-      return { state: begin(path, openStore(path), machine), taken, foreign }
+      return { state: createState(path, openStore(path), machine), taken, foreign }
     } catch (error) {
       if (!(error instanceof InUseError)) throw error
       taken.push(candidate)
     }
   }
-  throw new InUseError(`all ${MAX_NODES} node names under ${base} are held by running nodes or of other machines; give --state-dir`)
+  throw new InUseError(`all ${MAX_NODES} node names under ${base} are in use or belong to other machines; give --state-dir`)
 }
 
-/** Without a look into the database, which its owner would find locked meanwhile. */
-function makerOf(path: string): string | undefined {
+/** Returns the machine that a folder belongs to. It does not open the database, because that would briefly lock out the owner. */
+function machineOf(path: string): string | undefined {
   try {
-    return readFileSync(join(path, MACHINE), 'utf8') || undefined
+    return readFileSync(join(path, MACHINE_FILE), 'utf8') || undefined
   } catch {
     return undefined
   }
@@ -116,10 +116,10 @@ function openStore(path: string): Store {
   }
 }
 
-function begin(path: string, store: Store, machine: string | undefined): State {
+function createState(path: string, store: Store, machine: string | undefined): State {
   const meta = store.kv('meta')
   const boot = Number(new TextDecoder().decode(meta.get('boot') ?? new Uint8Array([48]))) + 1
   meta.put('boot', new TextEncoder().encode(String(boot)))
-  if (machine !== undefined) writeFileSync(join(path, MACHINE), machine)
+  if (machine !== undefined) writeFileSync(join(path, MACHINE_FILE), machine)
   return { directory: path, name: basename(path), boot, kv: namespace => store.kv(namespace), close: () => store.close() }
 }

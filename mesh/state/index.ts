@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * The state folder of a node: who it is, what it has promised, whom it knows. Held by one process at a time through a lock of the
- * kernel that dies with the process; what is put is on the disk when `put` returns.
+ * A node's state folder, which persists its identity, its consensus promises and its known peers. One process at a time holds the folder,
+ * through a kernel lock that is released when the process exits. A value is on disk when `put` returns.
  *
  * @example
  * import { openState } from './mesh/state/index.ts'

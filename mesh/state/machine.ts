@@ -1,9 +1,9 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 
-/** Which machine this is, over restarts: a hash, as machine-id(5) asks for. @returns undefined where the system does not say */
+/** Returns an id of this machine that survives reboots, or undefined if there is none. It is hashed, as machine-id(5) requires. */
 export function machineIdentity(file = '/etc/machine-id'): string | undefined {
-  // A container's is its image's: the same for all of them, and another after each build.
+  // A container's machine id comes from its image, so it is the same in all containers and changes with each build.
   if (existsSync('/.dockerenv') || existsSync('/run/.containerenv') || process.env['KUBERNETES_SERVICE_HOST'] !== undefined)
     return undefined
   try {

@@ -2,12 +2,12 @@ import { existsSync, mkdirSync } from 'node:fs'
 import { dirname } from 'node:path'
 
 /**
- * Makes a folder and those above it. Node's own recursive way never ends where a file system answers that a folder's existing parent
- * is missing, as /proc does.
+ * Creates a folder and its parents. Node's recursive `mkdir` never returns on a file system that reports an existing parent as missing,
+ * as /proc does.
  *
- * @param path - absolute
- * @returns the topmost folder that was made; undefined when all were there
- * @throws the system's error, also when `path` or a part of it is there and no folder
+ * @param path - an absolute path
+ * @returns the topmost folder that was created, or undefined if all of them existed
+ * @throws the system's error, including when `path` or one of its parents exists and is not a folder
  */
 export function makeFolder(path: string, mode?: number): string | undefined {
   const parent = dirname(path)
@@ -16,7 +16,7 @@ export function makeFolder(path: string, mode?: number): string | undefined {
     mkdirSync(path, { mode })
     return made ?? path
   } catch (error) {
-    // With a slash at its end only a folder exists.
+    // A path with a trailing slash only exists if it is a folder.
     if ((error as NodeJS.ErrnoException).code === 'EEXIST' && existsSync(`${path}/`)) return made
     throw error
   }

@@ -1,19 +1,19 @@
 import type { DatabaseSync, StatementSync } from 'node:sqlite'
 import { checkFormatVersion, InUseError, InvalidParametersError, MalformedError } from '../../common/index.ts'
 
-/** Largest value of one key, bytes. */
-export const MAX_STATE_VALUE = 16 * 1024 * 1024
+/** The maximum size of one value. */
+const MAX_VALUE_BYTES = 16 * 1024 * 1024
 
 /** The version of the state folder's format, stored as SQLite's `user_version`. Release 0.1.0 leaves that at 0, which means 1. */
 const FORMAT_VERSION = 1
 
-/** A durable map of one namespace; a change is on the disk when the call returns. */
+/** A durable map in one namespace. A change is on disk when the call returns. */
 export interface KeyValue {
   get(key: string): Uint8Array | undefined
   /** @throws InvalidParametersError when the value is larger than 16 MiB */
   put(key: string, value: Uint8Array): void
   delete(key: string): void
-  /** Many changes as one: all are on the disk when it returns, or none. A value of undefined deletes. */
+  /** Applies several changes atomically. A value of undefined deletes the key. */
   write(changes: Iterable<[string, Uint8Array | undefined]>): void
   /** All pairs, ordered by key. */
   entries(): [string, Uint8Array][]
@@ -35,12 +35,12 @@ function loadSqlite(): typeof import('node:sqlite') {
   }
 }
 
-// Not by an import that is awaited here: programs that still use require could not load this package.
+// This is not an awaited import, because top-level await would keep programs from loading this package with `require`.
 const sqlite = loadSqlite()
 
 /**
- * The database file in a state folder. SQLite's exclusive mode keeps a lock of the kernel on it as long as it is open, so that the
- * death of the process, however it comes, frees the folder.
+ * The database in a state folder. SQLite's exclusive mode holds a kernel lock on the file while it is open, so the folder is released
+ * however the process exits.
  */
 export class Store {
   readonly #database: DatabaseSync
@@ -83,9 +83,9 @@ export class Store {
 
   kv(namespace: string): KeyValue {
     const put = (key: string, value: Uint8Array) => {
-      if (value.byteLength > MAX_STATE_VALUE) {
+      if (value.byteLength > MAX_VALUE_BYTES) {
         throw new InvalidParametersError(
-          `${namespace}/${key} has ${value.byteLength} bytes; the state holds at most ${MAX_STATE_VALUE} a key`
+          `${namespace}/${key} has ${value.byteLength} bytes; the state folder stores at most ${MAX_VALUE_BYTES} per key`
         )
       }
       this.#put.run(namespace, key, value)
@@ -121,11 +121,12 @@ export class Store {
   }
 }
 
-/** Where the disk is full SQLite has done so by itself, and refuses to do it again. */
 function rollBack(database: DatabaseSync): void {
   try {
     database.exec('ROLLBACK')
-  } catch {}
+  } catch {
+    // If the disk is full, SQLite has already rolled back and refuses to do so again.
+  }
 }
 
 function isBusy(error: unknown): boolean {

@@ -21,6 +21,6 @@ t.test('where the neighbour has gone it founds a mesh, and says so; who names pe
   const logger = recorder()
   const alone = await node(t, { neighbour, logger })
   t.equal(alone.mesh.source, 'founded')
-  t.match(logger.lines.join('\n'), /warn founds a mesh of its own: no member answers/)
+  t.match(logger.lines.join('\n'), /warn creating a new mesh instead: no member answers/)
   await t.rejects(node(t, { neighbour, peers: alone.mesh.addresses() }), AdmissionError)
 })

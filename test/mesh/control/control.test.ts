@@ -89,7 +89,7 @@ t.test('what nobody answers is told apart from another version', async t => {
   answer.handle('/test/thing/2.0.0', () => none)
   t.match(await failure(ask.request(b.peer, '/test/thing/1.0.0', none)), {
     name: 'VersionError',
-    message: /\/test\/thing\/2\.0\.0 is spoken here/
+    message: /this node supports \/test\/thing\/2\.0\.0/
   })
   t.ok((await failure(ask.request(b.peer, '/test/other/1.0.0', none))) instanceof NotFoundError)
   t.match(await failure(ask.request(b.peer, 'no id', none)), { name: 'InvalidParametersError' })

@@ -32,7 +32,7 @@ t.test('a length over the limit is refused before anything is kept for it', asyn
   const reader = new FrameReader(1000)
   t.throws(() => reader.push(new Uint8Array([0xff, 0xff, 0xff, 0x7f])), {
     name: 'TooLargeError',
-    message: 'a frame of 268435455 bytes was announced; the most is 1000'
+    message: 'a frame of 268435455 bytes was announced; the limit is 1000'
   })
   t.ok(reader.buffered <= 4)
   t.throws(() => new FrameReader(1000).push(new Uint8Array([0xe9, 0x07])), { name: 'TooLargeError' })

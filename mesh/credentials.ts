@@ -12,64 +12,65 @@ import {
 import type { Identity } from './identity/index.ts'
 import type { KeyValue } from './state/index.ts'
 
-/** By what a node belongs to its mesh. */
-export type StandingSource = 'invite' | 'saved' | 'key' | 'founded'
+/** How a node obtained its membership. `founded` means that it created a new mesh. */
+export type CredentialsSource = 'invite' | 'saved' | 'key' | 'founded'
 
-export interface Standing {
-  source: StandingSource
+/** What a starting node uses to prove that it belongs to a mesh. */
+export interface Credentials {
+  source: CredentialsSource
   authority: Authority
-  /** Where members may be, by the invite. */
+  /** The addresses of members that the invite lists. */
   addresses: string[]
-  /** By our clock the invite has expired. */
+  /** Set if the invite has expired according to the local clock. */
   expired?: Error
   warnings: string[]
 }
 
-export interface StandingInit {
+export interface CredentialsInit {
   identity: Identity
-  /** What earlier runs saved, see {@link saveStanding}. */
+  /** The membership that an earlier run stored with {@link saveCredentials}. */
   membership: KeyValue
   invite?: string
   keyFile?: string
   logger: Logger
-  /** Wall clock, ms. */
+  /** Returns the time in milliseconds since 1970. */
   wallClock: () => number
 }
 
 /**
- * How this node comes to its mesh: an invite, else the membership that an earlier run saved, else a shared key file, else a new mesh.
- * An invite to the mesh that the node is already a member of only names where the others are.
+ * Chooses the node's mesh from the first of these that exists: an invite, a saved membership or a shared key file. Otherwise it creates a
+ * new mesh. An invite to the mesh that the node already belongs to only supplies addresses.
  *
- * @throws AdmissionError when what is given, or saved, is not valid
+ * @throws AdmissionError if the invite, the key or the saved membership is invalid
  */
-export function takeStanding(init: StandingInit): Standing {
+export function resolveCredentials(init: CredentialsInit): Credentials {
   const { identity, invite, keyFile, membership, wallClock } = init
   const mesh = text(membership.get('mesh'))
   const saved = () => savedAuthority(identity, mesh!, membership.get('certificate') ?? new Uint8Array(0), wallClock)
   const warnings: string[] = []
 
   if (invite !== undefined && invite.trim() !== '') {
-    // Read as if it had not expired: to a member its age does not matter, and of a joiner's the members judge by their clocks.
+    // Ignore the expiry here. It does not matter for a member, and for a joining node the members check it against their own clocks.
     const known = parseInvite(invite, 0)
     if (known.mesh === mesh) {
       const authority = attempt(saved)
       if (authority !== undefined) return { source: 'saved', authority, addresses: known.addresses, warnings }
     }
     if (mesh !== undefined && mesh !== known.mesh)
-      warnings.push(`the invite is to mesh ${known.mesh}: the membership of ${mesh} is given up`)
+      warnings.push(`the invite is for mesh ${known.mesh}, so this node's membership of mesh ${mesh} is given up`)
     const authority = createAuthority({ identity, mesh: known.mesh, invite: known, wallClock })
     const expired = failureOf(() => parseInvite(invite, wallClock()))
     return { source: 'invite', authority, addresses: known.addresses, warnings, ...(expired === undefined ? {} : { expired }) }
   }
   const key = keyFile === undefined ? undefined : keyAuthority(identity, readKeyFile(keyFile), wallClock)
   if (mesh !== undefined && mesh !== key?.mesh) {
-    if (key !== undefined) warnings.push(`this node is a member of mesh ${mesh}; run 'mesh leave' before it can join that of ${keyFile}`)
+    if (key !== undefined) warnings.push(`this node is a member of mesh ${mesh}; run 'mesh leave' first to join the mesh of ${keyFile}`)
     try {
       return { source: 'saved', authority: saved(), addresses: [], warnings }
     } catch (error) {
       if (error instanceof UnsupportedVersionError) throw new AdmissionError(`the saved membership cannot be read: ${error.message}`)
       throw new AdmissionError(
-        `the saved membership is not valid: ${(error as Error).message}; join again with --invite (a member prints one: mesh invite), or begin anew with another --state-dir`,
+        `the saved membership is not valid: ${(error as Error).message}; join again with --invite (run 'mesh invite' on a member to get one), or start over with another --state-dir`,
         { cause: error }
       )
     }
@@ -78,16 +79,16 @@ export function takeStanding(init: StandingInit): Standing {
   return { source: 'founded', authority: foundMesh(identity, wallClock), addresses: [], warnings }
 }
 
-/** Keeps the node's membership for its next run. */
-export function saveStanding(membership: KeyValue, authority: Authority): void {
+/** Persists the node's membership for its next run. */
+export function saveCredentials(membership: KeyValue, authority: Authority): void {
   const chain = authority.chain()
   if (chain === undefined) return
   membership.put('mesh', new TextEncoder().encode(authority.mesh))
   membership.put('certificate', chain.bytes)
 }
 
-/** The next run will know of no mesh. */
-export function forgetStanding(membership: KeyValue): void {
+/** Deletes the saved membership, so that the next run belongs to no mesh. */
+export function deleteCredentials(membership: KeyValue): void {
   membership.delete('mesh')
   membership.delete('certificate')
 }

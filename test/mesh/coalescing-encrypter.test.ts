@@ -2,7 +2,7 @@ import type { ConnectionEncrypter, MultiaddrConnection } from '@libp2p/interface
 import { multiaddrConnectionPair } from '@libp2p/utils'
 import { yamux } from '@libp2p/yamux'
 import t from 'tap'
-import { gathered } from '../../mesh/gathered.ts'
+import { coalescingEncrypter } from '../../mesh/coalescing-encrypter.ts'
 import { sides } from './control/fixtures.ts'
 import { until } from './fixtures.ts'
 
@@ -10,7 +10,7 @@ import { until } from './fixtures.ts'
 async function ends(): Promise<{ near: MultiaddrConnection; far: MultiaddrConnection; messages: number[][] }> {
   const [near, far] = multiaddrConnectionPair()
   const plain = { protocol: '/plain/1.0.0', secureOutbound: async connection => ({ connection }) } as ConnectionEncrypter
-  await gathered(() => plain)(undefined).secureOutbound(near)
+  await coalescingEncrypter(() => plain)(undefined).secureOutbound(near)
   const messages: number[][] = []
   far.addEventListener('message', ({ data }) => messages.push([...data.subarray()]))
   return { near, far, messages }
@@ -48,13 +48,13 @@ t.test('a stream that is opened while its connection closes does not end the pro
     uncaught.length = 0
     const connection = closing()
     const plain = { protocol: '/plain/1.0.0', secureOutbound: async connection => ({ connection }) } as ConnectionEncrypter
-    if (gathers) await gathered(() => plain)(undefined).secureOutbound(connection as never)
+    if (gathers) await coalescingEncrypter(() => plain)(undefined).secureOutbound(connection as never)
     await yamux()()
       .createStreamMuxer(connection as never)
       .createStream()
     await new Promise(resolve => setImmediate(resolve))
     connection.dispatchEvent(new Event('close'))
-    t.equal(uncaught.length, gathers ? 0 : 1, gathers ? 'over ours' : 'once yamux catches it itself, mesh/gathered.ts need not')
+    t.equal(uncaught.length, gathers ? 0 : 1, gathers ? 'over ours' : 'once yamux catches it itself, mesh/coalescing-encrypter.ts need not')
   }
 })
 
