@@ -319,7 +319,7 @@ export class NodeAgent {
       emit: event => job.add(event),
       fail: message => this.#endings.fail(job, message),
       start0: async () => {
-        this.voters.checkMayResume(job)
+        await this.voters.checkMayResume(job)
         return await this.files.beginning(job)
       }
     }

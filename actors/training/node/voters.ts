@@ -78,13 +78,18 @@ export class JobVoters {
    *
    * @throws NoQuorumError that names the nodes to wait for
    */
-  checkMayResume(job: LocalJob): void {
+  async checkMayResume(job: LocalJob): Promise<void> {
     const { mesh, runtime } = this.#init
     const id = job.record.job
     const holders = runtime.voters(address(Job.name, id))
     const missing = mesh.missing()
-    if (this.of(job).length > 0 || holders.length === 0 || !holders.every(peer => missing.includes(peer))) return
-    throw new NoQuorumError(`it last ran on ${this.#hosts(holders)}; start what is missing, or run: mesh recover ${id} --force`)
+    if (this.of(job).length > 0 || holders.length === 0) return
+    if (holders.every(peer => missing.includes(peer))) {
+      throw new NoQuorumError(`it last ran on ${this.#hosts(holders)}; start what is missing, or run: mesh recover ${id} --force`)
+    }
+    // A node that has just returned is a member before its list of checkpoints has arrived here.
+    const others = holders.filter(peer => peer !== mesh.peer && mesh.alive().includes(peer))
+    await Promise.all(others.map(peer => mesh.records.compare(peer)))
   }
 
   /** Replaces voters that have been gone for a while. The node that hosts the job's coordinator calls this periodically. */
