@@ -4,7 +4,7 @@ import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
 import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { blockHere } from '../actors/training/trainer/block.ts'
+import { blockHere } from '../actors/training/engines/channel-block.ts'
 import { createRng } from '../common/index.ts'
 import { caffeModel, describeModel, initialise, modelInput, netOf, parseNet, printText, trainingGraph } from '../models/index.ts'
 

@@ -10,7 +10,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
-import { blockHere } from '../actors/training/trainer/block.ts'
+import { blockHere } from '../actors/training/engines/channel-block.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 

@@ -2,7 +2,7 @@
 // they do, and how long until a tenth that is killed at once is declared by all. npm run bench -- scale [--sizes 10,32,…] [--svg FILE]
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
-import { renderSvg } from '../cli/compare/render.ts'
+import { renderSvg } from '../experiments/compare/report/render.ts'
 import { SimulatedMesh } from '../test/simulation/mesh.ts'
 
 interface Row {

@@ -1,8 +1,8 @@
 // `npm run bench -- simulation [--messages N] [--batch N] [--samples N] [--strategy NAME]`: what simulated training costs. 1,000 trainers with
 // modelled gradients until so many messages have been sent, and 64 trainers with a real MLP: which share of the time the engine has.
 import { parseArgs } from 'node:util'
-import { strategyNamed } from '../actors/training/exchange/index.ts'
-import { modelledWorkload, parseDelay, parseNetwork, realWorkload, rememberSamples, simulate } from '../actors/training/simulation/index.ts'
+import { strategyNamed } from '../actors/training/strategies/index.ts'
+import { modelledWorkload, parseDelay, parseNetwork, realWorkload, rememberSamples, simulate } from '../experiments/simulator/index.ts'
 import { openDataset } from '../datasets/index.ts'
 
 const { values } = parseArgs({

@@ -3,8 +3,8 @@
  */
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
-import { blockHere } from '../actors/training/trainer/block.ts'
-import { type Batch, createEngine } from '../actors/training/trainer/engine.ts'
+import { blockHere } from '../actors/training/engines/channel-block.ts'
+import { type Batch, createEngine } from '../actors/training/engines/engine.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 

@@ -2,7 +2,7 @@ import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
-import { optimizerOf, scheduleOf, type UpdateFlags } from './update.ts'
+import { optimizerOf, scheduleOf, type UpdateFlags } from './optimizer-options.ts'
 
 /** The flags of `mesh train` that describe the job, as the command line gives them. */
 export interface JobFlags extends UpdateFlags {

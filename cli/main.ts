@@ -1,6 +1,6 @@
 import { isatty } from 'node:tty'
 import type { World } from './context.ts'
-import { mindStdout } from './mind-stdout.ts'
+import { mindStdout } from './stdout-errors.ts'
 import { INTERRUPTED, run } from './program.ts'
 import { isRelaunched } from './relaunch.mjs'
 

@@ -1,6 +1,6 @@
 // A strategy of your own, whole: docs/strategies.md walks through it, and `node examples/relay.ts` trains with it, simulated.
-import { type ExchangeStrategy, numberOption, onlyKnown, type Range, type StrategyEffect } from '../actors/training/exchange/index.ts'
-import { parseDelay, parseNetwork, realWorkload, simulate } from '../actors/training/simulation/index.ts'
+import { type ExchangeStrategy, numberOption, onlyKnown, type Range, type StrategyEffect } from '../actors/training/strategies/index.ts'
+import { parseDelay, parseNetwork, realWorkload, simulate } from '../experiments/simulator/index.ts'
 
 interface RelayState {
   /** How far to go towards a copy that comes in. */

@@ -4,10 +4,10 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { artifactOf, root } from './artifact.mjs'
 import type { Cipher } from './cipher.ts'
-import type { NativeHostSum } from './host-sum.ts'
+import type { NativeHostSum } from './shm-allreduce.ts'
 import type { Kernels } from './kernels/kernels.ts'
 import { twins } from './kernels/twins.ts'
-import type { NativeLaneSum } from './lane-sum.ts'
+import type { NativeLaneSum } from './tcp-allreduce.ts'
 import type { NativeSession } from './session.ts'
 
 /** Which implementation of the kernels: TypeScript, C++ that runs anywhere, or C++ for an instruction set. */

@@ -36,10 +36,10 @@ export {
   MOST_SUM_RANKS,
   type SharedSum,
   type SumSlice
-} from './host-sum.ts'
+} from './shm-allreduce.ts'
 export { checked } from './kernels/checked.ts'
 export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'
-export { createLaneSum, type LaneAction, type LaneBreak, type LaneSlice, type LaneSum, laneSumsAvailable } from './lane-sum.ts'
+export { createLaneSum, type LaneAction, type LaneBreak, type LaneSlice, type LaneSum, laneSumsAvailable } from './tcp-allreduce.ts'
 export { availableCores, availableMemory, type CgroupLimits, cgroupLimits, memoryLimit } from './resource-limits.ts'
 export { createSession, type NativeSession, type NativeTensor } from './session.ts'
 export { createShmLink, type ShmLink, shmProblem } from './shm.ts'

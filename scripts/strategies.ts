@@ -1,8 +1,8 @@
 // What is too long for `npm test`: what codecs and liars do to learning, simulated, and every exchange strategy on three real
 // nodes, one killed and one added: `npm run test:strategies [-- NAME …]`, with `learning` for the first.
 import t from 'tap'
-import { robust } from '../test/actors/training/exchange/byzantine.ts'
-import { sparse } from '../test/actors/training/exchange/learning.ts'
+import { robust } from '../test/actors/training/strategies/byzantine.ts'
+import { sparse } from '../test/actors/training/strategies/learning.ts'
 import { killAndJoin, sweep } from '../test/processes/strategies.ts'
 
 const LEARNING = 'learning'

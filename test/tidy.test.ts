@@ -11,15 +11,17 @@ const root = dirname(dirname(fileURLToPath(import.meta.url)))
 /** What each room of the product may import besides itself; rooms by the longest prefix of a path. */
 const rooms: Record<string, string[]> = {
   common: [],
+  'common/text': [],
   native: ['common'],
   models: ['common'],
   datasets: ['common'],
   mesh: ['common', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
-  'actors/training': ['common', 'native', 'mesh', 'mesh/simulation', 'actors/runtime', 'models', 'datasets'],
-  cli: ['common', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets'],
-  '.': ['common', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets']
+  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'models', 'datasets'],
+  experiments: ['common', 'common/text', 'native', 'mesh', 'mesh/simulation', 'actors/runtime', 'actors/training', 'models', 'datasets'],
+  cli: ['common', 'common/text', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets'],
+  '.': ['common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets']
 }
 
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
@@ -33,12 +35,14 @@ const pastTheFace: { from: string; to: string; reason: string }[] = [
     reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
   },
   { from: 'cli/', to: 'actors/training/node/version.ts', reason: 'the same; it reads one file' },
-  { from: 'cli/', to: 'actors/training/simulation/index.ts', reason: 'simulated runs start without loading libp2p' },
+  { from: 'cli/', to: 'experiments/', reason: 'each command loads only the part that it needs' },
+  { from: 'experiments/', to: 'actors/training/', reason: 'simulated runs start without loading libp2p' },
+  { from: 'experiments/', to: 'mesh/state/index.ts', reason: 'the same; it creates folders' },
   { from: 'cli/', to: 'actors/runtime/deploy/bundle.ts', reason: 'the same; it bundles a module' },
   { from: 'cli/', to: 'mesh/state/index.ts', reason: 'the same; it tells where state folders are' },
   { from: 'cli/', to: 'mesh/admission/index.ts', reason: 'the same; it writes key files' },
   {
-    from: 'actors/training/trainer/',
+    from: 'actors/training/',
     to: 'mesh/bulk/index.ts',
     reason: "a trainer's process moves bulk bytes and nothing else of the mesh: it starts without loading libp2p"
   },
@@ -84,7 +88,7 @@ t.test('imports go downwards only, and to another room only through its index.ts
 
 t.test('the simulated world is imported by tests, tools and simulated training only', async t => {
   const wrong = product
-    .filter(path => roomOf(path) !== 'mesh/simulation' && !path.startsWith('actors/training/simulation/'))
+    .filter(path => roomOf(path) !== 'mesh/simulation' && !path.startsWith('experiments/simulator/'))
     .filter(path => importsOf(path).some(specifier => specifier.includes('mesh/simulation/')))
   t.same(wrong, [])
 })
@@ -163,7 +167,7 @@ t.test('the lock file names no registry', async t => {
 function isCore(path: string): boolean {
   const name = posix.basename(path)
   if (name === 'core.ts' || name.endsWith('-core.ts')) return true
-  return /^actors\/(training\/(exchange\/|ledger|job\/group\.)|runtime\/placement\/placement\.)/.test(path)
+  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/)|ledger|job\/group\.)|runtime\/placement\/placement\.)/.test(path)
 }
 
 /** The files of the product that a file uses at run time: where what it imports by name is defined, past faces that only hand it on. */

@@ -2,13 +2,13 @@ import { readFileSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
 import { type Command, Option } from 'commander'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
-import type { Progress } from '../compare/compare.ts'
-import type { Experiment, RunSpec } from '../compare/types.ts'
+import type { Progress } from '../../experiments/compare/compare.ts'
+import type { Experiment, RunSpec } from '../../experiments/compare/types.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { integer, number } from '../parse.ts'
-import { plain, quote, table, time } from '../terminal/format.ts'
+import { plain, quote, table, time } from '../../common/text/index.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface CompareFlags {
@@ -67,7 +67,7 @@ export function compareCommand(context: Context): Command {
 
 async function compareAction(context: Context, file: string | undefined, flags: CompareFlags & { list?: boolean }): Promise<void> {
   const { output } = context
-  const { presets } = await import('../compare/presets.ts')
+  const { presets } = await import('../../experiments/compare/presets.ts')
   if (flags.list) {
     for (const [name, { about }] of Object.entries(presets)) output.record({ type: 'preset', name, about })
     const rows = Object.entries(presets).map(([name, { about }]) => [name, about])
@@ -91,10 +91,10 @@ async function compareAction(context: Context, file: string | undefined, flags: 
     },
     async ended => {
       const signal = AbortSignal.any([ended, stop.signal])
-      const { compare } = await import('../compare/compare.ts')
-      const { checkInputs } = await import('../compare/inputs.ts')
-      const { machineHere, versionsHere } = await import('../compare/versions.ts')
-      const { deviceFor, realRun } = await import('../compare/real-run.ts')
+      const { compare } = await import('../../experiments/compare/compare.ts')
+      const { checkInputs } = await import('../../experiments/compare/inputs.ts')
+      const { machineHere, versionsHere } = await import('../../experiments/compare/versions.ts')
+      const { deviceFor, realRun } = await import('../../experiments/compare/real-run.ts')
       const { availableCores } = await import('../../native/index.ts')
       const versions = { ...versionsHere(), data: await checkInputs(experiment, signal) }
       const start = (options: { trainers: number; device?: 'gpu' | 'cpu'; signal: AbortSignal }) =>
@@ -137,8 +137,8 @@ async function compareAction(context: Context, file: string | undefined, flags: 
 
 /** What a file or preset says, with flags over it. @throws InvalidParametersError */
 async function experimentFrom(context: Context, file: string | undefined, flags: CompareFlags): Promise<Experiment> {
-  const { experimentOf, parseExperimentFile } = await import('../compare/experiment.ts')
-  const { presets } = await import('../compare/presets.ts')
+  const { experimentOf, parseExperimentFile } = await import('../../experiments/compare/experiment.ts')
+  const { presets } = await import('../../experiments/compare/presets.ts')
   if (file !== undefined && flags.preset !== undefined) throw new InvalidParametersError('give an experiment file or --preset, not both')
   let settings: Record<string, unknown> = {}
   let name = 'the command line'

@@ -5,7 +5,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
-import { plain } from '../terminal/format.ts'
+import { plain } from '../../common/text/index.ts'
 
 interface DeployFlags {
   node?: string

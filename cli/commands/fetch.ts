@@ -6,7 +6,7 @@ import type { ControlClient } from '../control/client.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { RunFolder } from '../run-folder.ts'
-import { bytes } from '../terminal/format.ts'
+import { bytes } from '../../common/text/index.ts'
 
 export function fetchCommand(context: Context): Command {
   return nodeCommand('fetch', "bring a job's configuration, metrics, checkpoints and model into a folder")

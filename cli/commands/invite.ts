@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
-import { time } from '../terminal/format.ts'
+import { time } from '../../common/text/index.ts'
 
 const MINUTE = 60_000
 const DAY = 24 * 60 * MINUTE

@@ -9,7 +9,7 @@ import { serveControl } from '../control/server.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
-import { plain } from '../terminal/format.ts'
+import { plain } from '../../common/text/index.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 

@@ -2,7 +2,7 @@ import { resolve } from 'node:path'
 import { Command } from 'commander'
 import type { Context } from '../context.ts'
 import { subcommand } from '../options.ts'
-import { quote } from '../terminal/format.ts'
+import { quote } from '../../common/text/index.ts'
 
 export function keyCommand(context: Context): Command {
   const create = subcommand('new', 'write a new shared key: every node that joins with it belongs to the same mesh, with no invite')

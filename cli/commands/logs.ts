@@ -5,7 +5,7 @@ import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { interruptible } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
-import { plain } from '../terminal/format.ts'
+import { plain } from '../../common/text/index.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function logsCommand(context: Context): Command {

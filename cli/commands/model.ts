@@ -5,7 +5,7 @@ import type { SummaryRow } from '../../models/index.ts'
 import type { Context } from '../context.ts'
 import { flag, subcommand, text } from '../options.ts'
 import { integer, type Parser } from '../parse.ts'
-import { count, plain, table } from '../terminal/format.ts'
+import { count, plain, table } from '../../common/text/index.ts'
 
 interface Flags {
   input?: number[]

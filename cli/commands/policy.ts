@@ -4,7 +4,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { integer, number } from '../parse.ts'
-import { plain } from '../terminal/format.ts'
+import { plain } from '../../common/text/index.ts'
 
 export function policyCommand(context: Context): Command {
   return nodeCommand('policy', 'show or change what deployed actors may use; a change reaches running actors on every node')

@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import type { DeploymentStatus, ProcessStatus } from '../../actors/runtime/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, table, time } from '../terminal/format.ts'
+import { bytes, plain, table, time } from '../../common/text/index.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function psCommand(context: Context): Command {

@@ -6,8 +6,8 @@ import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, subcommand, text } from '../options.ts'
 import { integer, number, option } from '../parse.ts'
-import type { PlannedModel } from '../simulate/models.ts'
-import type { PlannedStrategy } from '../simulate/nature.ts'
+import type { PlannedModel } from '../../experiments/simulate/models.ts'
+import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
 
 interface SimulateFlags {
   model?: string
@@ -52,11 +52,11 @@ export function simulateCommand(context: Context): Command {
 async function simulateAction(context: Context, flags: SimulateFlags): Promise<void> {
   const { output } = context
   const { checkBackups, parseChurn, parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks } = await import(
-    '../../actors/training/simulation/index.ts'
+    '../../experiments/simulator/index.ts'
   )
-  const { plan } = await import('../simulate/plan.ts')
-  const { planAssumptions } = await import('../simulate/assumptions.ts')
-  const { planLines } = await import('../simulate/rows.ts')
+  const { plan } = await import('../../experiments/simulate/plan.ts')
+  const { planAssumptions } = await import('../../experiments/simulate/assumptions.ts')
+  const { planLines } = await import('../../experiments/simulate/rows.ts')
   const plot = flags.plot === undefined ? undefined : resolve(context.cwd, flags.plot)
   if (plot !== undefined && !['.svg', '.png'].includes(extname(plot))) {
     throw new InvalidParametersError(`--plot takes a file that ends in .svg or .png, not '${flags.plot}'`)
@@ -107,8 +107,8 @@ async function simulateAction(context: Context, flags: SimulateFlags): Promise<v
       output.line('Assumptions')
       for (const line of assumptions) output.line(`- ${line}`)
       if (plot === undefined) return
-      const { renderPng, renderSvg } = await import('../compare/render.ts')
-      const { planFigure } = await import('../simulate/plot.ts')
+      const { renderPng, renderSvg } = await import('../../experiments/compare/report/render.ts')
+      const { planFigure } = await import('../../experiments/simulate/plot.ts')
       const svg = await renderSvg(planFigure(`${model.name}, simulated (${flags.delay})`, rows))
       writeFileSync(plot, extname(plot) === '.svg' ? svg : await renderPng(svg))
       output.record({ type: 'plot', path: plot })
@@ -118,8 +118,8 @@ async function simulateAction(context: Context, flags: SimulateFlags): Promise<v
 }
 
 async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, strategies: readonly PlannedStrategy[]): Promise<PlannedModel> {
-  const { plannedModel } = await import('../simulate/models.ts')
-  const { isPower } = await import('../../actors/training/simulation/index.ts')
+  const { plannedModel } = await import('../../experiments/simulate/models.ts')
+  const { isPower } = await import('../../experiments/simulator/index.ts')
   if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
     throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
   }
@@ -135,7 +135,7 @@ async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, stra
     parameters: parameters ?? known!.parameters,
     batch: batch ?? known!.batch,
     stepMs: stepMs ?? known!.stepMs,
-    ...(factored === undefined ? {} : { matrices: (await import('../simulate/shapes.ts')).plannedMatrices(known!.name) }),
+    ...(factored === undefined ? {} : { matrices: (await import('../../experiments/simulate/shapes.ts')).plannedMatrices(known!.name) }),
     source:
       stepMs !== undefined
         ? 'given'

@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import type { DeviceStatus, MemberStatus, NodeStatus } from '../../actors/training/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, table, wrap } from '../terminal/format.ts'
+import { bytes, plain, table, wrap } from '../../common/text/index.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
 

@@ -23,10 +23,10 @@ import { atNode, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
-import { percent, quote } from '../terminal/format.ts'
+import { percent, quote } from '../../common/text/index.ts'
 import type { JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
-import { updateOptions } from '../update.ts'
+import { updateOptions } from '../optimizer-options.ts'
 
 const INTERRUPTED = 130
 

@@ -1,4 +1,4 @@
-import { bytes } from '../terminal/format.ts'
+import { bytes } from '../../common/text/index.ts'
 import type { Finding } from './finding.ts'
 
 /** Reports the memory and the cores that a node may use here, and any cgroup limits behind them. */

@@ -1,5 +1,5 @@
 import type { MemberStatus, NodeService } from '../../actors/training/service-types.ts'
-import { plain, short } from './format.ts'
+import { plain, short } from '../../common/text/index.ts'
 
 /** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id stands in. */
 export function hostOf({ host, peer, addresses }: MemberStatus): string {

@@ -1,5 +1,5 @@
 import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
-import { count, figure, percent, plain, short, time } from './format.ts'
+import { count, figure, percent, plain, short, time } from '../../common/text/index.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 

@@ -1,5 +1,5 @@
 import type { Logger } from '../../common/index.ts'
-import { plain } from './format.ts'
+import { plain } from '../../common/text/index.ts'
 import type { Output } from './output.ts'
 
 export type Level = 'debug' | 'info' | 'warn' | 'error'

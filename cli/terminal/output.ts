@@ -1,6 +1,6 @@
 import { styleText } from 'node:util'
 import { toWireError } from '../../common/index.ts'
-import { cut, plain } from './format.ts'
+import { cut, plain } from '../../common/text/index.ts'
 
 /** What a stream must offer to be written to; `process.stdout` and a test's own both do. */
 export interface Sink {

@@ -13,11 +13,11 @@ import {
 } from '../../common/index.ts'
 import { echo } from '../echo.ts'
 import { ipOf, onlyIp } from './addresses.ts'
-import { Boarding, type FastWay, type Travels } from './boarding.ts'
-import type { BareLane, BulkChannel, BulkEndpoint, LaneMaker } from './channel.ts'
-import { encodeFrame, FrameType, RefuseReason } from './frames.ts'
-import { greetingSink } from './greeting.ts'
-import { connectBareLane, connectLane, LaneListener, outgoingLane } from './lane.ts'
+import { Boarding, type FastWay, type Travels } from './channel/transport-upgrade.ts'
+import type { BareLane, BulkChannel, BulkEndpoint, LaneMaker } from './channel/channel.ts'
+import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
+import { greetingSink } from './channel/handshake.ts'
+import { connectBareLane, connectLane, LaneListener, outgoingLane } from './transports/tcp/data-connection.ts'
 import {
   BULK_PROTOCOL,
   CONNECT_TIMEOUT,
@@ -28,10 +28,10 @@ import {
   PROBE_BYTES,
   UNDECIDED_TIMEOUT
 } from './limits.ts'
-import { type Dialer, Link, type LinkContext, refuse } from './link.ts'
-import { StreamPipe } from './pipe.ts'
-import { shield } from './shield.ts'
-import { Wire, type WireOptions } from './wire.ts'
+import { type Dialer, Link, type LinkContext, refuse } from './channel/link.ts'
+import { StreamPipe } from './transports/tcp/stream-pipe.ts'
+import { shield } from './channel/shield.ts'
+import { Wire, type WireOptions } from './channel/wire.ts'
 
 /** Settings of an endpoint; the defaults are in `limits.ts`. */
 export interface BulkEndpointOptions extends WireOptions {

@@ -1,4 +1,4 @@
-import { editDistance } from '../description/nearest.ts'
+import { editDistance } from '../../common/index.ts'
 import { Message, type Scalar } from './message.ts'
 import { type Field, type MessageType, messageType } from './schema.ts'
 import { describeToken, type Token, Tokens } from './tokens.ts'

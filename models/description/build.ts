@@ -4,7 +4,7 @@ import { createGraph, type Graph } from '../graph/types.ts'
 import { type Kind, LayerContext } from './context.ts'
 import { inputName, inputShape, speltOut } from './defaults.ts'
 import type { Activation } from './fields.ts'
-import { nearest } from './nearest.ts'
+import { nearest } from '../../common/index.ts'
 import { kinds, type Layer, type Model } from './schema.ts'
 
 /** The properties of the data that a description may leave unspecified. */

@@ -1,6 +1,6 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { table } from '../../cli/terminal/table.ts'
+import { table } from '../../common/text/table.ts'
 
 const head = ['NAME', 'STATE', 'OWNER', '']
 const rows = [

@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs'
 import t from 'tap'
 import { createRng } from '../../common/index.ts'
 import { relay } from '../../examples/relay.ts'
-import { World } from '../actors/training/exchange/harness.ts'
+import { World } from '../actors/training/strategies/harness.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
 t.comment('seed', seed)

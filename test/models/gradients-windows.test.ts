@@ -1,5 +1,5 @@
 import t from 'tap'
-import { blockHere } from '../../actors/training/trainer/block.ts'
+import { blockHere } from '../../actors/training/engines/channel-block.ts'
 import type { Rng } from '../../common/index.ts'
 import { backward } from '../../models/gradients/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'

@@ -2,7 +2,7 @@
 
 import t from 'tap'
 import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
-import { blockHere } from '../../actors/training/trainer/block.ts'
+import { blockHere } from '../../actors/training/engines/channel-block.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { createGraph, type Graph } from '../../models/graph/types.ts'
 import { buildModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'

@@ -1,11 +1,11 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import t from 'tap'
-import { hostSums, sumOrder } from '../../actors/training/exchange/host-sums.ts'
-import { algorithmNamed } from '../../actors/training/exchange/programs.ts'
-import { toldOfSums } from '../../actors/training/trainer/shared-sums.ts'
+import { hostSums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
+import { algorithmNamed } from '../../actors/training/collectives/schedules.ts'
+import { toldOfSums } from '../../actors/training/collectives/native/shared-memory.ts'
 import { createRng } from '../../common/index.ts'
 import { ADD, createArena, createHostSum, type HostSum, hostSumsAvailable, liveMappings, type SumSlice } from '../../native/index.ts'
-import { addUp } from '../actors/training/exchange/add-up.ts'
+import { addUp } from '../actors/training/strategies/add-up.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
 const skip = !hostSumsAvailable && 'no native layer'

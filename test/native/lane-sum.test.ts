@@ -3,9 +3,9 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { sumOrder } from '../../actors/training/exchange/host-sums.ts'
-import { laneParts, partnersOf } from '../../actors/training/exchange/lane-sums.ts'
-import { algorithmNamed, ring } from '../../actors/training/exchange/programs.ts'
+import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
+import { laneParts, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
+import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
 import {
   createArena,
   createLaneSum,
@@ -15,7 +15,7 @@ import {
   laneSumsAvailable,
   liveMappings
 } from '../../native/index.ts'
-import { addUp } from '../actors/training/exchange/add-up.ts'
+import { addUp } from '../actors/training/strategies/add-up.ts'
 import { seeded } from './cases.ts'
 
 const { seed, rng } = seeded()

@@ -1,9 +1,9 @@
 import { randomBytes } from 'node:crypto'
 import { decode, encode } from '@ipld/dag-cbor'
 import { createRng } from '../../common/index.ts'
-import type { FastWay } from '../../mesh/bulk/boarding.ts'
+import type { FastWay } from '../../mesh/bulk/channel/transport-upgrade.ts'
 import type { BulkChannel } from '../../mesh/bulk/index.ts'
-import { type RdmaOptions, rdmaWay } from '../../mesh/bulk/rdma.ts'
+import { type RdmaOptions, rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { createTrainer, pattern, type Trainer } from '../mesh/bulk/hosts.ts'
 
 const transports = process.env['GRADMESH_TEST_UCX_TLS'] ?? 'tcp'

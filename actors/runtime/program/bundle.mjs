@@ -12,10 +12,10 @@ const ending = existsSync(join(modules, 'cli', 'main.ts')) ? '.ts' : '.js'
 const [folder = programFolder(), ...named] = process.argv.slice(2)
 const entries = [
   'cli/main',
-  'cli/compare/worker',
+  'experiments/compare/worker',
   'actors/training/model/prepare-worker',
-  'actors/training/trainer/engine-worker',
-  'actors/training/trainer/probe-process',
+  'actors/training/engines/engine-worker',
+  'actors/training/engines/probe-process',
   'actors/training/trainer/process'
 ]
 /** Packages with files of their own beside their code, or that few commands load. */

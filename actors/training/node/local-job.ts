@@ -2,11 +2,11 @@ import { join } from 'node:path'
 import { decode } from 'cborg'
 import { InvalidParametersError, type Logger, NotFoundError } from '../../../common/index.ts'
 import type { ProcessHost } from '../../runtime/index.ts'
-import type { CrewDriver } from '../job/crew.ts'
+import type { CrewDriver } from '../job/coordinator.ts'
 import type { Block, GroupRecord, JobRecord, JobResult } from '../job/records.ts'
 import type { Account } from '../queue/types.ts'
 import type { JobEvent } from '../service-types.ts'
-import { Journal } from './journal.ts'
+import { Journal } from './events/journal.ts'
 
 /** One trainer process of this node. */
 export interface LocalTrainer {

@@ -3,10 +3,10 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
 import { Crew, Node } from '../actors.ts'
 import { majority } from '../job/group.ts'
-import type { Endings } from './endings.ts'
-import type { Files } from './file-exchange.ts'
+import type { Endings } from './completion.ts'
+import type { Files } from './files/file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
-import { offersOf, partsOf, wholeCheckpoints } from './offers.ts'
+import { offersOf, partsOf, wholeCheckpoints } from './files/offers.ts'
 import type { JobVoters } from './voters.ts'
 
 /** Nodes that are ended together hear of it one after the other: so much later, ms, each knows of the others, and all save what they have. */

@@ -6,7 +6,7 @@ import { type DataFolders, type Dataset, openDataset } from '../../../datasets/i
 import type { Mesh } from '../../../mesh/index.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery, type Runtime } from '../../runtime/index.ts'
 import { Crew } from '../actors.ts'
-import { strategyNamed } from '../exchange/index.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import { requiredFeatures } from '../job/features.ts'
 import { oneLossPauses, votersOf } from '../job/group.ts'
 import { type Block, checkSpec, type JobRecord, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
@@ -35,11 +35,11 @@ import {
   type TrainerStatus
 } from '../service-types.ts'
 import type { TrainerState } from '../trainer/definition.ts'
-import { readManifest, readSavedRun } from '../trainer/saved-run.ts'
+import { readManifest, readSavedRun } from '../checkpoint/saved-run.ts'
 import type { NodeAgent } from './agent.ts'
 import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from './compatibility.ts'
-import { follow } from './follow.ts'
-import { eventWithHostNames } from './host-names.ts'
+import { follow } from './events/follow.ts'
+import { eventWithHostNames } from './events/host-names.ts'
 import type { LocalJob } from './local-job.ts'
 import { memberNamed } from './member-named.ts'
 import {

@@ -2,13 +2,13 @@ import { type Clock, InvalidParametersError, type Logger, NoQuorumError, pause }
 import type { Mesh } from '../../../mesh/index.ts'
 import { address, DRAINING, type RecoverOptions, type Runtime } from '../../runtime/index.ts'
 import { Job } from '../actors.ts'
-import { strategyNamed } from '../exchange/index.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import { quorumOf, votersOf } from '../job/group.ts'
 import { type GroupRecord, generationKey, groupRecord, voterReport } from '../job/records.ts'
 import type { JobRecovery } from '../job/recovery.ts'
 import { catchUp, composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../job/voter-change.ts'
 import { nodesSupporting } from './compatibility.ts'
-import type { Files } from './file-exchange.ts'
+import type { Files } from './files/file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
 
 const PROPOSAL_TIMEOUT_MS = 5000

@@ -1,4 +1,4 @@
-import { strategyNamed } from '../exchange/index.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import { rangeSizeOf, samplesAStep } from '../job/records.ts'
 import type { JobSpec } from '../service-types.ts'
 

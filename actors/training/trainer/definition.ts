@@ -2,7 +2,7 @@ import type { DataFolders } from '../../../datasets/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { Progress } from '../job/records.ts'
 import type { EventLoopDelay, FabricChoice, JobEvent } from '../service-types.ts'
-import type { BulkPorts } from './bulk-ports.ts'
+import type { BulkPorts } from './network/bulk-ports.ts'
 
 /** What a node hands to the process of a trainer. Plain data: it crosses a process channel. */
 export interface TrainerInit {

@@ -4,9 +4,9 @@ import type { Score, Work } from '../job/records.ts'
 import type { JobEvent } from '../service-types.ts'
 import type { Evaluation, TrainerNotice } from './definition.ts'
 import type { EvaluatorCalls } from './evaluator.ts'
-import { OneAtATime } from './one-at-a-time.ts'
+import { OneAtATime } from './serial-queue.ts'
 import type { TrainingRun } from './run.ts'
-import type { CheckpointExtra } from './saved-run.ts'
+import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
 
 /** Most events kept while the node does not take them. */
 const MAX_WAITING = 4096

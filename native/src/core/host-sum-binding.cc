@@ -1,4 +1,4 @@
-// Sums over arenas of several processes as JavaScript asks for them; native/host-sum.ts documents each call.
+// Sums over arenas of several processes as JavaScript asks for them; native/shm-allreduce.ts documents each call.
 #if defined(__linux__)
 #include <climits>
 #include <memory>

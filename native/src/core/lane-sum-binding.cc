@@ -1,4 +1,4 @@
-// Sums over TCP connections as JavaScript asks for them; native/lane-sum.ts documents each call.
+// Sums over TCP connections as JavaScript asks for them; native/tcp-allreduce.ts documents each call.
 #if defined(__linux__)
 #include <climits>
 #include <memory>

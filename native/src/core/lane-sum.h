@@ -19,7 +19,7 @@ namespace gradmesh {
 /** Floats of a message. */
 constexpr uint64_t LANE_PIECE = 16 * 1024;
 
-/** What a rank does with a slice; native/lane-sum.ts says what steps have to be like. */
+/** What a rank does with a slice; native/tcp-allreduce.ts says what steps have to be like. */
 struct LaneAction {
   enum Kind { send, reduce, place };
   Kind kind;

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { createRng, shuffle } from '../../../common/index.ts'
-import { FrameType } from '../../../mesh/bulk/frames.ts'
+import { FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import { CHUNK_BYTES, MAX_QUEUED_MESSAGES, MAX_REGIONS } from '../../../mesh/bulk/limits.ts'
 import { pattern, until } from './hosts.ts'
 import { allSteps, channelPair, hostilePair, type Step } from './memory-pipe.ts'

@@ -1,6 +1,6 @@
 import type { Libp2p, Stream } from '@libp2p/interface'
 import t from 'tap'
-import { FrameParser, FrameType } from '../../../mesh/bulk/frames.ts'
+import { FrameParser, FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import { BULK_PROTOCOL, type BulkChannel, createBulkEndpoint } from '../../../mesh/bulk/index.ts'
 import { admittedBy, host, newAuthority } from '../fixtures.ts'
 import { createTestHost, createTrainer, type Trainer, until } from './hosts.ts'

@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { MalformedError } from '../../../common/index.ts'
-import { decodeId, encodeFrame, encodeId, FrameParser, type FrameSink, FrameType, writeHeader } from '../../../mesh/bulk/frames.ts'
+import { decodeId, encodeFrame, encodeId, FrameParser, type FrameSink, FrameType, writeHeader } from '../../../mesh/bulk/channel/frames.ts'
 import { HEADER_BYTES, MAX_CHUNK_BYTES, MAX_ID_BYTES, MAX_MESSAGE_BYTES } from '../../../mesh/bulk/limits.ts'
 
 const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31)

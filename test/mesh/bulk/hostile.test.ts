@@ -1,6 +1,6 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import { encodeFrame, FrameType } from '../../../mesh/bulk/frames.ts'
+import { encodeFrame, FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import { HEADER_BYTES, MAX_QUEUED_CONTROL_BYTES, MAX_REGIONS } from '../../../mesh/bulk/limits.ts'
 import { until } from './hosts.ts'
 import { hostilePair } from './memory-pipe.ts'

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { type Port, railsBetween, type Share } from '../../../mesh/bulk/rails.ts'
+import { type Port, railsBetween, type Share } from '../../../mesh/bulk/transports/rdma/rails.ts'
 
 const ports = (...addresses: string[]): Port[] => addresses.map(address => [address])
 const rails = (from: Port[], to: Port[], share: Share = 'all', draw = 0) =>

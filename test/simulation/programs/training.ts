@@ -1,5 +1,5 @@
-import { type CrewEvent, type CrewState, createCrew, crewStep } from '../../../actors/training/job/crew-core.ts'
-import { slotName } from '../../../actors/training/job/crew-members.ts'
+import { type CrewEvent, type CrewState, createCrew, crewStep } from '../../../actors/training/job/coordinator-core.ts'
+import { slotName } from '../../../actors/training/job/members.ts'
 import { composeGroup } from '../../../actors/training/job/group.ts'
 import type { GroupMember, GroupRecord, JobRecord } from '../../../actors/training/job/records.ts'
 import { composeVoterChange } from '../../../actors/training/job/voter-change.ts'

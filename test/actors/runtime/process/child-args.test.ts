@@ -11,7 +11,7 @@ t.test('children inherit all options but those of how this process was started',
 
 t.test('a program on the command line can train', async t => {
   const program = `
-    import { tryProvider } from ${JSON.stringify(new URL('../../../../actors/training/trainer/probe.ts', import.meta.url).href)}
+    import { tryProvider } from ${JSON.stringify(new URL('../../../../actors/training/engines/probe.ts', import.meta.url).href)}
     console.log(await tryProvider('cpu'))`
   const { stdout, stderr } = spawnSync(process.execPath, ['--input-type=module', '--eval', program], { encoding: 'utf8' })
   t.equal(stdout, 'undefined\n', stderr)

@@ -33,7 +33,7 @@ t.test('bundles answer for the very files and packages they were made of, and fo
     await mkdir(dirname(join(folder, path)), { recursive: true })
     await writeFile(join(folder, path), text)
   }
-  for (const room of ['actors', 'cli', 'common', 'datasets', 'mesh', 'models', 'native']) await put(`${room}/index.ts`, room)
+  for (const room of ['actors', 'cli', 'common', 'datasets', 'experiments', 'mesh', 'models', 'native']) await put(`${room}/index.ts`, room)
   await mkdir(join(folder, 'actors', 'runtime', 'program'), { recursive: true })
   const module = join(folder, 'actors', 'runtime', 'program', 'program.mjs')
   await copyFile(join(root, 'actors', 'runtime', 'program', 'program.mjs'), module)

@@ -13,7 +13,7 @@ import {
 } from '../../../../actors/training/model/index.ts'
 import { writeRestored } from '../../../../actors/training/model/restore.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { readSafetensors } from '../../../../actors/training/trainer/safetensors.ts'
+import { readSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import type { Split } from '../../../../datasets/index.ts'
 import { message } from '../../../../models/caffe/message.ts'
 import { encodeMessage } from '../../../../models/caffe/wire.ts'

@@ -5,7 +5,7 @@ import t from 'tap'
 import { checkCheckpoint } from '../../../../actors/training/model/fit.ts'
 import { openModel } from '../../../../actors/training/model/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { writeSafetensors } from '../../../../actors/training/trainer/safetensors.ts'
+import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { network } from './network.ts'
 
 const folder = t.testdir()

@@ -1,7 +1,7 @@
 // How a job comes to its end: here, who writes its last checkpoint.
 import t from 'tap'
 import { evaluatorsOf } from '../../../../actors/training/job/group.ts'
-import { Endings, type EndingsInit } from '../../../../actors/training/node/endings.ts'
+import { Endings, type EndingsInit } from '../../../../actors/training/node/completion.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, memberOn } from '../job/jobs.ts'

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { follow } from '../../../../actors/training/node/follow.ts'
+import { follow } from '../../../../actors/training/node/events/follow.ts'
 import type { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { goodRun } from '../../../cli/fake-node.ts'

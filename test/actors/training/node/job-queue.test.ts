@@ -1,6 +1,6 @@
 import t from 'tap'
-import type { CrewDriver } from '../../../../actors/training/job/crew.ts'
-import { ended } from '../../../../actors/training/node/endings.ts'
+import type { CrewDriver } from '../../../../actors/training/job/coordinator.ts'
+import { ended } from '../../../../actors/training/node/completion.ts'
 import { holderOf, JobQueue, type JobQueueInit } from '../../../../actors/training/node/job-queue.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { freshAccount } from '../../../../actors/training/queue/types.ts'

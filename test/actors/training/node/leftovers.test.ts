@@ -2,7 +2,7 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { forgetStrays, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/training/node/leftovers.ts'
+import { forgetStrays, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/training/node/files/cleanup.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { jobOf } from '../job/jobs.ts'
 

@@ -1,6 +1,6 @@
 import { join } from 'node:path'
 import t from 'tap'
-import { slotName } from '../../../../actors/training/job/crew-members.ts'
+import { slotName } from '../../../../actors/training/job/members.ts'
 import { LocalJob, type LocalTrainer } from '../../../../actors/training/node/local-job.ts'
 import { LocalTrainers } from '../../../../actors/training/node/local-trainers.ts'
 import type { TrainerInit } from '../../../../actors/training/trainer/definition.ts'

@@ -2,7 +2,7 @@
 import t from 'tap'
 import { jobNamed, type LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { memberNamed } from '../../../../actors/training/node/member-named.ts'
-import { short } from '../../../../cli/terminal/format.ts'
+import { short } from '../../../../common/text/index.ts'
 import { createIdentity } from '../../../../mesh/index.ts'
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }

@@ -1,10 +1,10 @@
 // What becomes of a job whose node ends: others go on with it, or it is saved. Mesh and runtime answer as the test says.
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
-import type { Endings } from '../../../../actors/training/node/endings.ts'
-import type { Files } from '../../../../actors/training/node/file-exchange.ts'
+import type { Endings } from '../../../../actors/training/node/completion.ts'
+import type { Files } from '../../../../actors/training/node/files/file-exchange.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
-import { partsOf } from '../../../../actors/training/node/offers.ts'
+import { partsOf } from '../../../../actors/training/node/files/offers.ts'
 import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from '../../../../actors/training/node/saving.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'

@@ -1,7 +1,7 @@
 import t from 'tap'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../../../../actors/training/trainer/batches.ts'
-import { Shares } from '../../../../actors/training/trainer/shares.ts'
+import { Shares } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { jobOf } from '../job/jobs.ts'
 
 const specOf = (change: Partial<JobSpec>): JobSpec => ({ ...jobOf().spec, strategy: 'allreduce', batch: 8, ...change })

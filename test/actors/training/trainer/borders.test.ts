@@ -1,5 +1,5 @@
 import t from 'tap'
-import { Borders, dueAt, scoredEpoch } from '../../../../actors/training/trainer/borders.ts'
+import { Borders, dueAt, scoredEpoch } from '../../../../actors/training/trainer/loops/step-boundaries.ts'
 import { jobOf } from '../job/jobs.ts'
 
 t.test('a checkpoint and a score are due every so many steps, or where an epoch ends', async t => {

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { divide, fewPorts, onFreePort, onThoseLeft } from '../../../../actors/training/trainer/bulk-ports.ts'
+import { divide, fewPorts, onFreePort, onThoseLeft } from '../../../../actors/training/trainer/network/bulk-ports.ts'
 import { InUseError } from '../../../../common/index.ts'
 
 t.test('lanes never take the last port that a trainer could have', t => {

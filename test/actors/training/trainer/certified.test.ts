@@ -1,5 +1,5 @@
 import t from 'tap'
-import { keepCertified } from '../../../../actors/training/trainer/certified.ts'
+import { keepCertified } from '../../../../actors/training/trainer/network/certificate-renewal.ts'
 import { silentLogger } from '../../../../common/index.ts'
 import { createIdentity, foundMesh, savedAuthority } from '../../../../mesh/index.ts'
 

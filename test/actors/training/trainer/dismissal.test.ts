@@ -1,5 +1,5 @@
 import t from 'tap'
-import { DISMISSAL, Dismissal } from '../../../../actors/training/trainer/dismissal.ts'
+import { DISMISSAL, Dismissal } from '../../../../actors/training/trainer/stop-timeout.ts'
 
 t.test('a stopped trainer that nobody dismisses ends, but not while it writes its checkpoint', async t => {
   const timers: { delay: number; callback: () => void }[] = []

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { engineError } from '../../../../actors/training/trainer/engine-error.ts'
+import { engineError } from '../../../../actors/training/engines/engine-error.ts'
 
 const inNode = (operator: string, status: string) =>
   engineError(`Non-zero status code returned while running ${operator} node. Name:'n1' Status Message: ${status}`, 'a batch')

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { commit, createLedger } from '../../../../actors/training/ledger/index.ts'
-import { EpochAccounts } from '../../../../actors/training/trainer/epoch-accounts.ts'
+import { EpochAccounts } from '../../../../actors/training/trainer/loops/epoch-reports.ts'
 
 t.test('the epochs of a run are told when they have changed, not those of the run that it goes on from', async t => {
   const ledger = createLedger({ job: 'j', samples: 4, rangeSize: 2, epochs: 3 })

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { JobSteps, stepsTaken } from '../../../../actors/training/trainer/job-steps.ts'
+import { JobSteps, stepsTaken } from '../../../../actors/training/trainer/loops/job-steps.ts'
 
 t.test('a slow trainer that follows a fast one as the writer of checkpoints gives them higher numbers', t => {
   const steps = new JobSteps()

@@ -1,6 +1,6 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { decodeMessage, encodeMessage, type TrainerMessage } from '../../../../actors/training/trainer/messages.ts'
+import { decodeMessage, encodeMessage, type TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
 import { InvalidParametersError, MalformedError } from '../../../../common/index.ts'
 import { modelNamed, parseModelName } from '../../../../models/index.ts'
 

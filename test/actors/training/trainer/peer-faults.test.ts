@@ -1,5 +1,5 @@
 import t from 'tap'
-import { type Diagnosis, PeerFaults } from '../../../../actors/training/trainer/peer-faults.ts'
+import { type Diagnosis, PeerFaults } from '../../../../actors/training/trainer/network/peer-faults.ts'
 import { ManualClock } from '../../../manual-clock.ts'
 
 const peers = ['a2', 'b1', 'c1', 'd1'].map(trainer => ({ trainer, node: trainer[0]!, endpoints: [] }))

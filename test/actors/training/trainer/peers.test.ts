@@ -1,5 +1,5 @@
 import t from 'tap'
-import { Peers } from '../../../../actors/training/trainer/peers.ts'
+import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import { AdmissionError, silentLogger } from '../../../../common/index.ts'
 import type { BulkEndpoint } from '../../../../mesh/bulk/index.ts'
 

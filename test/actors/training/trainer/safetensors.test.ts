@@ -2,7 +2,7 @@ import { mkdir, readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import t from 'tap'
-import { readSafetensors, writeSafetensors } from '../../../../actors/training/trainer/safetensors.ts'
+import { readSafetensors, writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { MalformedError } from '../../../../common/index.ts'
 
 const folder = t.testdir()

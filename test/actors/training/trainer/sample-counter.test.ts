@@ -1,6 +1,6 @@
 import t from 'tap'
 import { type Progress, samplesOf } from '../../../../actors/training/job/records.ts'
-import { SampleCounter } from '../../../../actors/training/trainer/sample-counter.ts'
+import { SampleCounter } from '../../../../actors/training/trainer/loops/sample-counter.ts'
 
 const SIZE = 20
 

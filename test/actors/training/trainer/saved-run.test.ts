@@ -1,7 +1,7 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { readManifest } from '../../../../actors/training/trainer/saved-run.ts'
+import { readManifest } from '../../../../actors/training/checkpoint/saved-run.ts'
 
 t.test('a checkpoint is read only in a format that this release knows', async t => {
   const path = join(t.testdir(), 'manifest.json')

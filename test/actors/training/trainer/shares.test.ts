@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict'
 import t from 'tap'
 import { type Progress, parseProgress, samplesOf } from '../../../../actors/training/job/records.ts'
-import { Shares } from '../../../../actors/training/trainer/shares.ts'
+import { Shares } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { StepTimes } from '../../../../actors/training/trainer/step-times.ts'
+import { StepTimes } from '../../../../actors/training/trainer/loops/step-times.ts'
 
 t.test('the exchange counts from the gradients on, and with rounds what comes after the step', async t => {
   let now = 0

@@ -2,7 +2,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { InferenceSession, Tensor } from '../../../../actors/training/onnx-runtime.ts'
 import { sharedFloats } from '../../../../actors/training/trainer/arenas.ts'
-import { writeModel } from '../../../../actors/training/trainer/write-model.ts'
+import { writeModel } from '../../../../actors/training/checkpoint/write-model.ts'
 import { initialise, modelNamed, parameterLayout } from '../../../../models/index.ts'
 
 t.test('a model that is too large for one file has its values beside it, and any runtime opens both', async t => {

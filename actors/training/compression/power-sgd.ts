@@ -1,0 +1,196 @@
+import {
+  type Collective,
+  collective,
+  collectiveLanded,
+  collectiveSent,
+  contribute,
+  inHand,
+  landingOf,
+  nextRound,
+  roundOver
+} from '../collectives/collective.ts'
+import type { Matrix } from './matrices.ts'
+import { algorithmNamed, reductionOf } from '../collectives/schedules.ts'
+import type { ArenaSizes, Member, Range, StrategyEffect } from '../strategies/strategy.ts'
+import type { Summation, SummationInit, Summing } from '../collectives/reduction.ts'
+
+interface Factor extends Matrix {
+  /** First float of P among all P, and of Q among all Q. */
+  p: number
+  q: number
+}
+
+/** What of an array of `size` floats is factored, and what is not: matrices that would not shrink, vectors, scalars. */
+function planOf(size: number, matrices: readonly Matrix[], rank: number) {
+  const factors: Factor[] = []
+  const rest: { offset: number; length: number }[] = []
+  let [p, q, at, rested] = [0, 0, 0, 0]
+  const leave = (offset: number, length: number) => {
+    if (length > 0) rest.push({ offset, length })
+    rested += Math.max(0, length)
+  }
+  for (const { offset, rows, columns } of matrices) {
+    if (offset + rows * columns > size || rank * (rows + columns) >= rows * columns) continue
+    leave(at, offset - at)
+    factors.push({ offset, rows, columns, p, q })
+    p += rows * rank
+    q += columns * rank
+    at = offset + rows * columns
+  }
+  leave(at, size - at)
+  return { factors, rest, rested, p, q }
+}
+
+/** outgoing: P, the rest and the tail; Q; P made orthonormal; what is left out, as of this round and of the last that ended. state: Q. */
+export function powerSizes(
+  { algorithm, power, matrices }: { algorithm: string; power: number; matrices: readonly Matrix[] },
+  { size, tail, members }: { size: number; tail: number; members: readonly Member[] }
+): ArenaSizes {
+  const { p, q, rested } = planOf(size, matrices, power)
+  const world = members.length
+  const sums = [p + rested + tail, q]
+  const landing = members.map((_, rank) =>
+    sums.reduce(
+      (all, length) => all + landingOf({ algorithm: algorithmNamed(algorithm, reductionOf(members, length)), rank, world, length }),
+      0
+    )
+  )
+  return { landing: Math.max(...landing), outgoing: 2 * p + rested + tail + q + 2 * size, state: q }
+}
+
+/**
+ * PowerSGD: a matrix M of the sum is approximated by P̂·Qᵀ of a low rank, with one step of the power method from the last round's Q:
+ *
+ *     P ← Σ M_r·Q;  P̂ ← orthonormal columns of P;  Q ← Σ M_rᵀ·P̂;  ΣM ≈ P̂·Qᵀ
+ *
+ * Both sums are made on the way, by any algorithm, so that bytes do not grow with the ranks. Each rank keeps M_r − P̂·(M_rᵀ·P̂)ᵀ,
+ * divided by its samples, and adds it to its next M_r, times the samples of that. Exact where the rank is at least that of ΣM. What is no
+ * matrix, or would not shrink, is summed as it is.
+ *
+ * @see Vogels, Karimireddy & Jaggi 2019, arXiv 1905.13727
+ */
+export function power(
+  { algorithm, segment, feedback }: Pick<Summing, 'algorithm' | 'segment'> & { feedback: boolean },
+  rankOfFactors: number,
+  matrices: readonly Matrix[],
+  init: SummationInit,
+  first: number,
+  effects: StrategyEffect[]
+): Summation {
+  const { key, trainers, nodes, rank, size, tail } = init
+  const { factors, rest, rested, p, q } = planOf(size, matrices, rankOfFactors)
+  const out = (offset: number, length: number): Range => ({ arena: 'outgoing', offset: init.outgoing + offset, length })
+  const part = (range: Range, offset: number, length: number): Range => ({ ...range, offset: range.offset + offset, length })
+  const sums = out(0, p + rested + tail)
+  const qs = out(sums.length, q)
+  const orthonormal = out(sums.length + q, p)
+  const fresh = out(sums.length + q + p, size)
+  const kept = part(fresh, size, size)
+  const lastQ: Range = { arena: 'state', offset: init.state, length: q }
+  const array: Range = { arena: init.arena, offset: 0, length: size }
+  const tails: Range = { ...array, offset: size, length: tail }
+  const k = rankOfFactors
+  const pOf = (range: Range, f: Factor) => part(range, f.p, f.rows * k)
+  const qOf = (range: Range, f: Factor) => part(range, f.q, f.columns * k)
+  const matrixOf = (range: Range, f: Factor) => part(range, f.offset, f.rows * f.columns)
+
+  const sumOf = (suffix: string, range: Range, landing: number): Collective => {
+    const chosen = algorithmNamed(algorithm, reductionOf(nodes, range.length))
+    const whole = { key: key + suffix, trainers, rank, algorithm: chosen, arena: range.arena, offset: range.offset, length: range.length }
+    return collective({ ...whole, landing, segment }, first, effects)
+  }
+  const c1 = sumOf('p', sums, 0)
+  const c2 = sumOf('q', qs, landingOf({ algorithm: c1.init.algorithm, rank, world: trainers.length, length: sums.length }))
+  // as in gather.ts
+  if (feedback && init.brokenOff > 0 && init.brokenOff < first) effects.push({ type: 'copy', into: kept, from: fresh })
+  let phase: 'none' | 'p' | 'q' | 'done' = 'none'
+  let samples = 0
+  /** What this rank's factors are of: without samples the zeros in the array, and what was left out waits. */
+  const own = () => (samples > 0 ? fresh : array)
+
+  /** Whatever is not factored, between the array and its place behind the P. */
+  function restInto(effect: (inArray: Range, inSums: Range) => void): void {
+    let at = p
+    for (const { offset, length } of rest) {
+      effect(part(array, offset, length), part(sums, at, length))
+      at += length
+    }
+  }
+
+  function advance(e: StrategyEffect[]): void {
+    if (phase === 'p' && inHand(c1)) {
+      phase = 'q'
+      e.push({ type: 'copy', into: orthonormal, from: part(sums, 0, p) })
+      for (const f of factors) {
+        const [m, hat, local] = [matrixOf(own(), f), pOf(orthonormal, f), qOf(qs, f)]
+        const { rows, columns } = f
+        const share = samples > 0 ? 1 / samples : 1
+        e.push(
+          { type: 'orthonormalise', into: hat, rows, columns: k },
+          { type: 'matmul', into: local, a: m, b: hat, rows: columns, inner: rows, columns: k, transposeA: true },
+          { type: 'matmul', into: m, a: hat, b: local, rows, inner: k, columns, transposeB: true, scale: -share, keep: share }
+        )
+      }
+      for (const { offset, length } of rest) e.push({ type: 'fill', into: part(fresh, offset, length), value: 0 })
+      contribute(c2, e)
+    }
+    if (phase === 'q' && inHand(c2)) {
+      phase = 'done'
+      for (const f of factors) {
+        const { rows, columns } = f
+        e.push({
+          type: 'matmul',
+          into: matrixOf(array, f),
+          a: pOf(orthonormal, f),
+          b: qOf(qs, f),
+          rows,
+          inner: k,
+          columns,
+          transposeB: true
+        })
+      }
+      restInto((inArray, inSums) => e.push({ type: 'copy', into: inArray, from: inSums }))
+      e.push({ type: 'copy', into: tails, from: part(sums, p + rested, tail) }, { type: 'copy', into: lastQ, from: qs })
+      if (feedback) e.push({ type: 'copy', into: kept, from: fresh })
+    }
+  }
+
+  return {
+    round: () => c1.round,
+    ready: () => c1.ready,
+    inHand: () => phase === 'done',
+    over: () => phase === 'done' && roundOver(c1) && roundOver(c2),
+    contribute(e, n) {
+      phase = 'p'
+      samples = n
+      e.push({ type: 'copy', into: fresh, from: kept })
+      if (samples > 0) e.push({ type: 'combine', into: fresh, from: array, alpha: samples, beta: 1 })
+      for (const f of factors) {
+        const [m, warm] = [matrixOf(own(), f), qOf(lastQ, f)]
+        e.push(
+          { type: 'fill-empty', into: warm, rows: f.columns, columns: k, seed: f.offset },
+          { type: 'matmul', into: pOf(sums, f), a: m, b: warm, rows: f.rows, inner: f.columns, columns: k }
+        )
+      }
+      restInto((inArray, inSums) => e.push({ type: 'copy', into: inSums, from: inArray }))
+      e.push({ type: 'copy', into: part(sums, p + rested, tail), from: tails })
+      contribute(c1, e)
+      advance(e)
+    },
+    landed(id, e) {
+      if (!collectiveLanded(c1, id, e) && !collectiveLanded(c2, id, e)) return false
+      advance(e)
+      return true
+    },
+    sent(id, e) {
+      if (!collectiveSent(c1, id, e) && !collectiveSent(c2, id, e)) return false
+      advance(e)
+      return true
+    },
+    next() {
+      phase = 'none'
+      nextRound(c1)
+      nextRound(c2)
+    }
+  }
+}

@@ -1,0 +1,176 @@
+import { add, blend, combine } from '../../../native/index.ts'
+import { aggregate, aggregationNamed } from './aggregation.ts'
+import { codecNamed } from '../compression/codecs.ts'
+import { fillEmpty, multiply, orthonormalise } from '../compression/matrices.ts'
+import type { Arena, Range, StrategyEffect } from './strategy.ts'
+
+/** The effects that only compute on arenas. */
+export type ArithmeticEffect = Extract<
+  StrategyEffect,
+  {
+    type:
+      | 'reduce'
+      | 'copy'
+      | 'blend'
+      | 'combine'
+      | 'fill'
+      | 'offset'
+      | 'multiply'
+      | 'divide'
+      | 'root'
+      | 'encode'
+      | 'decode'
+      | 'matmul'
+      | 'orthonormalise'
+      | 'fill-empty'
+      | 'aggregate'
+  }
+>
+
+/** The float32 memory behind each arena's name. */
+export type Arenas = Record<Arena, Float32Array>
+
+/** Whether `effect` is one that {@link carryOut} takes. */
+export function isArithmetic(effect: StrategyEffect): effect is ArithmeticEffect {
+  return arithmetic.has(effect.type)
+}
+
+const arithmetic: ReadonlySet<string> = new Set<ArithmeticEffect['type']>([
+  'reduce',
+  'copy',
+  'blend',
+  'combine',
+  'fill',
+  'offset',
+  'multiply',
+  'divide',
+  'root',
+  'encode',
+  'decode',
+  'matmul',
+  'orthonormalise',
+  'fill-empty',
+  'aggregate'
+])
+
+/** The floats of `range`, a view. @throws RangeError when it is not inside its arena: the caller's mistake */
+export function view(arenas: Arenas, range: Range): Float32Array {
+  const arena = arenas[range.arena]
+  const end = range.offset + range.length
+  if (!(range.offset >= 0 && range.length >= 0 && end <= arena.length)) {
+    throw new RangeError(`${range.arena}[${range.offset}, ${end}) lies outside its ${arena.length} floats`)
+  }
+  return arena.subarray(range.offset, end)
+}
+
+/** Carries an arithmetic effect out: one pass, element by element in ascending order, so that the bits never depend on the machine. */
+export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
+  const into = view(arenas, effect.into)
+  if (effect.type === 'fill') {
+    into.fill(effect.value)
+    return
+  }
+  if (effect.type === 'offset') {
+    const value = Math.fround(effect.value)
+    for (let i = 0; i < into.length; i++) into[i] = into[i]! + value
+    return
+  }
+  if (effect.type === 'matmul') {
+    const { rows, inner, columns, transposeA = false, transposeB = false, scale = 1, keep = 0 } = effect
+    const [a, b] = [view(arenas, effect.a), view(arenas, effect.b)]
+    if (into.length !== rows * columns || a.length !== rows * inner || b.length !== inner * columns) {
+      throw new RangeError(`matmul of ${a.length} and ${b.length} floats into ${into.length} as ${rows} × ${inner} × ${columns}`)
+    }
+    multiply(into, a, b, { rows, inner, columns, transposeA, transposeB, scale, keep })
+    return
+  }
+  if (effect.type === 'orthonormalise' || effect.type === 'fill-empty') {
+    const { rows, columns } = effect
+    if (into.length !== rows * columns) throw new RangeError(`${effect.type} of ${into.length} floats as ${rows} × ${columns}`)
+    if (effect.type === 'orthonormalise') orthonormalise(into, rows, columns)
+    else fillEmpty(into, rows, columns, effect.seed)
+    return
+  }
+  const from = view(arenas, effect.from)
+  switch (effect.type) {
+    case 'encode':
+      encode(effect, arenas)
+      return
+    case 'decode': {
+      const before = into.slice()
+      if (!codecNamed(effect.codec).decode(from, into)) into.set(before)
+      return
+    }
+    case 'aggregate': {
+      const tail = view(arenas, effect.tail)
+      const tails = parts(view(arenas, effect.tails), tail.length)
+      const vectors = tails.map((_, r) => from.subarray(r * into.length, (r + 1) * into.length))
+      aggregate(aggregationNamed(effect.rule), { vectors, tails, samples: effect.samples, counts: effect.counts ?? 0 }, into, tail)
+      return
+    }
+  }
+  if (into.length !== from.length) throw new RangeError(`${effect.type} of ${from.length} floats into ${into.length}`)
+  switch (effect.type) {
+    case 'copy':
+      into.set(from)
+      return
+    case 'reduce':
+      add(into, from)
+      return
+    case 'blend':
+      blend(into, from, effect.factor)
+      return
+    case 'combine':
+      combine(into, from, effect.alpha, effect.beta)
+      return
+    case 'root':
+      for (let i = 0; i < into.length; i++) into[i] = Math.sqrt(Math.fround(Math.max(0, from[i]!) + effect.epsilon))
+      return
+    case 'multiply':
+    case 'divide': {
+      const by = view(arenas, effect.by)
+      if (by.length !== into.length && by.length !== 1) throw new RangeError(`${effect.type} of ${into.length} floats by ${by.length}`)
+      // read before the loop, since `by` may lie where the result goes
+      const one = by.length === 1 ? by[0]! : undefined
+      const multiply = effect.type === 'multiply'
+      for (let i = 0; i < into.length; i++) {
+        const b = one ?? by[i]!
+        into[i] = multiply ? from[i]! * b : b === 0 ? 0 : from[i]! / b
+      }
+    }
+  }
+}
+
+/** `all` cut into pieces of `length` floats. */
+function parts(all: Float32Array, length: number): Float32Array[] {
+  return Array.from({ length: all.length / length }, (_, i) => all.subarray(i * length, (i + 1) * length))
+}
+
+/** One step whose gradients overflow must not silence a trainer for good. */
+const numberOr0 = (x: number) => (Number.isFinite(x) ? x : 0)
+
+function encode(effect: Extract<ArithmeticEffect, { type: 'encode' }>, arenas: Arenas): void {
+  const [from, into] = [view(arenas, effect.from), view(arenas, effect.into)]
+  const codec = codecNamed(effect.codec)
+  const memory = effect.memory && view(arenas, effect.memory)
+  const { seed, unit = 1 } = effect
+  const encoding = { seed, unit, memory }
+  if (effect.residual === undefined) {
+    codec.encode(from, into, encoding)
+    return
+  }
+  const residual = view(arenas, effect.residual)
+  const velocity = effect.velocity && view(arenas, effect.velocity)
+  // both are kept of a mean, and the next sum may be over more samples than the last one, or fewer
+  if (velocity !== undefined) combine(velocity, from, unit * (effect.momentum ?? 0), 1)
+  combine(residual, velocity ?? from, unit, 1)
+  codec.encode(residual, into, encoding)
+  const sent = new Float32Array(residual.length)
+  if (!codec.decode(into, sent)) sent.fill(0)
+  for (let i = 0; i < residual.length; i++) {
+    residual[i] = numberOr0((residual[i]! - sent[i]!) / unit)
+    // momentum that was sent must not push the same float again
+    if (velocity !== undefined) velocity[i] = sent[i] === 0 ? numberOr0(velocity[i]! / unit) : 0
+  }
+  codec.clip?.(residual, encoding)
+}

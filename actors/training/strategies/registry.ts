@@ -1,0 +1,78 @@
+import { InvalidParametersError } from '../../../common/index.ts'
+import { adPsgd } from './gossip/ad-psgd.ts'
+import { allreduce } from './sync/allreduce.ts'
+import { bmuf } from './sync/bmuf.ts'
+import { dPsgd } from './gossip/d-psgd.ts'
+import { dcAsgd } from './sharded/dc-asgd.ts'
+import { diloco } from './sync/diloco.ts'
+import { downpour } from './sharded/downpour.ts'
+import { eamsgd, easgd } from './sharded/easgd.ts'
+import { fasgd } from './sharded/fasgd.ts'
+import { gosgd } from './gossip/gosgd.ts'
+import { gossip } from './gossip/gossip.ts'
+import { localSgd } from './sync/local-sgd.ts'
+import { moshpit } from './gossip/moshpit.ts'
+import { noloco } from './gossip/noloco.ts'
+import { osgp } from './gossip/osgp.ts'
+import { sgp } from './gossip/sgp.ts'
+import { slowmo } from './sync/slowmo.ts'
+import { softsync } from './sharded/softsync.ts'
+import { ssp } from './sharded/ssp.ts'
+import type { ExchangeStrategy, StrategyOptions } from './strategy.ts'
+
+/** Every strategy by name. A new one is one file and one line here. */
+export const strategies: ReadonlyMap<string, ExchangeStrategy<any>> = new Map<string, ExchangeStrategy<any>>(
+  [
+    allreduce,
+    localSgd,
+    bmuf,
+    slowmo,
+    diloco,
+    gossip,
+    gosgd,
+    sgp,
+    osgp,
+    adPsgd,
+    dPsgd,
+    moshpit,
+    noloco,
+    softsync,
+    downpour,
+    fasgd,
+    dcAsgd,
+    ssp,
+    easgd,
+    eamsgd
+  ].map(s => [s.name, s])
+)
+
+/**
+ * The strategy called `name`.
+ *
+ * @throws InvalidParametersError that lists the known names
+ */
+export function strategyNamed(name: string): ExchangeStrategy<any> {
+  const strategy = strategies.get(name)
+  if (strategy === undefined) {
+    throw new InvalidParametersError(
+      `no exchange strategy is called '${name.slice(0, 100)}'; choose one of ${[...strategies.keys()].join(', ')}`
+    )
+  }
+  return strategy
+}
+
+/**
+ * Refuses more backup workers than so many trainers can have.
+ *
+ * @returns how many there are
+ * @throws InvalidParametersError, also for wrong options
+ */
+export function checkBackups(name: string, options: StrategyOptions, trainers: number): number {
+  const strategy = strategyNamed(name)
+  const state = strategy.create(options)
+  const backups = strategy.backups?.(state) ?? 0
+  if (trainers > backups) return backups
+  throw new InvalidParametersError(
+    `--backup-workers ${backups} leaves none of ${trainers} trainers to wait for; give --trainers ${backups + 1} or more, or fewer backup workers`
+  )
+}

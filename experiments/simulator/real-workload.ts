@@ -1,0 +1,210 @@
+import { InvalidParametersError } from '../../common/index.ts'
+import { type Dataset, openDataset, type Split, sampleOrder } from '../../datasets/index.ts'
+import { initialise, modelNamed, type TrainingGraph, trainingGraph } from '../../models/index.ts'
+import { type ArenaSizes, type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
+import { labelsFor } from '../../actors/training/model/index.ts'
+import * as ort from '../../actors/training/onnx-runtime.ts'
+import { createGradientRule, createOptimizer, type OptimizerSpec, parseSchedule, rateAt, type Schedule } from '../../actors/training/optimizers/index.ts'
+import { TAIL } from '../../actors/training/trainer/arenas.ts'
+import { writeSampleNumbers } from '../../actors/training/engines/sample-numbers.ts'
+import type { SampleSlice, Score, TrainerWork, Workload } from './workload.ts'
+
+/** Samples of one evaluation request. */
+const EVALUATION_BATCH = 256
+
+export interface RealWorkloadInit {
+  /** As `mesh train --model` takes it. */
+  model: string
+  /** `model`, already built. */
+  training?: TrainingGraph
+  /** As `mesh train --data` takes it. */
+  data: string
+  /** `data`, already opened. */
+  dataset?: Dataset
+  /** Of initialisation and sample order. */
+  seed: string | number
+  optimizer: OptimizerSpec
+  lr: number
+  schedule?: Schedule
+  /** Training samples of an epoch. @default all */
+  samples?: number
+  /** Test samples an evaluation uses. @default all */
+  testSamples?: number
+  dataRoots?: string[]
+  /** Threads inside one operator. @default 1 */
+  threads?: number
+  signal?: AbortSignal
+}
+
+/**
+ * The training graph of a model that simulated trainers can have.
+ *
+ * @param model - as `mesh train --model` takes it
+ * @throws InvalidParametersError, MalformedError
+ */
+export function simulatedModel(model: string, dataset: Dataset): TrainingGraph {
+  const training = trainingGraph(modelNamed(model, { shape: dataset.shape, classes: dataset.classes }))
+  const { size } = labelsFor(training.inputs.labels, dataset)
+  if (size > 1) {
+    throw new InvalidParametersError(
+      `${dataset.uri} has ${size} labels a sample, which simulated trainers do not take; choose other data, or real runs`
+    )
+  }
+  return training
+}
+
+/**
+ * Real gradients: one session of ONNX Runtime that all simulated trainers share, and arenas of each trainer's own, which the session
+ * reads and writes in place; running statistics lie in them as in those of a real trainer. The session runs on the calling thread: a
+ * simulation has nothing else to do meanwhile.
+ *
+ * @throws InvalidParametersError, MalformedError for a model or data that cannot be had
+ */
+export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
+  const { data, dataRoots, signal } = init
+  const dataset = init.dataset ?? (await openDataset(data, { dataRoots, signal }))
+  const training = init.training ?? simulatedModel(init.model, dataset)
+  const { layout, state: statistics, outputs } = training
+  const size = layout.total + statistics.total
+  const optimizer = createOptimizer(init.optimizer, layout)
+  const shape = createGradientRule(init.optimizer, layout)
+  const schedule = parseSchedule(init.schedule)
+  const samples = Math.min(init.samples ?? dataset.train.count, dataset.train.count)
+  const testSamples = Math.min(init.testSamples ?? dataset.test.count, dataset.test.count)
+  const options: ort.SessionOptions = {
+    executionProviders: ['cpu'],
+    intraOpNumThreads: init.threads ?? 1,
+    interOpNumThreads: 1,
+    executionMode: 'sequential',
+    graphOptimizationLevel: 'all',
+    extra: { session: { intra_op: { allow_spinning: '0' } } }
+  }
+  const train = await ort.InferenceSession.create(training.train, options)
+  const score = await ort.InferenceSession.create(training.evaluate, options)
+  const scalars = [outputs.lossSum, outputs.denominator, outputs.correct].map(name => ({ name, value: new Float32Array(1) }))
+  const scalarFetches = Object.fromEntries(scalars.map(({ name, value }) => [name, new ort.Tensor('float32', value, [])]))
+  const batches = batchReader(dataset, training.inputs, init.seed)
+  const first = new Float32Array(size)
+  initialise(layout, init.seed, first)
+  initialise(statistics, init.seed, first.subarray(layout.total))
+  let order: { epoch: number; ids: Uint32Array } | undefined
+  let engineMs = 0
+
+  const idsOf = ({ epoch, start, end }: SampleSlice): Uint32Array => {
+    if (order?.epoch !== epoch) order = { epoch, ids: sampleOrder(samples, init.seed, epoch) }
+    return order.ids.subarray(start, end)
+  }
+  const places = [...layout.parameters, ...statistics.parameters.map(p => ({ ...p, offset: layout.total + p.offset }))]
+  const tensors = (memory: Float32Array, names: readonly string[]) =>
+    Object.fromEntries(places.map((p, i) => [names[i]!, new ort.Tensor('float32', memory.subarray(p.offset, p.offset + p.size), p.shape)]))
+  const names = places.map(p => p.name)
+  const run = async (session: ort.InferenceSession, feeds: Record<string, ort.Tensor>, fetches: Record<string, ort.Tensor>) => {
+    const given = Object.fromEntries(session.inputNames.map(name => [name, feeds[name]!]))
+    const start = performance.now()
+    await session.run(given, fetches)
+    engineMs += performance.now() - start
+  }
+
+  return {
+    size,
+    statistics: statistics.total,
+    tail: TAIL,
+    optimizer: optimizer.stateFloats,
+    matrices: matricesOf(layout.parameters),
+    samples,
+    get engineMs() {
+      return engineMs
+    },
+    open(): TrainerWork {
+      const arenas: Arenas = {
+        parameters: first.slice(),
+        gradients: new Float32Array(size + TAIL),
+        optimizer: new Float32Array(optimizer.stateFloats),
+        outgoing: new Float32Array(0),
+        landing: new Float32Array(0),
+        state: new Float32Array(0)
+      }
+      const feeds = tensors(arenas.parameters, names)
+      const fetches = { ...tensors(arenas.gradients, [...outputs.gradients, ...outputs.states]), ...scalarFetches }
+      const figures = () => ({ lossSum: arenas.gradients[size]!, denominator: arenas.gradients[size + 1]! })
+      return {
+        arenas,
+        resize(sizes: ArenaSizes) {
+          for (const name of ['outgoing', 'landing', 'state'] as const) {
+            if (arenas[name].length !== sizes[name]) arenas[name] = new Float32Array(sizes[name])
+          }
+        },
+        gradients(slice, ownRules) {
+          if (slice.start === slice.end) {
+            arenas.gradients.fill(0)
+            return undefined
+          }
+          return run(train, { ...feeds, ...batches(dataset.train, idsOf(slice), slice.epoch) }, fetches).then(() => {
+            scalars.forEach(({ value }, i) => {
+              arenas.gradients[size + i] = value[0]!
+            })
+            // as the engine of a trainer does: what the step changes in the statistics, so that a sum over trainers gives their mean
+            const { parameters, gradients } = arenas
+            const { denominator } = figures()
+            for (let i = layout.total; i < size; i++) gradients[i] = (gradients[i]! - parameters[i]!) * denominator
+            if (ownRules) shape(parameters, gradients, denominator)
+          })
+        },
+        rate: applied => rateAt(schedule, init.lr, applied),
+        apply(applied, scale) {
+          const { denominator } = figures()
+          if (denominator === 0) return
+          const rate = rateAt(schedule, init.lr, applied) * scale
+          const { parameters, gradients, optimizer: state } = arenas
+          if (scale !== 0) optimizer.apply({ parameters, gradients, state, rate, scale: 1 / denominator })
+          // they take the step also where the weights stay, because others apply the gradients
+          for (let i = layout.total; i < size; i++) parameters[i]! += gradients[i]! / denominator
+        },
+        figures
+      }
+    },
+    async evaluate(parameters): Promise<Score> {
+      const feeds = tensors(parameters, names)
+      const sums = [0, 0, 0]
+      for (let start = 0; start < testSamples; start += EVALUATION_BATCH) {
+        init.signal?.throwIfAborted()
+        const ids = Uint32Array.from({ length: Math.min(EVALUATION_BATCH, testSamples - start) }, (_, i) => start + i)
+        await run(score, { ...feeds, ...batches(dataset.test, ids) }, scalarFetches)
+        scalars.forEach(({ value }, i) => {
+          sums[i]! += value[0]!
+        })
+      }
+      return { loss: sums[0]! / sums[1]!, accuracy: sums[2]! / testSamples }
+    },
+    async close() {
+      await train.release()
+      await score.release()
+    }
+  }
+}
+
+/** Batches as tensors, in buffers that are used again: the session has read them when its run resolves. */
+function batchReader(dataset: Dataset, inputs: TrainingGraph['inputs'], seed: string | number) {
+  const size = dataset.shape.reduce((a, b) => a * b, 1)
+  let data = new Float32Array(0)
+  let labels = new Int32Array(0)
+  /** @param epoch - that the samples are trained in; undefined where they are only scored */
+  return (split: Split, ids: Uint32Array, epoch?: number): Record<string, ort.Tensor> => {
+    const count = ids.length
+    if (labels.length < count) {
+      data = new Float32Array(count * size)
+      labels = new Int32Array(count)
+    }
+    split.read(ids, data, labels)
+    const batch = {
+      [inputs.data.name]: new ort.Tensor('float32', data.subarray(0, count * size), [count, ...inputs.data.shape]),
+      [inputs.labels.name]: new ort.Tensor('int32', labels.subarray(0, count), [count])
+    }
+    if (inputs.samples !== undefined) {
+      const numbers = new Int32Array(count)
+      writeSampleNumbers(numbers, seed, epoch, ids)
+      batch[inputs.samples.name] = new ort.Tensor('int32', numbers, [count])
+    }
+    return batch
+  }
+}

@@ -1,0 +1,362 @@
+import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { type Progress, samplesOf } from '../../actors/training/job/records.ts'
+import { type Share, Shares } from '../../actors/training/trainer/loops/batch-slices.ts'
+import { type Accounts, MAX_STALENESS } from './accounts.ts'
+import { type Evaluation, evaluateAll } from './evaluate.ts'
+import { SimulatedExchange, traced } from './exchange.ts'
+import { framingOf, networkPresets, SimulatedNetwork } from './network.ts'
+import { type Checkpoint, Population } from './population.ts'
+import { SamplePool, type SavedSamples } from './samples.ts'
+import { Timeline } from './timeline.ts'
+import type { SimulatedTrainer, Snapshot } from './trainer.ts'
+import type { SimulationInit, SimulationResult } from './types.ts'
+
+/** After the last sample, strategies may bring home what is on its way for so long, virtual ms. */
+const SETTLE = 5000
+/** A loss of so many times the first one counts as divergence. */
+const EXPLODED = 20
+/** Trainers that may die, one after the other, without the run getting further than it ever was; then it is given up. */
+const FUTILE = 1000
+
+/** Whether the loss of a step says that a run has diverged. @param first - loss of the run's first step */
+export function explodes(loss: number, first: number): boolean {
+  return !(Number.isFinite(loss) && loss <= EXPLODED * Math.max(first, 1))
+}
+
+/** Runs one simulated job from its first step to its last. @throws AbortedError, InvalidParametersError */
+export async function simulate(init: SimulationInit): Promise<SimulationResult> {
+  const { trainers, batch, budget, computeMs } = init
+  if (!(Number.isInteger(trainers) && trainers >= 1 && trainers <= MAX_TRAINERS)) {
+    throw new InvalidParametersError(`a simulation takes 1 to ${MAX_TRAINERS} trainers, not ${trainers}`)
+  }
+  if (!(Number.isInteger(batch) && batch >= 1 && Number.isInteger(budget) && budget >= 1 && computeMs >= 0)) {
+    throw new InvalidParametersError('a simulation needs a batch and a number of samples of at least 1, and a time a step of at least 0 ms')
+  }
+  return new Simulation(init).run()
+}
+
+class Simulation {
+  readonly #init: SimulationInit
+  readonly #synchronous: boolean
+  /** Ranks that a step does not wait for. */
+  readonly #backups: number
+  readonly #timeline = new Timeline()
+  readonly #exchange: SimulatedExchange
+  readonly #population: Population
+  readonly #pool: SamplePool
+  #committed = 0
+  #updates = 0
+  #endTime: number | undefined
+  #diverged = false
+  #ended = false
+  #firstLoss: number | undefined
+  #evaluated = 0
+  /** Most samples that were ever committed, and who has died since. */
+  #furthest = 0
+  #diedSince = 0
+  #saved: (Checkpoint & { samples: number; pool: SavedSamples }) | undefined
+  /** An evaluation that waits until all ranks have applied the step. */
+  #due: { step: number; samples: number } | undefined
+
+  constructor(init: SimulationInit) {
+    this.#init = init
+    this.#synchronous = init.strategy.synchronous
+    const state = init.strategy.create(init.options ?? {})
+    this.#backups = init.strategy.backups?.(state) ?? 0
+    if ((init.strategy.stages?.(state) ?? 1) > 1)
+      throw new InvalidParametersError("'stages' is for real runs: a simulated trainer has its gradients all at once")
+    this.#pool = new SamplePool(init.workload.samples, init.budget)
+    const network = init.network ?? networkPresets['ideal']!
+    const timeline = this.#timeline
+    this.#exchange = new SimulatedExchange({
+      timeline,
+      network: new SimulatedNetwork(network, init.trainers, `${init.seed}/network`),
+      strategy: init.strategy,
+      trainer: name => this.#population.trainers.get(name),
+      compute: (trainer, generation, step, time) => this.#compute(trainer, generation, step, time),
+      apply: (trainer, step, scale, time, ranks) => this.#apply(trainer, step, scale, time, ranks),
+      commit: (trainer, time) => {
+        trainer.commit()
+        this.#maybeSave(trainer)
+        // The run ends with its last round, however long the slowest rank takes for its local steps.
+        if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
+        else if (samplesUntil(trainer) >= init.budget) this.#over(time)
+      },
+      report: (trainer, name, value) => {
+        if (name !== 'staleness') return
+        const { staleness } = trainer.accounts
+        const steps = Math.min(MAX_STALENESS, Math.max(0, Math.round(value)))
+        staleness[steps] = (staleness[steps] ?? 0) + 1
+      },
+      byteCost: init.arithmetic === undefined ? 0 : 1 / (init.arithmetic * 1e6),
+      overhead: network.framing ? framingOf : () => 0
+    })
+    this.#population = new Population({
+      init,
+      timeline,
+      network,
+      random: createRng(init.seed),
+      exchange: this.#exchange,
+      over: () => this.#ended || this.#endTime !== undefined,
+      removed: trainer => this.#removed(trainer),
+      extinct: () => {
+        this.#ended = true
+      },
+      goBack: () => this.#goBack()
+    })
+  }
+
+  async run(): Promise<SimulationResult> {
+    const { signal, maxTime, budget } = this.#init
+    const population = this.#population
+    population.begin()
+    if (maxTime !== undefined) {
+      this.#timeline.at(maxTime, () => {
+        if (this.#endTime === undefined) this.#ended = true
+      })
+    }
+    await this.#timeline.run(() => this.#ended, signal)
+    const time = this.#endTime ?? this.#timeline.now
+    for (const trainer of population.alive) trainer.accounts.settle(this.#timeline.now)
+    const sum = (of: (accounts: Accounts) => number) => population.all.reduce((total, t) => total + of(t.accounts), 0)
+    const final = population.alive.length > 0 ? await this.#evaluate(time, true) : undefined
+    const samples = this.#applied()
+    return {
+      time,
+      samples,
+      updates: Math.round(this.#updates),
+      payload: sum(a => a.payload),
+      wire: sum(a => a.wire),
+      messages: sum(a => a.messages),
+      events: this.#timeline.events,
+      hash: this.#timeline.hash,
+      diverged: this.#diverged,
+      incomplete: samples < budget,
+      trainers: population.all.map(t => ({ name: t.name, slot: t.slot, steps: t.accounts.steps, accounts: t.accounts })),
+      ...(final === undefined ? {} : { final }),
+      churned: population.churned
+    }
+  }
+
+  /**
+   * The samples that the live replicas have applied. Within an averaging round the run's position is that of the fastest rank, which
+   * includes samples that slower ranks have not reached and local steps that were undone, so each rank's own samples are added up.
+   */
+  #applied(): number {
+    const ranks = this.#population.alive.filter(t => t.committed !== undefined)
+    if (ranks.length === 0) return this.#committed
+    const agreed = Math.max(...ranks.map(t => samplesUntil(t.committed!)))
+    return ranks.reduce((sum, t) => sum + (samplesUntil(t.committed!) === agreed ? t.uncommitted : 0), agreed)
+  }
+
+  // --- steps ---
+
+  #compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void> {
+    const { batch, computeMs } = this.#init
+    if (this.#ended || trainer.leaving) return
+    trainer.holding = true
+    const share = this.#synchronous ? this.#shareOf(trainer) : undefined
+    const slice = this.#synchronous ? share : this.#pool.take(batch)
+    if (slice === undefined) {
+      trainer.waiting = { generation, step }
+      return
+    }
+    const timeline = this.#timeline
+    const { era } = trainer
+    const last = share !== undefined && this.#after(trainer).position >= this.#init.budget
+    trainer.slice = slice
+    const part = (slice.end - slice.start) / batch
+    if (part === 0 && this.#backups > 0) {
+      timeline.at(time, () => (trainer.era === era ? this.#exchange.give(trainer, { type: 'idle', generation, step }) : undefined))
+      return
+    }
+    const duration = part === 0 ? 0 : trainer.delays.next(time, computeMs * part)
+    timeline.trace(traced.compute, trainer.slot, step)
+    timeline.at(time, () => {
+      if (trainer.era === era) trainer.accounts.computing(timeline.now, true)
+    })
+    timeline.at(time + duration, () => {
+      if (trainer.era !== era || !trainer.alive) return
+      trainer.accounts.computing(timeline.now, false)
+      const samples = slice.end - slice.start
+      const rate = trainer.work.rate(trainer.step)
+      const { sharers } = share ?? {}
+      return this.#exchange.give(trainer, {
+        ...{ type: 'gradients', generation, step, samples, rate },
+        ...(last ? { last } : {}),
+        ...(sharers === undefined ? {} : { sharers })
+      })
+    })
+    return trainer.work.gradients(slice, this.#init.strategy.ownRules)
+  }
+
+  /** The samples of a rank's next step; undefined when the run's are used up. */
+  #shareOf(trainer: SimulatedTrainer): Share | undefined {
+    if (trainer.position >= this.#init.budget && trainer.returned === undefined) return undefined
+    return this.#sharesOf(trainer).next(this.#progressOf(trainer))
+  }
+
+  /** Where the step that a trainer is at leaves the run. @param ranks - that count, where not all do */
+  #after(trainer: SimulatedTrainer, ranks?: readonly number[]): Pick<SimulatedTrainer, 'position' | 'returned'> {
+    const { epoch, position, returned } = this.#sharesOf(trainer).after(this.#progressOf(trainer), ranks)
+    return { position: Math.min(this.#init.budget, epoch * this.#init.workload.samples + position), returned }
+  }
+
+  #progressOf({ step, position, returned }: SimulatedTrainer): Progress {
+    const { samples } = this.#init.workload
+    // what came back is of the epoch before, where no more of that is to come
+    const epoch = returned === undefined ? Math.floor(position / samples) : Math.ceil(position / samples) - 1
+    return { step, epoch, position: position - epoch * samples, ...(returned && { returned }) }
+  }
+
+  #sharesOf(trainer: SimulatedTrainer): Shares {
+    const { batch, budget, workload } = this.#init
+    const { epoch } = this.#progressOf(trainer)
+    const { generation } = this.#population
+    if (trainer.shares?.generation !== generation || trainer.shares.epoch !== epoch) {
+      const { ranks } = this.#population
+      const count = Math.min(workload.samples, budget - epoch * workload.samples)
+      const init = { spec: { batch }, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
+      trainer.shares = { generation, epoch, of: new Shares(init) }
+    }
+    return trainer.shares.of
+  }
+
+  #apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void> {
+    const { budget } = this.#init
+    const { lossSum, denominator } = trainer.work.figures()
+    trainer.work.apply(trainer.step, scale)
+    this.#commit(trainer, ranks)
+    trainer.step = step
+    trainer.accounts.steps++
+    this.#timeline.trace(traced.apply, trainer.slot, step)
+    const loss = denominator > 0 ? lossSum / denominator : 0
+    this.#watch(loss)
+    this.#init.onStep?.({ time, trainer: trainer.name, step, samples: this.#committed, loss })
+    if (this.#committed > this.#furthest) {
+      this.#furthest = this.#committed
+      this.#diedSince = 0
+    }
+    if (this.#init.strategy.rounds !== true) {
+      this.#maybeSave(trainer)
+      if (this.#committed >= budget && this.#endTime === undefined) this.#over(time)
+    }
+    return this.#maybeEvaluate(step, time)
+  }
+
+  /** A step's samples count: of a synchronous one when the first rank has applied it. */
+  #commit(trainer: SimulatedTrainer, ranks?: readonly number[]): void {
+    if (this.#synchronous) {
+      Object.assign(trainer, this.#after(trainer, ranks))
+      if (trainer.slice !== undefined) trainer.uncommitted += trainer.slice.end - trainer.slice.start
+      const committed = samplesUntil(trainer)
+      if (committed <= this.#committed) return
+      this.#committed = committed
+      this.#updates++
+    } else if (trainer.slice !== undefined) {
+      this.#pool.commit(trainer.slice)
+      trainer.slice = undefined
+      this.#committed = this.#pool.committed
+      this.#updates += 1 / (this.#init.strategy.gathers?.(trainer.state, this.#population.alive.length) ?? 1)
+    }
+  }
+
+  #watch(loss: number): void {
+    this.#firstLoss ??= loss
+    if (!explodes(loss, this.#firstLoss)) return
+    this.#diverged = true
+    this.#ended = true
+  }
+
+  /** All samples are trained: what is on its way comes home, then the run ends. */
+  #over(time: number): void {
+    const { strategy } = this.#init
+    const timeline = this.#timeline
+    this.#endTime = time
+    for (const trainer of this.#population.alive) trainer.accounts.close(timeline.now)
+    const until = time + SETTLE
+    const home = (t: SimulatedTrainer) =>
+      strategy.settled(t.state) && (!this.#synchronous || (t.position >= this.#init.budget && t.returned === undefined))
+    const look = () => {
+      if (this.#population.alive.every(home) || timeline.now >= until) this.#ended = true
+      else timeline.at(timeline.now + SETTLE / 100, look)
+    }
+    if (!this.#synchronous) {
+      for (const t of this.#population.alive) timeline.at(time, () => this.#exchange.give(t, { type: 'drain' }))
+    }
+    timeline.at(time, look)
+  }
+
+  /** Where trainers may all die, there are checkpoints to begin anew from. */
+  #maybeSave(trainer: SimulatedTrainer): void {
+    const { churn, checkpointEvery = this.#init.workload.samples, strategy } = this.#init
+    if (churn === undefined || this.#committed < (this.#saved?.samples ?? 0) + checkpointEvery) return
+    const samples = this.#committed - (this.#committed % checkpointEvery)
+    this.#saved = { ...trainer.snapshot(), strategy: strategy.checkpoint(trainer.state), samples, pool: this.#pool.save() }
+  }
+
+  #goBack(): Checkpoint | undefined {
+    const saved = this.#saved
+    this.#pool.restore(saved?.pool ?? { next: 0, returned: [], committed: 0 })
+    this.#committed = saved === undefined ? 0 : this.#synchronous ? samplesUntil(saved) : this.#pool.committed
+    return saved
+  }
+
+  /** What a dead trainer had in hand goes back, to whoever waits for samples. */
+  #removed(trainer: SimulatedTrainer): void {
+    if (++this.#diedSince > FUTILE) this.#ended = true
+    if (this.#synchronous) return
+    if (trainer.slice !== undefined) this.#pool.giveBack(trainer.slice)
+    // Also where it had none: it may have been woken for some a moment ago.
+    const waiting = this.#population.alive.find(t => t !== trainer && !t.leaving && t.waiting !== undefined)
+    if (waiting === undefined) return
+    const { generation, step } = waiting.waiting!
+    waiting.waiting = undefined
+    const { era } = waiting
+    this.#timeline.at(this.#timeline.now, () => {
+      if (waiting.era === era) return this.#compute(waiting, generation, step, this.#timeline.now)
+    })
+  }
+
+  // --- evaluations ---
+
+  #maybeEvaluate(step: number, time: number): void | Promise<void> {
+    const { evaluateEvery, budget } = this.#init
+    if (evaluateEvery === undefined) return
+    if (this.#due === undefined && this.#committed >= (this.#evaluated + 1) * evaluateEvery && this.#committed < budget) {
+      this.#evaluated = Math.floor(this.#committed / evaluateEvery)
+      this.#due = { step, samples: this.#committed }
+    }
+    const due = this.#due
+    if (due === undefined) return
+    // ranks of one group are compared after the same step
+    if (this.#synchronous && this.#population.alive.some(t => t.generation === this.#population.generation && t.step < due.step)) return
+    this.#due = undefined
+    return this.#evaluate(time, false, due.samples).then(() => {})
+  }
+
+  async #evaluate(time: number, final: boolean, samples = this.#committed): Promise<Evaluation | undefined> {
+    const { strategy, workload } = this.#init
+    if (workload.evaluate === undefined || this.#diverged) return undefined
+    const replicas = this.#population.alive
+      .filter(t => t.grouped)
+      .map(t => {
+        const { weight } = (strategy.checkpoint(t.state) ?? {}) as { weight?: number }
+        return { weight: typeof weight === 'number' ? weight : 1, parameters: t.work.arenas!.parameters }
+      })
+    const figures = await evaluateAll(replicas, workload, final)
+    const wire = this.#population.all.reduce((sum, t) => sum + t.accounts.wire, 0)
+    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire, ...figures }
+    if (!Number.isFinite(evaluation.loss)) {
+      this.#diverged = true
+      this.#ended = true
+    }
+    this.#init.onEvaluation?.(evaluation)
+    return evaluation
+  }
+}
+
+/** Samples that a synchronous run has trained where a trainer is. */
+function samplesUntil({ step, position, returned }: Snapshot): number {
+  return samplesOf({ step, epoch: 0, position, ...(returned && { returned }) }, 0)
+}

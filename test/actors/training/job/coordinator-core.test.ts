@@ -1,0 +1,364 @@
+import t from 'tap'
+import type { CrewEffect } from '../../../../actors/training/job/coordinator-core.ts'
+import { ENROLMENT_TTL } from '../../../../actors/training/job/heartbeats.ts'
+import type { JobSpec } from '../../../../actors/training/service-types.ts'
+import { proposals, running, World } from './coordinator-world.ts'
+
+t.test('a fresh activation listens first, then asks for a trainer on every free slot, once', async t => {
+  const world = new World(['a', 'b', 'c'])
+  t.same(world.pass(1400), [], 'nothing is started while running trainers may still report')
+  const started = world.pass(300).filter(e => e.type === 'start')
+  t.same(started.map(e => e.type === 'start' && e.slot).sort(), ['a/cpu:0', 'b/cpu:0', 'c/cpu:0'])
+  t.same(
+    world.pass(2000).filter(e => e.type === 'start'),
+    []
+  )
+})
+
+t.test('the first generation waits for all, and names all', async t => {
+  const world = new World(['a', 'b'])
+  world.pass(2000)
+  world.enrol('a')
+  t.same(proposals(world.pass(1000)), [])
+  world.enrol('b')
+  const [proposal] = proposals(world.pass(1000))
+  t.match(proposal, { generation: 1, voters: ['a', 'b', 'c'], reason: 'start' })
+  t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer), ['t-a', 't-b'])
+})
+
+t.test('a job of two on a mesh of three asks for two, and takes another slot when an owner refuses', async t => {
+  const world = new World(['a', 'b', 'c'], { trainers: 2 })
+  const started = world.pass(2000).filter(e => e.type === 'start')
+  t.equal(started.length, 2)
+  const first = started[0]!
+  const asked = new Set(started.map(e => e.type === 'start' && e.slot))
+  world.step({ type: 'refused', slot: first.type === 'start' ? first.slot : '', reason: 'taken', unfit: false })
+  const next = [...world.view(), ...world.pass(200)].filter(e => e.type === 'start')
+  t.equal(next.length, 1)
+  t.notOk(asked.has(next[0]?.type === 'start' && next[0].slot))
+})
+
+t.test('a death leads to a generation without the dead, at once', async t => {
+  const world = running(['a', 'b', 'c'])
+  const [proposal] = proposals(world.step({ type: 'gone', trainer: 't-b' }))
+  t.match(proposal, { generation: 2, reason: 'lost 1' })
+  t.same(proposal?.type === 'propose' && proposal.members.map(m => m.node), ['a', 'c'])
+  t.same(proposals(world.pass(1000)), [], 'one proposal at a time')
+})
+
+t.test('a node that is declared dead, and a trainer that falls silent, are lost alike', async t => {
+  const dead = running(['a', 'b', 'c'])
+  dead.nodes = ['a', 'b']
+  t.match(proposals(dead.view(() => false)), [{ generation: 2, reason: 'lost 1' }])
+  const silent = running(['a', 'b', 'c'])
+  t.match(proposals(silent.pass(ENROLMENT_TTL + 500, ['a', 'b'])), [{ generation: 2, reason: 'lost 1' }])
+})
+
+t.test('newcomers are gathered into one generation', async t => {
+  const world = running(['a', 'b'])
+  world.nodes = ['a', 'b', 'c', 'd']
+  world.view(node => node === 'c' || node === 'd')
+  t.equal(world.effects.filter(e => e.type === 'start' && (e.node === 'c' || e.node === 'd')).length, 2)
+  world.enrol('c')
+  world.now += 100
+  world.enrol('d')
+  const [proposal] = proposals(world.pass(1000))
+  t.match(proposal, { generation: 2, reason: 'joined 2' })
+  t.equal(proposal?.type === 'propose' && proposal.members.length, 4)
+})
+
+t.test('a restarted process replaces its predecessor in the group', async t => {
+  const world = running(['a', 'b'])
+  world.step({ type: 'gone', trainer: 't-b' })
+  world.decide(proposals(world.effects).at(-1))
+  world.enrol('b', { suffix: '-2' })
+  world.now += 400
+  world.enrol('b', { suffix: '-2' })
+  world.enrol('a')
+  const [proposal] = proposals(world.pass(300, ['a']))
+  t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer).sort(), ['t-a', 't-b-2'])
+})
+
+t.test('without a majority the job pauses with a line that says so, tries again, and goes on', async t => {
+  const world = running(['a', 'b'])
+  world.step({ type: 'gone', trainer: 't-b' })
+  const paused = world.step({ type: 'undecided', missing: ['b'], message: 'b is missing' })
+  t.match(paused, [{ type: 'phase', phase: 'paused', message: /b is missing/, missing: ['b'] }])
+  t.same(world.step({ type: 'undecided', missing: ['b'], message: 'b is missing' }), [], 'said once')
+  const [again] = proposals(world.pass(1500, ['a']))
+  t.match(again, { generation: 2 })
+  world.decide(again)
+  t.equal(world.state.phase, 'running')
+})
+
+t.test('a broken channel leads to a generation with the same members; an old complaint does not', async t => {
+  const world = running(['a', 'b'])
+  t.same(proposals(world.step({ type: 'complained', generation: 7 })), [])
+  t.same(proposals(world.step({ type: 'complained', generation: 1 })), [], 'the other end may have died: that would be known soon')
+  t.match(proposals(world.pass(2500)), [{ generation: 2, reason: 'a channel broke' }])
+  const died = running(['a', 'b'])
+  died.step({ type: 'complained', generation: 1 })
+  t.match(proposals(died.step({ type: 'gone', trainer: 't-b' })), [{ generation: 2, reason: 'lost 1' }], 'one generation, not two')
+})
+
+t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or until its node restarts', async t => {
+  const world = running(['a', 'b', 'c'])
+  const missed = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
+  const effects = world.step(missed)
+  t.match(effects[0], { type: 'warn', message: /^evicted c: .* the other hosts \(set the clocks\).*--bulk-ports/ })
+  t.match(effects[1], { type: 'dismiss', trainer: 't-c' })
+  const [proposal] = proposals(effects)
+  t.match(proposal, { generation: 2, members: [{ trainer: 't-a' }, { trainer: 't-b' }] })
+  world.decide(proposal)
+  t.same(world.step(missed), [], 'the others complain of it, too')
+  const starts = () => world.effects.filter(e => e.type === 'start' && e.node === 'c').length
+  const before = starts()
+  world.view()
+  world.pass(50_000)
+  world.view()
+  t.equal(starts(), before)
+  const nodes = world.nodes
+  world.nodes = nodes.filter(node => node !== 'c')
+  world.view()
+  world.nodes = nodes
+  world.view()
+  t.equal(starts(), before + 1)
+})
+
+t.test('an activation elsewhere that has read the group proposes nothing while all live', async t => {
+  const old = running(['a', 'b', 'c'])
+  const world = new World(['a', 'b', 'c'])
+  world.step({ type: 'learned', group: old.state.group! })
+  for (const node of ['a', 'b', 'c']) world.enrol(node, { generation: 1 })
+  t.same(proposals(world.pass(3000)), [])
+  t.equal(world.state.group?.generation, 1)
+  t.same(
+    world.effects.filter(e => e.type === 'start'),
+    []
+  )
+})
+
+t.test('a job whose data is on no node fails with the reason instead of waiting for ever', async t => {
+  const world = new World(['a'])
+  world.pass(2000)
+  world.view(() => false)
+  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'no such folder', unfit: true }), [
+    { type: 'fail', message: 'no such folder' }
+  ])
+})
+
+t.test('an asynchronous job begins once its founders are there; those that come later join', async t => {
+  const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
+  world.pass(2000)
+  world.enrol('a')
+  world.enrol('b')
+  world.pass(1000)
+  t.same(world.state.initial, ['t-a', 't-b'])
+  t.same(proposals(world.effects), [], 'no agreement is needed')
+  world.step({ type: 'gone', trainer: 't-b' })
+  world.nodes = ['a', 'c']
+  world.view()
+  world.enrol('c')
+  world.pass(100)
+  world.enrol('c', { generation: 1 })
+  world.pass(100)
+  t.same(
+    world.effects.filter(e => e.type === 'members'),
+    [
+      { type: 'members', members: ['t-a', 't-b'], reason: 'start' },
+      { type: 'members', members: ['t-a'], reason: 'lost 1' },
+      { type: 'members', members: ['t-a', 't-c'], reason: 'joined 1' }
+    ],
+    'who trains is told, and once'
+  )
+  const elsewhere = new World(['a', 'b', 'c'], { strategy: 'gossip' }, false)
+  elsewhere.enrol('a', { generation: 1 })
+  elsewhere.enrol('c')
+  elsewhere.pass(2000)
+  t.same(elsewhere.state.initial, [], 'begun by an earlier activation: nobody is a founder any more')
+  elsewhere.step({ type: 'gone', trainer: 't-a' })
+  elsewhere.step({ type: 'gone', trainer: 't-c' })
+  elsewhere.nodes = ['b']
+  elsewhere.view()
+  elsewhere.enrol('b')
+  elsewhere.pass(3000)
+  t.same(elsewhere.state.initial, ['t-b'], 'when all that held a state are gone, those that live begin anew')
+})
+
+t.test('a job that is given fewer slots goes on with fewer in one generation, and lets the others go after it', async t => {
+  const world = running(['a', 'b', 'c'])
+  world.most = 2
+  const [proposal] = proposals(world.view(() => false))
+  t.match(proposal, { generation: 2, reason: 'gave up 1' })
+  t.same(proposal?.type === 'propose' && proposal.members.map(m => m.node), ['a', 'b'])
+  t.same(
+    world.effects.filter(e => e.type === 'dismiss'),
+    [],
+    'its group needs it until the next is decided'
+  )
+  world.decide(proposal)
+  t.match(
+    world.pass(300).filter(e => e.type === 'dismiss'),
+    [{ node: 'c', slot: 'c/cpu:0', trainer: 't-c' }]
+  )
+  world.enrol('c', { generation: 1 })
+  t.notOk(world.state.trainers.has('t-c'), 'what it still says counts no more')
+  world.step({ type: 'stayed', trainer: 't-c' })
+  t.same(
+    [...world.enrol('c', { generation: 1 }), ...world.pass(200)].filter(e => e.type === 'dismiss'),
+    [],
+    'the plan may not have seen it yet'
+  )
+  const again = world.pass(300)
+  t.equal(again.filter(e => e.type === 'dismiss').length, 1, 'its node could not be asked: it is asked again')
+})
+
+t.test('where trainers hand on what they hold, one that is let go is known to the others until it is gone', async t => {
+  const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
+  for (const node of world.nodes) world.enrol(node, { generation: 1 })
+  world.pass(2000)
+  world.most = 1
+  const dismissed = () => world.effects.splice(0).filter(e => e.type === 'dismiss')
+  world.view(() => false)
+  t.match(dismissed(), [{ node: 'b', slot: 'b/cpu:0', trainer: 't-b' }])
+  world.pass(3000)
+  t.same(dismissed(), [], 'it is asked once')
+  t.ok(world.state.trainers.has('t-b'))
+  world.step({ type: 'stayed', trainer: 't-b' })
+  world.pass(200)
+  t.equal(dismissed().length, 1, 'its node could not be asked: it is asked again')
+  world.step({ type: 'gone', trainer: 't-b' })
+  world.enrol('b', { generation: 1 })
+  t.same([...world.state.trainers.keys()], ['t-a'], 'what it still says counts no more')
+})
+
+t.test(
+  'a job that is given nothing ends its trainers at once, and begins its next generation whole when it is given slots again',
+  async t => {
+    const world = running(['a', 'b'], { trainers: 2 })
+    world.most = 0
+    t.match(
+      world.view(() => false),
+      [{ type: 'phase', phase: 'waiting' }, { type: 'requeue' }]
+    )
+    world.most = 2
+    t.same([...world.view(() => false), ...world.pass(500)], [], 'it is ended first')
+    world.step({ type: 'requeued', slots: ['a/cpu:0', 'b/cpu:0'] })
+    world.enrol('a', { generation: 1 })
+    t.equal(world.state.trainers.size, 0)
+    t.same(
+      world.view(node => node === 'a').filter(e => e.type === 'start'),
+      [],
+      'one of two is free: it waits for both'
+    )
+    t.equal(world.view().filter(e => e.type === 'start').length, 2)
+    world.enrol('a', { suffix: '-2' })
+    t.same(proposals(world.pass(1000, [])), [])
+    const [proposal] = proposals([...world.enrol('b', { suffix: '-2' }), ...world.pass(200, [])])
+    t.match(proposal, { generation: 2, reason: 'lost 2, joined 2' })
+  }
+)
+
+t.test('a job that has begun fails once every device has failed it three times without a step between, and not before', async t => {
+  const world = running(['a', 'b'])
+  const refuse = (node: string) => world.step({ type: 'refused', slot: `${node}/cpu:0`, reason: `${node}: out of memory`, unfit: true })
+  for (const node of ['a', 'b', 'a', 'b', 'a']) t.same(refuse(node), [])
+  world.enrol('b', { generation: 1, step: 7 })
+  for (const node of ['b', 'a', 'b', 'a', 'b']) t.same(refuse(node), [], 'it has made a step since')
+  world.enrol('b', { suffix: '-2', generation: 1, step: 7 })
+  t.match(refuse('a'), [{ type: 'fail', message: 'a: out of memory' }], 'what is trained again is no progress')
+
+  const away = running(['a', 'b'])
+  away.enrol('b', { generation: 1, step: 7 })
+  away.nodes = ['a']
+  away.view()
+  for (let i = 0; i < 9; i++) {
+    const effects = away.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true })
+    t.same(effects, [], 'the node that brought it so far may come back')
+  }
+})
+
+t.test('a trainer that is started again and again, too seldom for its node to give it up, counts as well', async t => {
+  const world = running(['a'])
+  const effects: CrewEffect[] = []
+  for (let i = 0; i < 18; i++) {
+    t.same(effects, [])
+    world.enrol('a', { suffix: `-${i}` })
+    const told = world.step({ type: 'gone', trainer: `t-a-${i}`, reason: 'no space left on device' })
+    effects.push(...told.filter(e => e.type === 'dismiss' || e.type === 'fail'))
+  }
+  t.match(effects, [
+    { type: 'dismiss', slot: 'a/cpu:0', trainer: 't-a-17' },
+    { type: 'fail', message: 'no space left on device' }
+  ])
+})
+
+t.test('a node that takes a job over does not fail it while whoever trained it is away', async t => {
+  const world = running(['a'])
+  world.nodes = ['b']
+  world.view()
+  for (let i = 0; i < 9; i++) t.same(world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', unfit: true }), [])
+})
+
+t.test('a channel that broke before another node took the job over is told again', async t => {
+  const world = new World(['a', 'b'])
+  world.step({ type: 'learned', group: running(['a', 'b']).state.group! })
+  for (const node of ['a', 'b']) world.enrol(node, { generation: 1, broken: node === 'a' })
+  t.same(proposals(world.pass(1000)), [])
+  t.match(proposals(world.pass(2500)), [{ generation: 2, reason: 'a channel broke' }])
+})
+
+t.test('voters are renewed while it is still known who left', async t => {
+  const left = running(['a', 'b'])
+  left.state.group = { ...left.state.group!, voters: ['a', 'b', 'c'] }
+  t.match(proposals(left.step({ type: 'view', alive: ['a', 'b'], left: ['c'], share: left.state.share })), [
+    { generation: 2, reason: 'a voter left' }
+  ])
+  const few = running(['a', 'b'])
+  few.state.group = { ...few.state.group!, voters: ['a', 'b', 'c', 'd', 'e'] }
+  t.same(proposals(few.step({ type: 'view', alive: ['a', 'b'], left: ['c'], share: few.state.share })), [], 'd and e may be back first')
+  few.step({ type: 'view', alive: ['a', 'b'], left: [], share: few.state.share })
+  t.same(few.state.left, ['c'], 'though membership forgets it')
+})
+
+t.test('a queue that has seen the job begin gives it no more time', async t => {
+  const world = running(['a'])
+  world.begun = true
+  world.view()
+  for (let i = 0; i < 2; i++) t.same(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true }), [])
+  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true }), [{ type: 'fail' }])
+})
+
+t.test('nor an asynchronous one, of which nobody has told it, for half an hour', async t => {
+  const world = new World(['b'], { strategy: 'gossip', trainers: 1 }, false)
+  world.begun = true
+  world.view()
+  const refuse = () => world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', unfit: true })
+  for (let i = 0; i < 29; i++) t.same(refuse(), [])
+  t.match(refuse(), [{ type: 'fail', message: 'no such folder' }])
+})
+
+t.test('nodes that are slow to start are not waited for, where as many as the job needs are there', async t => {
+  const first = (spec: Partial<JobSpec>) => {
+    const world = new World(['a', 'b', 'c'], spec)
+    world.pass(2000)
+    for (const node of ['a', 'b']) world.enrol(node)
+    return proposals(world.pass(8000, ['a', 'b'])).length
+  }
+  t.equal(first({ trainers: 'all' }), 1)
+  t.equal(first({ trainers: { min: 2, max: 3 } }), 1)
+  t.equal(first({ trainers: { min: 3, max: 4 } }), 0)
+  t.equal(first({ trainers: 'all', scaleLr: true }), 0, 'its rate goes by how many begin')
+})
+
+t.test('a device that fails a job again and again is asked more and more seldom, once there is something to lose', async t => {
+  const pauses = (world: World) =>
+    Array.from({ length: 6 }, () => {
+      world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'out of memory', unfit: true })
+      return (world.state.refused.get('b/cpu:0')! - world.now) / 60_000
+    })
+  t.same(pauses(running(['a'])), [1, 1, 1, 2, 4, 8])
+  const begins = new World(['a', 'b'], { trainers: 2 })
+  begins.enrol('a')
+  t.same(pauses(begins), [1, 1, 1, 1, 1, 1])
+})

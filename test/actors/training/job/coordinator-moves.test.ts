@@ -1,0 +1,107 @@
+import t from 'tap'
+import { proposals, running, World } from './coordinator-world.ts'
+
+const requeues = (effects: { type: string }[]) => effects.filter(e => e.type === 'requeue').length
+
+t.test('a trainer of which the plan does not know yet is not ended for it', async t => {
+  for (const synchronous of [true, false]) {
+    const world = new World(['a'], { trainers: 1 }, synchronous)
+    world.most = 0
+    world.view(() => false)
+    world.pass(2000, [])
+    t.equal(requeues([...world.enrol('a', { generation: 1 }), ...world.pass(200)]), 0)
+    world.most = 1
+    t.equal(requeues([...world.view(() => false), ...world.pass(1000)]), 0)
+    world.most = 0
+    t.equal(requeues([...world.view(() => false), ...world.pass(1000)]), 1, 'what others are to have is given back')
+  }
+})
+
+t.test('trainers that enrol while others are ended for their devices go on', async t => {
+  const world = new World(['a', 'b'], { trainers: 2 }, false)
+  world.view(() => false)
+  world.pass(2000, [])
+  world.enrol('a', { generation: 1 })
+  world.most = 0
+  t.equal(requeues([...world.view(() => false), ...world.pass(500)]), 1)
+  world.enrol('b', { generation: 1 })
+  world.most = 2
+  world.view(() => false)
+  world.step({ type: 'requeued', slots: ['a/cpu:0'] })
+  world.enrol('a', { generation: 1 })
+  t.same([...world.state.trainers.keys()], ['t-b'])
+})
+
+t.test('a job that has trained is not given up because those who can go on with it are away', async t => {
+  for (const begun of [true, false]) {
+    const world = new World(['b'], { trainers: 'all' }, false)
+    world.begun = begun
+    world.view()
+    world.pass(2000, [])
+    const effects = world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'b has no such data', unfit: true })
+    t.same(
+      effects.map(e => e.type),
+      begun ? [] : ['fail']
+    )
+  }
+})
+
+t.test('a node that fetches a large model before it starts a trainer is given the time', async t => {
+  const world = new World(['a'], { trainers: 1 }, false)
+  const starts = (ms: number) => world.pass(ms).filter(e => e.type === 'start').length
+  t.equal(starts(2000), 1)
+  t.equal(starts(100_000), 0)
+  world.step({ type: 'started', slot: 'a/cpu:0' })
+  t.equal(starts(20_000), 0)
+  t.equal(starts(20_000), 1, 'a process that was started and never enrolled is replaced')
+})
+
+t.test('trainers that voted for a generation which nobody decided do not stand still for good', async t => {
+  const world = running(['a', 'b'])
+  t.same(proposals(world.pass(3000)), [])
+  world.enrol('a', { generation: 1, fence: 2 })
+  t.match(proposals(world.step({ type: 'tick' })), [{ generation: 2, reason: 'stood still' }])
+})
+
+t.test('a trainer whose device is for another job hands its state on before it goes', async t => {
+  const world = running(['a'], { trainers: 1 })
+  world.enrol('a', { generation: 1, step: 70 })
+  world.nodes = ['b', 'a']
+  world.view(node => node === 'b')
+  world.enrol('b')
+  const [both] = proposals(world.pass(1000))
+  t.match(both, { members: [{ node: 'a' }, { node: 'b' }], reason: 'joined 1' })
+  world.decide(both)
+  world.state.group!.resume = { step: 70, epoch: 0, position: 0, hash: 'h', from: ['t-a'] }
+  t.same(proposals(world.pass(1000)), [], 'b is yet to take it over')
+  world.enrol('b', { generation: 2, step: 70 })
+  t.match(proposals(world.step({ type: 'tick' })), [{ members: [{ node: 'b' }], reason: 'gave up 1' }])
+
+  const alone = new World(['a'], { trainers: 1 }, false)
+  alone.view(() => false)
+  alone.pass(2000, [])
+  alone.enrol('a', { generation: 1 })
+  alone.nodes = ['b', 'a']
+  alone.view(node => node === 'b')
+  alone.enrol('b')
+  const ends = (ms: number) => alone.pass(ms).filter(e => e.type === 'dismiss')
+  t.same(ends(2000), [])
+  alone.enrol('b', { generation: 1 })
+  t.match(ends(1000), [{ node: 'a' }])
+})
+
+t.test('an asynchronous job goes on without a trainer that can reach no other', async t => {
+  const world = new World(['a', 'b', 'c'], { trainers: 'all' }, false)
+  world.view(() => false)
+  world.pass(2000, [])
+  for (const node of ['a', 'b']) world.enrol(node, { generation: 1 })
+  world.enrol('c')
+  world.pass(500)
+  const complaint = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'timed out' } as const
+  const effects = world.step(complaint)
+  t.match(effects, [
+    { type: 'warn', message: /^evicted c: .*\(timed out\)/ },
+    { type: 'dismiss', node: 'c' }
+  ])
+  t.same([...world.state.trainers.keys()], ['t-a', 't-b'])
+})

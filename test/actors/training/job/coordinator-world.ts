@@ -1,0 +1,117 @@
+import {
+  type CrewEffect,
+  type CrewEvent,
+  type CrewState,
+  createCrew,
+  crewStep,
+  type Slot
+} from '../../../../actors/training/job/coordinator-core.ts'
+import { slotName } from '../../../../actors/training/job/members.ts'
+import type { GroupRecord } from '../../../../actors/training/job/records.ts'
+import type { JobSpec } from '../../../../actors/training/service-types.ts'
+import { createRng } from '../../../../common/index.ts'
+import { jobOf, memberOn } from './jobs.ts'
+
+const random = createRng(1)
+const begin = { step: 0, epoch: 0, position: 0 }
+
+/** A job in a world of nodes with one device each. */
+export class World {
+  now = 0
+  readonly state: CrewState
+  nodes: string[]
+  readonly effects: CrewEffect[] = []
+  /** Slots that the plan gives. */
+  most: number
+  /** Whether the job has trained before. */
+  begun = false
+
+  constructor(nodes: string[], spec: Partial<JobSpec> = {}, synchronous = true) {
+    this.nodes = nodes
+    this.most = typeof spec.trainers === 'number' ? spec.trainers : Number.POSITIVE_INFINITY
+    this.state = createCrew(jobOf(spec), synchronous, false, { now: 0, random })
+    this.view()
+  }
+
+  step(event: CrewEvent): CrewEffect[] {
+    const effects = crewStep(this.state, event, { now: this.now, random })
+    this.effects.push(...effects)
+    return effects
+  }
+
+  view(free: (node: string) => boolean = () => true): CrewEffect[] {
+    const all: Slot[] = this.nodes.map(node => ({ node, device: 'cpu:0', free: free(node) }))
+    const slots = all.filter(slot => !this.state.refused.has(slotName(slot)))
+    const fit = all.map(slotName)
+    return this.step({ type: 'view', alive: this.nodes, share: { slots: slots.slice(0, this.most), fit, begun: this.begun } })
+  }
+
+  enrol(
+    node: string,
+    options: {
+      suffix?: string
+      generation?: number
+      fence?: number
+      broken?: boolean
+      ready?: boolean
+      step?: number
+      busy?: boolean
+      probed?: boolean
+    } = {}
+  ): CrewEffect[] {
+    return this.step({
+      type: 'enrolled',
+      member: memberOn(node, options.suffix),
+      generation: options.generation ?? 0,
+      fence: options.fence,
+      broken: options.broken,
+      busy: options.busy,
+      probed: options.probed,
+      progress: { ...begin, step: options.step ?? 0 },
+      ready: options.ready ?? true
+    })
+  }
+
+  /** Time passes; those that enrolled do so again. */
+  pass(ms: number, nodes = this.nodes): CrewEffect[] {
+    const effects: CrewEffect[] = []
+    for (const end = this.now + ms; this.now < end; this.now += 100) {
+      for (const node of nodes) {
+        const known = this.state.trainers.get(`t-${node}`)
+        if (known !== undefined) effects.push(...this.enrol(node, { generation: known.generation }))
+      }
+      effects.push(...this.step({ type: 'tick' }))
+    }
+    return effects
+  }
+
+  decide(effect: CrewEffect | undefined): void {
+    if (effect?.type !== 'propose') throw new Error(`expected a proposal, got ${JSON.stringify(effect)}`)
+    const group: GroupRecord = {
+      job: 'j1',
+      generation: effect.generation,
+      members: effect.members,
+      voters: effect.members.map(m => m.node),
+      algorithm: 'allreduce',
+      founders: effect.members.length,
+      resume: { ...begin, hash: '', from: [] },
+      forced: false,
+      reason: effect.reason
+    }
+    this.step({ type: 'decided', group })
+  }
+}
+
+/** The generations that are proposed. */
+export const proposals = (effects: CrewEffect[]) => effects.filter(e => e.type === 'propose')
+
+/** Brings a job with one trainer a node to its first generation. */
+export function running(nodes: string[], spec: Partial<JobSpec> = {}): World {
+  const world = new World(nodes, spec)
+  world.pass(2000)
+  for (const node of nodes) world.enrol(node)
+  world.view(() => false)
+  world.pass(1000)
+  world.decide(proposals(world.effects)[0])
+  return world
+}

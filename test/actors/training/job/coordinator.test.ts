@@ -1,0 +1,302 @@
+import t from 'tap'
+import { CrewDriver, type CrewPorts } from '../../../../actors/training/job/coordinator.ts'
+import { type EnrolRequest, type GroupRecord, groupRecord, voterReport } from '../../../../actors/training/job/records.ts'
+import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
+import { encodeAgreement } from '../../../../mesh/agreement/codec.ts'
+import { createAgreement, type ProposeOptions } from '../../../../mesh/agreement/index.ts'
+import { groupOf } from '../../../../mesh/agreement/state.ts'
+import { jobOf, memberOn } from './jobs.ts'
+
+const unused = (): never => {
+  throw new Error('an asynchronous job asks for no agreement')
+}
+
+/** The actor of a job on one node, on a clock that the test moves: of a gossip job, or a synchronous one where `own` has its group. */
+function world(trainers: number, own: Partial<CrewPorts> = {}) {
+  let now = 0
+  const told: string[] = []
+  const logged: string[] = []
+  const dismissed: { slot: string; leaves: boolean; resolve(): void }[] = []
+  const timers = new Set<{ at: number; callback: () => void }>()
+  const ports: CrewPorts = {
+    clock: {
+      now: () => now,
+      setTimer(delay, callback) {
+        const timer = { at: now + delay, callback }
+        timers.add(timer)
+        return () => timers.delete(timer)
+      }
+    },
+    random: createRng('job-actor'),
+    logger: silentLogger,
+    agreement: { propose: unused, learn: unused, decided: unused },
+    alive: () => ['a', 'b'],
+    staying: () => ports.alive(),
+    left: () => [],
+    hostName: peer => `host-${peer}`,
+    self: 'a',
+    inherited: false,
+    share: () => ({ slots: ['a', 'b'].slice(0, trainers).map(node => ({ node, device: 'cpu:0', free: false })), fit: [] }),
+    requeue: async () => {},
+    group: () => undefined,
+    start: async () => {},
+    dismiss: request => new Promise(resolve => dismissed.push({ ...request, resolve })),
+    decided: () => {},
+    emit: event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type)),
+    fail: () => told.push('failed'),
+    start0: async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' }),
+    ...own
+  }
+  const synchronous = own.group !== undefined
+  const actor = new CrewDriver(jobOf({ strategy: synchronous ? 'allreduce' : 'gossip', trainers }), synchronous, ports)
+  return {
+    actor,
+    told,
+    logged,
+    dismissed,
+    shrink: (to: number) => {
+      trainers = to
+    },
+    async pass(ms: number) {
+      now += ms
+      for (const timer of [...timers]) {
+        if (timer.at > now) continue
+        timers.delete(timer)
+        timer.callback()
+      }
+      await new Promise(resolve => setImmediate(resolve))
+    },
+    enrol: (
+      node: string,
+      suffix: string,
+      { step = 0, ...state }: Pick<EnrolRequest, 'ready' | 'generation' | 'version' | 'work' | 'score'> & { step?: number }
+    ) => actor.enrol({ member: memberOn(node, suffix), progress: { step, epoch: 0, position: 0 }, ...state })
+  }
+}
+
+t.test('a trainer that is not ready is told of no founders: those of its predecessor would make it wait for the dead', async t => {
+  const { actor, pass, enrol } = world(1)
+  await actor.begin()
+  await pass(2000)
+  enrol('a', '', { ready: true, generation: 0 })
+  await pass(100)
+  t.match(enrol('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000010' })
+  t.match(enrol('a', '', { ready: true, generation: 1 }), { founders: ['t-a'] })
+  actor.gone('t-a')
+  t.same(enrol('a', '2', { ready: false, generation: 0 }), {})
+  enrol('a', '2', { ready: true, generation: 0 })
+  await pass(100)
+  t.match(enrol('a', '2', { ready: true, generation: 0 }), { founders: ['t-a2'], checkpoint: '00000010' })
+  actor.end()
+})
+
+t.test('the figures of a job are those of all its trainers, and its accuracy outlives the one that found it', async t => {
+  const { actor, pass, enrol } = world(2)
+  await actor.begin()
+  await pass(2000)
+  const state = { ready: true, generation: 1 }
+  enrol('a', '', { ...state, work: { samples: 640, loss: 1, samplesPerSecond: 100 } })
+  enrol('b', '', { ...state, work: { samples: 656, loss: 2, samplesPerSecond: 50 }, score: { step: 10, accuracy: 0.75 } })
+  t.match(actor.status(), { samples: 656, loss: 1.5, samplesPerSecond: 150, accuracy: 0.75 })
+  actor.gone('t-b')
+  t.match(actor.status(), { samples: 640, loss: 1, samplesPerSecond: 100, accuracy: 0.75 })
+  actor.end()
+})
+
+t.test('one that is let go is among the trainers until its node says that it has gone', async t => {
+  const { actor, pass, enrol, dismissed, shrink } = world(2)
+  await actor.begin()
+  await pass(2000)
+  const state = { ready: true, generation: 1 }
+  for (const node of ['a', 'b']) enrol(node, '', state)
+  await pass(1000)
+  shrink(1)
+  for (const node of ['a', 'b']) enrol(node, '', state)
+  await pass(100)
+  t.match(dismissed, [{ slot: 'b/cpu:0', leaves: true }])
+  t.equal(enrol('a', '', state).peers?.length, 2)
+  dismissed[0]!.resolve()
+  await pass(100)
+  t.equal(enrol('a', '', state).peers?.length, 1)
+  actor.end()
+})
+
+t.test('who lives and where is said when it has changed, and not with each sign of life', async t => {
+  const { actor, pass, enrol } = world(2)
+  await actor.begin()
+  await pass(2000)
+  const state = { ready: true, generation: 1 }
+  for (const node of ['a', 'b']) enrol(node, '', state)
+  await pass(1000)
+  enrol('a', '', state)
+  await pass(100)
+  const told = enrol('a', '', state)
+  t.match(told, { version: String, peers: [{ trainer: 't-a' }, { trainer: 't-b' }] })
+  const knows = { ...state, version: told.version! }
+  t.same(enrol('a', '', { ...knows, step: 7 }), { version: told.version, step: 7 })
+  t.same(enrol('b', '', knows), { version: told.version, step: 7 })
+  actor.gone('t-b')
+  const news = enrol('a', '', knows)
+  t.match(news, { founders: [], peers: [{ trainer: 't-a' }] })
+  t.not(news.version, told.version)
+  const successor = world(2)
+  await successor.actor.begin()
+  for (const node of ['b', 'a']) successor.enrol(node, '', state)
+  await successor.pass(2000)
+  successor.enrol('a', '', state)
+  await successor.pass(100)
+  t.same(successor.enrol('b', '', knows), { version: told.version, step: 0 }, 'nor when another node has taken the job over')
+  actor.end()
+  successor.actor.end()
+})
+
+t.test('newcomers whose donors all died are made founders from the last checkpoint', async t => {
+  const { actor, pass, enrol } = world(2)
+  await actor.begin()
+  await pass(2000)
+  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 0 })
+  await pass(100)
+  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 1, step: 40 })
+  actor.gone('t-b')
+  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'], step: 40 }, 'it joins where a is')
+  actor.gone('t-a')
+  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'] }, 'there are fewer than the job begins with')
+  enrol('a', '2', { ready: true, generation: 0 })
+  await pass(100)
+  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a2', 't-b2'], checkpoint: '00000010' })
+  actor.end()
+})
+
+t.test('whoever takes a job over names its trainers once those that have its state have had time to enrol', async t => {
+  const { actor, pass, enrol } = world(2)
+  await actor.begin()
+  t.equal(actor.trainers, undefined)
+  enrol('a', '', { ready: true, generation: 0 })
+  await pass(2000)
+  t.equal(actor.trainers, undefined, 'only one that has just been started is known')
+  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  t.same(actor.trainers, [memberOn('a'), memberOn('b')])
+  actor.end()
+  const left = world(2)
+  await left.actor.begin()
+  await left.pass(10_000)
+  t.same(left.actor.trainers, [], 'nobody is waited for without end')
+  left.actor.end()
+})
+
+t.test('after its failure nothing more is told of a job', async t => {
+  const { actor, pass, told } = world(1)
+  await actor.begin()
+  actor.unfit('a/cpu:0', 'out of memory')
+  await pass(2000)
+  t.same(told, ['failed'])
+})
+
+const grouped = (more: Partial<GroupRecord> = {}): GroupRecord => ({
+  job: 'j1',
+  generation: 1,
+  members: [memberOn('a'), memberOn('b')],
+  voters: ['a', 'b'],
+  algorithm: 'allreduce',
+  founders: 2,
+  resume: { step: 40, epoch: 0, position: 0, hash: 'h', from: ['t-a'] },
+  forced: false,
+  reason: '',
+  ...more
+})
+
+t.test('who is yet to take the state over is not among those that train', async t => {
+  const group = grouped()
+  const agreement = { propose: unused, learn: async () => undefined, decided: unused }
+  const { actor, pass, enrol } = world(2, { group: () => group, agreement })
+  await actor.begin()
+  enrol('a', '', { ready: true, generation: 1, step: 38 })
+  enrol('b', '', { ready: true, generation: 1 })
+  await pass(100)
+  t.same(actor.status().members, [{ trainer: 't-a', peer: 'a' }])
+  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  t.equal(actor.status().members.length, 2)
+  actor.end()
+})
+
+t.test('a vote that one who has left had asked for does not block the next generation', async t => {
+  const store = { load: () => [], persist: async () => {} }
+  const agreement = await createAgreement({ self: 'b', ports: { clock: systemClock, random: createRng('b'), send: () => {}, store } })
+  const value = groupRecord.encode(grouped({ generation: 2, members: [memberOn('b')] }))
+  const ballot = { round: 1, peer: 'a', nonce: 1 }
+  agreement.receive('a', encodeAgreement({ kind: 'accept', key: 'job/j1/2', ballot, group: groupOf(['a', 'b']), value }))
+  const decided: GroupRecord[] = []
+  const group = grouped()
+  const { actor, pass, enrol } = world(2, {
+    self: 'b',
+    alive: () => ['b'],
+    left: () => ['a'],
+    group: () => group,
+    decided: g => void decided.push(g),
+    agreement: { propose: (key, options) => agreement.propose(key, options), learn: async () => undefined, decided: unused }
+  })
+  await actor.begin()
+  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  await pass(2000)
+  await pass(0)
+  t.match(decided, [{ generation: 2, members: [{ trainer: 't-b' }] }])
+  actor.end()
+  await agreement.stop()
+})
+
+t.test('a node that is about to end is no voter of what comes', async t => {
+  const asked: GroupRecord[] = []
+  const group = grouped({ resume: { step: 40, epoch: 0, position: 0, hash: 'h', from: ['t-a', 't-b'] } })
+  const state = { trainer: 't-a', generation: 1, initialised: true, hash: 'h', progress: { step: 40, epoch: 0, position: 0 } }
+  const propose = async (_key: string, { choose }: ProposeOptions): Promise<never> => {
+    asked.push(groupRecord.decode(await choose([{ peer: 'a', report: voterReport.encode({ trainers: [state] }) }])))
+    throw new Error('enough is known')
+  }
+  const { actor, pass, enrol } = world(2, { group: () => group, agreement: { propose, learn: async () => undefined, decided: unused } })
+  await actor.begin()
+  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 1, step: 40 })
+  await pass(2000)
+  actor.gone('t-b', undefined, true)
+  await pass(0)
+  t.match(asked[0], { members: [{ trainer: 't-a' }], voters: ['a'] })
+  actor.end()
+})
+
+t.test('where all voters have left, others take their place', async t => {
+  const asked: string[][] = []
+  const group = grouped({ members: [memberOn('a')], voters: ['a'] })
+  const propose = async (_key: string, options: { voters: readonly string[] }): Promise<never> => {
+    asked.push([...options.voters])
+    throw new Error('enough is known')
+  }
+  const { actor, pass, enrol } = world(1, {
+    self: 'b',
+    alive: () => ['b'],
+    left: () => ['a'],
+    share: () => ({ slots: [{ node: 'b', device: 'cpu:0', free: false }], fit: [] }),
+    group: () => group,
+    agreement: { propose, learn: async () => undefined, decided: unused }
+  })
+  await actor.begin()
+  enrol('b', '', { ready: true, generation: 0 })
+  await pass(2000)
+  enrol('b', '', { ready: true, generation: 0 })
+  await pass(1000)
+  t.same(asked[0], ['b'])
+  actor.end()
+})
+
+t.test('while it cannot be said where a job begins its trainers wait, and that is told once', async t => {
+  let tries = 0
+  const start0 = async () => {
+    if (++tries < 4) throw new Error('waits for node b')
+    return { step: 20, epoch: 1, position: 0, checkpoint: '00000020' }
+  }
+  const { actor, pass, enrol, logged } = world(1, { start0 })
+  await actor.begin()
+  await pass(2000)
+  for (; tries < 4; await pass(100)) t.same(enrol('a', '', { ready: true, generation: 0 }), {})
+  t.match(enrol('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000020' })
+  t.same(logged, ['does not begin yet: waits for node b'])
+  actor.end()
+})

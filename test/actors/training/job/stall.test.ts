@@ -1,0 +1,56 @@
+import t from 'tap'
+import { proposals, running, World } from './coordinator-world.ts'
+
+/** Lets time pass without a step, with the trainers on `busy` at work, and returns the messages that were announced. */
+function wait(world: World, ms: number, step: number, busy: string[] = []): string[] {
+  const from = world.effects.length
+  for (const end = world.now + ms; world.now < end; world.now += 500) {
+    for (const node of world.nodes) world.enrol(node, { generation: 1, step, busy: busy.includes(node) })
+    world.step({ type: 'tick' })
+  }
+  return world.effects.slice(from).flatMap(e => (e.type === 'phase' ? [e.message] : []))
+}
+
+t.test('a job whose trainers all wait is reported as stalled after five seconds, once', async t => {
+  const gossip = new World(['a', 'b'], {}, false)
+  wait(gossip, 3000, 6)
+  for (const world of [running(['a', 'b']), gossip]) {
+    t.same(wait(world, 4500, 7), [])
+    t.match(wait(world, 1500, 7), [/^stalled after step 7: /])
+    t.same(wait(world, 600_000, 7), [])
+    t.same(wait(world, 500, 8), [''], 'the next step clears the message')
+  }
+})
+
+t.test('a long step, evaluation or transfer is not a stall, and is mentioned after five minutes with its host', async t => {
+  const world = running(['a', 'b'])
+  t.same(wait(world, 290_000, 7, ['b']), [])
+  t.match(wait(world, 60_000, 7, ['b']), [/^no step after step 7 for 5 minutes.* on b$/])
+})
+
+t.test('a job whose group forms again and again without a step is said to stand still, once; one that waited is not', async t => {
+  const world = running(['a', 'b'])
+  const said = () => world.effects.filter(e => e.type === 'phase' && e.message.startsWith('no step after step 0 for 5 minutes')).length
+  for (let generation = 1; generation < 20; generation++) {
+    world.step({ type: 'complained', generation })
+    world.decide(proposals(world.pass(20_000)).at(-1))
+  }
+  t.equal(said(), 1)
+  const paused = running(['a', 'b'])
+  for (const end = paused.now + 400_000; paused.now < end; paused.pass(100)) {
+    paused.step({ type: 'undecided', missing: ['c'], message: 'no majority' })
+  }
+  t.equal(paused.state.phase, 'paused')
+  paused.pass(60_000)
+  t.equal(paused.state.phase, 'running')
+  t.equal(paused.state.message, '')
+})
+
+t.test('a job that resumes after a pause is not reported as stalled', async t => {
+  const world = running(['a', 'b'])
+  for (let i = 0; i < 20; i++) {
+    world.step({ type: 'undecided', missing: ['c'], message: 'no majority' })
+    wait(world, 500, 7)
+  }
+  t.same(wait(world, 3000, 7), [''])
+})

@@ -1,0 +1,85 @@
+import type { Test } from 'tap'
+import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { realWorkload, simulate, type Workload } from '../../../../experiments/simulator/index.ts'
+import { createRng } from '../../../../common/index.ts'
+import type { Dataset, Split } from '../../../../datasets/index.ts'
+
+const CLASSES = 10
+const SIZE = 16
+
+/** Ten clouds of points that touch: small enough to be learned to the end in a second. */
+function clouds(): Dataset {
+  const rng = createRng('clouds')
+  const centres = Array.from({ length: CLASSES * SIZE }, () => 0.8 * rng.normal())
+  const split = (count: number): Split => {
+    const data = Float32Array.from(
+      { length: count * SIZE },
+      (_, i) => centres[(Math.floor(i / SIZE) % CLASSES) * SIZE + (i % SIZE)] + rng.normal()
+    )
+    return {
+      count,
+      read(ids, into, labels) {
+        for (let i = 0; i < ids.length; i++) {
+          into.set(data.subarray(ids[i] * SIZE, (ids[i] + 1) * SIZE), i * SIZE)
+          labels[i] = ids[i] % CLASSES
+        }
+      }
+    }
+  }
+  const [train, test] = [split(6000), split(2000)]
+  return {
+    uri: 'clouds',
+    shape: [1, 4, 4],
+    classes: CLASSES,
+    train,
+    test,
+    fingerprint: { count: 6000, testCount: 2000, shape: [1, 4, 4], classes: CLASSES, digest: '' }
+  }
+}
+
+const dataset = clouds()
+const BATCH = 20
+
+/**
+ * Accuracy of a classifier that 15 trainers have trained by allreduce with `options`, in virtual time. The first `liars` say, all alike, −0.1 times the mean
+ * of the gradients of their samples: near enough to nothing to pass for one of the others.
+ *
+ * @see Xie, Koyejo & Gupta 2020, arXiv 1903.03936, inner-product manipulation
+ */
+async function accuracyUnderAttack(options: Record<string, string | number>, liars: number): Promise<number> {
+  const workload = await realWorkload({ model: 'mlp?hidden=16', data: '', dataset, seed: 1, optimizer: { name: 'sgd' }, lr: 0.5 })
+  let opened = 0
+  const attacked: Workload = {
+    ...workload,
+    open() {
+      const rank = opened++
+      const work = workload.open()
+      if (rank >= liars) return work
+      return {
+        ...work,
+        gradients({ epoch, start }) {
+          const first = start - rank * BATCH
+          return work.gradients({ epoch, start: first, end: first + liars * BATCH })?.then(() => {
+            const { gradients } = work.arenas!
+            for (let i = 0; i < gradients.length; i++) gradients[i] *= (i < workload.size ? -0.1 : 1) / liars
+          })
+        }
+      }
+    }
+  }
+  const run = { strategy: strategyNamed('allreduce'), options, trainers: 15, workload: attacked, batch: BATCH, budget: 60_000, seed: 1 }
+  const { final } = await simulate({ ...run, computeMs: 1 })
+  await workload.close()
+  // a run that diverged has learned nothing
+  return final?.accuracy ?? 0
+}
+
+/** With 6 liars of 15, centred clipping stays within 3 points of no attack, and Krum falls to chance. */
+export async function robust(t: Test): Promise<void> {
+  const clipping = { aggregate: 'centered-clipping:1', 'trainer-momentum': 0.9 }
+  const [quiet, held] = [await accuracyUnderAttack(clipping, 0), await accuracyUnderAttack(clipping, 6)]
+  const [krumQuiet, krum] = [await accuracyUnderAttack({ aggregate: 'krum:6' }, 0), await accuracyUnderAttack({ aggregate: 'krum:6' }, 6)]
+  t.comment('clipping without the attack', quiet, 'with it', held, 'Krum', krumQuiet, krum)
+  t.ok(quiet > 0.6 && held > quiet - 0.03, `clipping ${held}, ${quiet} without the attack`)
+  t.ok(krumQuiet > 0.6 && krum < 0.2, `Krum ${krum}, ${krumQuiet} without the attack`)
+}
