@@ -15,11 +15,11 @@ import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { parseArgs } from 'node:util'
+import { joinNativeAllreduce } from '../actors/training/collectives/native/allreduce.ts'
 import { strategyNamed } from '../actors/training/strategies/index.ts'
-import { ExchangeDriver } from '../actors/training/trainer/loops/strategy-executor.ts'
-import { joinNativeSums } from '../actors/training/collectives/native/allreduce.ts'
+import { StrategyExecutor } from '../actors/training/trainer/loops/strategy-executor.ts'
 import { createRng, silentLogger, systemClock } from '../common/index.ts'
-import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
+import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 import { CIPHER_KEY_BYTES, createArena, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 import { pythonWithTorch } from '../test/models/pytorch/python.ts'
@@ -89,7 +89,7 @@ async function serve(): Promise<void> {
   const over = values.over!
   const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
   const endpoint = createBulkEndpoint(host, {
-    ways: kind === 'stream' ? [] : await fastWays([over as FabricChoice])
+    ways: kind === 'stream' ? [] : await availableTransports([over as FabricChoice])
   })
   endpoint.allow(() => true)
   const self = host.peerId.toString()
@@ -115,7 +115,7 @@ async function serve(): Promise<void> {
     const floats = (length: number) => new Float32Array(new SharedArrayBuffer(length * 4))
     const gradients = createArena(order.bytes).floats(0, size)
     const group = { size, tail: 0, optimizer: 0, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self) }
-    const sums = await joinNativeSums({
+    const sums = await joinNativeAllreduce({
       ...{ ...group, generation: order.generation, array: gradients, allowed: over === 'shm', plain: over === 'plain' },
       ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
       channel: trainer => endpoint.channel(trainer),
@@ -141,7 +141,7 @@ async function serve(): Promise<void> {
     return new Promise((resolve, reject) => {
       let begun = 0
       let round = 0
-      const driver = new ExchangeDriver(strategy, state, {
+      const driver = new StrategyExecutor(strategy, state, {
         clock: systemClock,
         random: createRng(1),
         logger: silentLogger,

@@ -2,11 +2,11 @@
 // npm run bench -- caffe [googlenet|alexnet|FILE.prototxt] [--batch N] [--steps N] [--size SIDE] [--threads N] [--rate R]
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
+import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
 import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { blockHere } from '../actors/training/engines/channel-block.ts'
 import { createRng } from '../common/index.ts'
-import { caffeModel, describeModel, initialise, modelInput, netOf, parseNet, printText, trainingGraph } from '../models/index.ts'
+import { caffeModel, describeModel, initialise, modelInput, parseNet, printText, toCaffeNet, trainingGraph } from '../models/index.ts'
 
 const { values, positionals } = parseArgs({
   allowPositionals: true,
@@ -20,7 +20,7 @@ const { values, positionals } = parseArgs({
 })
 const MEAN = 118
 // The zoo's nets have Caffe's first values and no transformation of their data.
-const ofZoo = (name: string) => printText(netOf(describeModel(name, modelInput(name))))
+const ofZoo = (name: string) => printText(toCaffeNet(describeModel(name, modelInput(name))))
 const known: Record<string, { batch: number; size: number }> = { googlenet: { batch: 32, size: 224 }, alexnet: { batch: 64, size: 227 } }
 const name = positionals[0] ?? 'googlenet'
 const net = known[name] ?? { batch: 32, size: 224 }
@@ -31,7 +31,10 @@ const size = shape.reduce((a, b) => a * b)
 const text = name in known ? ofZoo(name) : readFileSync(name, 'utf8')
 const start = performance.now()
 const model = caffeModel(parseNet(text, name), { shape, mean: () => new Float32Array(size).fill(MEAN) })
-const { train, layout, state, inputs, outputs } = trainingGraph(model.train.graph, { ...model.training, block: await blockHere('cpu') })
+const { train, layout, state, inputs, outputs } = trainingGraph(model.train.graph, {
+  ...model.training,
+  block: await channelBlockSize('cpu')
+})
 console.log(
   `${name}: ${layout.total} parameters; training graph of ${train.length} bytes built in ${(performance.now() - start).toFixed(0)} ms`
 )

@@ -17,7 +17,7 @@ import { tcp } from '@libp2p/tcp'
 import { yamux } from '@libp2p/yamux'
 import { createLibp2p } from 'libp2p'
 import type { Logger } from '../common/index.ts'
-import { type BulkChannel, type BulkEndpoint, createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
+import { availableTransports, type BulkChannel, type BulkEndpoint, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 
 const { values } = parseArgs({
   options: {
@@ -68,7 +68,10 @@ function createHost(): Promise<Libp2p> {
 /** An endpoint whose channels travel by `over`, and what tells that one does. */
 async function endpointOver(host: Libp2p, over: string): Promise<{ endpoint: BulkEndpoint; there(channel: BulkChannel): boolean }> {
   const fast = over === 'shm' || over === 'rdma'
-  const endpoint = createBulkEndpoint(host, { lanes: over !== 'libp2p', ways: fast ? await fastWays([over as FabricChoice]) : [] })
+  const endpoint = createBulkEndpoint(host, {
+    lanes: over !== 'libp2p',
+    ways: fast ? await availableTransports([over as FabricChoice]) : []
+  })
   endpoint.allow(() => true)
   return { endpoint, there: channel => (fast ? channel.kind === over : channel.encryption === over) }
 }
@@ -144,7 +147,7 @@ async function main(): Promise<void> {
   if (!values.json)
     console.log(`${cpus()[0]?.model}, ${availableParallelism()} cores, Node ${process.version}, median of ${values.repeats}`)
   for (const over of values.over.split(',')) {
-    if ((over === 'shm' || over === 'rdma') && (await fastWays([over], consoleLogger)).length === 0) continue
+    if ((over === 'shm' || over === 'rdma') && (await availableTransports([over], consoleLogger)).length === 0) continue
     await measure(over)
   }
   if (!values.json) console.log(COMPARABLE)

@@ -10,13 +10,13 @@ import { type ChildProcess, fork } from 'node:child_process'
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
-import { strategyNamed } from '../actors/training/strategies/index.ts'
+import { joinNativeAllreduce } from '../actors/training/collectives/native/allreduce.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
+import { strategyNamed } from '../actors/training/strategies/index.ts'
 import { createArenas, resizeArenas, TAIL } from '../actors/training/trainer/arenas.ts'
-import { ExchangeDriver } from '../actors/training/trainer/loops/strategy-executor.ts'
-import { joinNativeSums } from '../actors/training/collectives/native/allreduce.ts'
+import { StrategyExecutor } from '../actors/training/trainer/loops/strategy-executor.ts'
 import { createRng, silentLogger, systemClock } from '../common/index.ts'
-import { createBulkEndpoint, type FabricChoice, fastWays } from '../mesh/bulk/index.ts'
+import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 
 const { values } = parseArgs({
@@ -41,7 +41,7 @@ interface Figures {
 async function serve(): Promise<void> {
   const host = await createTestHost()
   const over = values.over!
-  const endpoint = createBulkEndpoint(host, { ways: over === 'stream' ? [] : await fastWays([over as FabricChoice]) })
+  const endpoint = createBulkEndpoint(host, { ways: over === 'stream' ? [] : await availableTransports([over as FabricChoice]) })
   endpoint.allow(() => true)
   const self = host.peerId.toString()
   process.on('disconnect', () => process.exit(0))
@@ -60,7 +60,7 @@ async function serve(): Promise<void> {
   const strategy = strategyNamed('allreduce')
   const state = strategy.create({})
   const sizes = { size, tail: TAIL, optimizer: optimizer.stateFloats, members }
-  const sums = await joinNativeSums({
+  const sums = await joinNativeAllreduce({
     ...{ generation: 1, members, rank, channel, array: arenas.gradients, allowed: over === 'shm' },
     ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
     lanes: trainer => endpoint.lanes(trainer),
@@ -74,7 +74,7 @@ async function serve(): Promise<void> {
   const { parameters, gradients } = arenas
   const steps = Number(values.steps)
   await new Promise<void>((resolve, reject) => {
-    const driver = new ExchangeDriver(strategy, state, {
+    const driver = new StrategyExecutor(strategy, state, {
       ...{ clock: systemClock, random: createRng(1), logger: silentLogger, arenas, channel },
       compute(generation, step) {
         if (step > steps) resolve()

@@ -9,8 +9,8 @@ import { mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
+import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
 import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
-import { blockHere } from '../actors/training/engines/channel-block.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 
@@ -26,7 +26,7 @@ const { values } = parseArgs({
 })
 const batch = Number(values.batch)
 const input = modelInput(values.model)
-const block = await blockHere('cpu')
+const block = await channelBlockSize('cpu')
 const { train, inputs, layout, state } = trainingGraph(buildModel(values.model, input), { block })
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-profile-'))
 try {

@@ -2,8 +2,8 @@
 // modelled gradients until so many messages have been sent, and 64 trainers with a real MLP: which share of the time the engine has.
 import { parseArgs } from 'node:util'
 import { strategyNamed } from '../actors/training/strategies/index.ts'
-import { modelledWorkload, parseDelay, parseNetwork, realWorkload, rememberSamples, simulate } from '../experiments/simulator/index.ts'
 import { openDataset } from '../datasets/index.ts'
+import { modelledWorkload, parseDelay, parseNetwork, realWorkload, rememberSamples, simulate } from '../experiments/simulator/index.ts'
 
 const { values } = parseArgs({
   options: {

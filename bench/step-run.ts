@@ -1,16 +1,17 @@
 /**
  * One run of step.ts: `step-run.ts MODEL THREADS BATCH STEPS WARM_UP LR` trains a model of the zoo on one fixed batch and prints a line of JSON.
  */
+
+import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
+import { type Batch, createEngine } from '../actors/training/engines/engine.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
-import { blockHere } from '../actors/training/engines/channel-block.ts'
-import { type Batch, createEngine } from '../actors/training/engines/engine.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 
 const [name = 'lenet', ...numbers] = process.argv.slice(2)
 const [threads = 1, count = 64, steps = 40, warmUp = 10, rate = 0.001] = numbers.map(Number)
-const block = await blockHere('cpu')
+const block = await channelBlockSize('cpu')
 const began = performance.now()
 const input = modelInput(name)
 const graph = trainingGraph(buildModel(name, input), { block })

@@ -1,8 +1,8 @@
 import { isatty } from 'node:tty'
 import type { World } from './context.ts'
-import { mindStdout } from './stdout-errors.ts'
 import { INTERRUPTED, run } from './program.ts'
 import { isRelaunched } from './relaunch.mjs'
+import { mindStdout } from './stdout-errors.ts'
 
 /** Signals that ask a process to end. */
 const SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const

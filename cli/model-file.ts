@@ -6,29 +6,29 @@ import {
   buildModel,
   caffeData,
   caffeModel,
+  convertRunningSums,
   type Description,
   declaredShape,
-  describedWeights,
   describeModel,
   describeWithValues,
   exportModel,
   type Graph,
   initialise,
+  loadWeights,
   modelInput,
   modelNames,
-  netOf,
   openDescription,
   openOnnx,
   parameterLayout,
   parseModelName,
   parseNet,
-  plainStatistics,
   printJson,
   printText,
   printYaml,
   readWeights,
   settled,
-  useWeights
+  toCaffeNet,
+  weightsForDescription
 } from '../models/index.ts'
 
 /** A model as a file or the zoo has it. */
@@ -130,8 +130,8 @@ async function readNet(path: string, input?: number[], weights?: string): Promis
   // A mean is data, which training looks for: the net is shown without it.
   const { meanFile } = caffeData(net, 'TEST')
   const { graph, test, train } = caffeModel(net, { shape, mean: () => new Float32Array(shape.reduce((a, b) => a * b, 1)) })
-  if (weights !== undefined) useWeights(test, [graph], readWeights(await readBytes(weights), weights), weights)
-  plainStatistics(graph)
+  if (weights !== undefined) loadWeights(test, [graph], readWeights(await readBytes(weights), weights), weights)
+  convertRunningSums(graph)
   const losses = new Set(train.layers.map(layer => layer.string('type')).filter(type => /Loss$/.test(type) && type !== 'SoftmaxWithLoss'))
   const lost = [
     ...(meanFile === undefined ? [] : [`the mean of its mean_file '${meanFile}'`]),
@@ -165,11 +165,11 @@ export async function writeModel(source: SourceModel, path: string, options: { f
   const { graph: built, ...described }: Description & { graph: Graph } =
     description === undefined ? describeWithValues(graph) : { graph, ...description }
   if (ending === '.prototxt') {
-    const text = printText(netOf(described.model))
+    const text = printText(toCaffeNet(described.model))
     await writeFile(path, text)
     if (valued) {
       const { train } = caffeModel(parseNet(text, path), { shape: graph.types.get(graph.inputs[0])!.shape.slice(1) as number[] })
-      await writeFile(paths[1], describedWeights(train, built, seed))
+      await writeFile(paths[1], weightsForDescription(train, built, seed))
     }
     const { training } = described
     const loss = training?.loss

@@ -1,6 +1,6 @@
 import { Command, Option } from 'commander'
-import type { Parser } from './parse.ts'
 import { quote } from '../common/text/index.ts'
+import type { Parser } from './parse.ts'
 
 /** A flag with a parser that knows the flag's name. */
 export function flag<T>(flags: string, description: string, parser: Parser<T>, fallback?: T): Option {

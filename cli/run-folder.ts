@@ -17,8 +17,8 @@ import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
-import { makeFolder } from '../mesh/state/index.ts'
 import { quote } from '../common/text/index.ts'
+import { makeFolder } from '../mesh/state/index.ts'
 
 /** The version of the folder's layout and of `config.json`, whose `version` field names the release instead. */
 const FORMAT_VERSION = 1

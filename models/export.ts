@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../common/index.ts'
-import { plainStatistics } from './caffe/statistics.ts'
+import { convertRunningSums } from './caffe/statistics.ts'
 import { prune } from './graph/prune.ts'
 import { copyGraph, type Graph, type ParameterLayout, type Tensor } from './graph/types.ts'
 import { type ExternalDataFile, encodeGraph } from './onnx/encode.ts'
@@ -41,7 +41,7 @@ export function exportModel(
     if (own !== undefined)
       finished.states.set(name, { ...own, filler: { type: 'given', values: statistics.subarray(offset, offset + size) } })
   }
-  plainStatistics(finished)
+  convertRunningSums(finished)
   for (const { name, shape, filler } of finished.states.values())
     if (filler.type === 'given') values.set(name, { type: 'float32', shape, data: filler.values })
   for (const name of graph.frozen ?? []) values.set(name, graph.constants.get(name)!)

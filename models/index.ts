@@ -25,21 +25,21 @@ export {
   type CaffeSolver,
   caffeData,
   caffeModel,
+  convertRunningSums,
   declaredShape,
-  describedWeights,
   isSolver,
   learnable,
+  loadWeights,
   type NetReference,
-  netOf,
   parseNet,
   parseSolver,
-  plainStatistics,
   printText,
   readMean,
   readSolverState,
   readWeights,
   type SolverState,
-  useWeights,
+  toCaffeNet,
+  weightsForDescription,
   writeSolverState,
   writeWeights
 } from './caffe/index.ts'
@@ -68,4 +68,4 @@ export type { TrainingGraph, TrainingOptions } from './training.ts'
 export { trainingGraph } from './training.ts'
 export type { MlpOptions, ModelName, ZooInput } from './zoo/index.ts'
 export { buildModel, describeModel, modelInput, modelNames } from './zoo/index.ts'
-export { modelNamed, parseModelName } from './zoo/name.ts'
+export { buildNamedModel, parseModelName } from './zoo/name.ts'

@@ -4,11 +4,11 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { artifactOf, root } from './artifact.mjs'
 import type { Cipher } from './cipher.ts'
-import type { NativeHostSum } from './shm-allreduce.ts'
 import type { Kernels } from './kernels/kernels.ts'
 import { twins } from './kernels/twins.ts'
-import type { NativeLaneSum } from './tcp-allreduce.ts'
 import type { NativeSession } from './session.ts'
+import type { NativeHostSum } from './shm-allreduce.ts'
+import type { NativeLaneSum } from './tcp-allreduce.ts'
 
 /** Which implementation of the kernels: TypeScript, C++ that runs anywhere, or C++ for an instruction set. */
 export type Level = 'typescript' | 'portable' | 'avx2' | 'avx512' | 'neon'

@@ -28,6 +28,11 @@ export { type Arena, arenaOf, arenasAvailable, createArena, liveMappings, openAr
 export { CIPHER_KEY_BYTES, type Cipher, createCipher, MAX_TEXT_BYTES, NodeCipher, SEALING_BYTES, sealedBytes } from './cipher.ts'
 export { cudaDeviceUuids } from './cuda.ts'
 export { setEnvironmentDefault } from './environment.ts'
+export { checked } from './kernels/checked.ts'
+export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'
+export { availableCores, availableMemory, type CgroupLimits, cgroupLimits, memoryLimit } from './resource-limits.ts'
+export { createSession, type NativeSession, type NativeTensor } from './session.ts'
+export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export {
   ADD,
   createHostSum,
@@ -37,12 +42,7 @@ export {
   type SharedSum,
   type SumSlice
 } from './shm-allreduce.ts'
-export { checked } from './kernels/checked.ts'
-export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'
 export { createLaneSum, type LaneAction, type LaneBreak, type LaneSlice, type LaneSum, laneSumsAvailable } from './tcp-allreduce.ts'
-export { availableCores, availableMemory, type CgroupLimits, cgroupLimits, memoryLimit } from './resource-limits.ts'
-export { createSession, type NativeSession, type NativeTensor } from './session.ts'
-export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export { createUcxNode, MAX_RAILS, type UcxEvent, type UcxNode, type UcxOptions, ucxReport } from './ucx.ts'
 
 /** The kernels; {@link Kernels} documents each. Wrong arguments throw InvalidParametersError. */

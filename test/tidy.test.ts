@@ -167,7 +167,9 @@ t.test('the lock file names no registry', async t => {
 function isCore(path: string): boolean {
   const name = posix.basename(path)
   if (name === 'core.ts' || name.endsWith('-core.ts')) return true
-  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/)|ledger|job\/group\.)|runtime\/placement\/placement\.)/.test(path)
+  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/)|ledger|job\/group\.)|runtime\/placement\/placement\.)/.test(
+    path
+  )
 }
 
 /** The files of the product that a file uses at run time: where what it imports by name is defined, past faces that only hand it on. */

@@ -251,7 +251,7 @@ export interface JobFile {
 }
 
 /** What JSON has brought of a job. It has no NaN, which the figures of a run that diverged are, and null stands for nothing else there. */
-export function withFigures<T extends object>(told: T): T {
+export function restoreNaN<T extends object>(told: T): T {
   return Object.fromEntries(Object.entries(told).map(([name, value]) => [name, value === null ? Number.NaN : value])) as T
 }
 

@@ -1,10 +1,10 @@
 import type { Command } from 'commander'
 import { DeadlineError, InvalidParametersError } from '../../common/index.ts'
+import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
-import { quote } from '../../common/text/index.ts'
 
 export function callCommand(context: Context): Command {
   return nodeCommand('call', 'call a method of an actor, wherever it lives, and print what it answers as JSON')

@@ -2,10 +2,10 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { ActorService, Deployed } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
-import { plain } from '../../common/text/index.ts'
 
 interface DeployFlags {
   node?: string

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
+import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { Finding } from '../doctor/index.ts'
 import { subcommand } from '../options.ts'
-import { plain } from '../../common/text/index.ts'
 
 const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', '✗'] } as const
 

@@ -1,12 +1,12 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { causeOf } from '../../actors/training/service-types.ts'
+import { bytes } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { RunFolder } from '../run-folder.ts'
-import { bytes } from '../../common/text/index.ts'
 
 export function fetchCommand(context: Context): Command {
   return nodeCommand('fetch', "bring a job's configuration, metrics, checkpoints and model into a folder")

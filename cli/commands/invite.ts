@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
+import { time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
-import { time } from '../../common/text/index.ts'
 
 const MINUTE = 60_000
 const DAY = 24 * 60 * MINUTE

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
+import { count, figure, percent, plain, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { count, figure, percent, plain, table } from '../../common/text/index.ts'
 
 export function jobsCommand(context: Context): Command {
   return nodeCommand('jobs', 'list the jobs of the mesh, with what each waits for').action(async ({ node }) => {

@@ -1,8 +1,8 @@
 import { resolve } from 'node:path'
 import { Command } from 'commander'
+import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { subcommand } from '../options.ts'
-import { quote } from '../../common/text/index.ts'
 
 export function keyCommand(context: Context): Command {
   const create = subcommand('new', 'write a new shared key: every node that joins with it belongs to the same mesh, with no invite')

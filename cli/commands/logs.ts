@@ -1,11 +1,11 @@
 import type { Command } from 'commander'
+import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { interruptible } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
-import { plain } from '../../common/text/index.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function logsCommand(context: Context): Command {

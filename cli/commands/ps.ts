@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
 import type { DeploymentStatus, ProcessStatus } from '../../actors/runtime/index.ts'
+import { bytes, plain, table, time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, table, time } from '../../common/text/index.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function psCommand(context: Context): Command {

@@ -1,7 +1,7 @@
 import type { Command } from 'commander'
+import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { plain } from '../../common/text/index.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 interface RecoverFlags {

@@ -2,12 +2,12 @@ import { writeFileSync } from 'node:fs'
 import { extname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
+import type { PlannedModel } from '../../experiments/simulate/models.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, subcommand, text } from '../options.ts'
 import { integer, number, option } from '../parse.ts'
-import type { PlannedModel } from '../../experiments/simulate/models.ts'
-import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
 
 interface SimulateFlags {
   model?: string

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
 import type { DeviceStatus, MemberStatus, NodeStatus } from '../../actors/training/service-types.ts'
+import { bytes, plain, table, wrap } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { bytes, plain, table, wrap } from '../../common/text/index.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
 

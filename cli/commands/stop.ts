@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
 import type { JobStatus } from '../../actors/training/index.ts'
+import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { atNode, nodeCommand } from '../options.ts'
-import { quote } from '../../common/text/index.ts'
 
 export function stopCommand(context: Context): Command {
   return nodeCommand('stop', 'make a checkpoint of a job, then stop it on every node')

@@ -12,6 +12,7 @@ import {
   withResumeAdvice
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
+import { percent, quote } from '../../common/text/index.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { serveEmbedded } from '../control/embedded.ts'
@@ -19,14 +20,13 @@ import type { ControlServer } from '../control/server.ts'
 import { showJob, type Through } from '../follow.ts'
 import { interruptible } from '../interrupt.ts'
 import { type JobFlags, jobSpec } from '../job-spec.ts'
+import { updateOptions } from '../optimizer-options.ts'
 import { atNode, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
-import { percent, quote } from '../../common/text/index.ts'
 import type { JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
-import { updateOptions } from '../optimizer-options.ts'
 
 const INTERRUPTED = 130
 

@@ -8,7 +8,7 @@ import {
   type JobStatus,
   type NodeService,
   type NodeStatus,
-  withFigures
+  restoreNaN
 } from '../../actors/training/service-types.ts'
 import { ActorClient } from './actor-client.ts'
 import { Transport } from './transport.ts'
@@ -31,7 +31,7 @@ export class ControlClient implements NodeService {
 
   async status(options?: CallOptions): Promise<NodeStatus> {
     const status = await this.#node.json<NodeStatus>({ method: 'GET', path: '/status', ...options })
-    return { ...status, jobs: status.jobs.map(withFigures) }
+    return { ...status, jobs: status.jobs.map(restoreNaN) }
   }
 
   submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }> {
@@ -39,17 +39,17 @@ export class ControlClient implements NodeService {
   }
 
   async jobs(options?: CallOptions): Promise<JobStatus[]> {
-    return (await this.#node.json<JobStatus[]>({ method: 'GET', path: '/jobs', ...options })).map(withFigures)
+    return (await this.#node.json<JobStatus[]>({ method: 'GET', path: '/jobs', ...options })).map(restoreNaN)
   }
 
   async job(id: string, options?: CallOptions): Promise<JobStatus> {
-    return withFigures(await this.#node.json<JobStatus>({ method: 'GET', path: `/jobs/${encodeURIComponent(id)}`, ...options }))
+    return restoreNaN(await this.#node.json<JobStatus>({ method: 'GET', path: `/jobs/${encodeURIComponent(id)}`, ...options }))
   }
 
   async *follow(id: string, options: CallOptions & { from?: number; live?: boolean } = {}): AsyncGenerator<JobEvent> {
     const { from = 0, live = true, signal } = options
     const path = `/jobs/${encodeURIComponent(id)}/events?from=${from}&live=${live}`
-    for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield withFigures(event)
+    for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
   }
 
   async stop(id: string, options?: CallOptions): Promise<void> {

@@ -1,6 +1,6 @@
 import { cpus } from 'node:os'
-import type { Device, GpuQuery } from '../../mesh/index.ts'
 import { bytes } from '../../common/text/index.ts'
+import type { Device, GpuQuery } from '../../mesh/index.ts'
 import type { Finding, Machine } from './finding.ts'
 
 /** ONNX Runtime's CUDA provider is built for CUDA 13, which needs this driver and dropped the GPUs before Turing. */

@@ -7,7 +7,7 @@ import { setTimeout } from 'node:timers/promises'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 import { throwIfAborted } from '../pace.ts'
 import type { SourceFile } from './files.ts'
-import { holdName } from './host-lock.ts'
+import { acquireHostLock } from './host-lock.ts'
 
 /** How often to check whether another process has finished writing the file, or has died. */
 const POLL_INTERVAL_MS = 100
@@ -43,7 +43,7 @@ export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?:
   const name = `cache/${createHash('sha256').update(file).digest('hex')}`
   for (;;) {
     throwIfAborted(signal, `opening ${file}`)
-    const release = await holdName(name)
+    const release = await acquireHostLock(name)
     if (release === undefined) {
       // An abort only ends the wait early. The next iteration throws it.
       await setTimeout(POLL_INTERVAL_MS, undefined, { signal }).catch(() => {})

@@ -6,7 +6,7 @@ import { createServer, type Server } from 'node:net'
  *
  * @returns a function that releases the lock, or undefined if the lock is already held
  */
-export async function holdName(name: string): Promise<(() => void) | undefined> {
+export async function acquireHostLock(name: string): Promise<(() => void) | undefined> {
   if (process.platform !== 'linux') return () => {}
   const { promise, resolve, reject } = Promise.withResolvers<undefined>()
   const server = listen(name, error => (error.code === 'EADDRINUSE' ? resolve(undefined) : reject(error)))
@@ -14,8 +14,8 @@ export async function holdName(name: string): Promise<(() => void) | undefined> 
   return await promise
 }
 
-/** The synchronous version of {@link holdName}. It also returns undefined if the system cannot create the socket. */
-export function holdNameNow(name: string): (() => void) | undefined {
+/** The synchronous version of {@link acquireHostLock}. It also returns undefined if the system cannot create the socket. */
+export function tryHostLock(name: string): (() => void) | undefined {
   if (process.platform !== 'linux') return () => {}
   const server = listen(name, () => {})
   return server.listening ? () => void server.close() : undefined

@@ -1,18 +1,18 @@
 import { join } from 'node:path'
 import { stringify } from 'yaml'
 import { makeFolder } from '../../mesh/state/index.ts'
-import { type BesideRow, besides, realPart, simulatedPart } from './validation.ts'
-import { figuresOf } from './report/figures.ts'
 import { type Outcome, runOnThreads } from './pool.ts'
 import { reading } from './report/conclusions.ts'
+import { figuresOf } from './report/figures.ts'
 import { renderPng, renderSvg } from './report/render.ts'
 import { html } from './report/report.ts'
+import { csv, parquet } from './report/tables.ts'
 import { reportedRuns } from './runs.ts'
 import { Store } from './store.ts'
 import { type Cell, shown, summarise } from './summary.ts'
-import { csv, parquet } from './report/tables.ts'
 import { tune, tunedRates } from './tuning.ts'
 import type { Churn, Experiment, RunFailure, RunResult, RunSpec, Runs } from './types.ts'
+import { type BesideRow, besides, realPart, simulatedPart } from './validation.ts'
 
 /** How far a comparison is. */
 export interface Progress {

@@ -1,11 +1,4 @@
-import {
-  parseDelay,
-  parseNetwork,
-  readChurnTrace,
-  readDelayTrace,
-  readLinks,
-  type SimulationInit
-} from '../simulator/index.ts'
+import { parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks, type SimulationInit } from '../simulator/index.ts'
 import type { RunSpec } from './types.ts'
 
 /** What of a simulated run is a text, or the name of a file. */

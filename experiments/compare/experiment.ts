@@ -1,7 +1,7 @@
 import { parse } from 'yaml'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
-import { checkBackups, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { checkBackups, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
 import { nearest } from './nearest.ts'
 import type { Churn, Contestant, Experiment, Target } from './types.ts'
 

@@ -1,9 +1,9 @@
-import { simulatedModel } from '../simulator/index.ts'
 import { openDataset } from '../../datasets/index.ts'
-import { modelNamed } from '../../models/index.ts'
+import { buildNamedModel } from '../../models/index.ts'
+import { simulatedModel } from '../simulator/index.ts'
+import { surroundingsOf } from './environment.ts'
 import { jobOf } from './real-run.ts'
 import { reportedRuns } from './runs.ts'
-import { surroundingsOf } from './environment.ts'
 import type { Experiment } from './types.ts'
 
 /**
@@ -17,7 +17,7 @@ export async function checkInputs(experiment: Experiment, signal: AbortSignal): 
   const dataset = await openDataset(experiment.data, { signal })
   if (experiment.mode === 'simulated') simulatedModel(experiment.model, dataset)
   else {
-    modelNamed(experiment.model, { shape: dataset.shape, classes: dataset.classes })
+    buildNamedModel(experiment.model, { shape: dataset.shape, classes: dataset.classes })
     // what a job may refuse is the same for all
     await jobOf(reportedRuns(experiment, new Map())[0]!, signal)
   }

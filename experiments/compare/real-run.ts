@@ -1,7 +1,7 @@
 import { isDivergence, isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
-import { parseDelay } from '../simulator/index.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
+import { parseDelay } from '../simulator/index.ts'
 import type { Outcome } from './pool.ts'
 import { Tally } from './tally.ts'
 import { throttle } from './throttle.ts'

@@ -1,7 +1,7 @@
-import { type Evaluation, realWorkload, rememberSamples, simulate, strategyNamed } from '../simulator/index.ts'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
-import type { MetricLine } from './metrics-file.ts'
+import { type Evaluation, realWorkload, rememberSamples, simulate, strategyNamed } from '../simulator/index.ts'
 import { surroundingsOf } from './environment.ts'
+import type { MetricLine } from './metrics-file.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'
 

@@ -1,6 +1,6 @@
 import { isDivergence, type JobEvent } from '../../actors/training/service-types.ts'
-import { evaluatorOf, explodes, MAX_STALENESS, strategyNamed } from '../simulator/index.ts'
 import { GradmeshError } from '../../common/index.ts'
+import { evaluatorOf, explodes, MAX_STALENESS, strategyNamed } from '../simulator/index.ts'
 import type { MetricLine } from './metrics-file.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'

@@ -1,5 +1,5 @@
-import { isPower, modelledWorkload, networkPresets, segmentOf, simulate, strategyNamed } from '../simulator/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { isPower, modelledWorkload, networkPresets, segmentOf, simulate, strategyNamed } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 
 /** A strategy with the options it is planned with. */

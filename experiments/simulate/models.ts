@@ -1,5 +1,5 @@
-import type { Matrix } from '../simulator/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import type { Matrix } from '../simulator/index.ts'
 
 /** What planning needs to know of a model. */
 export interface PlannedModel {

@@ -1,3 +1,5 @@
+import { createRng, InvalidParametersError } from '../../common/index.ts'
+import { count } from '../../common/text/index.ts'
 import {
   byteTime,
   type ChurnSpec,
@@ -11,10 +13,8 @@ import {
   simulate,
   strategyNamed
 } from '../simulator/index.ts'
-import { createRng, InvalidParametersError } from '../../common/index.ts'
-import { count } from '../../common/text/index.ts'
-import type { PlannedModel } from './models.ts'
 import { type Nature, natureOf, type PlannedStrategy } from './communication-profile.ts'
+import type { PlannedModel } from './models.ts'
 
 /** One line of a plan. */
 export interface PlanRow {

@@ -1,5 +1,5 @@
+import { buildNamedModel, type ModelName, modelNames, parameterLayout } from '../../models/index.ts'
 import { type Matrix, matricesOf } from '../simulator/index.ts'
-import { type ModelName, modelNamed, modelNames, parameterLayout } from '../../models/index.ts'
 
 /** Rows, columns and number of the matrices of those planned models that the zoo does not build. */
 const listed: Readonly<Record<string, readonly (readonly [number, number, number])[]>> = {
@@ -39,7 +39,7 @@ export function plannedMatrices(name: string): Matrix[] {
   if (modelNames.includes(name as ModelName)) {
     const digits = name === 'lenet' || name === 'mlp'
     const shape = digits ? [1, 28, 28] : name === 'cifar10-quick' ? [3, 32, 32] : [3, 224, 224]
-    return matricesOf(parameterLayout(modelNamed(name, { shape, classes: shape[1] === 224 ? 1000 : 10 })).parameters)
+    return matricesOf(parameterLayout(buildNamedModel(name, { shape, classes: shape[1] === 224 ? 1000 : 10 })).parameters)
   }
   let offset = 0
   return (listed[name] ?? []).flatMap(([rows, columns, times]) =>

@@ -21,8 +21,16 @@
  * console.log(result.time, result.wire, result.hash)
  */
 
-export { checkBackups, isPower, type Matrix, matricesOf, segmentOf, strategies, strategyNamed } from '../../actors/training/strategies/index.ts'
 export { evaluatorOf } from '../../actors/training/job/group.ts'
+export {
+  checkBackups,
+  isPower,
+  type Matrix,
+  matricesOf,
+  segmentOf,
+  strategies,
+  strategyNamed
+} from '../../actors/training/strategies/index.ts'
 export { type Accounts, histogramFigures, MAX_STALENESS } from './accounts.ts'
 export { type ChurnEvent, type ChurnSpec, churnForms, parseChurn, parseChurnTrace, readChurnTrace } from './churn.ts'
 export { type DelayTrace, parseDelayTrace, readDelayTrace } from './delay-trace.ts'

@@ -1,12 +1,19 @@
-import { InvalidParametersError } from '../../common/index.ts'
-import { type Dataset, openDataset, type Split, sampleOrder } from '../../datasets/index.ts'
-import { initialise, modelNamed, type TrainingGraph, trainingGraph } from '../../models/index.ts'
-import { type ArenaSizes, type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
+import { writeSampleNumbers } from '../../actors/training/engines/sample-numbers.ts'
 import { labelsFor } from '../../actors/training/model/index.ts'
 import * as ort from '../../actors/training/onnx-runtime.ts'
-import { createGradientRule, createOptimizer, type OptimizerSpec, parseSchedule, rateAt, type Schedule } from '../../actors/training/optimizers/index.ts'
+import {
+  createGradientRule,
+  createOptimizer,
+  type OptimizerSpec,
+  parseSchedule,
+  rateAt,
+  type Schedule
+} from '../../actors/training/optimizers/index.ts'
+import { type ArenaSizes, type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
 import { TAIL } from '../../actors/training/trainer/arenas.ts'
-import { writeSampleNumbers } from '../../actors/training/engines/sample-numbers.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { type Dataset, openDataset, type Split, sampleOrder } from '../../datasets/index.ts'
+import { buildNamedModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
 import type { SampleSlice, Score, TrainerWork, Workload } from './workload.ts'
 
 /** Samples of one evaluation request. */
@@ -43,7 +50,7 @@ export interface RealWorkloadInit {
  * @throws InvalidParametersError, MalformedError
  */
 export function simulatedModel(model: string, dataset: Dataset): TrainingGraph {
-  const training = trainingGraph(modelNamed(model, { shape: dataset.shape, classes: dataset.classes }))
+  const training = trainingGraph(buildNamedModel(model, { shape: dataset.shape, classes: dataset.classes }))
   const { size } = labelsFor(training.inputs.labels, dataset)
   if (size > 1) {
     throw new InvalidParametersError(

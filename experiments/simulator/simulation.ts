@@ -1,6 +1,6 @@
-import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Progress, samplesOf } from '../../actors/training/job/records.ts'
 import { type Share, Shares } from '../../actors/training/trainer/loops/batch-slices.ts'
+import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, MAX_STALENESS } from './accounts.ts'
 import { type Evaluation, evaluateAll } from './evaluate.ts'
 import { SimulatedExchange, traced } from './exchange.ts'

@@ -13,11 +13,13 @@ import {
 } from '../../common/index.ts'
 import { echo } from '../echo.ts'
 import { ipOf, onlyIp } from './addresses.ts'
-import { Boarding, type FastWay, type Travels } from './channel/transport-upgrade.ts'
-import type { BareLane, BulkChannel, BulkEndpoint, LaneMaker } from './channel/channel.ts'
+import type { BareLane, BulkChannel, BulkEndpoint, DataConnectionFactory } from './channel/channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
 import { greetingSink } from './channel/handshake.ts'
-import { connectBareLane, connectLane, LaneListener, outgoingLane } from './transports/tcp/data-connection.ts'
+import { type Dialer, Link, type LinkContext, refuse } from './channel/link.ts'
+import { shield } from './channel/shield.ts'
+import { Boarding, type FastTransport, type Travels } from './channel/transport-upgrade.ts'
+import { Wire, type WireOptions } from './channel/wire.ts'
 import {
   BULK_PROTOCOL,
   CONNECT_TIMEOUT,
@@ -28,10 +30,8 @@ import {
   PROBE_BYTES,
   UNDECIDED_TIMEOUT
 } from './limits.ts'
-import { type Dialer, Link, type LinkContext, refuse } from './channel/link.ts'
+import { connectBareLane, connectLane, LaneListener, outgoingLane } from './transports/tcp/data-connection.ts'
 import { StreamPipe } from './transports/tcp/stream-pipe.ts'
-import { shield } from './channel/shield.ts'
-import { Wire, type WireOptions } from './channel/wire.ts'
 
 /** Settings of an endpoint; the defaults are in `limits.ts`. */
 export interface BulkEndpointOptions extends WireOptions {
@@ -43,8 +43,8 @@ export interface BulkEndpointOptions extends WireOptions {
   admitted?(connection: Connection): Promise<unknown>
   /** Move channels from their libp2p stream to connections beside it, see `lane.ts`. @default true */
   lanes?: boolean
-  /** Faster ways to try before the stream, see {@link fastWays}. @default none */
-  ways?: readonly FastWay[]
+  /** Faster ways to try before the stream, see {@link availableTransports}. @default none */
+  ways?: readonly FastTransport[]
   /** Told how the bytes to a peer travel from now on, and why not by a faster way that was tried. */
   onTravel?(peer: string, kind: BulkChannel['kind'], reason?: Error): void
   /** Warned of lanes that cannot be made. */
@@ -78,7 +78,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #dialed = new WeakSet<Connection>()
   readonly #boardings = new Set<Boarding>()
   /** Of the channels that may have lanes beside them, by peer. */
-  readonly #makers = new Map<string, { maker: LaneMaker; boarding: Boarding }>()
+  readonly #makers = new Map<string, { maker: DataConnectionFactory; boarding: Boarding }>()
   #lanes: LaneListener | undefined
   #predicate: (peer: string) => boolean = () => false
   #lastAttempt = 0
@@ -118,7 +118,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     return this.#links.get(peer)?.channel
   }
 
-  lanes(peer: string): LaneMaker | undefined {
+  lanes(peer: string): DataConnectionFactory | undefined {
     const beside = this.#makers.get(peer)
     return beside?.boarding.streamAlone ? beside.maker : undefined
   }
@@ -196,7 +196,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const boarding = new Boarding({ wire, peer, first: this.self < peer, ways: this.#options.ways ?? [], travels })
     this.#boardings.add(boarding)
     if (lanes && ip) {
-      const maker: LaneMaker = {
+      const maker: DataConnectionFactory = {
         offer: taken => this.#offer(taken),
         connect: (offer, signal) => connectBareLane(ip, offer, signal),
         giveUp

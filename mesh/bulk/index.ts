@@ -18,9 +18,10 @@
  *   channel.send('g1/s0/rs/1', slice)
  * ])
  */
-export type { FastWay } from './channel/transport-upgrade.ts'
-export type { BareLane, BulkChannel, BulkEndpoint, BulkStatistics, LaneMaker } from './channel/channel.ts'
-export { type BulkEndpointOptions, createBulkEndpoint } from './endpoint.ts'
-export { allowedFabrics, type FabricChoice, fastWays, rdmaProblem } from './transports/selection.ts'
-export { BULK_PROTOCOL, MAX_ID_BYTES, MAX_MESSAGE_BYTES, MAX_REGIONS, STALL_TIMEOUT_MS } from './limits.ts'
+
+export type { BareLane, BulkChannel, BulkEndpoint, BulkStatistics, DataConnectionFactory } from './channel/channel.ts'
 export { StalledError } from './channel/keepalive.ts'
+export type { FastTransport } from './channel/transport-upgrade.ts'
+export { type BulkEndpointOptions, createBulkEndpoint } from './endpoint.ts'
+export { BULK_PROTOCOL, MAX_ID_BYTES, MAX_MESSAGE_BYTES, MAX_REGIONS, STALL_TIMEOUT_MS } from './limits.ts'
+export { allowedFabrics, availableTransports, type FabricChoice, rdmaProblem } from './transports/selection.ts'

@@ -4,14 +4,14 @@ import type { ConvertedNet } from './convert.ts'
 import { writeWeights } from './weights.ts'
 
 /**
- * Writes a `.caffemodel` for the net that {@link netOf} creates from a description. For example, `norm.weight` in the description's graph
+ * Writes a `.caffemodel` for the net that {@link toCaffeNet} creates from a description. For example, `norm.weight` in the description's graph
  * becomes the scale of the Caffe layer `norm`, and `norm.mean` goes into the layer `norm.statistics`.
  *
  * @param net - the net in phase TRAIN
  * @param graph - the graph of the description; parameters without loaded values are initialized from `seed`
  * @returns the chunks of the file, in order
  */
-export function describedWeights(net: ConvertedNet, graph: Graph, seed: number): Uint8Array[] {
+export function weightsForDescription(net: ConvertedNet, graph: Graph, seed: number): Uint8Array[] {
   const values = new Map<string, Float32Array>()
   for (const layout of [parameterLayout(graph), stateLayout(graph)]) {
     const arena = new Float32Array(layout.total)

@@ -7,7 +7,7 @@ import {
   type LayerOf,
   type Model,
   type ParameterOptions,
-  speltOut
+  resolvedLayers
 } from '../description/index.ts'
 import { Message, message, type Scalar } from './message.ts'
 import { type MessageType, messageType } from './schema.ts'
@@ -229,11 +229,11 @@ function transformation(input: string, named: readonly Named[]): { fields: Field
  *
  * @throws InvalidParametersError with the name of a layer that Caffe cannot express
  */
-export function netOf(model: Model): Message {
+export function toCaffeNet(model: Model): Message {
   const shape = inputShape(model)
   if (shape === undefined) throw new InvalidParametersError('a net needs the shape of its samples; give the description an input')
   const input = inputName(model)
-  const named = speltOut(model)
+  const named = resolvedLayers(model)
   const { fields: transform, layers: transforms } = shape.length === 3 ? transformation(input, named) : { fields: {}, layers: [] }
   const tops = [transforms.at(-1)?.name ?? input, 'label']
   const data =

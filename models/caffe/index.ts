@@ -16,22 +16,22 @@ import { batchSize, type CaffeInput, dataLayers, sourceOf } from './layers/index
 import type { Message } from './message.ts'
 import type { CaffeNet } from './net.ts'
 
-export { describedWeights } from './described-weights.ts'
-export { netOf } from './from-model.ts'
+export { weightsForDescription } from './described-weights.ts'
+export { toCaffeNet } from './from-model.ts'
 export { Message } from './message.ts'
 export { type CaffeNet, parseNet } from './net.ts'
 export { printText } from './print.ts'
 export { type CaffeSolver, isSolver, type NetReference, parseSolver } from './solver.ts'
-export { plainStatistics } from './statistics.ts'
+export { convertRunningSums } from './statistics.ts'
 export { parseText } from './text.ts'
 export {
   type CaffeBlob,
   learnable,
+  loadWeights,
   readMean,
   readSolverState,
   readWeights,
   type SolverState,
-  useWeights,
   writeSolverState,
   writeWeights
 } from './weights.ts'

@@ -6,7 +6,7 @@ import type { Graph, GraphNode } from '../graph/types.ts'
  * Replaces Caffe's running sums in a TEST net with the mean and variance that they represent, Σλᵏ·x / Σλᵏ, so that other tools find the
  * batch normalization statistics in the standard inputs. An untrained net gets a mean of 0 and a variance of 1.
  */
-export function plainStatistics(graph: Graph): void {
+export function convertRunningSums(graph: Graph): void {
   const producers = new Map(graph.nodes.flatMap(node => node.outputs.map(output => [output, node] as const)))
   const factors = new Set<string>()
   /** The states that have already been converted. Layers may share their statistics. */

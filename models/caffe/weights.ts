@@ -104,7 +104,7 @@ export function learnable(net: ConvertedNet): string[] {
  * @param graphs - the graphs of the net that receive the weights
  * @throws InvalidParametersError if a layer's blobs have different shapes, or if no layer in the file matches
  */
-export function useWeights(net: ConvertedNet, graphs: Graph[], weights: ReadonlyMap<string, CaffeBlob[]>, file: string): void {
+export function loadWeights(net: ConvertedNet, graphs: Graph[], weights: ReadonlyMap<string, CaffeBlob[]>, file: string): void {
   let used = 0
   for (const [layer, names] of net.blobs) {
     const blobs = weights.get(layer)

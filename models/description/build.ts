@@ -1,10 +1,9 @@
-import { GradmeshError, InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { GradmeshError, InvalidParametersError, MalformedError, nearest } from '../../common/index.ts'
 import { Emitter } from '../graph/emitter.ts'
 import { createGraph, type Graph } from '../graph/types.ts'
 import { type Kind, LayerContext } from './context.ts'
-import { inputName, inputShape, speltOut } from './defaults.ts'
+import { inputName, inputShape, resolvedLayers } from './defaults.ts'
 import type { Activation } from './fields.ts'
-import { nearest } from '../../common/index.ts'
 import { kinds, type Layer, type Model } from './schema.ts'
 
 /** The properties of the data that a description may leave unspecified. */
@@ -149,7 +148,7 @@ export function buildDescription(model: Model, input: ModelInput = {}, where?: (
     input: inputName(model),
     ...(input.classes === undefined ? {} : { classes: input.classes })
   })
-  speltOut(model).forEach((layer, i) => {
+  resolvedLayers(model).forEach((layer, i) => {
     try {
       compiler.layer(layer)
     } catch (error) {

@@ -21,7 +21,7 @@ export function withDefaults<L extends Layer>(layer: L, { activation, filler, lr
 }
 
 /** Returns the layers with explicit names and inputs, and with the model's defaults applied. */
-export function speltOut(model: Model): (Layer & { name: string; inputs: string[] })[] {
+export function resolvedLayers(model: Model): (Layer & { name: string; inputs: string[] })[] {
   let last = inputName(model)
   return model.layers.map((layer, i) => {
     const name = layer.name ?? `${layer.type}${i + 1}`

@@ -10,7 +10,7 @@ export type {
   UpdaterOptions
 } from './builder.ts'
 export { LayerBuilder, layers } from './builder.ts'
-export { inputName, inputShape, settled, speltOut } from './defaults.ts'
+export { inputName, inputShape, resolvedLayers, settled } from './defaults.ts'
 export type { Description } from './document.ts'
 export type { Activation, ParameterOptions } from './fields.ts'
 export { openDescription } from './file.ts'

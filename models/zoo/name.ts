@@ -7,13 +7,13 @@ import { buildModel, type MlpOptions, modelNames } from './index.ts'
  *
  * @throws InvalidParametersError that lists the valid names or options
  */
-export function modelNamed(text: string, input: { shape: number[]; classes: number }): Graph {
+export function buildNamedModel(text: string, input: { shape: number[]; classes: number }): Graph {
   const { name, options } = parseModelName(text)
   return buildModel(name, input, options)
 }
 
 /**
- * Parses a model name and its options. See {@link modelNamed}.
+ * Parses a model name and its options. See {@link buildNamedModel}.
  *
  * @throws InvalidParametersError
  */

@@ -16,11 +16,11 @@ import {
   type Model,
   modelInput,
   modelNames,
-  netOf,
   parameterLayout,
   parseNet,
   printText,
-  summarise
+  summarise,
+  toCaffeNet
 } from '../../models/index.ts'
 import { assertClose, normal, runOrt } from './reference/check.ts'
 import { ref } from './reference/tensor.ts'
@@ -169,7 +169,7 @@ t.test('a Caffe net is equivalent to the description that it was written from', 
     more.push([name, describeModel(name, modelInput(name))])
   for (const [name, model] of more) {
     const graph = buildDescription(model)
-    const text = printText(netOf(model))
+    const text = printText(toCaffeNet(model))
     const { graph: test, train } = caffeModel(parseNet(text, name), { shape: model.input as number[] })
     const sizes = (g: Graph) =>
       parameterLayout(g)
@@ -195,7 +195,7 @@ t.test('a layer that Caffe cannot express is rejected by name', async t => {
     [{ input: [4], layers: [{ type: 'innerProduct', name: 'a', outputs: 'classes' }] }, /'a' .*the number of classes is unknown/],
     [{ layers: [{ type: 'relu' }] }, /give the description an input/]
   ]
-  for (const [model, message] of wrong) t.throws(() => netOf(model), { name: 'InvalidParametersError', message })
+  for (const [model, message] of wrong) t.throws(() => toCaffeNet(model), { name: 'InvalidParametersError', message })
 })
 
 t.test('multiply-adds are the published ones', async t => {

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { blockHere } from '../../actors/training/engines/channel-block.ts'
+import { channelBlockSize } from '../../actors/training/engines/channel-block.ts'
 import type { Rng } from '../../common/index.ts'
 import { backward } from '../../models/gradients/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
@@ -51,7 +51,7 @@ property(t, 'Conv over large images in blocks of channels', 3, async (rng, seed)
 })
 
 property(t, 'Conv in the layout of this machine, with and without a Relu', 5, async (rng, seed) => {
-  const block = await blockHere('cpu')
+  const block = await channelBlockSize('cpu')
   const [kernel, strides, dilations] = [sizes(rng, 2, 3), sizes(rng, 2, 2), sizes(rng, 2, 2)]
   const [inputs, outputs] = [pick(rng, [3, 16, 28]), pick(rng, [16, 30, 32])]
   // Integer values with a fractional bias keep every sum away from the point that is not differentiable.

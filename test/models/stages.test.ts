@@ -1,8 +1,8 @@
 // A training graph that is cut into stages gives the same gradients, starting with those of the last layers.
 
 import t from 'tap'
+import { channelBlockSize } from '../../actors/training/engines/channel-block.ts'
 import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
-import { blockHere } from '../../actors/training/engines/channel-block.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { createGraph, type Graph } from '../../models/graph/types.ts'
 import { buildModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
@@ -56,7 +56,7 @@ t.test('stages give bit-identical results, in the order of their buckets', async
   for (const [name, graph, block] of [
     ['a shared gradient', shared(), 1],
     ['mlp', buildModel('mlp', { shape: [1, 8, 8], classes: 4 }), 1],
-    ['cifar10-quick', buildModel('cifar10-quick', { shape: [3, 16, 16], classes: 4 }), await blockHere('cpu')],
+    ['cifar10-quick', buildModel('cifar10-quick', { shape: [3, 16, 16], classes: 4 }), await channelBlockSize('cpu')],
     ['resnet20', buildModel('resnet20', { shape: [3, 16, 16], classes: 4 }), 1]
   ] as const) {
     const training = trainingGraph(graph, { stages: 3, block })

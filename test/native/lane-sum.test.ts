@@ -3,9 +3,9 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { laneParts, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
 import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
+import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
   createArena,
   createLaneSum,

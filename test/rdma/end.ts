@@ -1,7 +1,7 @@
 import { randomBytes } from 'node:crypto'
 import { decode, encode } from '@ipld/dag-cbor'
 import { createRng } from '../../common/index.ts'
-import type { FastWay } from '../../mesh/bulk/channel/transport-upgrade.ts'
+import type { FastTransport } from '../../mesh/bulk/channel/transport-upgrade.ts'
 import type { BulkChannel } from '../../mesh/bulk/index.ts'
 import { type RdmaOptions, rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { createTrainer, pattern, type Trainer } from '../mesh/bulk/hosts.ts'
@@ -52,7 +52,7 @@ export async function openEnd({ lie, ...options }: EndOptions = {}): Promise<End
   return { ...trainer, way, fails, stop }
 }
 
-function lying(way: FastWay, lie: Lie): FastWay {
+function lying(way: FastTransport, lie: Lie): FastTransport {
   return {
     ...way,
     async begin(peer, first) {

@@ -4,13 +4,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { GroupRecord, JobRecord } from '../../actors/training/job/records.ts'
 import type { JobSpec } from '../../actors/training/service-types.ts'
+import { SynchronousSession } from '../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../actors/training/trainer/network/peers.ts'
 import type { AppliedStep, Reporter } from '../../actors/training/trainer/reporter.ts'
 import { TrainingRun } from '../../actors/training/trainer/run.ts'
-import { SynchronousSession } from '../../actors/training/trainer/loops/synchronous.ts'
 import { createRng, type Logger, pause, silentLogger, systemClock } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
-import { fastWays } from '../../mesh/bulk/index.ts'
+import { availableTransports } from '../../mesh/bulk/index.ts'
 import { rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { findFabrics } from '../../mesh/index.ts'
 import { createTrainer } from '../mesh/bulk/hosts.ts'
@@ -29,7 +29,7 @@ const say = (told: Told) => process.send?.(told)
 async function open(fabric: Fabric) {
   // an emulated processor makes peers wait: for a device to open, for one another
   const patient = { limit: 300_000 }
-  const found = 'GRADMESH_TEST_UCX_TLS' in process.env ? [rdmaWay(settings)] : await fastWays(['rdma'])
+  const found = 'GRADMESH_TEST_UCX_TLS' in process.env ? [rdmaWay(settings)] : await availableTransports(['rdma'])
   if (found.length === 0) throw new Error('there is no RDMA here')
   const ways = fabric === 'stream' ? [] : found.map(way => ({ ...way, ...patient }))
   const onTravel = (_peer: string, kind: string, reason?: Error) =>

@@ -1,8 +1,8 @@
 import { readFile } from 'node:fs/promises'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
-import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../job/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
+import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
 
 const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */

@@ -1,7 +1,7 @@
-import { type HostSums, hostSums, type PartialSum } from './shared-memory-core.ts'
+import type { Arena, Range, StrategyEffect } from '../strategies/strategy.ts'
 import { type LanePart, laneParts } from './native-tcp-core.ts'
 import { type Action, type Algorithm, sliceBounds } from './schedules.ts'
-import type { Arena, Range, StrategyEffect } from '../strategies/strategy.ts'
+import { type HostSums, hostSums, type PartialSum } from './shared-memory-core.ts'
 
 /** Floats of 1 MiB, a chunk of a lane. */
 const MEBIBYTE = 256 * 1024

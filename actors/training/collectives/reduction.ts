@@ -1,16 +1,16 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { aggregationNamed } from '../strategies/aggregation.ts'
 import { type Coding, codingBy, codingOptions, isPower } from '../compression/coding.ts'
+import type { Matrix } from '../compression/matrices.ts'
+import { power, powerSizes } from '../compression/power-sgd.ts'
+import { aggregationNamed } from '../strategies/aggregation.ts'
+import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
+import type { Arena, ArenaSizes, Group, Member, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
 import { collective, collectiveLanded, collectiveSent, contribute, inHand, landingOf, nextRound, roundOver } from './collective.ts'
 import { gather, gatherSizes } from './gather.ts'
-import { hostSums } from './shared-memory-core.ts'
 import { partnersOf } from './native-tcp-core.ts'
-import type { Matrix } from '../compression/matrices.ts'
-import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
-import { power, powerSizes } from '../compression/power-sgd.ts'
-import { algorithmNamed, algorithmNames, byGroup, reductionOf } from './schedules.ts'
 import { scatter, scattered, scatterSizes } from './scatter.ts'
-import type { Arena, ArenaSizes, Group, Member, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
+import { algorithmNamed, algorithmNames, byGroup, reductionOf } from './schedules.ts'
+import { hostSums } from './shared-memory-core.ts'
 
 /**
  * What all ranks make of one array each, round after round: the sum, over whatever algorithm; or what codecs and robust rules make of it. The

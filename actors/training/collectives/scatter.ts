@@ -1,8 +1,8 @@
 import { codecNamed } from '../compression/codecs.ts'
 import { type Coding, decode, encode, keptAt } from '../compression/coding.ts'
-import { sliceBounds } from './schedules.ts'
 import type { ArenaSizes, Range, StrategyEffect } from '../strategies/strategy.ts'
 import type { Summation, SummationInit, Summing } from './reduction.ts'
+import { sliceBounds } from './schedules.ts'
 
 /**
  * The coding of sums that {@link scatter} makes: a sum has the form of what was summed only where a codec sends every float and keeps

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { codecNamed } from './codecs.ts'
 import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
 import type { Range, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
+import { codecNamed } from './codecs.ts'
 
 /**
  * How a strategy's updates are encoded: the one seam behind which every codec stands, for sums of all ranks (summation.ts) and for

@@ -9,10 +9,10 @@ import {
   nextRound,
   roundOver
 } from '../collectives/collective.ts'
-import type { Matrix } from './matrices.ts'
+import type { Summation, SummationInit, Summing } from '../collectives/reduction.ts'
 import { algorithmNamed, reductionOf } from '../collectives/schedules.ts'
 import type { ArenaSizes, Member, Range, StrategyEffect } from '../strategies/strategy.ts'
-import type { Summation, SummationInit, Summing } from '../collectives/reduction.ts'
+import type { Matrix } from './matrices.ts'
 
 interface Factor extends Matrix {
   /** First float of P among all P, and of Q among all Q. */

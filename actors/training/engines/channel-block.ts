@@ -5,7 +5,7 @@ import * as ort from '../onnx-runtime.ts'
  * Channels a block of the layout that onnxruntime convolves in on this machine, for a training graph that runs here; 1 where it has none. ONNX
  * Runtime is asked: it is what chooses by the vector units that it finds.
  */
-export async function blockHere(provider: string): Promise<number> {
+export async function channelBlockSize(provider: string): Promise<number> {
   if (provider !== 'cpu') return 1
   try {
     const session = await ort.InferenceSession.create(blockProbe(), { executionProviders: [provider], logSeverityLevel: 4 })

@@ -1,10 +1,10 @@
 import type { Env } from '../../../common/index.ts'
-import { complete, holdsState, mine, partedOf, SETTLE, slotName, tell, training } from './members.ts'
+import { admits, dismiss, type Eviction, end, sever, stays } from './eviction.ts'
 import { advanced, createFailures, endedIn, type Failures, givenUp, hopeless } from './failures-core.ts'
 import { renewsVoters } from './group.ts'
 import { allEnrolled, ENROLMENT_TTL, type Enrolment, LISTEN } from './heartbeats.ts'
-import { admits, dismiss, type Eviction, end, sever, stays } from './eviction.ts'
-import type { EnrolRequest, GroupMember, GroupRecord, JobRecord } from './records.ts'
+import { complete, holdsState, mine, partedOf, SETTLE, slotName, tell, training } from './members.ts'
+import type { GroupMember, GroupRecord, Heartbeat, JobRecord } from './records.ts'
 import { type Pace, standstill } from './stall.ts'
 
 /** A process that was started has this long to enrol, ms. */
@@ -37,7 +37,7 @@ export interface Share {
 }
 
 /** The trainers of one job, as the node that watches over them sees them. Soft: it is rebuilt from enrolments and the register. */
-export interface CrewState {
+export interface CoordinatorState {
   record: JobRecord
   synchronous: boolean
   /** Until then this activation only listens, unless all of the group have enrolled. */
@@ -76,8 +76,8 @@ export interface CrewState {
   pace: Pace
 }
 
-export type CrewEvent =
-  | ({ type: 'enrolled' } & Pick<EnrolRequest, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
+export type CoordinatorEvent =
+  | ({ type: 'enrolled' } & Pick<Heartbeat, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
   /** `reason`: its process ended by itself and is started again. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }
   /** Its node could not be asked to dismiss it. */
@@ -104,7 +104,7 @@ export type CrewEvent =
   | { type: 'requeued'; slots: readonly string[] }
   | { type: 'tick' }
 
-export type CrewEffect =
+export type CoordinatorEffect =
   | { type: 'start'; node: string; slot: string; device: string }
   | { type: 'dismiss'; node: string; slot: string; trainer: string }
   /** Ends all trainers by a checkpoint; answered by `requeued`. */
@@ -114,10 +114,10 @@ export type CrewEffect =
   | { type: 'members'; members: string[]; reason: string }
   | { type: 'fail'; message: string }
   | { type: 'warn'; message: string }
-  | { type: 'phase'; phase: CrewState['phase']; message: string; missing: string[] }
+  | { type: 'phase'; phase: CoordinatorState['phase']; message: string; missing: string[] }
 
 /** @param fresh - the job was submitted a moment ago: no trainer of it can run yet, so none is listened for */
-export function createCrew(record: JobRecord, synchronous: boolean, fresh: boolean, env: Env): CrewState {
+export function createCoordinator(record: JobRecord, synchronous: boolean, fresh: boolean, env: Env): CoordinatorState {
   return {
     record,
     synchronous,
@@ -150,7 +150,7 @@ export function createCrew(record: JobRecord, synchronous: boolean, fresh: boole
  * Watches over one job: asks for trainers where slots are free, and proposes a generation whenever the trainers that live are not
  * those of the group. It decides nothing by itself: owners of slots admit or refuse, voters decide generations.
  */
-export function crewStep(s: CrewState, event: CrewEvent, env: Env): CrewEffect[] {
+export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, env: Env): CoordinatorEffect[] {
   switch (event.type) {
     case 'enrolled': {
       if (s.ended.has(event.member.trainer)) return []
@@ -188,7 +188,7 @@ export function crewStep(s: CrewState, event: CrewEvent, env: Env): CrewEffect[]
       if (member === undefined) return []
       s.trainers.delete(event.trainer)
       if (event.reason === undefined || !endedIn(s.failures, member.slot)) return think(s, env)
-      const refused = crewStep(s, { type: 'refused', slot: member.slot, reason: event.reason, unfit: true }, env)
+      const refused = coordinatorStep(s, { type: 'refused', slot: member.slot, reason: event.reason, unfit: true }, env)
       return [{ type: 'dismiss', node: member.node, slot: member.slot, trainer: event.trainer }, ...refused]
     }
     case 'stayed':
@@ -262,22 +262,22 @@ export function crewStep(s: CrewState, event: CrewEvent, env: Env): CrewEffect[]
   }
 }
 
-function learn(s: CrewState, group: GroupRecord): void {
+function learn(s: CoordinatorState, group: GroupRecord): void {
   if (s.group === undefined || group.generation > s.group.generation) s.group = group
 }
 
-function enter(s: CrewState, phase: CrewState['phase'], message: string, missing: string[]): CrewEffect[] {
+function enter(s: CoordinatorState, phase: CoordinatorState['phase'], message: string, missing: string[]): CoordinatorEffect[] {
   if (s.phase === phase && s.message === message) return []
   s.phase = phase
   s.message = message
   return [{ type: 'phase', phase, message, missing }]
 }
 
-function lives(s: CrewState, e: Enrolment, now: number): boolean {
+function lives(s: CoordinatorState, e: Enrolment, now: number): boolean {
   return s.alive.includes(e.member.node) && now - e.seen < ENROLMENT_TTL
 }
 
-function think(s: CrewState, env: Env): CrewEffect[] {
+function think(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (s.phase !== 'running') s.pace.since = env.now
   for (const [trainer, e] of s.trainers) if (!lives(s, e, env.now)) s.trainers.delete(trainer)
   for (const [slot, { since, started }] of s.starting) {
@@ -299,7 +299,7 @@ function think(s: CrewState, env: Env): CrewEffect[] {
 }
 
 /** Starts trainers on the slots that are the job's and dismisses those on others. */
-function staff(s: CrewState, env: Env): CrewEffect[] {
+function staff(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const { slots, waits = 'waits for a device' } = s.share
   if (slots.length === 0) {
     // What it waits for changes as others come and go: that is said to who asks, and not to who follows.
@@ -310,7 +310,7 @@ function staff(s: CrewState, env: Env): CrewEffect[] {
     s.requeueing = true
     return [...effects, { type: 'requeue', waits }]
   }
-  const effects: CrewEffect[] = []
+  const effects: CoordinatorEffect[] = []
   const used = new Set([...s.trainers.values()].map(e => e.member.slot))
   for (const slot of s.starting.keys()) used.add(slot)
   const missing = slots.filter(slot => s.alive.includes(slot.node) && !used.has(slotName(slot)))
@@ -337,7 +337,7 @@ function staff(s: CrewState, env: Env): CrewEffect[] {
 }
 
 /** Proposes the next generation of a synchronous job when its members are not the trainers that live. */
-function regroup(s: CrewState, env: Env): CrewEffect[] {
+function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (s.proposing || env.now < s.notBefore) return []
   const ready = [...s.trainers.values()].filter(e => e.ready)
   if (s.group === undefined) {
@@ -382,13 +382,13 @@ function regroup(s: CrewState, env: Env): CrewEffect[] {
   return propose(s, members, group.voters, reasons.filter(r => r !== '').join(', '))
 }
 
-function propose(s: CrewState, members: GroupMember[], voters: string[], reason: string): CrewEffect[] {
+function propose(s: CoordinatorState, members: GroupMember[], voters: string[], reason: string): CoordinatorEffect[] {
   s.proposing = true
   return [{ type: 'propose', generation: (s.group?.generation ?? 0) + 1, voters, members, reason }]
 }
 
 /** Lets an asynchronous job begin once its first trainers are there; later ones join by themselves. */
-function begin(s: CrewState, env: Env): CrewEffect[] {
+function begin(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const running = [...s.trainers.values()].filter(e => e.generation > 0)
   // When all that held a state are gone, those that live begin anew from the last checkpoint.
   const lost = running.length === 0 && s.initial?.every(t => !s.trainers.has(t))

@@ -1,19 +1,26 @@
 import { type Clock, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
 import type { Agreement } from '../../../mesh/index.ts'
 import type { JobEvent as PublicEvent } from '../service-types.ts'
-import { type CrewEffect, type CrewEvent, type CrewState, createCrew, crewStep, type Share } from './coordinator-core.ts'
-import { holders, training } from './members.ts'
-import type { Complaint, CrewProgress, CrewUsage, EnrolReply } from './definition.ts'
-import { Figures } from './metrics.ts'
+import {
+  type CoordinatorEffect,
+  type CoordinatorEvent,
+  type CoordinatorState,
+  coordinatorStep,
+  createCoordinator,
+  type Share
+} from './coordinator-core.ts'
+import type { Complaint, CoordinatorStatus, CoordinatorUsage, HeartbeatReply } from './definition.ts'
+import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
-import { probeTargets } from './eviction.ts'
+import { holders, training } from './members.ts'
+import { Figures } from './metrics.ts'
 import {
-  type EnrolRequest,
   type GroupMember,
   type GroupRecord,
   generationKey,
   groupRecord,
+  type Heartbeat,
   type JobRecord,
   type Progress,
   type Start,
@@ -33,7 +40,7 @@ const PROPOSAL_DEADLINE = 3000
 const FREE_START = 60_000
 
 /** What the node gives to a job's actor. */
-export interface CrewPorts {
+export interface CoordinatorPorts {
   /** This node. */
   self: string
   clock: Clock
@@ -67,9 +74,9 @@ export interface CrewPorts {
 }
 
 /** Drives the core of one job: reads the register on activation, then carries out what the core asks for. */
-export class CrewDriver {
-  readonly #state: CrewState
-  readonly #ports: CrewPorts
+export class JobCoordinator {
+  readonly #state: CoordinatorState
+  readonly #ports: CoordinatorPorts
   readonly #ended = new AbortController()
   readonly #figures = new Figures()
   readonly #roster = new Roster()
@@ -93,12 +100,12 @@ export class CrewDriver {
   #stopped: Progress = { step: 0, epoch: 0, position: 0 }
   #countedAt: number
 
-  constructor(record: JobRecord, synchronous: boolean, ports: CrewPorts) {
+  constructor(record: JobRecord, synchronous: boolean, ports: CoordinatorPorts) {
     this.#ports = ports
     this.#countedAt = ports.clock.now()
     // Only saves a second and a half at the start; wrong clocks do no harm, since owners of slots admit or refuse.
     const fresh = !ports.inherited && Math.abs(Date.now() - record.submitted) < FRESH
-    this.#state = createCrew(record, synchronous, fresh, this.#env())
+    this.#state = createCoordinator(record, synchronous, fresh, this.#env())
     const known = ports.group(record.job)
     this.#state.group = known !== undefined && hasStarted(known) ? known : undefined
   }
@@ -115,7 +122,7 @@ export class CrewDriver {
     this.#cancelTick?.()
   }
 
-  enrol(request: EnrolRequest): EnrolReply {
+  enrol(request: Heartbeat): HeartbeatReply {
     this.#leaving.delete(request.member.node)
     this.#step({ type: 'enrolled', ...request })
     const s = this.#state
@@ -177,7 +184,7 @@ export class CrewDriver {
     this.#step({ type: 'complained', ...complaint })
   }
 
-  status(): CrewProgress {
+  status(): CoordinatorStatus {
     const s = this.#state
     let progress: Progress = s.group?.resume ?? this.#stopped
     if (this.#stopped.step > progress.step) progress = this.#stopped
@@ -193,7 +200,7 @@ export class CrewDriver {
     }
   }
 
-  get usage(): CrewUsage {
+  get usage(): CoordinatorUsage {
     const { trainers, starting, group, initial, unfit, refused } = this.#state
     const slots = [...new Set([...[...trainers.values()].map(e => e.member.slot), ...starting.keys()])]
     return {
@@ -245,12 +252,12 @@ export class CrewDriver {
     if (trains || this.#starting > FREE_START) this.#counted += slots * elapsed
   }
 
-  #step(event: CrewEvent): void {
+  #step(event: CoordinatorEvent): void {
     if (this.#ended.signal.aborted) return
-    for (const effect of crewStep(this.#state, event, this.#env())) this.#carryOut(effect)
+    for (const effect of coordinatorStep(this.#state, event, this.#env())) this.#carryOut(effect)
   }
 
-  #carryOut(effect: CrewEffect): void {
+  #carryOut(effect: CoordinatorEffect): void {
     const { job } = this.#state.record
     switch (effect.type) {
       case 'start':
@@ -321,7 +328,7 @@ export class CrewDriver {
     this.#step({ type: 'refused', slot, reason, unfit: true })
   }
 
-  async #propose(effect: Extract<CrewEffect, { type: 'propose' }>): Promise<void> {
+  async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {
     const ports = this.#ports
     const { record, group: before, trainers, left } = this.#state
     // The core does not see the changes of voters that were decided before the job started.

@@ -1,7 +1,7 @@
 import type { Usage } from '../queue/account-core.ts'
 import type { Account } from '../queue/types.ts'
 import type { JobState as PublicState } from '../service-types.ts'
-import type { EnrolRequest, JobResult, Progress } from './records.ts'
+import type { Heartbeat, JobResult, Progress } from './records.ts'
 
 /** What is kept of a job besides its record. */
 export interface Standing {
@@ -29,7 +29,7 @@ export type JobCalls = {
 }
 
 /** What a crew answers. */
-export interface EnrolReply {
+export interface HeartbeatReply {
   /** The latest record it knows, encoded, when it is newer than the trainer's. */
   group?: Uint8Array
   /** Asynchronous jobs: the trainers that began together, once the job has begun. */
@@ -47,7 +47,7 @@ export interface EnrolReply {
 }
 
 /** How a job's trainers stand, as its crew knows. */
-export interface CrewProgress {
+export interface CoordinatorStatus {
   state: PublicState
   message: string
   generation: number
@@ -64,7 +64,7 @@ export interface CrewProgress {
 }
 
 /** What a crew has used, for its job's account. */
-export interface CrewUsage {
+export interface CoordinatorUsage {
   /** Slots of its trainers, those that are being started among them. */
   slots: string[]
   /** Device-milliseconds since this activation began. */
@@ -91,12 +91,12 @@ export interface Complaint {
  * Calls of a job's crew: a soft actor near its job, to which trainers enrol themselves; one activation a mesh, rebuilt elsewhere from
  * enrolments and the register when its node dies. It goes on in a part of the mesh that has no majority.
  */
-export type CrewCalls = {
-  enrol(request: EnrolRequest): EnrolReply
+export type CoordinatorCalls = {
+  enrol(request: Heartbeat): HeartbeatReply
   /** A supervisor saw this trainer's process end; by itself, where there is a reason. `leaves`: its node ends, too. */
   gone(request: { trainer: string; reason?: string; leaves?: boolean }): void
   /** The data or device behind this slot is not what the job needs. */
   unfit(request: { slot: string; reason: string }): void
   complain(complaint: Complaint): void
-  status(argument: null): CrewProgress
+  status(argument: null): CoordinatorStatus
 }

@@ -1,7 +1,7 @@
 import type { Env } from '../../../common/index.ts'
-import type { CrewEffect, CrewState } from './coordinator-core.ts'
-import { holders, type Parted, training } from './members.ts'
+import type { CoordinatorEffect, CoordinatorState } from './coordinator-core.ts'
 import type { Enrolment } from './heartbeats.ts'
+import { holders, type Parted, training } from './members.ts'
 import type { GroupMember } from './records.ts'
 
 /** Ended trainers that are remembered. */
@@ -63,7 +63,7 @@ export function severed({ members, resume }: Parted, { trainer, unreachable, rea
 }
 
 /** Evicts one side of a broken connection, because the job would otherwise wait for it forever. */
-export function sever(s: CrewState, group: Parted, report: Report, reason: string, env: Env): CrewEffect[] {
+export function sever(s: CoordinatorState, group: Parted, report: Report, reason: string, env: Env): CoordinatorEffect[] {
   const evicted = severed(group, report)
   if (evicted.length === 0) return []
   const involved = group.members.filter(m => m.trainer === report.trainer || report.unreachable.includes(m.trainer))
@@ -82,11 +82,14 @@ export function sever(s: CrewState, group: Parted, report: Report, reason: strin
   const others = identified ? 'the other hosts' : `${partners.join(', ')}, and either host may be at fault`
   const advice = 'Check the MTU, and that firewalls allow the ports of mesh join --bulk-ports. It rejoins by itself once data gets through'
   const message = `evicted ${nodesOf(evicted).join(', ')}: it cannot exchange gradients with ${others} (${reason}). ${advice}`
-  return [{ type: 'warn', message }, ...evicted.map(({ node, slot, trainer }): CrewEffect => ({ type: 'dismiss', node, slot, trainer }))]
+  return [
+    { type: 'warn', message },
+    ...evicted.map(({ node, slot, trainer }): CoordinatorEffect => ({ type: 'dismiss', node, slot, trainer }))
+  ]
 }
 
 /** Returns the trainers that the trainer in an evicted slot must reach before it may join, or undefined if it is not on probation. */
-export function probeTargets(s: CrewState, slot: string): { trainer: string; endpoints: string[] }[] | undefined {
+export function probeTargets(s: CoordinatorState, slot: string): { trainer: string; endpoints: string[] }[] | undefined {
   const eviction = s.evictions.get(slot)
   if (!eviction?.probation) return undefined
   const members = (s.synchronous ? holders(s) : training(s)).filter(m => m.slot !== slot)
@@ -99,7 +102,7 @@ export function probeTargets(s: CrewState, slot: string): { trainer: string; end
  * Returns whether the trainer in a slot may join the job. Probation ends when its probes have passed, when it cannot probe, or when no
  * trainer is left that it could hold up.
  */
-export function admits(s: CrewState, slot: string, probed: boolean | undefined): boolean {
+export function admits(s: CoordinatorState, slot: string, probed: boolean | undefined): boolean {
   if (probed === false && probeTargets(s, slot) !== undefined) return false
   const eviction = s.evictions.get(slot)
   if (eviction !== undefined) eviction.probation = false
@@ -111,7 +114,7 @@ function nodesOf(members: readonly GroupMember[]): string[] {
 }
 
 /** Ends a trainer that the job goes on without. Where it has something to hand on, the others have to know it until it is gone. */
-export function dismiss(s: CrewState, e: Enrolment): CrewEffect {
+export function dismiss(s: CoordinatorState, e: Enrolment): CoordinatorEffect {
   const { node, slot, trainer } = e.member
   e.leaves = true
   if (s.synchronous) {
@@ -122,14 +125,14 @@ export function dismiss(s: CrewState, e: Enrolment): CrewEffect {
 }
 
 /** One that was to be dismissed is still there. */
-export function stays(s: CrewState, trainer: string): void {
+export function stays(s: CoordinatorState, trainer: string): void {
   s.ended.delete(trainer)
   const known = s.trainers.get(trainer)
   if (known !== undefined) known.leaves = false
 }
 
 /** What this trainer still says counts no more. */
-export function end(s: CrewState, trainer: string): void {
+export function end(s: CoordinatorState, trainer: string): void {
   if (s.ended.size >= MAX_ENDED) s.ended.delete(s.ended.values().next().value!)
   s.ended.add(trainer)
 }

@@ -5,9 +5,10 @@
  * publishes the features that it supports, and each job record lists those that it needs. Both lists are derived from the code, so a new field
  * or strategy needs no entry here. They leave out what release 0.1.0 supports, because nodes of that release publish nothing.
  */
-import { strategies } from '../strategies/index.ts'
+
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
+import { strategies } from '../strategies/index.ts'
 import { jobSpecSchema } from './records.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)

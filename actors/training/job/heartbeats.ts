@@ -1,4 +1,4 @@
-import type { CrewState } from './coordinator-core.ts'
+import type { CoordinatorState } from './coordinator-core.ts'
 import type { GroupMember, Progress } from './records.ts'
 
 /** A trainer without news for this long is taken for lost, ms; a dead process or node is known much sooner. */
@@ -29,12 +29,12 @@ export interface Enrolment {
 }
 
 /** Whether all trainers of the group have enrolled with this activation. */
-export function allEnrolled({ group, trainers }: CrewState): boolean {
+export function allEnrolled({ group, trainers }: CoordinatorState): boolean {
   return group?.members.every(m => trainers.has(m.trainer)) ?? false
 }
 
 /** Whether trainers that hold the job's state may have yet to enrol with this activation: their calls may still go to a node that has died. */
-export function awaitsState(s: CrewState, now: number): boolean {
+export function awaitsState(s: CoordinatorState, now: number): boolean {
   if (allEnrolled(s)) return false
   const heard = [...s.trainers.values()].some(e => e.generation > 0)
   return now < s.listenUntil + (heard ? 0 : ENROLMENT_TTL)

@@ -1,5 +1,5 @@
 import type { Env } from '../../../common/index.ts'
-import type { CrewEffect, CrewState } from './coordinator-core.ts'
+import type { CoordinatorEffect, CoordinatorState } from './coordinator-core.ts'
 import type { GroupMember } from './records.ts'
 
 /** One that has been asked to start and has not after so long is not waited for, ms. */
@@ -12,12 +12,12 @@ export function slotName(slot: { node: string; device: string }): string {
 }
 
 /** Whether a slot is among those that the job may use. */
-export function mine(s: CrewState, slot: string): boolean {
+export function mine(s: CoordinatorState, slot: string): boolean {
   return s.share.slots.some(given => slotName(given) === slot)
 }
 
 /** Whether everybody the job starts with is there. */
-export function complete(s: CrewState, env: Env): boolean {
+export function complete(s: CoordinatorState, env: Env): boolean {
   const ready = [...s.trainers.values()].filter(e => e.ready && mine(s, e.member.slot))
   const wanted = s.share.slots.length
   if (wanted === 0) return false
@@ -34,13 +34,13 @@ export function complete(s: CrewState, env: Env): boolean {
 }
 
 /** Whether a member of a synchronous job's group has the state with which it began: a newcomer is yet to take it over. */
-export function holdsState({ group, trainers }: CrewState, { trainer }: GroupMember): boolean {
+export function holdsState({ group, trainers }: CoordinatorState, { trainer }: GroupMember): boolean {
   if (group?.resume.from.includes(trainer)) return true
   return (trainers.get(trainer)?.progress.step ?? 0) >= (group?.resume.step ?? 0)
 }
 
 /** Of a synchronous job: the trainers of its group that have its state. */
-export function holders(s: CrewState): GroupMember[] {
+export function holders(s: CoordinatorState): GroupMember[] {
   return s.group?.members.filter(m => s.trainers.has(m.trainer) && holdsState(s, m)) ?? []
 }
 
@@ -51,7 +51,7 @@ export interface Parted {
 }
 
 /** Returns the live trainers among which an eviction is decided. In an asynchronous job, the reporter may still be joining. */
-export function partedOf(s: CrewState, reporter: string): Parted {
+export function partedOf(s: CoordinatorState, reporter: string): Parted {
   const members = s.synchronous
     ? (s.group?.members.filter(m => s.trainers.has(m.trainer)) ?? [])
     : [...s.trainers.values()].filter(e => e.generation > 0 || e.member.trainer === reporter).map(e => e.member)
@@ -59,12 +59,12 @@ export function partedOf(s: CrewState, reporter: string): Parted {
 }
 
 /** Of an asynchronous job: the trainers that hold its state. */
-export function training(s: CrewState): GroupMember[] {
+export function training(s: CoordinatorState): GroupMember[] {
   return [...s.trainers.values()].filter(e => e.generation > 0 || s.initial?.includes(e.member.trainer)).map(e => e.member)
 }
 
 /** Says who trains an asynchronous job, where that has changed. */
-export function tell(s: CrewState): CrewEffect[] {
+export function tell(s: CoordinatorState): CoordinatorEffect[] {
   const members = training(s)
     .map(m => m.trainer)
     .sort()

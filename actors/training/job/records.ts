@@ -354,10 +354,10 @@ const enrolSchema = z.object({
 })
 
 /** A trainer's sign of life to its job. */
-export type EnrolRequest = z.infer<typeof enrolSchema>
+export type Heartbeat = z.infer<typeof enrolSchema>
 
 /** @throws MalformedError */
-export function checkEnrolment(value: unknown): EnrolRequest {
+export function checkHeartbeat(value: unknown): Heartbeat {
   return check('enrolment', enrolSchema, value)
 }
 

@@ -1,15 +1,15 @@
 import { createHash } from 'node:crypto'
-import type { EnrolReply } from './definition.ts'
+import type { HeartbeatReply } from './definition.ts'
 import type { GroupMember, Start } from './records.ts'
 
 /** What all trainers of an asynchronous job are told of one another. Of a thousand trainers it is too much to be said with each sign of life. */
 export class Roster {
   #founders: readonly string[] = []
   #members: readonly GroupMember[] = []
-  #told: EnrolReply & { version: string } = { version: '' }
+  #told: HeartbeatReply & { version: string } = { version: '' }
 
   /** @param version - of what the trainer knows: that is not said again */
-  tell(founders: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): EnrolReply {
+  tell(founders: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): HeartbeatReply {
     if (this.#founders !== founders || !sameMembers(this.#members, members)) {
       const peers = members
         .map(({ trainer, node, endpoints }) => ({ trainer, node, endpoints }))

@@ -4,9 +4,9 @@ import {
   type CaffeBlob,
   type CaffeModel,
   learnable,
+  loadWeights,
   readSolverState,
   readWeights,
-  useWeights,
   writeSolverState,
   writeWeights
 } from '../../../models/index.ts'
@@ -50,7 +50,7 @@ export async function restore({ train }: CaffeModel, path: string, { signal }: {
   const { iter, learnedNet, history } = readSolverState(await readBytes(path, MAX_WEIGHTS, signal), path)
   const weights = learnedNet === '' ? undefined : await find(learnedNet, path)
   if (weights === undefined) throw new NotFoundError(`${path}: the weights '${learnedNet}' that it names are not there; put them beside it`)
-  useWeights(train, [train.graph], readWeights(await readBytes(weights, MAX_WEIGHTS, signal), weights), weights)
+  loadWeights(train, [train.graph], readWeights(await readBytes(weights, MAX_WEIGHTS, signal), weights), weights)
   const names = learnable(train)
   if (history.length % names.length !== 0) {
     throw new InvalidParametersError(`${path}: it holds ${history.length} tensors of history for a net of ${names.length} parameters`)

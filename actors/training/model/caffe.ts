@@ -6,10 +6,10 @@ import {
   caffeData,
   caffeModel,
   freezeParameters,
+  loadWeights,
   parseLoss,
   readWeights,
-  trainingGraph,
-  useWeights
+  trainingGraph
 } from '../../../models/index.ts'
 import { type CaffeFiles, find, MAX_WEIGHTS, readBytes, readCaffe } from './caffe-files.ts'
 import { carriedMeans, collectMeans, meanFiles, meanOf } from './caffe-mean.ts'
@@ -104,7 +104,7 @@ async function openCaffe(
     }
   )
   checkClasses(model, net, data.classes)
-  if (weights !== undefined) useWeights(model.train, [model.train.graph, model.graph], readWeights(weights, WEIGHTS), spec.weights!)
+  if (weights !== undefined) loadWeights(model.train, [model.train.graph, model.graph], readWeights(weights, WEIGHTS), spec.weights!)
   const opened = trainable(model, context)
   labelsFor(opened.training.inputs.labels, data)
   return { ...opened, snapshot: state => snapshot(model, files, state), restore: (path, options) => restore(model, path, options) }

@@ -1,10 +1,10 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Graph, TrainingGraph } from '../../../models/index.ts'
-import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { firstNonFinite } from '../trainer/divergence.ts'
 import { readSafetensors } from '../checkpoint/safetensors.ts'
 import { readSavedRun } from '../checkpoint/saved-run.ts'
+import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
+import { firstNonFinite } from '../trainer/divergence.ts'
 import type { OpenedModel } from './source.ts'
 
 /** A checkpoint that a job is to go on from. */

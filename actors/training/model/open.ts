@@ -1,6 +1,6 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { modelNamed } from '../../../models/index.ts'
+import { buildNamedModel } from '../../../models/index.ts'
 import { modelFileName } from './file-name.ts'
 import { onnxSource } from './onnx.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
@@ -24,7 +24,7 @@ export async function openModel(context: ModelContext, folder: string, options: 
   const source = sourceOf(spec.model)
   // A file of ONNX says itself what its samples look like; TensorFlow's have the channels last.
   if (source !== onnxSource) checkChannels(data.shape)
-  if (source === undefined) return trainable(modelNamed(spec.model, data), context, spec.model)
+  if (source === undefined) return trainable(buildNamedModel(spec.model, data), context, spec.model)
   return await source.open(join(folder, modelFileName(spec.model)), context, options)
 }
 

@@ -3,9 +3,9 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { stepsPerEpoch } from '../../../datasets/index.ts'
 import { initialise } from '../../../models/index.ts'
-import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import { writeSafetensors } from '../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
+import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import type { OpenedModel } from './source.ts'
 
 /** A snapshot of another program's that a checkpoint is to be made of. */

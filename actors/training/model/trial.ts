@@ -1,10 +1,10 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Dataset, Split } from '../../../datasets/index.ts'
 import { initialise, type TrainingGraph } from '../../../models/index.ts'
+import { type Batch, createEngine } from '../engines/engine.ts'
 import type { JobSpec } from '../service-types.ts'
 import { createArenas, sharedFloats } from '../trainer/arenas.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
-import { type Batch, createEngine } from '../engines/engine.ts'
 import { labelsFor } from './labels.ts'
 import type { ModelContext } from './source.ts'
 

@@ -1,19 +1,19 @@
 import { AdmissionError, FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
-import type { CrewDriver } from '../job/coordinator.ts'
-import type { CrewCalls } from '../job/definition.ts'
-import { checkComplaint, checkEnrolment } from '../job/records.ts'
+import type { JobCoordinator } from '../job/coordinator.ts'
+import type { CoordinatorCalls } from '../job/definition.ts'
+import { checkComplaint, checkHeartbeat } from '../job/records.ts'
 import type { LastCheckpoint, TrainerNotice } from '../trainer/definition.ts'
-import type { NodeCalls } from './definition.ts'
 import { CHECKPOINT_DEADLINE } from './completion.ts'
+import type { NodeCalls } from './definition.ts'
 import type { Files } from './files/file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalTrainers } from './local-trainers.ts'
 
 /** The crew of a job: what others may ask of it. A node speaks for its own trainers and slots, for no others. */
-export function crewActor(make: (key: string) => CrewDriver): ActorType<CrewCalls> {
-  return actor<CrewDriver, Handlers<CrewDriver, CrewCalls>>('crew', {
+export function coordinatorActor(make: (key: string) => JobCoordinator): ActorType<CoordinatorCalls> {
+  return actor<JobCoordinator, Handlers<JobCoordinator, CoordinatorCalls>>('crew', {
     placement: { near: 'job' },
     create: async ({ key }) => {
       const made = make(key)
@@ -23,7 +23,7 @@ export function crewActor(make: (key: string) => CrewDriver): ActorType<CrewCall
     destroy: made => made.end(),
     calls: {
       enrol: ({ state, from }, request) => {
-        const enrolment = checkEnrolment(request)
+        const enrolment = checkHeartbeat(request)
         if (enrolment.member.node !== from || !enrolment.member.slot.startsWith(`${from}/`)) throw notYours(from)
         return state.enrol(enrolment)
       },

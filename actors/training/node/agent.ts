@@ -3,10 +3,9 @@ import { AbortedError, createRng, FencedError, type Logger, MalformedError, NotF
 import type { DataFolders } from '../../../datasets/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { ActorType, Runtime } from '../../runtime/index.ts'
-import { Crew, Job, Node } from '../actors.ts'
-import { strategyNamed } from '../strategies/index.ts'
-import { CrewDriver } from '../job/coordinator.ts'
-import type { CrewCalls } from '../job/definition.ts'
+import { Coordinator, Job, Node } from '../actors.ts'
+import { JobCoordinator } from '../job/coordinator.ts'
+import type { CoordinatorCalls } from '../job/definition.ts'
 import { jobActor } from '../job/job-actor.ts'
 import {
   checkRecord,
@@ -20,18 +19,19 @@ import {
   voterReport
 } from '../job/records.ts'
 import type { FabricChoice } from '../service-types.ts'
-import type { BulkPorts } from '../trainer/network/bulk-ports.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import { Trainer, type TrainerNotice } from '../trainer/definition.ts'
-import { crewActor, nodeActor } from './actors.ts'
+import type { BulkPorts } from '../trainer/network/bulk-ports.ts'
+import { coordinatorActor, nodeActor } from './actors.ts'
 import { warnOfBlackHoles } from './black-hole-warnings.ts'
 import { nodesSupporting, readJobRecord, supports } from './compatibility.ts'
 import { Endings, ended } from './completion.ts'
-import { bidFarewell, isFarewell } from './record-expiry.ts'
+import { forgetStrays } from './files/cleanup.ts'
 import { Files } from './files/file-exchange.ts'
 import { JobQueue } from './job-queue.ts'
-import { forgetStrays } from './files/cleanup.ts'
 import { decodeOrUndefined, jobNamed, LocalJob } from './local-job.ts'
 import { LEAVING, LocalTrainers } from './local-trainers.ts'
+import { bidFarewell, isFarewell } from './record-expiry.ts'
 import { shutDown } from './shutdown.ts'
 import { JobVoters } from './voters.ts'
 
@@ -64,7 +64,7 @@ export class NodeAgent {
   readonly #jobs = new Map<string, LocalJob>()
   readonly #trainers: LocalTrainers
   readonly #offs: (() => void)[] = []
-  readonly #crewType: ActorType<CrewCalls>
+  readonly #crewType: ActorType<CoordinatorCalls>
   readonly #endings: Endings
   readonly files: Files
   readonly queue: JobQueue
@@ -75,7 +75,7 @@ export class NodeAgent {
 
   constructor(init: AgentInit) {
     this.#init = init
-    this.#crewType = crewActor(key => this.#makeCrew(key))
+    this.#crewType = coordinatorActor(key => this.#makeCrew(key))
     this.files = new Files({ mesh: init.mesh, logger: init.logger, folder: join(init.stateDir, 'jobs'), job: id => this.#jobs.get(id) })
     this.#trainers = new LocalTrainers({ ...init, files: this.files })
     this.#endings = new Endings(init)
@@ -100,7 +100,7 @@ export class NodeAgent {
         record: id => mesh.records.get('job', id)?.payload,
         announce: (id, record) => mesh.records.put('job', id, record, { ttl: RECORD_TTL }),
         speaksFor: (node, id) => {
-          if (runtime.owner(Crew.name, id) !== node)
+          if (runtime.owner(Coordinator.name, id) !== node)
             throw new FencedError(`${node} does not host the crew of job ${id}, as this node sees it`)
         }
       }),
@@ -112,7 +112,7 @@ export class NodeAgent {
         files: this.files,
         trainers: this.#trainers,
         job: id => this.job(id),
-        owner: id => runtime.owner(Crew.name, id),
+        owner: id => runtime.owner(Coordinator.name, id),
         stopping: () => this.#closed || this.#draining,
         notice: (job, slot, notice) => this.#notice(job, slot, notice)
       }),
@@ -243,7 +243,7 @@ export class NodeAgent {
     for (const key of agreement.keys()) if (parseGenerationKey(key)?.job === job.record.job) agreement.forget(key)
     job.crew?.end()
     job.crew = undefined
-    await this.#init.runtime.deactivate(Crew, job.record.job)
+    await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await Promise.all([...job.trainers.keys()].map(slot => this.#trainers.dismiss(job, slot)))
     await job.journal.close()
     await this.#forgetOld()
@@ -267,7 +267,7 @@ export class NodeAgent {
   #watch(): void {
     const { mesh, runtime } = this.#init
     for (const job of this.#jobs.values()) {
-      const mine = job.result === undefined && runtime.owner(Crew.name, job.record.job) === mesh.peer
+      const mine = job.result === undefined && runtime.owner(Coordinator.name, job.record.job) === mesh.peer
       if (mine) {
         runtime.activate(this.#crewType, job.record.job)
         this.queue.tend(job)
@@ -281,21 +281,21 @@ export class NodeAgent {
       if (job.crew === undefined) continue
       job.crew.end()
       job.crew = undefined
-      void runtime.deactivate(Crew, job.record.job)
+      void runtime.deactivate(Coordinator, job.record.job)
     }
     if (!this.#closed) this.#cancelWatch = systemClock.setTimer(WATCH, () => this.#watch())
   }
 
-  #makeCrew(key: string): CrewDriver {
+  #makeCrew(key: string): JobCoordinator {
     const job = this.#jobs.get(key)
     if (job === undefined) throw new NotFoundError(`job ${key} is not known here yet`)
     if (job.result !== undefined) throw new NotFoundError(`job ${key} is over: ${job.result.state}`)
-    const made = new CrewDriver(job.record, strategyNamed(job.record.spec.strategy).synchronous, this.#ports(job))
+    const made = new JobCoordinator(job.record, strategyNamed(job.record.spec.strategy).synchronous, this.#ports(job))
     job.crew = made
     return made
   }
 
-  #ports(job: LocalJob): ConstructorParameters<typeof CrewDriver>[2] {
+  #ports(job: LocalJob): ConstructorParameters<typeof JobCoordinator>[2] {
     const { mesh, runtime, logger } = this.#init
     const node = (peer: string) => runtime.at(Node, peer, { node: peer })
     const id = job.record.job
@@ -353,7 +353,7 @@ export class NodeAgent {
           break
         }
         await this.#trainers.dismiss(job, slot)
-        await this.#init.runtime.at(Crew, job.record.job).call('unfit', { slot, reason: notice.message })
+        await this.#init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message })
       }
     }
   }

@@ -2,13 +2,13 @@ import { encode } from 'cborg'
 import type { Logger } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
-import { Crew, Job, Node } from '../actors.ts'
+import { Coordinator, Job, Node } from '../actors.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { evaluatorsOf } from '../job/group.ts'
 import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL, samplesOf } from '../job/records.ts'
 import type { LastCheckpoint } from '../trainer/definition.ts'
-import type { LocalJob } from './local-job.ts'
 import { offersOf, wholeCheckpoints } from './files/offers.ts'
+import type { LocalJob } from './local-job.ts'
 
 /** How long a job's actor is waited for when its job ends: its voters may be gone, ms. */
 const JOB_PATIENCE = 4000
@@ -76,7 +76,9 @@ export class Endings {
   /** How far a job has come, by its crew; where none answers, by what was decided last. */
   async #reached(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'accuracy'>> {
     try {
-      const told = await this.#init.runtime.at(Crew, job.record.job).call('status', null, { deadline: CREW_PATIENCE, idempotent: true })
+      const told = await this.#init.runtime
+        .at(Coordinator, job.record.job)
+        .call('status', null, { deadline: CREW_PATIENCE, idempotent: true })
       const { progress, samples, loss, accuracy } = told
       return { step: progress.step, samples, ...(loss === undefined ? {} : { loss }), ...(accuracy === undefined ? {} : { accuracy }) }
     } catch {

@@ -5,7 +5,7 @@ import type { Logger } from '../../../common/index.ts'
 import { type Mesh, usable } from '../../../mesh/index.ts'
 import { DRAINING, type Runtime } from '../../runtime/index.ts'
 import { Job } from '../actors.ts'
-import type { CrewDriver } from '../job/coordinator.ts'
+import type { JobCoordinator } from '../job/coordinator.ts'
 import type { Share } from '../job/coordinator-core.ts'
 import type { Standing } from '../job/definition.ts'
 import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL, trainersOf } from '../job/records.ts'
@@ -75,7 +75,7 @@ interface View {
 /** The queue as this node sees it, and the bookings of the crews that it hosts. */
 export class JobQueue {
   readonly #init: JobQueueInit
-  readonly #bookings = new WeakMap<CrewDriver, Booking>()
+  readonly #bookings = new WeakMap<JobCoordinator, Booking>()
   readonly #off: () => void
   /** Slots that this node's crews have had within {@link RELEASE}, and when last. */
   readonly #had = new Map<string, number>()
@@ -216,7 +216,7 @@ export class JobQueue {
   }
 
   /** Tells the job's actor what the job has used, when it is time or something has changed. */
-  #book(job: LocalJob, crew: CrewDriver): void {
+  #book(job: LocalJob, crew: JobCoordinator): void {
     const id = job.record.job
     const booking = this.#bookings.get(crew) ?? { crew: randomBytes(6).toString('base64url'), at: Number.NEGATIVE_INFINITY, running: false }
     this.#bookings.set(crew, booking)

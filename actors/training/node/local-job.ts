@@ -2,7 +2,7 @@ import { join } from 'node:path'
 import { decode } from 'cborg'
 import { InvalidParametersError, type Logger, NotFoundError } from '../../../common/index.ts'
 import type { ProcessHost } from '../../runtime/index.ts'
-import type { CrewDriver } from '../job/coordinator.ts'
+import type { JobCoordinator } from '../job/coordinator.ts'
 import type { Block, GroupRecord, JobRecord, JobResult } from '../job/records.ts'
 import type { Account } from '../queue/types.ts'
 import type { JobEvent } from '../service-types.ts'
@@ -30,7 +30,7 @@ export class LocalJob {
   result: JobResult | undefined
   stopping = false
   /** Its crew, where this node hosts it. */
-  crew: CrewDriver | undefined
+  crew: JobCoordinator | undefined
   /** Whether another node has hosted it: trainers may run that one here has yet to hear of. */
   watchedElsewhere = false
   /** Its place in the queue, as its job actor last said; with a number that counts up. */

@@ -2,13 +2,13 @@ import { DeadlineError, NotFoundError } from '../../../common/index.ts'
 import type { DataFolders } from '../../../datasets/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Lease, Runtime } from '../../runtime/index.ts'
-import { Crew } from '../actors.ts'
+import { Coordinator } from '../actors.ts'
+import { pinnedTo } from '../engines/probe.ts'
 import { slotName } from '../job/members.ts'
 import { jobRecord, type VoterReport } from '../job/records.ts'
 import type { FabricChoice } from '../service-types.ts'
-import type { BulkPorts } from '../trainer/network/bulk-ports.ts'
 import { type FrozenState, Trainer } from '../trainer/definition.ts'
-import { pinnedTo } from '../engines/probe.ts'
+import type { BulkPorts } from '../trainer/network/bulk-ports.ts'
 import type { Files } from './files/file-exchange.ts'
 import { holderOf } from './job-queue.ts'
 import type { LocalJob } from './local-job.ts'
@@ -133,7 +133,7 @@ export class LocalTrainers {
     job.add({ type: 'log', level: 'warn', message: reason, node: this.#init.mesh.peer })
     const { trainer } = local
     local.trainer = undefined
-    const actor = this.#init.runtime.at(Crew, job.record.job)
+    const actor = this.#init.runtime.at(Coordinator, job.record.job)
     // A job whose actor does not hear it now misses the trainer's signs of life a little later.
     if (trainer !== undefined) actor.call('gone', final ? { trainer } : { trainer, reason }).catch(() => {})
     if (!final) return

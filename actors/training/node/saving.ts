@@ -1,12 +1,12 @@
 import { type Clock, type Logger, orAborted, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
-import { Crew, Node } from '../actors.ts'
+import { Coordinator, Node } from '../actors.ts'
 import { majority } from '../job/group.ts'
 import type { Endings } from './completion.ts'
 import type { Files } from './files/file-exchange.ts'
-import type { LocalJob } from './local-job.ts'
 import { offersOf, partsOf, wholeCheckpoints } from './files/offers.ts'
+import type { LocalJob } from './local-job.ts'
 import type { JobVoters } from './voters.ts'
 
 /** Nodes that are ended together hear of it one after the other: so much later, ms, each knows of the others, and all save what they have. */
@@ -63,7 +63,7 @@ export async function saveBeforeEnd(
     if (staying.length > 0) {
       // Where nobody answers, the node that watched over the job ends as well.
       const crew = await runtime
-        .at(Crew, id)
+        .at(Coordinator, id)
         .call('status', null, { deadline: PATIENCE, idempotent: true })
         .catch(() => undefined)
       if (crew?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'

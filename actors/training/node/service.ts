@@ -5,8 +5,8 @@ import { AbortedError, InvalidParametersError, NotFoundError, UnreachableError }
 import { type DataFolders, type Dataset, openDataset } from '../../../datasets/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery, type Runtime } from '../../runtime/index.ts'
-import { Crew } from '../actors.ts'
-import { strategyNamed } from '../strategies/index.ts'
+import { Coordinator } from '../actors.ts'
+import { readManifest, readSavedRun } from '../checkpoint/saved-run.ts'
 import { requiredFeatures } from '../job/features.ts'
 import { oneLossPauses, votersOf } from '../job/group.ts'
 import { type Block, checkSpec, type JobRecord, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
@@ -34,8 +34,8 @@ import {
   type NodeStatus,
   type TrainerStatus
 } from '../service-types.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import type { TrainerState } from '../trainer/definition.ts'
-import { readManifest, readSavedRun } from '../checkpoint/saved-run.ts'
 import type { NodeAgent } from './agent.ts'
 import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from './compatibility.ts'
 import { follow } from './events/follow.ts'
@@ -316,7 +316,7 @@ export class Service implements NodeService {
       return status
     }
     try {
-      const told = await this.#init.runtime.at(Crew, record.job).call('status', null, { deadline: 1500, idempotent: true })
+      const told = await this.#init.runtime.at(Coordinator, record.job).call('status', null, { deadline: 1500, idempotent: true })
       const { state, message, progress, ...figures } = told
       Object.assign(status, figures, { step: progress.step, epoch: progress.epoch })
       if (!job.stopping) status.state = state
@@ -328,7 +328,7 @@ export class Service implements NodeService {
       const waits = this.#init.agent.queue.waits(job)
       if (waits !== undefined) Object.assign(status, { state: 'waiting', message: this.withHostNames(waits) })
       else if (!job.stopping && (group !== undefined || job.standing?.account.begun)) {
-        const coordinator = this.#init.mesh.hostName(this.#init.runtime.owner(Crew.name, record.job))
+        const coordinator = this.#init.mesh.hostName(this.#init.runtime.owner(Coordinator.name, record.job))
         Object.assign(status, { state: 'running', samplesPerSecond: 0, message: `the job's coordinator on ${coordinator} does not answer` })
       }
     }

@@ -9,7 +9,7 @@
  * When nodes stop one after another, the last one ends up with all votes and the latest state. The others wait for it after a restart.
  */
 import { orAborted, pause } from '../../../common/index.ts'
-import { Crew } from '../actors.ts'
+import { Coordinator } from '../actors.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalTrainers } from './local-trainers.ts'
 import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from './saving.ts'
@@ -59,7 +59,7 @@ async function stopTrainers({ jobs, trainers, runtime, logger }: ShutdownInit): 
       await trainers.dismiss(job, slot, true)
       if (trainer === undefined) return
       await runtime
-        .at(Crew, job.record.job)
+        .at(Coordinator, job.record.job)
         .call('gone', { trainer, leaves: true })
         .catch(error => logger.debug(`the coordinator of job ${job.record.job} was not told that a trainer stopped: ${error.message}`))
     })

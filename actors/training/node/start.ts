@@ -33,12 +33,12 @@ import {
   Runtime,
   type SpawnOptions
 } from '../../runtime/index.ts'
+import { workingProviders } from '../engines/probe.ts'
 import { supportedFeatures } from '../job/features.ts'
 import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
-import { type BulkPorts, divide, fewPorts } from '../trainer/network/bulk-ports.ts'
 import { holdDeviceNow } from '../trainer/device-hold.ts'
-import { workingProviders } from '../engines/probe.ts'
+import { type BulkPorts, divide, fewPorts } from '../trainer/network/bulk-ports.ts'
 import { NodeAgent } from './agent.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { serveFollow } from './events/follow.ts'

@@ -1,7 +1,7 @@
 import { readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { checkBackups, strategyNamed } from '../strategies/index.ts'
+import type { SavedRun } from '../checkpoint/saved-run.ts'
 import { rangeSizeOf, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
 import { decodeLedger } from '../ledger/index.ts'
 import { rateAt } from '../optimizers/index.ts'
@@ -9,7 +9,7 @@ import { readinessOf } from '../queue/after-core.ts'
 import { serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
 import type { JobSpec } from '../service-types.ts'
-import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { checkBackups, strategyNamed } from '../strategies/index.ts'
 import type { LocalJob } from './local-job.ts'
 
 /**

@@ -1,7 +1,7 @@
 import { add, blend, combine } from '../../../native/index.ts'
-import { aggregate, aggregationNamed } from './aggregation.ts'
 import { codecNamed } from '../compression/codecs.ts'
 import { fillEmpty, multiply, orthonormalise } from '../compression/matrices.ts'
+import { aggregate, aggregationNamed } from './aggregation.ts'
 import type { Arena, Range, StrategyEffect } from './strategy.ts'
 
 /** The effects that only compute on arenas. */

@@ -1,6 +1,6 @@
-import { strategyNamed } from '../strategies/index.ts'
 import { rangeSizeOf, samplesAStep } from '../job/records.ts'
 import type { JobSpec } from '../service-types.ts'
+import { strategyNamed } from '../strategies/index.ts'
 
 /** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
 const MAX_EVALUATION_BATCH = 256

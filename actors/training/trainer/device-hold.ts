@@ -1,5 +1,5 @@
 import { InUseError, pause, systemClock } from '../../../common/index.ts'
-import { holdName, holdNameNow } from '../../../datasets/index.ts'
+import { acquireHostLock, tryHostLock } from '../../../datasets/index.ts'
 
 /** A trainer whose node was killed is gone within so long, ms. */
 const PATIENCE = 3000
@@ -16,7 +16,7 @@ export async function holdDevice(uuid: string, options: { patience?: number; sig
   const { patience = PATIENCE, signal = new AbortController().signal } = options
   const end = performance.now() + patience
   for (;;) {
-    const release = await holdName(nameOf(uuid))
+    const release = await acquireHostLock(nameOf(uuid))
     if (release !== undefined) return release
     if (performance.now() >= end) {
       throw new InUseError(`another node on this machine holds ${uuid}; start nodes that share it with --gpus 0, or one alone`)
@@ -27,7 +27,7 @@ export async function holdDevice(uuid: string, options: { patience?: number; sig
 
 /** The same at once, for an actor or a program of this node; undefined when another process holds it. */
 export function holdDeviceNow(uuid: string): (() => void) | undefined {
-  return holdNameNow(nameOf(uuid))
+  return tryHostLock(nameOf(uuid))
 }
 
 function nameOf(uuid: string): string {

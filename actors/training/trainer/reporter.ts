@@ -1,12 +1,12 @@
 import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import type { Handle } from '../../runtime/index.ts'
+import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
 import type { Score, Work } from '../job/records.ts'
 import type { JobEvent } from '../service-types.ts'
 import type { Evaluation, TrainerNotice } from './definition.ts'
 import type { EvaluatorCalls } from './evaluator.ts'
-import { OneAtATime } from './serial-queue.ts'
 import type { TrainingRun } from './run.ts'
-import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
+import { SerialQueue } from './serial-queue.ts'
 
 /** Most events kept while the node does not take them. */
 const MAX_WAITING = 4096
@@ -47,7 +47,7 @@ export class Reporter {
   #waiting: JobEvent[] = []
   #flushing: Promise<void> | undefined
   #failedForGood = false
-  readonly #writing = new OneAtATime()
+  readonly #writing = new SerialQueue()
   #window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
   /** What the job's crew is told with each sign of life, once there is any. */
   readonly told: { work?: Work; score?: Score } = {}

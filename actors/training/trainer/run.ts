@@ -3,24 +3,24 @@ import { join } from 'node:path'
 import { GradmeshError, MalformedError } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, EpochOrders, openDataset, type Split } from '../../../datasets/index.ts'
 import { initialise, type ParameterInfo, type TrainingGraph } from '../../../models/index.ts'
-import { strategyNamed } from '../strategies/index.ts'
-import { type JobRecord, type Progress, samplesOf } from '../job/records.ts'
-import { checkShapes, labelsFor, type OpenedModel, openModel, type WriteLabels } from '../model/index.ts'
-import { createGradientRule, createOptimizer, type Optimizer, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
-import { accumulate } from '../engines/accumulate.ts'
-import { createArenas, sharedFloats, stateHash, TAIL, type TrainerArenas } from './arenas.ts'
-import { evaluationBatchSize } from './batches.ts'
-import { blockHere } from '../engines/channel-block.ts'
-import type { Evaluation } from './definition.ts'
-import { DivergenceDetector } from './divergence.ts'
-import { type Batch, createEngine, type Engine, type Outcome } from '../engines/engine.ts'
-import { OneAtATime } from './serial-queue.ts'
 import { readSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
-import { writeSampleNumbers } from '../engines/sample-numbers.ts'
 import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
 import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
 import { writeModel } from '../checkpoint/write-model.ts'
+import { accumulate } from '../engines/accumulate.ts'
+import { channelBlockSize } from '../engines/channel-block.ts'
+import { type Batch, createEngine, type Engine, type Outcome } from '../engines/engine.ts'
+import { writeSampleNumbers } from '../engines/sample-numbers.ts'
+import { type JobRecord, type Progress, samplesOf } from '../job/records.ts'
+import { checkShapes, labelsFor, type OpenedModel, openModel, type WriteLabels } from '../model/index.ts'
+import { createGradientRule, createOptimizer, type Optimizer, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
+import { strategyNamed } from '../strategies/index.ts'
+import { createArenas, sharedFloats, stateHash, TAIL, type TrainerArenas } from './arenas.ts'
+import { evaluationBatchSize } from './batches.ts'
+import type { Evaluation } from './definition.ts'
+import { DivergenceDetector } from './divergence.ts'
+import { SerialQueue } from './serial-queue.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
 const PROBE_SAMPLES = 16
@@ -60,7 +60,7 @@ export class TrainingRun {
   readonly #orders: EpochOrders
   #spare: Batch[] = []
   #sums: Float32Array | undefined
-  readonly #computing = new OneAtATime()
+  readonly #computing = new SerialQueue()
   /** The first sample ids of the training batches that were read before `#probe` was set. */
   readonly #idsOf = new WeakMap<Batch, Uint32Array>()
   /** Samples of the first batch whose loss was finite, and that loss. */
@@ -99,7 +99,7 @@ export class TrainingRun {
     const strategy = strategyNamed(spec.strategy)
     const state = strategy.create(spec.strategyOptions ?? {})
     const stages = strategy.stages?.(state) ?? 1
-    const context = { spec, data: dataset, block: await blockHere(init.provider), portable: init.provider !== 'cpu', stages }
+    const context = { spec, data: dataset, block: await channelBlockSize(init.provider), portable: init.provider !== 'cpu', stages }
     const opened = await openModel(context, model, init.signal === undefined ? {} : { signal: init.signal })
     const { training } = opened
     const optimizer = createOptimizer(spec.optimizer, training.layout)

@@ -1,5 +1,5 @@
 /** Carries out asynchronous work one piece after another: at once where none is under way. */
-export class OneAtATime {
+export class SerialQueue {
   #underway: Promise<void> | undefined
 
   async do<T>(work: () => Promise<T>): Promise<T> {

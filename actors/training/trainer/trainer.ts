@@ -1,31 +1,31 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import { createRng, FencedError, GradmeshError, type Logger, pause, systemClock, TooLargeError } from '../../../common/index.ts'
-import { type BulkEndpoint, createBulkEndpoint, fastWays, STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
+import { availableTransports, type BulkEndpoint, createBulkEndpoint, STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
 import { createHost, createIdentity, type Host, savedAuthority } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import { type Handle, host, type ProcessContext } from '../../runtime/index.ts'
-import { Crew, Node } from '../actors.ts'
-import { strategyNamed } from '../strategies/index.ts'
-import type { CrewCalls, EnrolReply } from '../job/definition.ts'
+import { Coordinator, Node } from '../actors.ts'
+import { extraOf, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import type { CoordinatorCalls, HeartbeatReply } from '../job/definition.ts'
 import { type GroupRecord, groupRecord, type JobRecord, jobRecord, MAX_ENDPOINTS, MAX_REASON } from '../job/records.ts'
 import type { NodeCalls } from '../node/definition.ts'
 import { RecentDelay } from '../recent-delay.ts'
+import { strategyNamed } from '../strategies/index.ts'
 import { Activity } from './activity.ts'
-import { AsynchronousSession } from './loops/asynchronous.ts'
-import { onFreePort, onThoseLeft } from './network/bulk-ports.ts'
-import { keepCertified } from './network/certificate-renewal.ts'
 import type { FrozenState, LastCheckpoint, Remedy, TrainerInit, TrainerNotice, TrainerState } from './definition.ts'
 import { holdDevice } from './device-hold.ts'
-import { Dismissal } from './stop-timeout.ts'
 import { evaluatorOn } from './evaluator.ts'
+import { AsynchronousSession } from './loops/asynchronous.ts'
+import { offerRoundCounts, type RoundCountsProbe } from './loops/round-counts.ts'
+import { type SessionInit, SynchronousSession } from './loops/synchronous.ts'
+import { onFreePort, onThoseLeft } from './network/bulk-ports.ts'
+import { keepCertified } from './network/certificate-renewal.ts'
 import { type Diagnosis, type JobPeer, PeerFaults } from './network/peer-faults.ts'
 import { Peers } from './network/peers.ts'
 import { processLogger } from './process-logger.ts'
 import { Reporter } from './reporter.ts'
-import { offerRoundCounts, type RoundCountsProbe } from './loops/round-counts.ts'
 import { TrainingRun } from './run.ts'
-import { extraOf, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
-import { type SessionInit, SynchronousSession } from './loops/synchronous.ts'
+import { Dismissal } from './stop-timeout.ts'
 
 /** Between two signs of life to the job, ms. */
 const ENROL_INTERVAL = 500
@@ -43,7 +43,7 @@ export class Trainer {
   readonly #self: string
   readonly #endpoint: BulkEndpoint
   readonly #sharesMemory: boolean
-  readonly #crew: Handle<CrewCalls>
+  readonly #crew: Handle<CoordinatorCalls>
   readonly #node: Handle<NodeCalls>
   readonly #closed = new AbortController()
   readonly #delay = new RecentDelay()
@@ -70,7 +70,7 @@ export class Trainer {
   /** Whether the initial weights or a checkpoint are being loaded. */
   #loading = false
   /** What the job's crew last said of an asynchronous job. */
-  #told: EnrolReply = {}
+  #told: HeartbeatReply = {}
   /** The checkpoint this job goes on from. */
   #resume: SavedRun | undefined
 
@@ -88,7 +88,7 @@ export class Trainer {
     this.#self = host.peer
     this.#endpoint = endpoint
     this.#sharesMemory = sharesMemory
-    this.#crew = context.at(Crew, record.job)
+    this.#crew = context.at(Coordinator, record.job)
     this.#node = context.at(Node, context.self, { node: context.self })
     const { synchronous, rounds } = strategyNamed(record.spec.strategy)
     this.#synchronous = synchronous
@@ -118,7 +118,7 @@ export class Trainer {
     const listening = (listen: string[]) => onThoseLeft(listen, all => createHost({ authority, listen: all, announce, logger }))
     const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
     const bound = host.listening().map(address => multiaddr(address))
-    const ways = await fastWays(fabrics, logger, bound)
+    const ways = await availableTransports(fabrics, logger, bound)
     const trainer = new Trainer(
       context,
       record,
@@ -301,7 +301,7 @@ export class Trainer {
     }
   }
 
-  #follow(news: EnrolReply): void {
+  #follow(news: HeartbeatReply): void {
     this.#faults.followProbation(news.probe)
     if (news.group !== undefined) this.group(news.group)
     const reply = news.version === this.#told.version ? { ...this.#told, ...news } : news
@@ -335,7 +335,7 @@ export class Trainer {
     }
   }
 
-  async #beginAsynchronous(reply: EnrolReply, founders: string[]): Promise<void> {
+  async #beginAsynchronous(reply: HeartbeatReply, founders: string[]): Promise<void> {
     // A newcomer takes up what its neighbours hold.
     if (reply.checkpoint !== undefined && founders.includes(this.#self)) await this.#useCheckpoint(reply.checkpoint)
     const session = this.#asynchronousSession(founders)

@@ -1,11 +1,11 @@
 import { histogramFigures } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
-import { bars, base, colour, labels, lines, type Mean, widthOf } from './drawing.ts'
-import { speedup } from './speedup.ts'
 import type { Interval } from '../statistics.ts'
 import { type Cell, isSound } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, Point } from '../types.ts'
+import { bars, base, colour, labels, lines, type Mean, widthOf } from './drawing.ts'
+import { speedup } from './speedup.ts'
 
 /** A figure: a Vega-Lite specification with its data in it. */
 export interface Figure {

@@ -1,12 +1,12 @@
 import { stringify } from 'yaml'
-import { histogramFigures } from '../../simulator/index.ts'
 import { bytes, count } from '../../../common/text/index.ts'
-import { type BesideRow, besideText } from '../validation.ts'
-import { type Figure, type Measure, total } from './figures.ts'
+import { histogramFigures } from '../../simulator/index.ts'
 import type { Interval } from '../statistics.ts'
 import type { Cell } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, RunFailure } from '../types.ts'
+import { type BesideRow, besideText } from '../validation.ts'
+import { type Figure, type Measure, total } from './figures.ts'
 
 export interface ReportInit {
   experiment: Experiment

@@ -1,7 +1,7 @@
-import { base, COLOURS, DASHES, widthOf } from './drawing.ts'
-import type { Figure } from './figures.ts'
 import type { Cell } from '../summary.ts'
 import type { Experiment } from '../types.ts'
+import { base, COLOURS, DASHES, widthOf } from './drawing.ts'
+import type { Figure } from './figures.ts'
 
 /** Sizes of group that make a curve. */
 const LEAST = 3

@@ -90,7 +90,7 @@ export interface BareLane {
 }
 
 /** Makes lanes beside a channel, by the port and under keys like those of its own (`lane.ts`), for another protocol than the channel's. */
-export interface LaneMaker {
+export interface DataConnectionFactory {
   /**
    * Expect a lane to send over.
    *
@@ -121,7 +121,7 @@ export interface BulkEndpoint {
    * For lanes beside the channel to `peer`, once anything has come over it. Undefined where it has a faster way than its stream or may get one, and where
    * lanes cannot be made.
    */
-  lanes(peer: string): LaneMaker | undefined
+  lanes(peer: string): DataConnectionFactory | undefined
   /**
    * Checks that large packets get to a peer and back. It uses a new connection, so it does not disturb the channel, and it works whether
    * or not either side allows the other a channel.

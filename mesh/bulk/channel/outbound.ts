@@ -1,6 +1,6 @@
 import { FencedError, InvalidParametersError, MalformedError, OverloadedError } from '../../../common/index.ts'
-import { encodeFrame, encodeId, FrameType, writeHeader } from './frames.ts'
 import { HEADER_BYTES, MAX_ID_BYTES, MAX_REGIONS } from '../limits.ts'
+import { encodeFrame, encodeId, FrameType, writeHeader } from './frames.ts'
 
 /** A transfer this side offered. */
 interface Transfer {

@@ -1,7 +1,7 @@
 import { FencedError, InvalidParametersError, MalformedError, OverloadedError } from '../../../common/index.ts'
-import { encodeFrame, encodeId, FrameType } from './frames.ts'
 import { MAX_ID_BYTES, MAX_REGIONS } from '../limits.ts'
 import { copyBytes } from '../memory.ts'
+import { encodeFrame, encodeId, FrameType } from './frames.ts'
 
 /** A region named for the peer. */
 interface Region {

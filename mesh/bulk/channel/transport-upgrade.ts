@@ -1,10 +1,10 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { GradmeshError, MalformedError, UnreachableError } from '../../../common/index.ts'
-import { Carrier } from '../transports/ring-transport.ts'
-import { encodeFrame, FrameType } from './frames.ts'
 import { FIT_TIMEOUT, MAX_FIT_BYTES } from '../limits.ts'
 import type { RingLink } from '../transports/ring-link.ts'
+import { Carrier } from '../transports/ring-transport.ts'
+import { encodeFrame, FrameType } from './frames.ts'
 import type { Wire } from './wire.ts'
 
 /** One try to make a link to one peer. */
@@ -22,7 +22,7 @@ export interface LinkAttempt {
 }
 
 /** A faster way than a stream, as far as this machine has it. */
-export interface FastWay {
+export interface FastTransport {
   readonly kind: 'rdma' | 'shm'
   /** Time in which a link must stand, ms. @default FIT_TIMEOUT */
   readonly limit?: number
@@ -31,7 +31,7 @@ export interface FastWay {
   /** Whether a peer that proposes `theirs` can be reached by it. */
   suits(theirs: string): boolean
   /** What is tried, one after the other, when this way to such a peer has failed; as many on both sides. */
-  fallbacks?(theirs: string): FastWay[]
+  fallbacks?(theirs: string): FastTransport[]
   /** @param first - true on one of the two sides */
   begin(peer: string, first: boolean): Promise<LinkAttempt>
 }
@@ -45,7 +45,7 @@ type Leaving = typeof FrameType.left | typeof FrameType.renewed
 
 interface Attempt {
   readonly number: number
-  readonly way: FastWay
+  readonly way: FastTransport
   /** It follows a link by the same way that had not failed. */
   readonly renews: boolean
   readonly details: PromiseWithResolvers<Uint8Array>
@@ -68,15 +68,15 @@ export class Boarding {
   readonly #wire: Wire
   readonly #peer: string
   readonly #first: boolean
-  readonly #ways: readonly FastWay[]
+  readonly #ways: readonly FastTransport[]
   readonly #travels: Travels
   /** What is tried at present, and what will be after it; the same on both sides. */
-  #shared: FastWay[] | undefined
+  #shared: FastTransport[] | undefined
   #attempt: Attempt | undefined
   #ended = false
 
   /** @param ways - what this side has, the fastest first; the order must be the same on every machine */
-  constructor(init: { wire: Wire; peer: string; first: boolean; ways: readonly FastWay[]; travels: Travels }) {
+  constructor(init: { wire: Wire; peer: string; first: boolean; ways: readonly FastTransport[]; travels: Travels }) {
     this.#wire = init.wire
     this.#peer = init.peer
     this.#first = init.first

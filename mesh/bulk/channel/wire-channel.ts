@@ -1,9 +1,9 @@
 import { AbortedError, GradmeshError, MalformedError, TooLargeError, UnreachableError } from '../../../common/index.ts'
-import type { BulkChannel, BulkStatistics } from './channel.ts'
-import { Departures } from './outbound.ts'
-import { decodeId, encodeFrame, FrameType } from './frames.ts'
-import { Landing } from './receive-buffers.ts'
 import { MAX_MESSAGE_BYTES, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES } from '../limits.ts'
+import type { BulkChannel, BulkStatistics } from './channel.ts'
+import { decodeId, encodeFrame, FrameType } from './frames.ts'
+import { Departures } from './outbound.ts'
+import { Landing } from './receive-buffers.ts'
 import { shield } from './shield.ts'
 import type { Wire, WireSink } from './wire.ts'
 

@@ -1,11 +1,11 @@
 import { GradmeshError, MalformedError, UnreachableError } from '../../../common/index.ts'
+import { CLOSE_TIMEOUT, TURN_BYTES } from '../limits.ts'
 import type { Carrier, Sent } from '../transports/ring-transport.ts'
-import type { ChunkSource } from './outbound.ts'
+import type { Pipe } from '../transports/tcp/stream-pipe.ts'
 import { FrameQueue } from './frame-queue.ts'
 import { encodeFrame, FrameParser, type FrameSink, FrameType } from './frames.ts'
-import { CLOSE_TIMEOUT, TURN_BYTES } from '../limits.ts'
-import type { Pipe } from '../transports/tcp/stream-pipe.ts'
 import { Pulse, type PulseOptions, StalledError } from './keepalive.ts'
+import type { ChunkSource } from './outbound.ts'
 
 export interface WireSink extends FrameSink {
   /** The wire ended. Called once. */

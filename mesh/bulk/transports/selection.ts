@@ -5,7 +5,7 @@ import type { Logger } from '../../../common/index.ts'
 import { ucxReport } from '../../../native/index.ts'
 import { type Fabric, findFabrics } from '../../capabilities/index.ts'
 import { onlyIp } from '../addresses.ts'
-import type { FastWay } from '../channel/transport-upgrade.ts'
+import type { FastTransport } from '../channel/transport-upgrade.ts'
 import { shortOfLockedMemory } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
 import { lockedBy, rdmaWay } from './rdma/rdma.ts'
@@ -29,12 +29,12 @@ const CONNECTED = 'rc_mlx5,rc_verbs'
  * @param allowed - what the user allows. What was named and is absent is logged as a warning, and so is a device that cannot be used
  * @param listening - where the trainer listens: if that is one address alone, and on the fabric, RDMA keeps to it
  */
-export async function fastWays(
+export async function availableTransports(
   allowed?: readonly FabricChoice[],
   logger?: Logger,
   listening: readonly Multiaddr[] = []
-): Promise<FastWay[]> {
-  const ways: FastWay[] = []
+): Promise<FastTransport[]> {
+  const ways: FastTransport[] = []
   const stated = (['infiniband', 'roce'] as const).filter(kind => allowed?.includes(kind))
   const found = { shm: async () => shmWay(), rdma: () => rdmaHere(stated, logger, onlyIp(listening)) }
   for (const name of ['shm', 'rdma'] as const) {
@@ -70,7 +70,11 @@ export async function rdmaProblem(port: string): Promise<string | undefined> {
 }
 
 /** RDMA as this machine has it: InfiniBand or RoCE devices that are up, with an address, and UCX. */
-async function rdmaHere(stated: readonly string[], logger?: Logger, only?: string): Promise<FastWay | { absent: string; device?: string }> {
+async function rdmaHere(
+  stated: readonly string[],
+  logger?: Logger,
+  only?: string
+): Promise<FastTransport | { absent: string; device?: string }> {
   const fabrics = (await findFabrics()).filter(fabric => fabric.kind === 'infiniband' || fabric.kind === 'roce')
   if (fabrics.length === 0) return { absent: 'no InfiniBand or RoCE device is up' }
   const device = fabrics.map(fabric => fabric.device).join(', ')

@@ -4,7 +4,7 @@ import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
 import { createShmLink, type ShmLink, shmProblem } from '../../../native/index.ts'
 import { hostIdentity } from '../../host-identity.ts'
-import type { FastWay, LinkAttempt } from '../channel/transport-upgrade.ts'
+import type { FastTransport, LinkAttempt } from '../channel/transport-upgrade.ts'
 import { RING_BYTES } from '../limits.ts'
 import type { RingEvents, RingLink } from './ring-link.ts'
 
@@ -28,7 +28,7 @@ const schema = z.object({
  * @param identity - stands for the host; another one in tests
  * @returns why there is none here, in one line
  */
-export function shmWay(identity = hostIdentity(), ringBytes = RING_BYTES): FastWay | { absent: string } {
+export function shmWay(identity = hostIdentity(), ringBytes = RING_BYTES): FastTransport | { absent: string } {
   if (shmProblem !== undefined) return { absent: shmProblem }
   if (identity === undefined) return { absent: 'the kernel does not say which host this is' }
   return {

@@ -3,9 +3,9 @@ import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { compare } from '../../../experiments/compare/compare.ts'
+import { csv } from '../../../experiments/compare/report/tables.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { Store } from '../../../experiments/compare/store.ts'
-import { csv } from '../../../experiments/compare/report/tables.ts'
 import { experiment, result, versions } from './fixtures.ts'
 
 const [spec] = reportedRuns(experiment(), new Map())

@@ -1,12 +1,12 @@
 import t from 'tap'
-import { parseDelay, parseNetwork } from '../../../experiments/simulator/index.ts'
 import { planAssumptions } from '../../../experiments/simulate/assumptions.ts'
-import { plannedModel, plannedModels } from '../../../experiments/simulate/models.ts'
 import type { PlannedStrategy } from '../../../experiments/simulate/communication-profile.ts'
+import { plannedModel, plannedModels } from '../../../experiments/simulate/models.ts'
 import { type PlanInit, plan } from '../../../experiments/simulate/plan.ts'
 import { planFigure } from '../../../experiments/simulate/plot.ts'
 import { planLines } from '../../../experiments/simulate/rows.ts'
 import { plannedMatrices } from '../../../experiments/simulate/shapes.ts'
+import { parseDelay, parseNetwork } from '../../../experiments/simulator/index.ts'
 import { modelNames } from '../../../models/index.ts'
 
 const init = (more: Partial<PlanInit> = {}): PlanInit => ({

@@ -1,4 +1,5 @@
 import t from 'tap'
+import { createRng } from '../../../common/index.ts'
 import { createDelays } from '../../../experiments/simulator/delays.ts'
 import {
   delayText,
@@ -11,7 +12,6 @@ import {
   readChurnTrace,
   readDelayTrace
 } from '../../../experiments/simulator/index.ts'
-import { createRng } from '../../../common/index.ts'
 
 t.test('a delay trace is refused by line or by what is missing', async t => {
   const { times, mean } = parseDelayTrace('trainer,step,ms\n0,0,5\n0,1,6\n1,1,8\n1,0,7\n', 'x.csv')

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import { Boarding, type FastWay } from '../../../mesh/bulk/channel/transport-upgrade.ts'
-import { allowedFabrics, type FabricChoice, fastWays } from '../../../mesh/bulk/index.ts'
+import { Boarding, type FastTransport } from '../../../mesh/bulk/channel/transport-upgrade.ts'
+import { allowedFabrics, availableTransports, type FabricChoice } from '../../../mesh/bulk/index.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
 import { shmWay } from '../../../mesh/bulk/transports/shm.ts'
 import type { Fabric } from '../../../mesh/capabilities/index.ts'
@@ -11,7 +11,7 @@ import { channelPair } from './memory-pipe.ts'
 const here = shmWay()
 const skip = 'absent' in here && `no shared memory here: ${here.absent}`
 
-function shm(identity?: string): FastWay {
+function shm(identity?: string): FastTransport {
   const way = shmWay(identity, 1 << 20)
   if ('absent' in way) throw new Error(way.absent)
   // a busy machine takes its time
@@ -19,7 +19,7 @@ function shm(identity?: string): FastWay {
 }
 
 /** A way whose links break when `broken` says so, before or after what they were asked. */
-function brittle(way: FastWay, broken: (call: string) => boolean): FastWay {
+function brittle(way: FastTransport, broken: (call: string) => boolean): FastTransport {
   return {
     ...way,
     async begin(peer, first) {
@@ -296,9 +296,9 @@ t.test('shared memory, to which no peer writes, is kept', { skip }, async t => {
 })
 
 t.test('a way that is not allowed is not tried', async t => {
-  t.same(await fastWays(['stream']), [])
+  t.same(await availableTransports(['stream']), [])
   t.same(
-    (await fastWays(['shm'])).map(way => way.kind),
+    (await availableTransports(['shm'])).map(way => way.kind),
     skip ? [] : ['shm']
   )
 })

@@ -1,10 +1,10 @@
 import type { Rng } from '../../../common/index.ts'
 import { encodeFrame, FrameParser, type FrameSink, FrameType, writeHeader } from '../../../mesh/bulk/channel/frames.ts'
+import { Wire, type WireOptions } from '../../../mesh/bulk/channel/wire.ts'
+import { WireChannel } from '../../../mesh/bulk/channel/wire-channel.ts'
 import { CHUNK_BYTES, HEADER_BYTES } from '../../../mesh/bulk/limits.ts'
 import { copyBytes, joined } from '../../../mesh/bulk/memory.ts'
 import type { Pipe, PipeEvents } from '../../../mesh/bulk/transports/tcp/stream-pipe.ts'
-import { Wire, type WireOptions } from '../../../mesh/bulk/channel/wire.ts'
-import { WireChannel } from '../../../mesh/bulk/channel/wire-channel.ts'
 
 /** Bytes under way in one direction. */
 const CAPACITY = 1_000_000

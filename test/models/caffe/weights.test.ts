@@ -1,8 +1,8 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import { caffeModel, parseNet, plainStatistics } from '../../../models/caffe/index.ts'
+import { caffeModel, convertRunningSums, parseNet } from '../../../models/caffe/index.ts'
 import { message } from '../../../models/caffe/message.ts'
-import { learnable, readSolverState, readWeights, useWeights, writeSolverState, writeWeights } from '../../../models/caffe/weights.ts'
+import { learnable, loadWeights, readSolverState, readWeights, writeSolverState, writeWeights } from '../../../models/caffe/weights.ts'
 import { encodeMessage } from '../../../models/caffe/wire.ts'
 import { exportModel } from '../../../models/export.ts'
 import { loadOnnx } from '../../../models/onnx/load.ts'
@@ -53,7 +53,7 @@ t.test("written weights are read back, in Caffe's order of layers and blobs", as
   t.same(learnable(net.train).slice(0, 5), ['c.weight', 'c.bias', 'b.mean', 'b.variance', 'b.factor'])
 
   const fresh = model()
-  useWeights(fresh.train, [fresh.train.graph, fresh.graph], read, 'small.caffemodel')
+  loadWeights(fresh.train, [fresh.train.graph, fresh.graph], read, 'small.caffemodel')
   for (const [graph, layout] of [
     [fresh.train.graph, parameterLayout(fresh.train.graph)],
     [fresh.train.graph, stateLayout(fresh.train.graph)],
@@ -90,7 +90,7 @@ t.test('shared statistics are converted only once', t => {
   const { graph } = caffeModel(parseNet(data() + transposes + ip('x', 'b', 2) + softmaxLoss('loss', 'x'), 'n'), { shape: [1, 2, 2] })
   for (const [name, value] of Object.entries({ m: 8, v: 12, f: 4 }))
     graph.states.set(name, { ...graph.states.get(name)!, filler: { type: 'given', values: Float32Array.of(value) } })
-  plainStatistics(graph)
+  convertRunningSums(graph)
   t.same(
     Array.from(graph.states.values(), s => s.filler),
     [2, 3].map(value => ({ type: 'given', values: Float32Array.of(value) }))
@@ -111,7 +111,7 @@ t.test('older files: four dimensions, V1 layers, doubles', async t => {
   const ipLayer = message('V1LayerParameter').set('name', 'x').set('type', 'INNER_PRODUCT')
   const net = message('NetParameter').set('layers', [ipLayer.set('blobs', [blob([1, 1, 3, 64], 192), blob([1, 1, 1, 3], 3)])])
   const fresh = model()
-  useWeights(fresh.train, [fresh.train.graph], readWeights(Buffer.concat(encodeMessage(net)), 'old'), 'old')
+  loadWeights(fresh.train, [fresh.train.graph], readWeights(Buffer.concat(encodeMessage(net)), 'old'), 'old')
   t.equal(fresh.train.graph.parameters.get('x.weight')!.filler.type, 'given')
   t.equal(fresh.train.graph.parameters.get('c.weight')!.filler.type, 'xavier', 'other layers keep their fillers')
   const doubles = message('BlobProto')
@@ -145,7 +145,7 @@ t.test('weights that do not match the net are rejected by name', async t => {
   }
   const refused = (bytes: Uint8Array, expected: RegExp) => {
     const fresh = model()
-    t.throws(() => useWeights(fresh.train, [fresh.train.graph], readWeights(bytes, 'w.caffemodel'), 'w.caffemodel'), {
+    t.throws(() => loadWeights(fresh.train, [fresh.train.graph], readWeights(bytes, 'w.caffemodel'), 'w.caffemodel'), {
       exitCode: 2,
       message: expected
     })

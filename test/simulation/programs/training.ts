@@ -1,6 +1,11 @@
-import { type CrewEvent, type CrewState, createCrew, crewStep } from '../../../actors/training/job/coordinator-core.ts'
-import { slotName } from '../../../actors/training/job/members.ts'
+import {
+  type CoordinatorEvent,
+  type CoordinatorState,
+  coordinatorStep,
+  createCoordinator
+} from '../../../actors/training/job/coordinator-core.ts'
 import { composeGroup } from '../../../actors/training/job/group.ts'
+import { slotName } from '../../../actors/training/job/members.ts'
 import type { GroupMember, GroupRecord, JobRecord } from '../../../actors/training/job/records.ts'
 import { composeVoterChange } from '../../../actors/training/job/voter-change.ts'
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
@@ -63,10 +68,10 @@ class TrainingNode {
   readonly #options: TrainerOptions
   readonly #members: MemberPart
   readonly #agreement
-  readonly #proposals = new Map<string, Extract<ReturnType<typeof crewStep>[number], { type: 'propose' }> | 'learn'>()
+  readonly #proposals = new Map<string, Extract<ReturnType<typeof coordinatorStep>[number], { type: 'propose' }> | 'learn'>()
   /** The group that each of this node's handovers follows, by the id of its proposal. */
   readonly #handovers = new Map<string, GroupRecord>()
-  #crew: CrewState | undefined
+  #crew: CoordinatorState | undefined
   #view = ''
   #group: GroupRecord | undefined
   #trainer: SimulatedTrainer | undefined
@@ -181,7 +186,7 @@ class TrainingNode {
       return
     }
     if (this.#crew === undefined) {
-      this.#crew = createCrew(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
+      this.#crew = createCoordinator(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
       this.#crew.group = this.#group
       this.#view = ''
       this.#read()
@@ -193,9 +198,9 @@ class TrainingNode {
     this.#view = view
   }
 
-  #step(event: CrewEvent): void {
+  #step(event: CoordinatorEvent): void {
     if (this.#crew === undefined) return
-    for (const effect of crewStep(this.#crew, event, { now: this.#host.now(), random: this.#host.random })) {
+    for (const effect of coordinatorStep(this.#crew, event, { now: this.#host.now(), random: this.#host.random })) {
       if (effect.type === 'start') {
         const { slot } = effect
         this.#asked.set(slot, ++this.#sequence)

@@ -3,15 +3,15 @@ import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
 import type { LaneSum } from '../../../../native/index.ts'
 import type { Group } from '../../strategies/index.ts'
 import type { ExchangePorts } from '../../trainer/loops/strategy-executor.ts'
-import { joinLaneSums, type LaneSumsInit } from './tcp.ts'
 import { joinSharedSums, type SharedSumsInit } from './shared-memory.ts'
+import { joinLaneSums, type LaneSumsInit } from './tcp.ts'
 
 /** A lane also ends when its other end begins the next generation, or dies: this one hears of either within so many ms. */
 const GRACE = 3_000
 const WATCH_INTERVAL_MS = 1000
 
 /** What the native layer sums of a generation: in memory that ranks share, over lanes, both or nothing. */
-export interface NativeSums extends Required<Pick<ExchangePorts, 'sum' | 'allreduce'>> {
+export interface NativeAllreduce extends Required<Pick<ExchangePorts, 'sum' | 'allreduce'>> {
   /** What the strategy is told of it. */
   group: Pick<Group, 'shared' | 'lanes'>
   /** Whether data has moved over a native TCP connection within the last second or two. */
@@ -36,7 +36,7 @@ export interface NativeSumsInit extends SharedSumsInit, LaneSumsInit {
  *
  * @throws what a channel throws when it breaks meanwhile, the signal's reason
  */
-export async function joinNativeSums(init: NativeSumsInit): Promise<NativeSums> {
+export async function joinNativeAllreduce(init: NativeSumsInit): Promise<NativeAllreduce> {
   const host = await joinSharedSums(init)
   const shared = host && { shared: host.ranks }
   let lanes: Awaited<ReturnType<typeof joinLaneSums>>

@@ -1,5 +1,5 @@
 import { type Clock, orAborted, UnreachableError } from '../../../../common/index.ts'
-import type { BareLane, LaneMaker } from '../../../../mesh/bulk/index.ts'
+import type { BareLane, DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
 import { createLaneSum, type LaneSum, laneSumsAvailable, MOST_SUM_RANKS } from '../../../../native/index.ts'
 import { type SumsInit, swap } from './all-to-all.ts'
 
@@ -9,7 +9,7 @@ const PATIENCE = 5_000
 export interface LaneSumsInit extends SumsInit {
   clock: Clock
   /** As of the endpoint: undefined where the channel has a faster way than its stream, or no lanes. */
-  lanes(trainer: string): LaneMaker | undefined
+  lanes(trainer: string): DataConnectionFactory | undefined
   /** For benchmarks, to tell what encryption costs; the same on all ranks. */
   plain?: boolean
 }
@@ -48,7 +48,7 @@ export async function joinLaneSums(init: LaneSumsInit, partners: readonly number
 
 /** A lane that a partner is to fetch. */
 interface Offer {
-  maker: LaneMaker
+  maker: DataConnectionFactory
   told: Uint8Array
   taken: Promise<BareLane>
 }

@@ -3,7 +3,7 @@ import { appendFile, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { checkFormatVersion, type Logger, silentLogger } from '../../../../common/index.ts'
 import { makeFolder } from '../../../../mesh/index.ts'
-import { type JobEvent, withFigures } from '../../service-types.ts'
+import { type JobEvent, restoreNaN } from '../../service-types.ts'
 
 /** One event of this node's share of a job, numbered from 1. */
 export interface JournalEntry {
@@ -155,7 +155,7 @@ export class Journal {
           let event: JobEvent
           try {
             checkFormatVersion(`an event in ${this.#path}`, version, VERSION)
-            event = withFigures(stored.event)
+            event = restoreNaN(stored.event)
           } catch (error) {
             // The entry keeps its number, so that new entries do not reuse it, and the reader learns that something is missing.
             event = { type: 'log', level: warned ? 'debug' : 'warn', message: (error as Error).message, node: '' }

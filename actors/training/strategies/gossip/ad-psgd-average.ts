@@ -1,6 +1,6 @@
 import type { Env } from '../../../../common/index.ts'
-import { type Ask, type Locked, tellAsk } from './ad-psgd-lock.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
+import { type Ask, type Locked, tellAsk } from './ad-psgd-lock.ts'
 import type { GraphName } from './topology.ts'
 
 export interface AdPsgdState {

@@ -1,8 +1,8 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
-import { type AdPsgdState, askNext, average, compute, giveUp, heard, release, unlock } from './ad-psgd-average.ts'
-import { decodeAsk } from './ad-psgd-lock.ts'
 import { choiceOption, integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { type AdPsgdState, askNext, average, compute, giveUp, heard, release, unlock } from './ad-psgd-average.ts'
+import { decodeAsk } from './ad-psgd-lock.ts'
 import { graphNames, neighboursOf } from './topology.ts'
 
 /**

@@ -1,7 +1,7 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
-import { type MeetingMessage, tellMeeting } from './averaging-messages.ts'
-import type { MeetingsState } from './averaging.ts'
 import type { StrategyEffect } from '../strategy.ts'
+import type { MeetingsState } from './averaging.ts'
+import { type MeetingMessage, tellMeeting } from './averaging-messages.ts'
 
 /** A newcomer asks another trainer after this long, ms: the one that was asked may be new itself. */
 const RETRY = 200

@@ -1,6 +1,6 @@
-import { tellMeeting } from './averaging-messages.ts'
-import type { MeetingsState } from './averaging.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
+import type { MeetingsState } from './averaging.ts'
+import { tellMeeting } from './averaging-messages.ts'
 
 /**
  * Whoever has not come is told after this long that it is waited for, ms; then after twice as long, up to the second. Several times within

@@ -1,4 +1,6 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import { integerOption, onlyKnown } from '../options.ts'
+import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 import { donate, donated, greet, joinAgain, takesPart, welcomed } from './averaging-joins.ts'
 import { decodeMeeting, tellMeeting } from './averaging-messages.ts'
 import {
@@ -13,8 +15,6 @@ import {
   outOfPatience,
   withoutPatience
 } from './averaging-transfers.ts'
-import { integerOption, onlyKnown } from '../options.ts'
-import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 
 /** What tells one strategy of meetings from another. */
 export interface MeetingVariant<O> {

@@ -1,5 +1,5 @@
-import { meetings } from './averaging.ts'
 import { choiceOption } from '../options.ts'
+import { meetings } from './averaging.ts'
 import { type GraphName, graphNames, neighboursOf } from './topology.ts'
 
 /**

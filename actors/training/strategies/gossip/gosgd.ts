@@ -1,5 +1,5 @@
-import { shares } from './push-sum.ts'
 import { choiceOption, numberOption } from '../options.ts'
+import { shares } from './push-sum.ts'
 import { graphNames } from './topology.ts'
 
 /**

@@ -1,5 +1,5 @@
-import { meetings } from './averaging.ts'
 import { integerOption } from '../options.ts'
+import { meetings } from './averaging.ts'
 import { gridGroup } from './topology.ts'
 
 /**

@@ -1,6 +1,6 @@
-import { meetings } from './averaging.ts'
 import { integerOption, numberOption } from '../options.ts'
 import type { Range } from '../strategy.ts'
+import { meetings } from './averaging.ts'
 import { partnerOf } from './topology.ts'
 
 /**

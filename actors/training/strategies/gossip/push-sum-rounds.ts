@@ -1,7 +1,7 @@
 import type { Env } from '../../../../common/index.ts'
-import { give, nameLandings } from './push-sum-transfers.ts'
-import type { GossipState, RoundsOfPushSum } from './push-sum-state.ts'
 import type { StrategyEffect } from '../strategy.ts'
+import type { GossipState, RoundsOfPushSum } from './push-sum-state.ts'
+import { give, nameLandings } from './push-sum-transfers.ts'
 import { onePeer } from './topology.ts'
 
 /** A trainer with nothing to train takes part in a round after this long, ms: often enough for those that train. */

@@ -1,4 +1,5 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import type { Range, StrategyEffect } from '../strategy.ts'
 import { encodeGossip, type GossipMessage } from './push-sum-messages.ts'
 import {
   clockOf,
@@ -14,7 +15,6 @@ import {
   pick,
   tooEarly
 } from './push-sum-state.ts'
-import type { Range, StrategyEffect } from '../strategy.ts'
 
 /** What is unanswered is told again after this long, ms. */
 export const RETRY = 1000

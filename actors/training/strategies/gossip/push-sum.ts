@@ -1,6 +1,9 @@
 import { type Env, MAX_TRAINERS, MalformedError } from '../../../../common/index.ts'
+import { integerOption, onlyKnown } from '../options.ts'
+import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent, StrategyOptions } from '../strategy.ts'
 import { decodeGossip } from './push-sum-messages.ts'
 import { advance, compute, freshRounds, idle, outOfPatience, peersChanged, turn } from './push-sum-rounds.ts'
+import { type GossipRule, type GossipState, pendingId, pick, receiver } from './push-sum-state.ts'
 import {
   acknowledgeAgain,
   drop,
@@ -16,9 +19,6 @@ import {
   takeBack,
   tell
 } from './push-sum-transfers.ts'
-import { type GossipRule, type GossipState, pendingId, pick, receiver } from './push-sum-state.ts'
-import { integerOption, onlyKnown } from '../options.ts'
-import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent, StrategyOptions } from '../strategy.ts'
 
 /** A strategy of shares: its name, its options beside `slots`, and the rule they make. */
 export interface GossipVariant {

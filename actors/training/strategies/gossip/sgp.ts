@@ -1,5 +1,5 @@
-import { shares } from './push-sum.ts'
 import { choiceOption, integerOption } from '../options.ts'
+import { shares } from './push-sum.ts'
 import { scheduleNames } from './topology.ts'
 
 /**

@@ -1,6 +1,6 @@
 import { integerOption, numberOption } from '../options.ts'
-import { shards } from './shards.ts'
 import type { StrategyEffect } from '../strategy.ts'
+import { shards } from './shards.ts'
 
 /**
  * Downpour SGD: a trainer takes plain steps on its own copy and sums its gradients; it pushes the sum every `n-push` steps and fetches

@@ -1,8 +1,8 @@
+import type { StrategyEffect } from '../strategy.ts'
 import { sentOf } from './shard-coding.ts'
 import { type ShardMessage, tellShard } from './shard-messages.ts'
 import { request } from './shard-owner.ts'
 import { copyOf, ownerOf, part, type Request, type ShardsState, transferOf } from './shard-state.ts'
-import type { StrategyEffect } from '../strategy.ts'
 
 /** What is unanswered is looked at again after this long, ms. */
 const AGAIN = 500

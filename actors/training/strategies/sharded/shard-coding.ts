@@ -1,7 +1,7 @@
 import { hash32 } from '../../../../common/index.ts'
 import { decode, encode, keptAt, keptOf, mostWords, wordsAt } from '../../compression/coding.ts'
-import { longest, part, piecesOf, type ShardsState, slotOf, transferOf } from './shard-state.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
+import { longest, part, piecesOf, type ShardsState, slotOf, transferOf } from './shard-state.ts'
 
 /** Floats of a shard's words and of what is kept of it, and of a place for one that was decoded. */
 const strides = (s: Pick<ShardsState, 'coding' | 'size' | 'shards'>) => {

@@ -1,8 +1,8 @@
+import type { StrategyEffect } from '../strategy.ts'
 import { ask } from './shard-client.ts'
 import { encodePush } from './shard-coding.ts'
 import { tellShard } from './shard-messages.ts'
 import { partsOf, type ShardsState } from './shard-state.ts'
-import type { StrategyEffect } from '../strategy.ts'
 
 /** Who has not said that it ended is asked again after this long, ms. */
 const AGAIN = 500

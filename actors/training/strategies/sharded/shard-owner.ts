@@ -1,7 +1,7 @@
+import type { Range, StrategyEffect } from '../strategy.ts'
 import { landingsOf, piecesOfPush } from './shard-coding.ts'
 import { type Account, type ShardMessage, tellShard } from './shard-messages.ts'
 import { auxOf, copyOf, type Incoming, masterOf, type Owned, ownerOf, replyOf, type ShardsState, transferOf } from './shard-state.ts'
-import type { Range, StrategyEffect } from '../strategy.ts'
 
 /** Pushes that an owner has in hand at once: one of each trainer and shard, and as many again of a faulty one. */
 const MAX_INCOMING = 65_536

@@ -1,8 +1,8 @@
 import { rendezvousOwner } from '../../../../common/index.ts'
-import { type Coding, mostWords } from '../../compression/coding.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
-import type { Account, ShardMessage } from './shard-messages.ts'
+import { type Coding, mostWords } from '../../compression/coding.ts'
 import type { Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import type { Account, ShardMessage } from './shard-messages.ts'
 
 /** A gradient that has come to the owner of its shard, and what it works on. */
 export interface Arrival {

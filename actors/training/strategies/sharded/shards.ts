@@ -1,6 +1,7 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
 import { codingBy, codingOptions } from '../../compression/coding.ts'
 import { integerOption, onlyKnown } from '../options.ts'
+import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../strategy.ts'
 import { ask, askAgain, brokenRequest, complete, fetched, landedReply, moved, replied, sentRequest } from './shard-client.ts'
 import { codingFloats, encodePush } from './shard-coding.ts'
 import { askWhoEnded, end, goOnEnding, peerEnded, sayLeave } from './shard-completion.ts'
@@ -26,7 +27,6 @@ import {
   work
 } from './shard-owner.ts'
 import { longest, ownerOf, partsOf, type ShardsState, type ShardVariant, slotFloats } from './shard-state.ts'
-import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../strategy.ts'
 
 /** A hello that is not answered is said again after this long, ms. */
 const GREET = 500

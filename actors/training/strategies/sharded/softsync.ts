@@ -1,7 +1,7 @@
 import { choiceOption, integerOption, numberOption } from '../options.ts'
+import type { StrategyEffect } from '../strategy.ts'
 import type { Arrival } from './shard-state.ts'
 import { shards } from './shards.ts'
-import type { StrategyEffect } from '../strategy.ts'
 
 /** c: how many gradients an update is made of. */
 const gathered = (n: number, trainers: number) => Math.max(1, Math.floor(trainers / (n === 0 ? trainers : n)))

@@ -1,7 +1,4 @@
 import { InvalidParametersError, MAX_TRAINERS } from '../../../../common/index.ts'
-import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
-import { integerOption, onlyKnown } from '../options.ts'
-import type { ExchangeStrategy, Group, StrategyEffect } from '../strategy.ts'
 import {
   brokenOff,
   gathers,
@@ -13,6 +10,9 @@ import {
   summingBy,
   summingOptions
 } from '../../collectives/reduction.ts'
+import { integerOption, onlyKnown } from '../options.ts'
+import type { ExchangeStrategy, Group, StrategyEffect } from '../strategy.ts'
+import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {
   summing: Summing

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
-import { decodeBackup, tellBackup } from './backup-messages.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
 import type { ArenaSizes, Group, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { decodeBackup, tellBackup } from './backup-messages.ts'
 
 /** A rank that does not know whose gradients count asks so often, ms: a message is lost where its receiver has not begun yet. */
 const ASK = 500

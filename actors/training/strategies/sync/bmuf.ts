@@ -1,6 +1,6 @@
 import { choiceOption, numberOption } from '../options.ts'
-import { rounds } from './rounds.ts'
 import type { StrategyEffect } from '../strategy.ts'
+import { rounds } from './rounds.ts'
 
 interface BmufOptions {
   /** η; 1 − 1/N where it is not given. */

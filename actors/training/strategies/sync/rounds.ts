@@ -1,7 +1,15 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
+import {
+  brokenOff,
+  type Summation,
+  type Summing,
+  summation,
+  summationSizes,
+  summingBy,
+  summingOptions
+} from '../../collectives/reduction.ts'
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
-import { brokenOff, type Summation, type Summing, summation, summationSizes, summingBy, summingOptions } from '../../collectives/reduction.ts'
 
 /** What an outer update works on, between the mean of a round and the next round. */
 export interface Round {

@@ -1,18 +1,18 @@
 import { AbortedError, pause } from '../../../../common/index.ts'
-import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
+import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { evaluatorOf } from '../../job/group.ts'
 import { type Progress, samplesAStep, samplesOf } from '../../job/records.ts'
 import { committedSamples, encodeLedger, figures, type Ledger } from '../../ledger/index.ts'
+import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas, TAIL } from '../arenas.ts'
-import { Borders, type Due } from './step-boundaries.ts'
-import { EpochAccounts } from './epoch-reports.ts'
-import { ExchangeDriver } from './strategy-executor.ts'
-import { collectModel, giveModel, lower } from './final-model.ts'
-import { JobSteps, stepsTaken } from './job-steps.ts'
-import { type LedgerDecision, LedgerDriver, ledgerOf } from './ledger-executor.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
-import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
+import { EpochAccounts } from './epoch-reports.ts'
+import { collectModel, giveModel, lower } from './final-model.ts'
+import { JobSteps, stepsTaken } from './job-steps.ts'
+import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
+import { Borders, type Due } from './step-boundaries.ts'
+import { StrategyExecutor } from './strategy-executor.ts'
 import type { SessionInit } from './synchronous.ts'
 
 /** An asynchronous job has one generation: nobody has to agree on who takes part. */
@@ -37,9 +37,9 @@ export class AsynchronousSession {
   readonly #init: SessionInit
   readonly #founders: string[]
   readonly #ended = new AbortController()
-  readonly #driver: ExchangeDriver
+  readonly #driver: StrategyExecutor
   readonly #ledger: Ledger
-  readonly #ledgerDriver: LedgerDriver
+  readonly #ledgerDriver: LedgerExecutor
   readonly #known = new Map<string, PeerAddress>()
   readonly #steps = new JobSteps()
   readonly #accounts: EpochAccounts
@@ -65,7 +65,7 @@ export class AsynchronousSession {
     this.#ledger = ledgerOf(run, saved)
     this.#accounts = new EpochAccounts(this.#ledger, (...figures) => init.reporter.epoch(...figures))
     this.#taken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
-    this.#ledgerDriver = new LedgerDriver(init, this.#ledger, effect => this.#carryOut(effect))
+    this.#ledgerDriver = new LedgerExecutor(init, this.#ledger, effect => this.#carryOut(effect))
     const strategy = strategyNamed(spec.strategy)
     const options = spec.strategyOptions ?? {}
     // The strategy's state belongs to the checkpoint's parameters, which a newcomer does not take up.
@@ -81,7 +81,7 @@ export class AsynchronousSession {
         statistics: run.training.state.total
       })
     )
-    this.#driver = new ExchangeDriver(strategy, state, {
+    this.#driver = new StrategyExecutor(strategy, state, {
       clock: init.clock,
       random: init.random,
       logger: init.logger,

@@ -1,6 +1,6 @@
+import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import { samplesAStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
-import type { SavedRun } from '../../checkpoint/saved-run.ts'
 
 /**
  * Steps of an asynchronous job, as one of its trainers counts them: those of the trainer that is furthest. Checkpoints go by this number and not by

@@ -1,4 +1,5 @@
 import { Timers } from '../../../../common/index.ts'
+import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import { rangeSizeOf } from '../../job/records.ts'
 import {
   createLedgerCore,
@@ -10,7 +11,6 @@ import {
   resumeLedger
 } from '../../ledger/index.ts'
 import type { TrainingRun } from '../run.ts'
-import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import type { SessionInit } from './synchronous.ts'
 
 /** What the ledger decides for its trainer: which range to train next, and which epochs are over. */
@@ -23,7 +23,7 @@ export function ledgerOf({ job: { job, spec }, dataset }: TrainingRun, saved?: S
 }
 
 /** Carries out what the core of a sample ledger asks for: messages and timers itself, decisions by its trainer. */
-export class LedgerDriver {
+export class LedgerExecutor {
   readonly #init: SessionInit
   readonly #state: LedgerState
   readonly #decided: (decision: LedgerDecision) => void

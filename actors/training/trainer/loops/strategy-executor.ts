@@ -23,7 +23,7 @@ export interface ExchangePorts {
   channel(trainer: string): BulkChannel | undefined
   /** The memory behind the ranges; the trainer owns it. */
   readonly arenas: Arenas
-  /** Compute the gradients of `step`; ends with {@link ExchangeDriver.event} `gradients`. */
+  /** Compute the gradients of `step`; ends with {@link StrategyExecutor.event} `gradients`. */
   compute(generation: number, step: number): void
   /**
    * Apply arena `gradients` to arena `parameters`, at once, at `scale` times the rate; 0: only count the step.
@@ -52,7 +52,7 @@ interface Transfer {
 }
 
 /** Carries out what a strategy's core asks for: transfers over bulk channels, arithmetic on the arenas, timers. */
-export class ExchangeDriver {
+export class StrategyExecutor {
   readonly #strategy: ExchangeStrategy<any>
   readonly #state: unknown
   readonly #ports: ExchangePorts

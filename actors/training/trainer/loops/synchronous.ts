@@ -1,23 +1,23 @@
 import { AbortedError, type Clock, type Logger, type Rng } from '../../../../common/index.ts'
-import { type ExchangeStrategy, matricesOf, strategyNamed, view } from '../../strategies/index.ts'
+import { extraOf } from '../../checkpoint/saved-run.ts'
+import { joinNativeAllreduce, type NativeAllreduce } from '../../collectives/native/allreduce.ts'
+import { toldOfSums } from '../../collectives/native/shared-memory.ts'
+import type { Batch, Outcome } from '../../engines/engine.ts'
 import { evaluatorOf } from '../../job/group.ts'
 import { type GroupMember, type GroupRecord, parseProgress, samplesOf } from '../../job/records.ts'
+import { type ExchangeStrategy, matricesOf, strategyNamed, view } from '../../strategies/index.ts'
 import { bytesOf, resizeArenas, TAIL } from '../arenas.ts'
-import { dueAt, scoredEpoch } from './step-boundaries.ts'
-import { CommittedState, type StateArenas } from './committed-state.ts'
-import type { Batch, Outcome } from '../../engines/engine.ts'
-import { ExchangeDriver, transferName } from './strategy-executor.ts'
 import type { TrainerMessage } from '../network/messages.ts'
-import { joinNativeSums, type NativeSums } from '../../collectives/native/allreduce.ts'
 import type { Peers } from '../network/peers.ts'
 import type { Reporter } from '../reporter.ts'
-import type { RoundCountsProbe } from './round-counts.ts'
 import type { TrainingRun } from '../run.ts'
-import { type EpochCount, SampleCounter } from './sample-counter.ts'
-import { extraOf } from '../../checkpoint/saved-run.ts'
-import { toldOfSums } from '../../collectives/native/shared-memory.ts'
 import { type Share, Shares } from './batch-slices.ts'
+import { CommittedState, type StateArenas } from './committed-state.ts'
+import type { RoundCountsProbe } from './round-counts.ts'
+import { type EpochCount, SampleCounter } from './sample-counter.ts'
+import { dueAt, scoredEpoch } from './step-boundaries.ts'
 import { StepTimes } from './step-times.ts'
+import { StrategyExecutor, transferName } from './strategy-executor.ts'
 
 /** What a session is made of. */
 export interface SessionInit {
@@ -51,12 +51,12 @@ export class SynchronousSession {
   readonly group: GroupRecord
   readonly #init: SessionInit
   readonly #ended = new AbortController()
-  readonly #driver: ExchangeDriver
+  readonly #driver: StrategyExecutor
   readonly #strategy: ExchangeStrategy<any>
   /** What the strategy knows. */
   readonly exchange: unknown
   readonly #rank: number
-  #sums: NativeSums | undefined
+  #sums: NativeAllreduce | undefined
   readonly #wanting = new Set<string>()
   readonly #given = new Set<string>()
   /** The trainer that reports epochs, evaluates the model and writes checkpoints. */
@@ -108,7 +108,7 @@ export class SynchronousSession {
     const { count } = init.run.dataset.train
     this.#counter = new SampleCounter(count)
     this.#shares = new Shares({ spec: job.spec, count, world: group.members.length, rank: this.#rank, backups: this.#backups })
-    this.#driver = new ExchangeDriver(strategy, this.exchange, {
+    this.#driver = new StrategyExecutor(strategy, this.exchange, {
       clock: init.clock,
       random: init.random,
       logger: init.logger,
@@ -235,7 +235,7 @@ export class SynchronousSession {
     const { parameters, optimizer, gradients } = run.arenas
     const group = { size: parameters.length, tail: TAIL, optimizer: optimizer.length, members, rank: this.#rank }
     if (this.#sumsNatively) {
-      this.#sums = await joinNativeSums({
+      this.#sums = await joinNativeAllreduce({
         ...{ generation, members, rank: this.#rank, array: gradients, allowed: this.#init.sharesMemory },
         ...{ clock, logger, fault, signal: this.#ended.signal },
         channel: trainer => peers.channel(trainer),

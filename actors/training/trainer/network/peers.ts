@@ -1,5 +1,5 @@
 import { type Logger, pause, systemClock } from '../../../../common/index.ts'
-import { type BulkChannel, type BulkEndpoint, type LaneMaker, StalledError } from '../../../../mesh/bulk/index.ts'
+import { type BulkChannel, type BulkEndpoint, type DataConnectionFactory, StalledError } from '../../../../mesh/bulk/index.ts'
 import { transferName } from '../loops/strategy-executor.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
@@ -55,7 +55,7 @@ export class Peers {
     return this.#endpoint.channel(peer)
   }
 
-  lanes(peer: string): LaneMaker | undefined {
+  lanes(peer: string): DataConnectionFactory | undefined {
     return this.#endpoint.lanes(peer)
   }
 

@@ -3,7 +3,7 @@ import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { AbortedError, MalformedError, UnreachableError } from '../../../../common/index.ts'
 import { MAX_RAILS, type UcxOptions } from '../../../../native/index.ts'
-import type { FastWay, LinkAttempt } from '../../channel/transport-upgrade.ts'
+import type { FastTransport, LinkAttempt } from '../../channel/transport-upgrade.ts'
 import { FIT_TIMEOUT, RING_BYTES } from '../../limits.ts'
 import { shortOfLockedMemory } from './locked-memory.ts'
 import { type Port, type Rail, railsBetween, type Share } from './rails.ts'
@@ -54,7 +54,7 @@ export function lockedBy(ringBytes = RING_BYTES, rails = 1): number {
  * one with the lower peer id connects through rdma_cm. It gets an endpoint for the first half of a token, which opens once, and nothing is taken
  * from that before its first message has shown the whole. Both then write 4 KiB into one another's ring and check them, before a frame goes this way.
  */
-export function rdmaWay(options: RdmaOptions): FastWay & { close(): void; readonly held: number } {
+export function rdmaWay(options: RdmaOptions): FastTransport & { close(): void; readonly held: number } {
   const { ringBytes = RING_BYTES } = options
   const kinds = options.kinds.split(',')
   const ports = options.ports.slice(0, MAX_PORTS).map(port => port.slice(0, MAX_ADDRESSES))
@@ -96,7 +96,7 @@ export function rdmaWay(options: RdmaOptions): FastWay & { close(): void; readon
     }
   }
 
-  const over = (share: Share): FastWay => ({
+  const over = (share: Share): FastTransport => ({
     kind: 'rdma',
     // an emulated device is slow in all it does
     limit: Math.max(FIT_TIMEOUT, 6 * options.watchdog),

@@ -1,8 +1,8 @@
 import { randomBytes } from 'node:crypto'
 import { UnreachableError } from '../../../../common/index.ts'
 import { createUcxNode, type UcxEvent, type UcxNode, type UcxOptions } from '../../../../native/index.ts'
-import type { Rail } from './rails.ts'
 import type { RingEvents, RingLink } from '../ring-link.ts'
+import type { Rail } from './rails.ts'
 
 export const TOKEN_BYTES = 16
 

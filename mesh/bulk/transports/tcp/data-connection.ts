@@ -4,8 +4,8 @@ import { type AddressInfo, connect, createServer, type Server, type Socket } fro
 import { GradmeshError, MalformedError, UnreachableError } from '../../../../common/index.ts'
 import { CIPHER_KEY_BYTES, createCipher, SEALING_BYTES } from '../../../../native/index.ts'
 import type { BareLane } from '../../channel/channel.ts'
-import { IncomingLane, OutgoingLane } from './data-pipes.ts'
 import { LANE_TIMEOUT, MAX_UNDECIDED } from '../../limits.ts'
+import { IncomingLane, OutgoingLane } from './data-pipes.ts'
 import type { Pipe } from './stream-pipe.ts'
 
 /*

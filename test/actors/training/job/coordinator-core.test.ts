@@ -1,5 +1,5 @@
 import t from 'tap'
-import type { CrewEffect } from '../../../../actors/training/job/coordinator-core.ts'
+import type { CoordinatorEffect } from '../../../../actors/training/job/coordinator-core.ts'
 import { ENROLMENT_TTL } from '../../../../actors/training/job/heartbeats.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
@@ -280,7 +280,7 @@ t.test('a job that has begun fails once every device has failed it three times w
 
 t.test('a trainer that is started again and again, too seldom for its node to give it up, counts as well', async t => {
   const world = running(['a'])
-  const effects: CrewEffect[] = []
+  const effects: CoordinatorEffect[] = []
   for (let i = 0; i < 18; i++) {
     t.same(effects, [])
     world.enrol('a', { suffix: `-${i}` })

@@ -1,9 +1,9 @@
 import {
-  type CrewEffect,
-  type CrewEvent,
-  type CrewState,
-  createCrew,
-  crewStep,
+  type CoordinatorEffect,
+  type CoordinatorEvent,
+  type CoordinatorState,
+  coordinatorStep,
+  createCoordinator,
   type Slot
 } from '../../../../actors/training/job/coordinator-core.ts'
 import { slotName } from '../../../../actors/training/job/members.ts'
@@ -18,9 +18,9 @@ const begin = { step: 0, epoch: 0, position: 0 }
 /** A job in a world of nodes with one device each. */
 export class World {
   now = 0
-  readonly state: CrewState
+  readonly state: CoordinatorState
   nodes: string[]
-  readonly effects: CrewEffect[] = []
+  readonly effects: CoordinatorEffect[] = []
   /** Slots that the plan gives. */
   most: number
   /** Whether the job has trained before. */
@@ -29,17 +29,17 @@ export class World {
   constructor(nodes: string[], spec: Partial<JobSpec> = {}, synchronous = true) {
     this.nodes = nodes
     this.most = typeof spec.trainers === 'number' ? spec.trainers : Number.POSITIVE_INFINITY
-    this.state = createCrew(jobOf(spec), synchronous, false, { now: 0, random })
+    this.state = createCoordinator(jobOf(spec), synchronous, false, { now: 0, random })
     this.view()
   }
 
-  step(event: CrewEvent): CrewEffect[] {
-    const effects = crewStep(this.state, event, { now: this.now, random })
+  step(event: CoordinatorEvent): CoordinatorEffect[] {
+    const effects = coordinatorStep(this.state, event, { now: this.now, random })
     this.effects.push(...effects)
     return effects
   }
 
-  view(free: (node: string) => boolean = () => true): CrewEffect[] {
+  view(free: (node: string) => boolean = () => true): CoordinatorEffect[] {
     const all: Slot[] = this.nodes.map(node => ({ node, device: 'cpu:0', free: free(node) }))
     const slots = all.filter(slot => !this.state.refused.has(slotName(slot)))
     const fit = all.map(slotName)
@@ -58,7 +58,7 @@ export class World {
       busy?: boolean
       probed?: boolean
     } = {}
-  ): CrewEffect[] {
+  ): CoordinatorEffect[] {
     return this.step({
       type: 'enrolled',
       member: memberOn(node, options.suffix),
@@ -73,8 +73,8 @@ export class World {
   }
 
   /** Time passes; those that enrolled do so again. */
-  pass(ms: number, nodes = this.nodes): CrewEffect[] {
-    const effects: CrewEffect[] = []
+  pass(ms: number, nodes = this.nodes): CoordinatorEffect[] {
+    const effects: CoordinatorEffect[] = []
     for (const end = this.now + ms; this.now < end; this.now += 100) {
       for (const node of nodes) {
         const known = this.state.trainers.get(`t-${node}`)
@@ -85,7 +85,7 @@ export class World {
     return effects
   }
 
-  decide(effect: CrewEffect | undefined): void {
+  decide(effect: CoordinatorEffect | undefined): void {
     if (effect?.type !== 'propose') throw new Error(`expected a proposal, got ${JSON.stringify(effect)}`)
     const group: GroupRecord = {
       job: 'j1',
@@ -103,7 +103,7 @@ export class World {
 }
 
 /** The generations that are proposed. */
-export const proposals = (effects: CrewEffect[]) => effects.filter(e => e.type === 'propose')
+export const proposals = (effects: CoordinatorEffect[]) => effects.filter(e => e.type === 'propose')
 
 /** Brings a job with one trainer a node to its first generation. */
 export function running(nodes: string[], spec: Partial<JobSpec> = {}): World {

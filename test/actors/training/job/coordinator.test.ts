@@ -1,6 +1,6 @@
 import t from 'tap'
-import { CrewDriver, type CrewPorts } from '../../../../actors/training/job/coordinator.ts'
-import { type EnrolRequest, type GroupRecord, groupRecord, voterReport } from '../../../../actors/training/job/records.ts'
+import { type CoordinatorPorts, JobCoordinator } from '../../../../actors/training/job/coordinator.ts'
+import { type GroupRecord, groupRecord, type Heartbeat, voterReport } from '../../../../actors/training/job/records.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { encodeAgreement } from '../../../../mesh/agreement/codec.ts'
 import { createAgreement, type ProposeOptions } from '../../../../mesh/agreement/index.ts'
@@ -12,13 +12,13 @@ const unused = (): never => {
 }
 
 /** The actor of a job on one node, on a clock that the test moves: of a gossip job, or a synchronous one where `own` has its group. */
-function world(trainers: number, own: Partial<CrewPorts> = {}) {
+function world(trainers: number, own: Partial<CoordinatorPorts> = {}) {
   let now = 0
   const told: string[] = []
   const logged: string[] = []
   const dismissed: { slot: string; leaves: boolean; resolve(): void }[] = []
   const timers = new Set<{ at: number; callback: () => void }>()
-  const ports: CrewPorts = {
+  const ports: CoordinatorPorts = {
     clock: {
       now: () => now,
       setTimer(delay, callback) {
@@ -48,7 +48,7 @@ function world(trainers: number, own: Partial<CrewPorts> = {}) {
     ...own
   }
   const synchronous = own.group !== undefined
-  const actor = new CrewDriver(jobOf({ strategy: synchronous ? 'allreduce' : 'gossip', trainers }), synchronous, ports)
+  const actor = new JobCoordinator(jobOf({ strategy: synchronous ? 'allreduce' : 'gossip', trainers }), synchronous, ports)
   return {
     actor,
     told,
@@ -69,7 +69,7 @@ function world(trainers: number, own: Partial<CrewPorts> = {}) {
     enrol: (
       node: string,
       suffix: string,
-      { step = 0, ...state }: Pick<EnrolRequest, 'ready' | 'generation' | 'version' | 'work' | 'score'> & { step?: number }
+      { step = 0, ...state }: Pick<Heartbeat, 'ready' | 'generation' | 'version' | 'work' | 'score'> & { step?: number }
     ) => actor.enrol({ member: memberOn(node, suffix), progress: { step, epoch: 0, position: 0 }, ...state })
   }
 }

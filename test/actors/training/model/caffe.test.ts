@@ -2,6 +2,7 @@ import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promis
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
+import { readSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import {
   checkModel,
   modelData,
@@ -13,7 +14,6 @@ import {
 } from '../../../../actors/training/model/index.ts'
 import { writeRestored } from '../../../../actors/training/model/restore.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { readSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import type { Split } from '../../../../datasets/index.ts'
 import { message } from '../../../../models/caffe/message.ts'
 import { encodeMessage } from '../../../../models/caffe/wire.ts'

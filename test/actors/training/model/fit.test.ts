@@ -2,10 +2,10 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
+import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { checkCheckpoint } from '../../../../actors/training/model/fit.ts'
 import { openModel } from '../../../../actors/training/model/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { network } from './network.ts'
 
 const folder = t.testdir()

@@ -1,5 +1,5 @@
 import t from 'tap'
-import type { CrewDriver } from '../../../../actors/training/job/coordinator.ts'
+import type { JobCoordinator } from '../../../../actors/training/job/coordinator.ts'
 import { ended } from '../../../../actors/training/node/completion.ts'
 import { holderOf, JobQueue, type JobQueueInit } from '../../../../actors/training/node/job-queue.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
@@ -9,7 +9,7 @@ import { jobOf } from '../job/jobs.ts'
 
 t.test('a job that its actor knows to have ended is not trained again: its end is told anew', async t => {
   const job = new LocalJob(jobOf(), t.testdir())
-  job.crew = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as CrewDriver
+  job.crew = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
   const result = ended('done', '')
   const told = Promise.withResolvers<unknown[]>()
   const queue = new JobQueue({
@@ -29,7 +29,7 @@ t.test('devices whose trainers a crew has yet to hear of stay the job’s; those
   const job = new LocalJob(jobOf({ trainers: 'all' }), t.testdir())
   const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }], held: { 'cpu:0': holderOf(job.record.job) } }
   const share = (trainers: unknown[] | undefined) => {
-    job.crew = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as CrewDriver
+    job.crew = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
     const queue = new JobQueue({
       mesh: { alive: () => ['a'], capabilities: () => capabilities, records: { on: () => () => {} } },
       jobs: () => [job],
@@ -47,7 +47,7 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
   const jobs = given.map(([spec, devices], i) => {
     const job = new LocalJob({ ...jobOf(spec), job: `job${i}`, submitted: Date.now() + i }, folder)
     const begun = devices.length > 0
-    job.crew = { trainers: [], usage: { slots: devices.map(d => `a/cpu:${d}`), begun, refused: [] } } as unknown as CrewDriver
+    job.crew = { trainers: [], usage: { slots: devices.map(d => `a/cpu:${d}`), begun, refused: [] } } as unknown as JobCoordinator
     job.standing = { n: 1, account: { ...freshAccount(Date.now()), phase: begun ? 'running' : 'waiting' } }
     for (const device of devices) held[`cpu:${device}`] = holderOf(job.record.job)
     return job

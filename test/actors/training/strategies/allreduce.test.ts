@@ -1,7 +1,7 @@
 import t from 'tap'
 import { segmentOf } from '../../../../actors/training/collectives/collective.ts'
-import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { algorithmNamed } from '../../../../actors/training/collectives/schedules.ts'
+import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
 import { World } from './harness.ts'
 

@@ -1,5 +1,12 @@
 import t from 'tap'
-import { type Arenas, type ArithmeticEffect, carryOut, isArithmetic, type Range, view } from '../../../../actors/training/strategies/index.ts'
+import {
+  type Arenas,
+  type ArithmeticEffect,
+  carryOut,
+  isArithmetic,
+  type Range,
+  view
+} from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)

@@ -1,8 +1,8 @@
 import type { Test } from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
-import { realWorkload, simulate, type Workload } from '../../../../experiments/simulator/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import type { Dataset, Split } from '../../../../datasets/index.ts'
+import { realWorkload, simulate, type Workload } from '../../../../experiments/simulator/index.ts'
 
 const CLASSES = 10
 const SIZE = 16

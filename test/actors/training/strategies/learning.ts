@@ -1,7 +1,7 @@
 import type { Test } from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
-import { realWorkload, rememberSamples, simulate } from '../../../../experiments/simulator/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
+import { realWorkload, rememberSamples, simulate } from '../../../../experiments/simulator/index.ts'
 
 const data = 'digits?train=4000&test=1000'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
-import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { neighboursOf, partnerOf } from '../../../../actors/training/strategies/gossip/topology.ts'
+import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import { World } from './harness.ts'
 

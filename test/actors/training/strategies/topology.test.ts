@@ -1,5 +1,12 @@
 import t from 'tap'
-import { graphNames, gridGroup, neighboursOf, onePeer, partnerOf, scheduleNames } from '../../../../actors/training/strategies/gossip/topology.ts'
+import {
+  graphNames,
+  gridGroup,
+  neighboursOf,
+  onePeer,
+  partnerOf,
+  scheduleNames
+} from '../../../../actors/training/strategies/gossip/topology.ts'
 
 const names = (n: number) => Array.from({ length: n }, (_, i) => `t${String(i).padStart(2, '0')}`)
 

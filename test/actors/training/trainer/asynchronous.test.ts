@@ -1,14 +1,14 @@
 // A newcomer to an asynchronous job, without an engine: what it does, and counts for, before it has parameters.
 import t, { type Test } from 'tap'
+import type { SavedRun } from '../../../../actors/training/checkpoint/saved-run.ts'
 import { decodeGossip, encodeGossip } from '../../../../actors/training/strategies/gossip/push-sum-messages.ts'
 import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { AsynchronousSession } from '../../../../actors/training/trainer/loops/asynchronous.ts'
 import { collectModel } from '../../../../actors/training/trainer/loops/final-model.ts'
+import type { SessionInit } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import type { TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
 import type { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { TrainingRun } from '../../../../actors/training/trainer/run.ts'
-import type { SavedRun } from '../../../../actors/training/checkpoint/saved-run.ts'
-import type { SessionInit } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'
 

@@ -1,7 +1,7 @@
 // The engine's thread works on the arenas themselves, where there are arenas, with the bits of the way by copies.
 import t, { type Test } from 'tap'
-import { stateHash, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { createEngine, type Engine } from '../../../../actors/training/engines/engine.ts'
+import { stateHash, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { buildModel, initialise, trainingGraph } from '../../../../models/index.ts'
 import { arenasAvailable, createArena, nativeReport } from '../../../../native/index.ts'
 

@@ -2,7 +2,7 @@ import fc from 'fast-check'
 import t from 'tap'
 import { decodeMessage, encodeMessage, type TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
 import { InvalidParametersError, MalformedError } from '../../../../common/index.ts'
-import { modelNamed, parseModelName } from '../../../../models/index.ts'
+import { buildNamedModel, parseModelName } from '../../../../models/index.ts'
 
 const number = fc.integer({ min: 0, max: 2 ** 32 - 1 })
 const body = fc.uint8Array({ maxLength: 50 })
@@ -39,7 +39,7 @@ t.test('a weight that no trainer can have is refused', async t => {
 t.test('a model is named with options, and what makes no sense is refused by name', async t => {
   t.same(parseModelName('lenet'), { name: 'lenet' })
   t.same(parseModelName('mlp?hidden=8,4&activation=tanh'), { name: 'mlp', options: { activation: 'tanh', hidden: [8, 4] } })
-  t.ok(modelNamed('mlp?hidden=8', { shape: [1, 2, 2], classes: 3 }))
+  t.ok(buildNamedModel('mlp?hidden=8', { shape: [1, 2, 2], classes: 3 }))
   for (const name of [
     '',
     'resnet-9000',

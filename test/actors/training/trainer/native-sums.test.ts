@@ -1,13 +1,13 @@
 // Ranks in one process, on real channels: what they agree to leave to the native layer, and that allreduce has the same bits whatever it is.
 import t, { type Test } from 'tap'
+import { joinNativeAllreduce, type NativeSumsInit, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { algorithmNamed, reductionOf } from '../../../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
 import { type Arenas, type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
-import { algorithmNamed, reductionOf } from '../../../../actors/training/collectives/schedules.ts'
 import { createArenas, resizeArenas, TAIL } from '../../../../actors/training/trainer/arenas.ts'
-import { ExchangeDriver } from '../../../../actors/training/trainer/loops/strategy-executor.ts'
-import { joinNativeSums, type NativeSumsInit, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { StrategyExecutor } from '../../../../actors/training/trainer/loops/strategy-executor.ts'
 import { type Clock, silentLogger } from '../../../../common/index.ts'
-import { type BulkEndpointOptions, fastWays, type LaneMaker } from '../../../../mesh/bulk/index.ts'
+import { availableTransports, type BulkEndpointOptions, type DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
 import { OFFER_BYTES } from '../../../../mesh/bulk/transports/tcp/data-connection.ts'
 import { laneSumsAvailable } from '../../../../native/index.ts'
 import { ManualClock } from '../../../manual-clock.ts'
@@ -55,7 +55,7 @@ async function generation(
       const state = allreduce.create(options)
       const arenas = createArenas({ parameters: size, statistics: 0, optimizer: 0 })
       const channel = (trainer: string) => endpoint.channel(trainer)
-      const sums = await joinNativeSums({
+      const sums = await joinNativeAllreduce({
         ...{ ...common, rank, channel, clock, array: arenas.gradients, allowed: false, signal: new AbortController().signal },
         logger: { ...silentLogger, warn: message => void warnings.push(message) },
         lanes: trainer => endpoint.lanes(trainer),
@@ -77,7 +77,7 @@ async function generation(
     addUp(sumOrder(algorithmNamed(String(options['algorithm'] ?? 'auto'), reductionOf(members, length)), ranks.length, length), expected)
     const right = ranks.map(({ state, arenas, channel, sums, group }) => {
       const { promise, resolve, reject } = Promise.withResolvers<boolean>()
-      const driver = new ExchangeDriver(allreduce, state, {
+      const driver = new StrategyExecutor(allreduce, state, {
         ...{ clock, random: rng, logger: silentLogger, arenas: arenas as Arenas, channel, sum: sums.sum, allreduce: sums.allreduce },
         async compute(generation, step) {
           if (step > 2) return resolve(true)
@@ -138,7 +138,7 @@ t.test('ranks that have nothing but streams sum over lanes, without landing memo
 })
 
 t.test('all sum over their channels where two have a faster way, or one has no lanes or no port for them', { skip }, async t => {
-  const ways = await fastWays(['shm'])
+  const ways = await availableTransports(['shm'])
   for (const options of [
     [{ ways }, { ways }, {}],
     [{}, {}, { lanes: false }],
@@ -151,7 +151,7 @@ t.test('all sum over their channels where two have a faster way, or one has no l
 })
 
 t.test('a lane that cannot be made is told of, and no later generation waits for it', { skip }, async t => {
-  const cases: [RegExp, Partial<LaneMaker>][] = [
+  const cases: [RegExp, Partial<DataConnectionFactory>][] = [
     [/not made within 5 s: a firewall/, { connect: () => new Promise(() => {}) }],
     [/port 1 does not answer \(ECONNREFUSED\)/, { offer: async () => Buffer.alloc(OFFER_BYTES, 1).fill(0, 1, 2) }]
   ]

@@ -1,6 +1,6 @@
 import t from 'tap'
-import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import { trainedState } from '../../../../actors/training/checkpoint/trained-state.ts'
+import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import type { ParameterInfo } from '../../../../models/index.ts'
 
 t.test('momentum is told with the rate inside, whichever way the optimizer keeps it', async t => {

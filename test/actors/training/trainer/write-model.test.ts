@@ -1,12 +1,12 @@
 import { join } from 'node:path'
 import t from 'tap'
+import { writeModel } from '../../../../actors/training/checkpoint/write-model.ts'
 import { InferenceSession, Tensor } from '../../../../actors/training/onnx-runtime.ts'
 import { sharedFloats } from '../../../../actors/training/trainer/arenas.ts'
-import { writeModel } from '../../../../actors/training/checkpoint/write-model.ts'
-import { initialise, modelNamed, parameterLayout } from '../../../../models/index.ts'
+import { buildNamedModel, initialise, parameterLayout } from '../../../../models/index.ts'
 
 t.test('a model that is too large for one file has its values beside it, and any runtime opens both', async t => {
-  const graph = modelNamed('mlp?hidden=16', { shape: [4], classes: 3 } as Parameters<typeof modelNamed>[1])
+  const graph = buildNamedModel('mlp?hidden=16', { shape: [4], classes: 3 } as Parameters<typeof buildNamedModel>[1])
   const layout = parameterLayout(graph)
   const parameters = sharedFloats(layout.total)
   initialise(layout, 1, parameters)
