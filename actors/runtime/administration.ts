@@ -229,7 +229,7 @@ export class Administration {
         await fenced.edit(name, kind, mode === 'erase', change)
         return undefined
       }
-      // The state of an undeployed actor can be read and erased, but a name that left no state is a mistake.
+      // The state of an undeployed actor can be read and erased, but an unknown name without state is a mistake.
       if (kind === undefined && stored === undefined) throw this.#init.missing(target.actor)
       const patch = change(stored)
       if (patch === undefined) return stored

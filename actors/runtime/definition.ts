@@ -1,81 +1,82 @@
 import type { Logger } from '../../common/index.ts'
-import type { RestartPolicy } from './activation/index.ts'
+import type { RestartPolicy } from './activation/supervision-core.ts'
 import { type Address, address } from './address.ts'
-import type { Handle, HandleOptions } from './calls/index.ts'
+import type { CallTable, EventTable, Handle, HandleOptions } from './calls/handle.ts'
 import type { StandardSchema, StateSpec } from './state/index.ts'
 
-/** Typed calls of an actor: a method takes one argument, and perhaps a stream, and answers with a value or a stream. */
-export type CallTable = { [method: string]: (argument: any, input: AsyncIterable<any>) => any }
+export type { CallTable, EventTable }
 
-/** Typed events of an actor: the type of what each carries. */
-export type EventTable = { [event: string]: unknown }
-
-/** What an actor needs of the node it runs on; only members that have it are asked, and the owner leases it or refuses. */
+/** The resources that an actor requires. Placement considers only nodes that have them, and the chosen node leases them or refuses. */
 export interface Needs {
-  /** Devices that the activation has to itself. */
+  /** Devices for the activation's exclusive use. */
   devices?: { kind: 'gpu' | 'cpu'; count?: number }
-  /** Bytes, set aside by the node for as long as the activation lives. */
+  /** Bytes of memory that the node reserves for the lifetime of the activation. */
   memory?: number
-  /** Labels that the node must carry. */
+  /** Labels that the node must have. */
   labels?: Record<string, string>
 }
 
 /**
- * Where an actor prefers to live among the nodes that meet its needs: by its own address over all (`spread`), as many of its kind as
- * fit on the same node (`pack`), or with another actor (`near`): the one of that name and the same key, or of that address. A function
- * of the key says so too, but for deployed actors, which nodes place that have not their code.
+ * How to choose among the nodes that meet an actor's needs. `spread` distributes actors over all of them by address. `pack` puts as many
+ * actors of this type on one node as fit. `near` prefers the node of another actor, given by its name (with the same key), by its address,
+ * or by a function of the key. Deployed actors cannot use a function, because nodes that do not have their code must place them too.
  */
 export type Placement = 'spread' | 'pack' | { near: string | Address | ((key: string) => Address) }
 
-/** `soft`: a duplicate in a divided mesh does no harm. `fenced`: at most one activation may write, a minority stops. */
+/**
+ * A `soft` actor is unreplicated and may run twice during a network partition. A `fenced` actor has at most one activation that can
+ * write, and it stops on the minority side of a partition.
+ */
 export type Identity = 'soft' | 'fenced'
 
-/** What an activation sees of the world, in a turn and outside of one. */
+/** The interface through which an actor's code uses the runtime, both inside and outside of turns. */
 export interface ActorContext<S, E extends EventTable = EventTable> {
-  /** The actor's state; may be changed in place or replaced. Changes of a turn are kept together, when it ends. */
+  /** The actor's state, which may be changed in place or replaced. A turn's changes are committed together when the turn ends. */
   state: S
   readonly actor: string
   readonly key: string
   readonly logger: Logger
-  /** Number of this activation among all there ever were of a fenced actor; 0 of a soft one. */
+  /** The ownership term of a fenced actor, which increases with each new activation. It is 0 for a soft actor. */
   readonly epoch: number
-  /** Ids of the devices that it has by its `needs`, as `status()` of its node names them: `gpu:1`. */
+  /** Ids of the devices that were leased for its `needs`, as the node's `status()` names them, such as `gpu:1`. */
   readonly devices: readonly string[]
-  /** The address of any actor. What is called from a turn inherits its deadline and its place in the chain of calls. */
+  /** Returns a handle to any actor. Calls from a turn inherit that turn's deadline and call chain. */
   at<Calls extends CallTable, Events extends EventTable>(
     type: ActorType<Calls, Events>,
     key: string,
     options?: HandleOptions
   ): Handle<Calls, Events>
-  /** Tells the subscribers, once what the turn changed is safe. */
+  /** Sends an event to subscribers, once the turn's changes are durable. */
   emit<K extends keyof E & string>(event: K, value: E[K]): void
   /**
-   * Calls a method of this actor after a while, also when its node has died by then: at least once, kept with the state. A name has
-   * one timer. @throws InvalidParametersError when the actor has no kept state
+   * Calls a method of this actor after a delay. The timer is stored with the state and fires at least once, even if the node fails in
+   * the meantime. It replaces any timer of the same name.
+   *
+   * @throws InvalidParametersError if the actor has no persistent state
    */
   schedule(name: string, timer: TimerSpec): void
   unschedule(name: string): void
-  /** Calls `down` when that actor ends other than by passivating. */
+  /** Has `down` called when the target ends for any reason other than passivation. */
   monitor(target: Address): void
-  /** Monitors each other: when one crashes, the other is ended, too. */
+  /** Makes the two actors monitor each other. When one crashes, the other is ended too. */
   link(target: Address): void
   unmonitor(target: Address): void
-  /** Ends the activation once nothing waits; the next call wakes it. */
+  /** Ends the activation after the current turn. The next call activates the actor again. */
   passivate(): void
   /**
-   * Ends the actor for good once this turn is over: its kept state and its timers are gone, and the next call begins anew. What the mesh
-   * knows of a fenced one goes after a week: its place is free for another.
+   * Deletes the actor's persistent state and timers when this turn ends, so the next call finds a new actor. The mesh removes its record
+   * of an erased fenced actor after a week, and from then on the record no longer counts towards the limit.
    */
   erase(): void
 }
 
-/** What a call's handler sees besides its argument. */
+/** The context of a call's handler. */
 export interface TurnContext<S, E extends EventTable = EventTable> extends ActorContext<S, E> {
-  /** The node that called, by peer id; this one's for a local call. */
+  /** Peer id of the calling node, which is this node for a local call. */
   readonly from: string
-  /** The actor that called, `name/key`; undefined when it was none. */
+  /** `name/key` of the calling actor, or undefined if the caller is not an actor. */
   readonly caller: string | undefined
-  /** Aborted when the caller gave up or the deadline passed. */
+  /** Aborted when the caller cancels or the deadline passes. */
   readonly signal: AbortSignal
 }
 
@@ -86,24 +87,24 @@ export interface TimerSpec {
   argument?: unknown
 }
 
-/** One message of the inbox that `run` loops over. The caller of one that is not handled gets DeadlineError. */
+/** A message in the inbox of a `run` loop. If the loop never handles it, its caller gets DeadlineError. */
 export interface InboxMessage {
   readonly method: string
   readonly argument: unknown
   readonly from: string
-  /** Executes the method's handler in a turn of its own and answers the caller; errors go to the caller. */
+  /** Runs the method's handler in its own turn, and sends the result or the error to the caller. */
   handle(): Promise<void>
 }
 
-/** What `run` sees. */
+/** The context of a `run` loop. */
 export interface RunContext<S, E extends EventTable = EventTable> extends ActorContext<S, E> {
-  /** Messages as they come; the loop sets the pace, and may take several before it handles them. Ends when the activation is to end. */
+  /** Incoming messages. The loop sets the pace and may take several before it handles them. Iteration ends when the activation ends. */
   readonly inbox: AsyncIterable<InboxMessage>
-  /** Aborted when the activation is to end: it waits for the loop, for a while. */
+  /** Aborted when the activation starts to end. The runtime then waits a few seconds for the loop to return. */
   readonly signal: AbortSignal
 }
 
-/** What `create` sees. */
+/** The context of `create`. */
 export interface ActivationContext {
   key: string
   logger: Logger
@@ -111,14 +112,14 @@ export interface ActivationContext {
   signal: AbortSignal
 }
 
-/** Why a monitored actor is gone. */
+/** The notification that a monitored actor has ended. */
 export interface Down extends Address {
   reason: string
-  /** It was linked: this actor ends after `down`. */
+  /** Whether the actors were linked, in which case this actor ends after `down` returns. */
   linked: boolean
 }
 
-/** A handler; `call(schema, handler)` makes one that checks its argument. */
+/** The handler of a method. `call(schema, handler)` creates one that validates its argument. */
 export type CallHandler<S, E extends EventTable> = ((context: TurnContext<S, E>, argument: any, input: AsyncIterable<any>) => any) & {
   schema?: StandardSchema<any, any>
 }
@@ -129,73 +130,73 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   needs?: Needs
   /** @default 'spread' */
   placement?: Placement
-  /** @default 'fenced' with kept state, else 'soft' */
+  /** @default 'fenced' with persistent state, otherwise 'soft' */
   identity?: Identity
-  /** State that is kept: its schema, or that with a version, migrations and first value. */
+  /** The persistent state: either its schema, or a schema with a version, migrations and an initial value. */
   state?: StateSpec<S>
-  /** Nodes that keep the state of a fenced actor; a majority of them must live. @default 3 */
+  /** The number of nodes that store the state of a fenced actor. A majority of them must be alive. @default 3 */
   replicas?: number
-  /** Makes state anew for each activation, in the place of `state`. */
+  /** Creates transient state for each activation. Use it instead of `state`. */
   create?(context: ActivationContext): S | Promise<S>
-  /** Gives back what `create` took. */
+  /** Releases the resources that `create` acquired. */
   destroy?(state: S): void | Promise<void>
-  /** Turns do not interleave: a method runs to its end before the next message's turn. */
+  /** The handlers by method name. Unless the actor is reentrant, each turn finishes before the next one starts. */
   calls: H
-  /** What can be subscribed to, with the schema of each: of any validator, or `event<T>()`. */
+  /** The events that callers can subscribe to, each with a schema from any validator or from `event<T>()`. */
   events?: E
-  /** A loop of the actor's own over its inbox. When it returns the activation ends; when it throws it crashes. */
+  /** The actor's own loop over its inbox. The activation ends when the loop returns, and crashes when it throws. */
   run?(context: RunContext<S, EventsOf<E>>): Promise<void>
-  /** A monitored actor is gone. */
+  /** Called when a monitored actor has ended. */
   down?(context: TurnContext<S, EventsOf<E>>, down: Down): void | Promise<void>
-  /** What happens to an activation that crashes (in `run`, `create` or its process). */
+  /** How to restart an activation that crashes in `run`, in `create` or in its process. */
   restart?: Partial<RestartPolicy>
-  /** Milliseconds without a call after which it is passivated. @default 300000 */
+  /** Milliseconds without a call after which the actor is passivated. @default 300000 */
   idle?: number
-  /** Turns may interleave where a method awaits: a call chain may come back to the actor in mid-turn. @default false */
+  /** Lets turns interleave at each `await`, so that a call chain can return to the actor during a turn. @default false */
   reentrant?: boolean
-  /** Messages that may wait. @default MAX_MAILBOX */
+  /** The most messages that may wait in the mailbox. @default MAX_MAILBOX */
   mailbox?: number
 }
 
 export type AnyDefinition = Definition<any, any, any>
 
 export interface ProcessDefinition {
-  /** Module that calls `serve()`; it runs in a process of its own, one per key. */
+  /** The module that calls `serve()`. Each key runs it in a separate process. */
   process: URL
   restart?: Partial<RestartPolicy>
-  /** false: only the node it runs on, and what runs there, may call it. @default true */
+  /** If false, only callers on the same node may call the actor. @default true */
   remote?: boolean
 }
 
-/** A kind of actor. The type parameters exist for inference only. */
+/** A type of actor. The type parameters exist only for inference. */
 export interface ActorType<Calls extends CallTable, Events extends EventTable = any> {
   readonly name: string
   readonly definition?: AnyDefinition
   readonly process?: ProcessDefinition
-  /** Phantoms: carry the types of calls and events. */
+  /** Phantom members that carry the types of calls and events. They have no value at run time. */
   readonly calls?: Calls
   readonly events?: Events
 }
 
-/** The calls that handlers offer: without their context. */
+/** The call signatures of a set of handlers, without the context parameter. */
 export type CallsOf<H> = {
   [M in keyof H]: H[M] extends (context: any, ...rest: infer R) => infer T ? (...rest: R) => Answer<T> : never
 }
 type Answer<T> = [T] extends [never] ? never : T extends AsyncIterable<any> ? T : Awaited<T>
-/** Handlers of a table of calls that is written down apart from them: `actor<State, Handlers<State, Calls>>(…)`. */
+/** The handlers for a separately declared call table, as in `actor<State, Handlers<State, Calls>>(…)`. */
 export type Handlers<S, Calls extends CallTable> = {
   [M in keyof Calls]: (
     context: TurnContext<S>,
     ...rest: Parameters<Calls[M]>
   ) => ReturnType<Calls[M]> | Promise<Awaited<ReturnType<Calls[M]>>>
 }
-/** What each event carries. */
+/** The type of each event's value. */
 export type EventsOf<E> = { [K in keyof E]: E[K] extends StandardSchema<any, infer T> ? T : never }
 
 /**
- * Defines a kind of actor. All types follow from the definition.
+ * Defines a type of actor. The types of its calls and events are inferred from the definition.
  *
- * @throws InvalidParametersError when `name` is not lower-case letters, digits and dashes
+ * @throws InvalidParametersError unless `name` consists of lower-case letters, digits and dashes
  */
 export function actor<S, H extends CallHandlers<S, EventsOf<E>>, E extends EventSchemas = Record<never, never>>(
   name: string,
@@ -205,27 +206,27 @@ export function actor<S, H extends CallHandlers<S, EventsOf<E>>, E extends Event
   return { name, definition }
 }
 
-/** A handler whose argument is checked by `schema` before its turn; what fits not is refused with InvalidParametersError. */
+/** Creates a handler whose argument is validated by `schema`. An invalid argument is rejected with InvalidParametersError. */
 export function call<S, E extends EventTable, A, R>(
   schema: StandardSchema<any, A>,
   handler: (context: TurnContext<S, E>, argument: A, input: AsyncIterable<any>) => R
 ): (context: TurnContext<S, E>, argument: A, input: AsyncIterable<any>) => R {
-  // Several methods may have the same handler, each with a schema of its own.
+  // The handler is wrapped because several methods may share it, each with its own schema.
   return Object.assign((...turn: Parameters<typeof handler>) => handler(...turn), { schema })
 }
 
-/** An event's type without a check of its values. */
+/** Declares the type of an event without validating its values. */
 export function event<T>(): StandardSchema<T, T> {
   return { '~standard': { version: 1, vendor: 'gradmesh', validate: value => ({ value: value as T }) } }
 }
 
-/** Defines a kind of actor each of which runs in a supervised process of its own; the methods live in the process's module. */
+/** Defines a type of actor whose instances each run in their own supervised process. The process's module implements the methods. */
 export function processActor<Calls extends CallTable>(name: string, definition: ProcessDefinition): ActorType<Calls> {
   address(name, 'x')
   return { name, process: definition }
 }
 
-/** The module beside `base` (an `import.meta.url`) in the form that runs: `.ts` from the source tree, `.js` once built. */
+/** Resolves a module relative to `base` (an `import.meta.url`), with `.ts` in the source tree and `.js` in the built package. */
 export function moduleUrl(base: string, path: string): URL {
   return new URL(path + (base.endsWith('.ts') ? '.ts' : '.js'), base)
 }

@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * The actor runtime: definitions, addresses, mailboxes, placement and supervision. An actor lives inside the node's process or in
- * a supervised process of its own; a call finds it by its address from anywhere on the mesh.
+ * The actor runtime: definitions, addresses, mailboxes, placement and supervision. An actor runs in the node's process or in its own
+ * supervised process, and any node of the mesh can call it by its address.
  *
  * @example
  * const Counter = actor('counter', {
@@ -36,8 +36,8 @@ export { DRAINING, type Lease, type Ledger } from './placement/index.ts'
 export { childArgs } from './process/child-args.ts'
 export { type ProcessContext, ProcessHost, type SpawnOptions, serve } from './process/index.ts'
 export { codeHash, startOf } from './program/program.mjs'
-export { Runtime } from './runtime.ts'
-export type { RuntimeInit, RuntimeMesh } from './runtime-types.ts'
+export { Runtime, type RuntimeInit } from './runtime.ts'
+export type { RuntimeMesh } from './runtime-types.ts'
 export { gaps } from './sandbox/index.ts'
 export type { StandardSchema, StateSpec, VersionedState } from './state/index.ts'
 export { MAX_VALUE } from './values.ts'

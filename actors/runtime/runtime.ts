@@ -8,7 +8,7 @@ import {
   systemClock,
   UnreachableError
 } from '../../common/index.ts'
-import { MAX_ACTORS, usable } from '../../mesh/index.ts'
+import { type KeyValue, MAX_ACTORS, usable } from '../../mesh/index.ts'
 import { Activations, type IncomingCall, type Kind, kindOf } from './activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from './address.ts'
 import { Administration, isAdministration } from './administration.ts'
@@ -19,11 +19,11 @@ import {
   type Handle,
   type HandleOptions,
   KILL,
+  REWATCH,
   type ReceivedCall,
   Refused,
   Router,
   serveCalls,
-  TIES,
   WAKE,
   WATCH,
   Watches
@@ -31,12 +31,47 @@ import {
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
 import { Fenced, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
 import { Moves } from './moves.ts'
-import { Ledger, Places } from './placement/index.ts'
+import { Ledger, type LedgerInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
-import type { ActiveActor, RegisterOptions, RuntimeInit, RuntimeMesh } from './runtime-types.ts'
+import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { encodeValue } from './values.ts'
 
-/** The actors of one node, and the way to all others. */
+export interface RuntimeInit {
+  mesh: RuntimeMesh
+  logger: Logger
+  /** Where this node stores its replicas of actor state. */
+  store: KeyValue
+  /** Bytes that actors with `needs.memory` may reserve on this node. @default the memory that is free at startup */
+  memory?: number
+  /** The most actors that may be active on this node at a time. @default 50000 */
+  active?: number
+  /** Stops other nodes on this machine from using a GPU that is leased to an actor; see `LedgerInit`. */
+  hold?: LedgerInit['hold']
+  /** The deployed actor types. The runtime closes them when it closes. */
+  deployed?: DeployedKinds
+}
+
+export interface RegisterOptions {
+  /** Marks a built-in type. Every node registers it, so it can be placed on any node without being announced. @default false */
+  everywhere?: boolean
+  /** Limits where an actor of this type is placed. It must give the same answer on every node that has the same view. */
+  eligible?(key: string, peer: string): boolean
+}
+
+/** The actor types whose code was deployed to the mesh, rather than registered by this program. */
+export interface DeployedKinds {
+  kind(name: string): Kind | undefined
+  /** @throws AdmissionError if deployed code may not access that actor */
+  checkTarget(to: Address): void
+  /** Returns a logger whose lines also appear in `mesh logs`. It is used for registered actors as well as deployed ones. */
+  heard?(name: string, logger: Logger): Logger
+  /** Returns the reason if the name has a deployment record that this release cannot read. */
+  unreadable?(name: string): Error | undefined
+  drain(options: { signal?: AbortSignal }): Promise<void>
+  close(): Promise<void>
+}
+
+/** Hosts the actors of one node, and routes calls to actors on other nodes. */
 export class Runtime {
   readonly ledger: Ledger
   /** Reads, replaces and erases the state of actors, and kills activations. */
@@ -55,7 +90,7 @@ export class Runtime {
   readonly #fenced: Fenced
   readonly #places: Places
   readonly #moves: Moves
-  readonly #offs: (() => void)[]
+  readonly #unregister: (() => void)[]
   #closed = false
 
   constructor(init: RuntimeInit) {
@@ -83,10 +118,10 @@ export class Runtime {
       random: createRng(`${mesh.peer}/${life}`),
       life,
       place: (target, choice) => this.#places.where(target, this.#kind(target.actor), choice),
-      here: (target, call, choice, pinned) => this.#here(target, call, choice, pinned),
-      isHere: name => this.#activations.get(name)?.active === true,
+      callLocal: (target, call, choice, pinned) => this.#callLocal(target, call, choice, pinned),
+      isLocal: name => this.#activations.get(name)?.active === true,
       stale: scope => scope && this.#fenced.stale(scope.actor, scope.epoch),
-      subscribeHere: async (target, event, signal, choice, pinned) =>
+      subscribeLocal: async (target, event, signal, choice, pinned) =>
         await this.#activation(target, choice, pinned).subscribe(event, signal)
     })
     this.#processes = new Processes({
@@ -94,7 +129,7 @@ export class Runtime {
       clock: systemClock,
       logger,
       callable: this.#router,
-      heard: (target, logger) => this.#heard(target, logger),
+      heard: (target, logger) => this.#actorLogger(target, logger),
       ended: (name, reason) => this.#watches.crashed(name, reason)
     })
     this.#watches = new Watches({
@@ -125,7 +160,7 @@ export class Runtime {
       callable: this.#router,
       most: init.active,
       kind: actor => this.#kind(actor),
-      heard: (target, logger) => this.#heard(target, logger),
+      heard: (target, logger) => this.#actorLogger(target, logger),
       durable: (target, kind) => this.#fenced.durable(target, kind),
       recall: (target, refused) => this.#moves.recall(target, refused),
       wake: name => this.wake(name),
@@ -152,14 +187,14 @@ export class Runtime {
       missing: actor => this.#missing(actor),
       wake: name => this.wake(name)
     })
-    this.#offs = [
+    this.#unregister = [
       ...serveCalls({
         mesh,
         router: this.#router,
         check: received => this.#check(received),
-        here: (target, call, choice, pinned) => this.#here(target, call, choice, pinned),
+        callLocal: (target, call, choice, pinned) => this.#callLocal(target, call, choice, pinned),
         subscribe: async (target, event, signal, choice, pinned) => await this.#activation(target, choice, pinned).subscribe(event, signal),
-        lifeOf: name => this.#activations.get(name)?.id
+        activationIdOf: name => this.#activations.get(name)?.id
       }),
       mesh.onMembers(({ change, member }) => {
         if (change === 'dead' || change === 'left') {
@@ -170,22 +205,22 @@ export class Runtime {
   }
 
   /**
-   * Makes a kind of actor known to this node, and this node known as one that can run it.
+   * Registers a type of actor on this node, and announces to the mesh that this node can run it.
    *
-   * @throws InvalidParametersError when the name is taken, or the node has registered as many as it may
+   * @throws InvalidParametersError if the name is taken, or the node has reached its limit of registered types
    */
   register(type: ActorType<any>, { everywhere = false, eligible }: RegisterOptions = {}): void {
     if (this.#types.has(type.name)) throw new InvalidParametersError(`an actor named ${type.name} is already registered`)
     const { definition } = type
     const own = [...this.#types].flatMap(([name, known]) => (known.everywhere ? [] : [name]))
     if (own.length >= MAX_ACTORS)
-      throw new InvalidParametersError(`${type.name} is not registered: a node names ${MAX_ACTORS} actors at most`)
+      throw new InvalidParametersError(`cannot register ${type.name}: a node can register ${MAX_ACTORS} actors at most`)
     const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere }
     this.#types.set(type.name, { type, kind, everywhere, eligible })
     if (!everywhere) this.#mesh.publishCapabilities({ actors: [...own, type.name] })
   }
 
-  /** The address of an actor; nobody is spawned, the first call activates. `node` pins it. */
+  /** Returns a handle to an actor. It starts nothing: the first call activates the actor. `options.node` pins the calls to one node. */
   at<Calls extends CallTable, Events extends EventTable = any>(
     type: ActorType<Calls, Events>,
     key: string,
@@ -194,33 +229,33 @@ export class Runtime {
     return createHandle(this.#router, type, key, options)
   }
 
-  /** Who runs an actor that is pinned nowhere, as this node sees it. */
+  /** Returns the node on which an unpinned actor runs or would run, according to this node's view of the mesh. */
   owner(actor: string, key: string): string {
     return this.#places.where(address(actor, key), this.#kind(actor), 0)
   }
 
   /**
-   * Starts an actor that lives in a process of its own on this node.
+   * Starts an actor in its own process on this node.
    *
-   * @throws InvalidParametersError when it already runs, or the type has no process or is not registered
+   * @throws InvalidParametersError if the actor is already running, or its type is not a registered process actor
    */
   spawn(type: ActorType<any>, key: string, argument: unknown, options: SpawnOptions = {}): ProcessHost {
-    if (!this.#types.has(type.name)) throw new InvalidParametersError(`${type.name} is not registered here: nobody could call it`)
+    if (!this.#types.has(type.name)) throw new InvalidParametersError(`${type.name} is not registered on this node: register it first`)
     return this.#processes.spawn(type, key, argument, options)
   }
 
-  /** Stops the process of an actor, for good. */
+  /** Stops the process of an actor and does not restart it. */
   async stop(type: ActorType<any>, key: string): Promise<void> {
     await this.#processes.stop(`${type.name}/${key}`)
   }
 
-  /** Makes sure that the actor is active in this process and stays here, whoever owns its placement. */
+  /** Activates the actor in this process if necessary. A new activation is pinned here regardless of placement. */
   activate(type: Pick<ActorType<any>, 'name'>, key: string): void {
     this.#activation(address(type.name, key), 0, true)
   }
 
   /**
-   * Ends an activation in this process; its next call wakes it.
+   * Ends an activation in this process. The next call activates the actor again.
    *
    * @param limit - kills the activation, with the given reason, if it has not ended after `graceMs`
    */
@@ -248,31 +283,31 @@ export class Runtime {
     return this.#activations.get(`${type.name}/${key}`) !== undefined
   }
 
-  /** Nodes that keep the state of a fenced actor; none when it was never active. */
+  /** Returns the nodes that store the state of a fenced actor, or none if it was erased or has never been active. */
   voters({ actor, key }: Address): string[] {
     const record = this.#fenced.record(`${actor}/${key}`)
     return record === undefined || record.erased === true ? [] : [...record.voters]
   }
 
   /**
-   * Lets a fenced actor go on without a majority of its voters. What only the missing ones held is lost; if they still run somewhere,
-   * there will be two actors of one name.
+   * Recovers a fenced actor that has lost a majority of its voters. Changes that only the missing voters stored are lost. If those voters
+   * are still running somewhere, two actors will have the same address.
    *
-   * @throws InvalidParametersError when it is not needed or not forced, NotFoundError when no copy is left
+   * @throws InvalidParametersError if recovery is unnecessary or not forced, NotFoundError if no replica is left
    */
   recover({ actor, key }: Address, options: RecoverOptions): Promise<Recovery> {
     return this.#fenced.recover(address(actor, key), this.#kind(actor)?.definition.replicas ?? REPLICAS, options)
   }
 
-  /** Moves the actors away, before the node leaves. */
+  /** Moves the actors to other nodes before this node leaves. */
   async drain(options: { signal?: AbortSignal } = {}): Promise<void> {
     this.#places.drain()
     await this.#deployed?.drain(options)
     await this.#fenced.drain(options)
-    // Nobody is left who could take the others: they end with the node.
+    // No other node can take the remaining actors, so they end with this node.
     if (this.#mesh.alive().length < 2) return
     await this.#moves.drain()
-    // What this node owned as fenced actors; those that are pinned end with it.
+    // Hand over the monitors of the fenced actors that this node owned. Pinned actors end with the node.
     for (const name of this.#watches.names()) {
       const stays = this.#activations.get(name) !== undefined || this.#processes.runs(name)
       if (!stays && !options.signal?.aborted) await this.#watches.moved(name)
@@ -284,7 +319,7 @@ export class Runtime {
   async close(): Promise<void> {
     this.#closed = true
     this.#moves.close()
-    for (const off of this.#offs) off()
+    for (const off of this.#unregister) off()
     await Promise.all([this.#processes.close(), this.#activations.close()])
     this.ledger.close()
     await this.#deployed?.close()
@@ -292,7 +327,7 @@ export class Runtime {
     this.#fenced.close()
   }
 
-  /** What a peer may not do. */
+  /** Rejects a remote call to a local-only actor, and a call from an activation that has been fenced off. */
   #check({ to, call, epoch }: ReceivedCall): void {
     if (this.#types.get(to.actor)?.type.process?.remote === false)
       throw new AdmissionError(`${to.actor} takes calls from its own node only`)
@@ -300,8 +335,8 @@ export class Runtime {
     if (stale !== undefined) throw stale
   }
 
-  /** Returns a logger whose lines also appear in `mesh logs`, unless the actor is one of the nodes' own. */
-  #heard(target: Address, logger: Logger): Logger {
+  /** Returns a logger whose lines also appear in `mesh logs`, unless the actor is built in. */
+  #actorLogger(target: Address, logger: Logger): Logger {
     if (this.#types.get(target.actor)?.everywhere === true) return logger
     return this.#deployed?.heard?.(formatAddress(target), logger) ?? logger
   }
@@ -317,16 +352,16 @@ export class Runtime {
     return this.#types.get(actor)?.kind ?? this.#deployed?.kind(actor)
   }
 
-  /** Executes a call on this node. Nothing is awaited before it is in its mailbox, so that calls stay in order. */
-  #here(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown> {
+  /** Executes a call on this node. To keep calls in order, nothing is awaited before the call is in its mailbox. */
+  #callLocal(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown> {
     try {
       const { method } = call
-      const isTie = method === DOWN || method === TIES
+      const isMonitorCall = method === DOWN || method === REWATCH
       if (method !== KILL && this.#types.get(target.actor)?.type.process !== undefined) {
         if (this.#closed) throw new UnreachableError('this node is stopping')
-        if (!isTie && method !== WATCH) return this.#processes.call(target, call)
+        if (!isMonitorCall && method !== WATCH) return this.#processes.call(target, call)
         const name = formatAddress(target)
-        // Other nodes know its kind, too: the one that runs it is looked for among them.
+        // Other nodes have registered this type too, so a refusal makes the caller try them.
         if (!this.#processes.runs(name)) throw new Refused(`${name} does not run on this node`)
         return this.#watches.answer(name, call)
       }
@@ -334,18 +369,18 @@ export class Runtime {
         if (this.#closed) throw new UnreachableError('this node is stopping')
         return this.administration.answer(target, call, choice)
       }
-      if (isTie) {
+      if (isMonitorCall) {
         const name = formatAddress(target)
         const here = this.#activations.get(name) !== undefined
         const owner = here ? this.#mesh.peer : this.#places.where(target, this.#kind(target.actor), choice)
         if (owner !== this.#mesh.peer) throw new Elsewhere(owner)
         return this.#watches.answer(name, call)
       }
-      // Nothing is left to be woken for; whoever calls it begins it anew.
+      // An erased actor has no timers or loop to wake for. Only a real call creates it again.
       if (method === WAKE && this.#fenced.record(formatAddress(target))?.erased) throw new NotFoundError('it was erased')
       const activation = this.#activation(target, choice, pinned)
       if (method !== WAKE && method !== WATCH) return activation.call(call)
-      if (method === WATCH) this.#watches.asked(formatAddress(target), call.argument)
+      if (method === WATCH) this.#watches.onWatch(formatAddress(target), call.argument)
       const { peer } = this.#mesh
       return activation.created.then(() => (call.reply === 'bytes' ? encodeValue(peer, 'result') : peer))
     } catch (error) {
@@ -353,7 +388,7 @@ export class Runtime {
     }
   }
 
-  /** One that sleeps is woken for it, if it wants to know. */
+  /** Notifies a watcher. A passivated watcher is activated for this if it has a `down` handler. */
   #down(watcher: string, down: Down): void {
     const target = parseAddress(watcher)
     this.#processes.down(watcher, down)
@@ -361,7 +396,7 @@ export class Runtime {
     try {
       void this.#activation(target, 0, false).down(down)
     } catch (error) {
-      this.#logger.warn(`${watcher} was not told that ${formatAddress(down)} is gone: ${(error as Error).message}`)
+      this.#logger.warn(`could not notify ${watcher} that ${formatAddress(down)} has ended: ${(error as Error).message}`)
     }
   }
 
@@ -380,11 +415,11 @@ export class Runtime {
     return this.#activations.activate(target, kind, choice, pinned)
   }
 
-  /** Has an actor activated wherever it belongs. */
+  /** Activates an actor on the node where placement puts it. */
   wake(name: string): void {
     this.#router
       .call(parseAddress(name), WAKE, null, { idempotent: true })
       .catch(error => (error instanceof NotFoundError ? this.#fenced.carry(name) : Promise.reject(error)))
-      .catch(error => this.#logger.debug(`${name} was not woken: ${error.message}`))
+      .catch(error => this.#logger.debug(`could not wake ${name}: ${error.message}`))
   }
 }

@@ -1,17 +1,17 @@
 import { decode, encode } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 
-/** Largest argument or result of a call, bytes. */
+/** The largest encoded argument or result of a call, in bytes. */
 export const MAX_VALUE = 3 * 1024 * 1024
 
-/** Types that CBOR has a form for which gives back another: a `Float32Array` would arrive as bytes, a `Map` as an object. */
-const changed = [
+/** Types that would not survive a round trip through CBOR: a `Float32Array` would arrive as bytes, and a `Map` as an object. */
+const LOSSY_TYPES = [
   ...['bigint', 'Map', 'ArrayBuffer', 'DataView', 'Int8Array', 'Uint8ClampedArray', 'Int16Array', 'Uint16Array', 'Int32Array'],
   ...['Uint32Array', 'Float32Array', 'Float64Array', 'BigInt64Array', 'BigUint64Array']
 ]
 const typeEncoders = {
-  ...Object.fromEntries(changed.map(type => [type, () => unsupported(type)])),
-  // The rest of the work is the encoder's own.
+  ...Object.fromEntries(LOSSY_TYPES.map(type => [type, () => unsupported(type)])),
+  // Returning null selects the default encoder.
   Object: (value: object) => (isPlain(value) ? null : unsupported(value.constructor?.name ?? 'an object with a class'))
 }
 
@@ -19,7 +19,7 @@ function unsupported(type: string): never {
   throw new Error(`unsupported type: ${type}`)
 }
 
-/** Whether it is an object without a class: of any realm, or without a prototype. */
+/** Whether a value is a plain object. That includes objects from other realms and objects without a prototype. */
 export function isPlain(value: unknown): value is Record<string, unknown> {
   if (typeof value !== 'object' || value === null) return false
   const prototype = Object.getPrototypeOf(value)
@@ -27,17 +27,20 @@ export function isPlain(value: unknown): value is Record<string, unknown> {
 }
 
 /**
- * CBOR of what an actor is given or gives: numbers, texts, bytes, lists and plain objects of those; `undefined`, too.
+ * Encodes a value as CBOR. It may be a number, string, boolean, byte array, `null` or `undefined`, or an array or plain object of those.
  *
- * @throws InvalidParametersError when it holds anything else, TooLargeError when it is over `limit` bytes
+ * @throws InvalidParametersError if it contains anything else, TooLargeError if it exceeds `limit` bytes
  */
 export function encodeValue(value: unknown, what: string, limit = MAX_VALUE): Uint8Array<ArrayBuffer> {
   let bytes: Uint8Array<ArrayBuffer>
   try {
     bytes = encode(value, { typeEncoders }) as Uint8Array<ArrayBuffer>
   } catch (error) {
-    const reason = error instanceof RangeError ? 'it holds itself' : (error as Error).message.replace(/^CBOR encode error: /, '')
-    throw new InvalidParametersError(`the ${what} cannot travel (${reason.slice(0, 200)}): use plain objects, lists, texts, numbers, bytes`)
+    const reason =
+      error instanceof RangeError ? 'it has a circular reference' : (error as Error).message.replace(/^CBOR encode error: /, '')
+    throw new InvalidParametersError(
+      `the ${what} is not serializable (${reason.slice(0, 200)}): use plain objects, arrays, strings, numbers or bytes`
+    )
   }
   if (bytes.length > limit) throw new TooLargeError(`the ${what} may hold ${limit} bytes, not ${bytes.length}`)
   return bytes
@@ -52,7 +55,7 @@ export function decodeValue(bytes: Uint8Array, what: string): unknown {
   }
 }
 
-/** A copy that shares nothing with `value`, as if it had travelled; the same errors, too. */
+/** Returns a deep copy of `value`, with the same result and the same errors as sending it to another node. */
 export function isolate(value: unknown, what: string): unknown {
   switch (typeof value) {
     case 'number':
@@ -65,7 +68,7 @@ export function isolate(value: unknown, what: string): unknown {
   }
 }
 
-/** Whether a method has answered with a stream. */
+/** Whether a method's result is a stream. */
 export function isStream(value: unknown): value is AsyncIterable<unknown> {
   return typeof value === 'object' && value !== null && Symbol.asyncIterator in value
 }

@@ -169,10 +169,10 @@ t.test('a call that is wrong is a typed error, and all live on', async t => {
   await t.rejects(ask(1, 'counter/a', 'add', 'much'), { name: 'InvalidParametersError', message: /a number is expected/ })
   await t.rejects(
     ask(1, 'counter/a', 'add', () => 1),
-    { name: 'InvalidParametersError', message: /cannot travel/ }
+    { name: 'InvalidParametersError', message: /is not serializable/ }
   )
   await t.rejects(ask(1, 'rogue/a', 'hello', new Uint8Array(4e6)), { name: 'TooLargeError' })
-  await t.rejects(ask(1, 'rogue/a', 'function'), { name: 'ActorError', message: /cannot travel/ })
+  await t.rejects(ask(1, 'rogue/a', 'function'), { name: 'ActorError', message: /is not serializable/ })
   await t.rejects(ask(1, 'rogue/a', 'large'), { name: 'TooLargeError', message: /result of rogue\/a.large may hold/ })
   await t.rejects(ask(1, 'counter/a', 'toItself'), { name: 'DeadlockError' })
   await t.rejects(ask(1, 'counter/a', 'toNode'), { name: 'AdmissionError', message: /nodes' own/ })

@@ -11,48 +11,48 @@ import type { Address } from '../address.ts'
 import { Moved } from '../calls/index.ts'
 import type { Needs } from '../definition.ts'
 import type { KeptState, Patch } from '../state/index.ts'
-import { type InstanceServices, noInput, type TurnInput } from './instance.ts'
+import { type InstanceServices, noInput } from './instance.ts'
 import { createMailbox, type MailboxState, type RefusalReason } from './mailbox-core.ts'
-import type { Turn } from './turn.ts'
+import type { Turn, TurnInput } from './turn.ts'
 
-/** Where the code of an activation runs: in this process, or in one of its own. */
+/** Runs the code of an activation, either in this process or in a sandbox process. */
 export interface Behaviour {
   /** @returns the paths of stored fields that the schema does not know */
   open(kept: KeptState | undefined): Promise<string[]>
-  /** @returns the answer in the form that is wanted, or a promise of it */
+  /** @returns the result in the form that `input.reply` requests, or a promise of it */
   turn(input: TurnInput): unknown
-  /** What has been changed since it was asked last. */
+  /** Returns the changes that were committed since the last call. */
   patch(): Patch | undefined
   run(): Promise<void> | undefined
-  /** Ends its loop, and counts what was changed outside of turns among the changes. */
+  /** Ends the `run` loop, and commits the changes that were made outside of turns. */
   stop(): Promise<void>
   /** @param killed - do not wait for handlers that are still running */
   close(killed?: boolean): Promise<void>
 }
 
-/** Keeps the state of a fenced activation. */
+/** Replicates the state of a fenced activation. */
 export interface Durable {
   readonly epoch: number
-  /** Becomes the one that may write. @throws NoQuorumError, FencedError */
+  /** Acquires ownership and returns the stored state. @throws NoQuorumError, FencedError */
   open(): Promise<KeptState | undefined>
-  /** Settles once the change, and all before, is safe, and the epoch was current after this call. @throws FencedError, NoQuorumError */
+  /** Resolves once this and all earlier patches are durable and ownership has been confirmed again. @throws FencedError, NoQuorumError */
   commit(patch: Patch | undefined): Promise<void>
-  /** Calls back when it may not write any more. */
+  /** Calls back when the activation loses the right to write. */
   onLost(callback: (error: Error) => void): void
-  /** @param erased - there is no state any more, nor need the mesh know of the actor */
+  /** @param erased - the state was erased, so the mesh may also forget the actor */
   close(erased: boolean, failed?: boolean): void
 }
 
-/** What of a definition the mailbox's side needs; the handlers may be in another process. */
+/** The parts of a definition that the node needs in order to run the mailbox. The handlers may be in another process. */
 export interface Traits {
   mailbox?: number
   reentrant?: boolean
   needs?: Needs
-  /** ms */
+  /** Milliseconds without a call after which the actor is passivated. */
   idle: number
   runs: boolean
   hasDown: boolean
-  /** Names of what can be subscribed to. */
+  /** Names of the events that callers can subscribe to. */
   events: readonly string[]
 }
 
@@ -63,44 +63,44 @@ export interface ActivationInit {
   /** Unique among all activations of all nodes. */
   id: string
   behaviour(services: Pick<InstanceServices, 'address' | 'epoch' | 'effect'>): Behaviour
-  /** Made once the activation before this one has ended here. */
+  /** Called once the previous activation on this node has ended. */
   durable?(): Durable
-  /** Settles then, if there is one. */
+  /** Settles when the previous activation has ended and its state is available. */
   after?: Promise<unknown> | undefined
-  /** State that this node set aside when it passivated the actor. */
+  /** The state that a soft actor had when it was passivated or moved. */
   stashed?: KeptState | Promise<KeptState | undefined>
-  /** Own peer id. */
+  /** Peer id of this node. */
   self: string
   onMonitor?(target: Address, linked: boolean, on: boolean): void
-  /** It ended by itself: `crash` is undefined when it was its own wish. */
+  /** Called when the activation ends by itself. `crash` is undefined if the actor asked to be passivated. */
   onEnd?(crash: Error | undefined): void
 }
 
-/** Turns of a reentrant actor that may be under way at once. */
+/** The most turns that a reentrant actor may have in progress. */
 const REENTRANT_TURNS = 256
-/** Messages that a loop may take before it handles the first. */
+/** The most messages that a `run` loop may have taken without finishing them. */
 const MAX_TAKEN = 1024
 
 /**
- * What a call gets that comes back, in its own chain, to an actor that waits for it.
+ * Returns an error if a call chain has returned to an actor that is waiting for that same chain.
  *
- * @param busy - links of the turns under way that let no other in between
- * @param ending - it waits for the end of the activation before it
+ * @param busy - the chain links of the actor's non-reentrant turns in progress
+ * @param ending - whether the activation is waiting for its predecessor to end
  */
 export function deadlock(name: string, chain: readonly string[], busy: readonly string[], ending: boolean): DeadlockError | undefined {
   if (busy.some(link => chain.includes(link))) {
     const path = chain.map(link => link.split('\n')[0]).join(' > ')
-    return new DeadlockError(`${name} is in the middle of a turn of this very chain (${path}): define it as reentrant`)
+    return new DeadlockError(`${name} is called by a chain that it is waiting for (${path}): define it as reentrant`)
   }
   if (!ending || !chain.some(link => link.startsWith(`${name}\n`))) return undefined
-  return new DeadlockError(`${name} is ending, and waits for a turn of this very chain: call it after that`)
+  return new DeadlockError(`${name} is ending and is waiting for this call chain: call it after it has ended`)
 }
 
 export function mailboxOf({ id, traits: { mailbox, reentrant, runs } }: Pick<ActivationInit, 'id' | 'traits'>): MailboxState {
   return runs ? createMailbox(id, mailbox, MAX_TAKEN, 0) : createMailbox(id, mailbox, reentrant === true ? REENTRANT_TURNS : 1)
 }
 
-/** @param chain - what led here, this turn included */
+/** @param chain - the call chain, including this turn */
 export function inputOf(turn: Turn, chain: readonly string[], give: TurnInput['give']): TurnInput {
   const { method, argument, from, caller, trace, input, reply, streams } = turn.call
   return {
@@ -112,21 +112,16 @@ export function inputOf(turn: Turn, chain: readonly string[], give: TurnInput['g
     deadline: turn.deadlineAt,
     chain,
     trace,
-    input: input === undefined ? noInput : whole(input, turn.signal()),
+    input: input === undefined ? noInput : failOnAbort(input, turn.signal()),
     reply,
     give: streams === true ? give : undefined
   }
 }
 
-/** Items until `signal` is aborted, which is an error: a method must not take a part for all. */
-async function* whole(input: AsyncIterable<unknown>, signal: AbortSignal): AsyncGenerator<unknown> {
+/** Throws if `signal` is aborted, so that a method cannot mistake a truncated input for a complete one. */
+async function* failOnAbort(input: AsyncIterable<unknown>, signal: AbortSignal): AsyncGenerator<unknown> {
   yield* abortable(input, signal)
-  if (signal.aborted) throw new AbortedError('the caller has given up, and its input ends before all was read')
-}
-
-/** What a caller is told whose turn ended but was not made safe. Also when it changed nothing that is kept: it may have called others or sent a mail. */
-export function unsafe(what: string, error: Error): OutcomeUnknownError {
-  return new OutcomeUnknownError(`${what} was executed, and it is not known whether what it did was kept: ${error.message}`)
+  if (signal.aborted) throw new AbortedError('the caller cancelled the call before its input was fully read')
 }
 
 export function refusal(name: string, reason: RefusalReason): Error {
@@ -136,8 +131,8 @@ export function refusal(name: string, reason: RefusalReason): Error {
     case 'closed':
       return new Moved()
     case 'overtaken':
-      return new NotDeliveredError(`a later call of the same caller reached ${name} before: call again`)
+      return new NotDeliveredError(`a later call from the same caller reached ${name} first: call again`)
     case 'forgotten':
-      return new OutcomeUnknownError(`${name} may have executed the call before its connection was lost; what it answered is not known`)
+      return new OutcomeUnknownError(`${name} may have executed the call before the connection was lost; its reply is not known`)
   }
 }

@@ -9,7 +9,7 @@ import {
   UnreachableError
 } from '../../../common/index.ts'
 import { formatAddress } from '../address.ts'
-import { Moved } from '../calls/index.ts'
+import { type IncomingCall, Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
 import { type KeptState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
@@ -18,14 +18,14 @@ import { type MailboxEffect, mailboxStep } from './mailbox-core.ts'
 import { Outbox } from './outbox.ts'
 import { patiently } from './patience.ts'
 import { Subscriptions } from './subscriptions.ts'
-import type { IncomingCall, Turn } from './turn.ts'
+import type { Turn } from './turn.ts'
 import { Turns } from './turns.ts'
 
 /**
- * One living actor: its mailbox, the turns it takes, what it keeps, who listens to it.
+ * One running instance of an actor, with its mailbox, turns, timers and subscribers.
  *
- * A turn lasts until its handler has ended, and its stream with it, whatever has become of its caller. What it has changed is made safe
- * before anything of it is told: its answer, each item of its stream, its events.
+ * A turn lasts until its handler and its result stream have ended, even if the caller has cancelled. The turn's changes become durable
+ * before any of its output is sent, whether that is a reply, a stream item or an event.
  */
 export class Activation {
   readonly id: string
@@ -42,7 +42,8 @@ export class Activation {
   #durable: Durable | undefined
   #open = false
   #ended = false
-  #sealed: Error | undefined
+  /** The error with which the activation failed or was abandoned. */
+  #failure: Error | undefined
   #finishing: Promise<void> | undefined
   /** The state that a soft actor had committed when it failed. */
   #rescued: KeptState | undefined
@@ -50,9 +51,9 @@ export class Activation {
   /** Makes an orderly end stop waiting for the actor's code. */
   #stopWaiting: (() => void) | undefined
   lastUsed = performance.now()
-  /** Nothing of it is to stay. */
+  /** Whether the actor has erased itself. */
   #erased = false
-  /** Stays though another node would be its owner. */
+  /** Whether the activation stays on this node regardless of placement. */
   pinned = false
 
   constructor(init: ActivationInit) {
@@ -63,13 +64,13 @@ export class Activation {
     this.#mailbox = mailboxOf(init)
     this.#subscriptions = new Subscriptions(this.#name, init.traits.events)
     this.#timers = new Timers({
-      take: (method, argument, turn) => this.#own(method, argument, turn),
+      take: (method, argument, turn) => this.#selfCall(method, argument, turn),
       failed: (name, error, retryMs) => {
         const outcome =
           retryMs === undefined
             ? `is still running; if it is stuck, run mesh kill ${this.#name}`
             : `failed and fires again in ${retryMs / 1000} s`
-        if (this.#sealed === undefined) init.logger.warn(`timer ${name} of ${this.#name} ${outcome}: ${error.message}`)
+        if (this.#failure === undefined) init.logger.warn(`timer ${name} of ${this.#name} ${outcome}: ${error.message}`)
       }
     })
     this.#behaviour = init.behaviour({
@@ -83,7 +84,7 @@ export class Activation {
       subscriptions: this.#subscriptions,
       lost: error => this.fail(error)
     })
-    this.#opening = this.#begin()
+    this.#opening = this.#start()
     // A failed start is reported to each caller; without this line it would end the process first.
     this.#opening.catch(() => {})
   }
@@ -92,19 +93,20 @@ export class Activation {
     return this.#durable?.epoch ?? 0
   }
 
-  /** Settles when all that it has changed is safe; undefined when it is. Rejects after a kill, so a leftover handler cannot call others. */
+  /** Settles when all changes are durable, or is undefined if they already are. Rejects after a kill, so a leftover handler cannot call. */
   get unsafe(): Promise<void> | undefined {
     if (this.#killed) return Promise.reject(new FencedError(`this activation of ${this.#name} was killed and cannot call other actors`))
     return this.#outbox.unsafe
   }
 
-  /** Settles once the actor can take turns; rejects with what stopped it from that. */
+  /** Resolves when the actor can take turns, and rejects if it cannot be activated. */
   get created(): Promise<void> {
     return this.#opening
   }
 
   /** Settles when a failed activation has released its resources. Returns the last committed state of a soft actor. */
   async over(): Promise<KeptState | undefined> {
+    // A failed start has already been reported to the callers.
     await patiently(this.#opening.catch(() => {}))
     await this.#finishing
     return this.#open ? this.#rescued : await this.#init.stashed
@@ -144,49 +146,49 @@ export class Activation {
     const { id } = turn
     deadlines.watch(this)
     const effects = mailboxStep(this.#mailbox, { type: 'arrived', id, numbered, aside: this.#init.traits.runs && method.startsWith('$') })
-    this.#carryOut(effects)
-    if (!turn.settled) turn.onAbort(() => this.#leave(turn, () => turn.giveUp()))
+    this.#applyEffects(effects)
+    if (!turn.settled) turn.onAbort(() => this.#abandon(turn, () => turn.cancel()))
     return turn.promise
   }
 
-  /** What it emits from now on. @throws NotFoundError when it defines no such event, and what stops it from being made */
+  /** Returns the events that the actor emits from now on. @throws NotFoundError if it has no such event, or the activation's error */
   subscribe(event: string, signal: AbortSignal): Promise<AsyncIterable<Uint8Array>> {
     this.lastUsed = performance.now()
     return this.#subscriptions.add(event, signal, this.#opening)
   }
 
-  /** Tells it that one it monitors is gone. */
+  /** Notifies the actor that an actor it monitors has ended. */
   async down(down: Down): Promise<void> {
     if (this.#init.traits.hasDown) {
-      await this.#own('$down', down).catch(error => this.#init.logger.warn(`down: ${(error as Error).message}`))
+      await this.#selfCall('$down', down).catch(error => this.#init.logger.warn(`the down handler failed: ${(error as Error).message}`))
     }
     if (down.linked) this.fail(new CrashedError(`${formatAddress(down)}, which ${this.#name} is linked to, ended: ${down.reason}`))
   }
 
-  /** Ends at once: it may not go on, or it crashed. */
+  /** Ends the activation immediately, because it crashed or lost ownership. */
   fail(error: Error): void {
     if (this.#ended) return
-    this.#sealed = error
+    this.#failure = error
     this.#rescued = this.#softState()
     this.#finishing = this.#finish(error)
     this.#init.onEnd?.(error)
   }
 
   /**
-   * Ends in order: what waits is refused, turns under way and the loop end, what they changed is made safe, then the code gives back
-   * what it took.
+   * Ends the activation gracefully. It refuses waiting calls, lets the turns in progress and the `run` loop finish, makes their changes
+   * durable, and then lets the actor's code release its resources.
    *
-   * @returns the state, for an actor that is not fenced
+   * @returns the state of a soft actor
    */
   async end(): Promise<KeptState | undefined> {
     if (this.#ended) return undefined
     this.#ended = true
-    this.#carryOut(mailboxStep(this.#mailbox, { type: 'closed' }))
+    this.#applyEffects(mailboxStep(this.#mailbox, { type: 'closed' }))
     const killed = new Promise<void>(resolve => (this.#stopWaiting = resolve))
     // A failed start has already been reported to the callers.
     if (!(await patiently(Promise.race([this.#opening.catch(() => {}), killed])))) {
-      this.#sealed = new Moved()
-      this.#refuseAll(this.#sealed)
+      this.#failure = new Moved()
+      this.#refuseAll(this.#failure)
     }
     let state: KeptState | undefined
     if (this.#open) {
@@ -194,10 +196,10 @@ export class Activation {
         if (!this.#killed) this.#init.logger.warn(`the last changes of ${this.#name} may be lost: ${error.message}`)
       }
       await Promise.race([this.#drain(lost), killed])
-      if (!this.#killed) this.#outbox.keep(this.#name, false)
+      if (!this.#killed) this.#outbox.flush(this.#name, false)
       state = this.#softState()
       await this.#outbox.settled().catch(lost)
-      this.#refuseAll(new UnreachableError('it had to end'))
+      this.#refuseAll(new UnreachableError('the activation was stopped'))
     } else state = await this.#init.stashed
     await this.#close()
     return state
@@ -210,16 +212,16 @@ export class Activation {
   kill(reason: string): void {
     if (this.#killed) return
     this.#killed = true
-    this.#sealed ??= new UnreachableError(reason)
-    this.#refuseAll(this.#open ? this.#sealed : new Moved())
+    this.#failure ??= new UnreachableError(reason)
+    this.#refuseAll(this.#open ? this.#failure : new Moved())
     this.#stopWaiting?.()
   }
 
   /** Waits for the turns in progress and for the `run` loop. */
   async #drain(lost: (error: Error) => void): Promise<void> {
     const stopped = this.#behaviour.stop().catch(lost)
-    await Promise.all(this.#turns.all().map(turn => this.#ends(turn)))
-    if (!(await patiently(stopped))) lost(new DeadlineError('its loop does not end when its signal is aborted'))
+    await Promise.all(this.#turns.all().map(turn => this.#waitForTurn(turn)))
+    if (!(await patiently(stopped))) lost(new DeadlineError('its run loop did not end after its signal was aborted'))
   }
 
   #softState(): KeptState | undefined {
@@ -231,33 +233,34 @@ export class Activation {
     for (const turn of this.#turns.all()) {
       if (turn.settled) continue
       waits++
-      if (turn.deadlineAt <= now) this.#leave(turn, () => turn.late())
+      if (turn.deadlineAt <= now) this.#abandon(turn, () => turn.timeOut())
     }
     return waits > 0
   }
 
-  async #begin(): Promise<void> {
+  async #start(): Promise<void> {
     const { durable, stashed, after } = this.#init
     try {
       await after
-      if (this.#sealed !== undefined) throw this.#sealed
+      if (this.#failure !== undefined) throw this.#failure
       this.#durable = durable?.()
       this.#durable?.onLost(error => this.fail(error))
       const kept = await (this.#durable === undefined ? stashed : this.#durable.open())
       const { state, timers } = splitTimers(kept)
       this.#outbox.open(kept)
       await this.#openBehaviour(state)
-      // Whoever failed meanwhile gives back what it has just taken.
-      if (this.#sealed !== undefined) throw this.#sealed
+      // If the activation failed in the meantime, the catch block releases what was just acquired.
+      if (this.#failure !== undefined) throw this.#failure
       this.#timers.begin(timers)
     } catch (error) {
       this.#ended = true
       this.#durable?.close(false, true)
       this.#refuseAll(this.#killed ? new Moved() : error)
+      // The error that prevented the start is more useful than any error from cleaning up after it.
       await this.#behaviour.close().catch(() => {})
       throw error
     }
-    // A turn that waits for this is still taken where it is to end at once, and kept like any other.
+    // Turns that waited for the start still run and are committed, even if the activation is already ending.
     this.#open = true
     this.#outbox.durable = this.#durable
     if (this.#ended) return
@@ -284,43 +287,44 @@ export class Activation {
         error = new InvalidParametersError(`${error.message}; ${advice}`)
       }
       // The instance has already logged an exception of the actor's code. Without stored state, other errors are answers to the caller.
-      const level = state === undefined || error instanceof ActorError || this.#sealed !== undefined ? 'debug' : 'warn'
+      const level = state === undefined || error instanceof ActorError || this.#failure !== undefined ? 'debug' : 'warn'
       logger[level](`${this.#name} cannot be activated: ${error.message}`)
       throw error
     }
   }
 
-  /** How a turn is named in chains of calls: no other one is, here or elsewhere. */
+  /** Returns the name of a turn in call chains, which is unique across the mesh. */
   #link(id: number): string {
     return `${this.#name}\n${this.id}.${id}`
   }
 
-  /** Nobody waits for the answer any more. A turn that has begun goes on. */
-  #leave(turn: Turn, settle: () => void): void {
+  /** Stops waiting for a turn because its caller cancelled or timed out. A turn that has started keeps running. */
+  #abandon(turn: Turn, settle: () => void): void {
     if (turn.settled) return
     const waited = this.#mailbox.waiting.includes(turn.id)
-    if (waited) this.#carryOut(mailboxStep(this.#mailbox, { type: 'cancelled', id: turn.id }))
+    if (waited) this.#applyEffects(mailboxStep(this.#mailbox, { type: 'cancelled', id: turn.id }))
     settle()
     if (waited) this.#turns.over(turn)
   }
 
-  async #ends(turn: Turn): Promise<void> {
+  async #waitForTurn(turn: Turn): Promise<void> {
+    // The turn's caller receives its error.
     await turn.promise.catch(() => {})
-    // Its reader is told where the actor went; a stream need not end by itself.
+    // A stream may never end by itself, so its reader is notified that the actor is moving.
     if (turn.call.streams === true) turn.reject(new Moved())
     if (!turn.over) await patiently(turn.running)
   }
 
-  #carryOut(effects: MailboxEffect[]): void {
+  #applyEffects(effects: MailboxEffect[]): void {
     for (const effect of effects) {
       const turn = this.#turns.get(effect.id)
       if (turn === undefined) {
-        // Given up while it waited: its place is free.
-        if (effect.type === 'turn') this.#carryOut(mailboxStep(this.#mailbox, { type: 'finished', id: effect.id }))
+        // The call was cancelled while it waited, so its slot is free.
+        if (effect.type === 'turn') this.#applyEffects(mailboxStep(this.#mailbox, { type: 'finished', id: effect.id }))
         continue
       }
-      if (effect.type === 'turn') turn.running = this.#turn(turn)
-      else if (effect.type === 'same') void this.#same(turn, this.#turns.get(effect.first))
+      if (effect.type === 'turn') turn.running = this.#runTurn(turn)
+      else if (effect.type === 'same') void this.#replyToDuplicate(turn, this.#turns.get(effect.first))
       else {
         turn.kept = false
         if (effect.type === 'refuse') {
@@ -331,8 +335,8 @@ export class Activation {
     }
   }
 
-  /** Answers a copy of a request as the first one. */
-  async #same(turn: Turn, first: Turn | undefined): Promise<void> {
+  /** Gives a resent request the reply of the original. */
+  async #replyToDuplicate(turn: Turn, first: Turn | undefined): Promise<void> {
     turn.kept = false
     try {
       if (first === undefined) throw refusal(this.#name, 'forgotten')
@@ -343,7 +347,7 @@ export class Activation {
     this.#turns.over(turn)
   }
 
-  async #turn(turn: Turn): Promise<void> {
+  async #runTurn(turn: Turn): Promise<void> {
     const { call } = turn
     let failed = false
     let value: unknown
@@ -351,21 +355,21 @@ export class Activation {
       if (!this.#open) await this.#opening
       if (turn.settled) return this.#skip(turn)
       call.timer?.began()
-      const result = this.#behaviour.turn(inputOf(turn, [...(call.chain ?? []), this.#link(turn.id)], item => this.#give(turn, item)))
+      const result = this.#behaviour.turn(inputOf(turn, [...(call.chain ?? []), this.#link(turn.id)], item => this.#sendItem(turn, item)))
       value = result instanceof Promise ? await result : result
     } catch (error) {
       failed = true
       value = error
     }
-    // The caller has been told that the turn was abandoned, and its changes must not be committed.
+    // The caller already knows that the turn was abandoned, so its changes must not be committed.
     if (this.#killed) return
     call.timer?.ended(failed ? (value as Error) : undefined)
     turn.executed = true
-    const safe = this.#outbox.keep(turn.what)
-    // The next turn may begin on what this one left; no answer leaves before it is safe.
+    const durable = this.#outbox.flush(turn.what)
+    // The next turn may start from this turn's state, but no reply is sent until that state is durable.
     this.#finished(turn, value instanceof Uint8Array ? value.byteLength : 0)
     try {
-      if (safe !== undefined) await safe
+      if (durable !== undefined) await durable
     } catch (error) {
       failed = true
       value = error
@@ -375,22 +379,22 @@ export class Activation {
     this.#turns.over(turn)
   }
 
-  /** Its caller gave up before it could begin. */
+  /** Ends a turn whose caller cancelled before it started. */
   #skip(turn: Turn): void {
     this.#finished(turn, 0)
     this.#turns.over(turn)
   }
 
-  /** Gives the caller an item of its stream, once what that rests on is safe. */
-  async #give(turn: Turn, item: Uint8Array | undefined): Promise<boolean> {
-    if (item !== undefined && !this.#killed) await this.#outbox.keep(turn.what)
+  /** Sends a stream item to the caller, once the changes that precede it are durable. */
+  async #sendItem(turn: Turn, item: Uint8Array | undefined): Promise<boolean> {
+    if (item !== undefined && !this.#killed) await this.#outbox.flush(turn.what)
     return await turn.give(item)
   }
 
   /** Ends the turn in the mailbox. */
   #finished(turn: Turn, bytes: number): void {
     this.lastUsed = performance.now()
-    this.#carryOut(mailboxStep(this.#mailbox, { type: 'finished', id: turn.id, bytes }))
+    this.#applyEffects(mailboxStep(this.#mailbox, { type: 'finished', id: turn.id, bytes }))
   }
 
   #effect(effect: Effect): void {
@@ -403,11 +407,11 @@ export class Activation {
         this.#timers.change(effect.changes)
         break
       case 'keep':
-        // It fails the activation by itself.
-        void this.#opening.then(() => this.#outbox.keep(this.#name, false)).catch(() => {})
+        // A failed start is reported to the callers, and a failed flush fails the activation.
+        void this.#opening.then(() => this.#outbox.flush(this.#name, false)).catch(() => {})
         break
       case 'next':
-        this.#carryOut(mailboxStep(this.#mailbox, { type: 'wanted' }))
+        this.#applyEffects(mailboxStep(this.#mailbox, { type: 'wanted' }))
         break
       case 'monitor':
       case 'unmonitor':
@@ -419,12 +423,12 @@ export class Activation {
       case 'erase':
         this.#erased = true
         this.#timers.erase()
-        // Whoever waits has a new one; streams are read to their end.
-        this.#carryOut(mailboxStep(this.#mailbox, { type: 'closed' }))
+        // Waiting calls go to a new activation. Streams in progress are read to their end.
+        this.#applyEffects(mailboxStep(this.#mailbox, { type: 'closed' }))
         void patiently(this.#init.traits.runs ? undefined : this.#turns.quiet()).then(() => this.#effect({ type: 'passivate' }))
         break
       case 'passivate':
-        // Not within the turn that asks for it.
+        // The turn that requested passivation must be able to finish first.
         setImmediate(() => {
           if (!this.#ended) this.#init.onEnd?.(undefined)
         })
@@ -432,8 +436,8 @@ export class Activation {
     }
   }
 
-  /** A turn of the actor's own. */
-  #own(method: string, argument: unknown, timer?: TimerTurn): Promise<unknown> {
+  /** Runs a turn that the actor itself causes, through a timer or a monitor. */
+  #selfCall(method: string, argument: unknown, timer?: TimerTurn): Promise<unknown> {
     const own = { method, argument, from: this.#init.self, caller: this.#name, deadline: 60_000, reply: 'as-is' } as const
     return this.call(timer === undefined ? own : { ...own, timer })
   }
@@ -445,13 +449,13 @@ export class Activation {
     await this.#close(true)
   }
 
-  /** Turns under way may have done anything; those that wait have not begun. */
+  /** Rejects all unfinished turns. Those in progress have an unknown outcome, and those that have not started can be retried. */
   #refuseAll(error: unknown): void {
     for (const turn of this.#turns.all()) {
-      // What waits to be made safe is answered by that.
+      // An executed turn gets its reply when its commit succeeds or fails.
       if (turn.settled || turn.executed) continue
       const begun = this.#open && this.#mailbox.current.has(turn.id)
-      if (begun) turn.reject(new OutcomeUnknownError(`${this.#name} ended within ${turn.call.method}: ${(error as Error).message}`))
+      if (begun) turn.reject(new OutcomeUnknownError(`${this.#name} ended during ${turn.call.method}: ${(error as Error).message}`))
       else turn.reject(this.#open ? new Moved() : error)
     }
     this.#turns.clear()
@@ -460,12 +464,12 @@ export class Activation {
   async #close(failed = false): Promise<void> {
     deadlines.unwatch(this)
     this.#timers.close()
-    this.#subscriptions.close(this.#sealed ?? new UnreachableError(`${this.#name} has ended here: subscribe again and it is found`))
+    this.#subscriptions.close(this.#failure ?? new UnreachableError(`${this.#name} has ended on this node: subscribe again`))
     this.#durable?.close(this.#erased, failed || this.#killed)
     try {
       await this.#behaviour.close(this.#killed)
     } catch (error) {
-      this.#init.logger.warn(`the end of ${this.#name}: ${(error as Error).message}`)
+      this.#init.logger.warn(`${this.#name} did not end cleanly: ${(error as Error).message}`)
     }
   }
 }

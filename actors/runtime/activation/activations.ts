@@ -2,7 +2,7 @@ import { type Clock, CrashedError, createRng, type Logger, NotFoundError, Overlo
 import { type Address, formatAddress, parseAddress } from '../address.ts'
 import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
-import type { Lease, Ledger } from '../placement/index.ts'
+import type { Lease, Ledger } from '../placement/ledger.ts'
 import type { ActiveActor } from '../runtime-types.ts'
 import { type KeptState, Stash, versioned } from '../state/index.ts'
 import { Activation } from './activation.ts'
@@ -11,27 +11,27 @@ import { gated } from './gate.ts'
 import { Instance, type InstanceServices } from './instance.ts'
 import { createSupervision, defaultRestart, type SupervisionState, supervisionStep } from './supervision-core.ts'
 
-/** Time without a call after which an actor is passivated, unless its definition says another, ms. */
-const IDLE = 300_000
-/** Between two looks for idle actors, and for sleeping ones whose timers are due, ms. */
-const LOOK = 1000
+/** The time without a call after which an actor is passivated, unless its definition sets `idle`. */
+const DEFAULT_IDLE_MS = 300_000
+/** The interval between scans for idle actors, and for passivated actors whose timers are due. */
+const SCAN_INTERVAL_MS = 1000
 
 /** Erasing an actor or replacing its state waits this long for the turns in progress, and then kills the activation. */
 const GRACE_MS = 2000
 
-/** Actors that may be active on one node. */
+/** The default limit of active actors on one node. */
 const MAX_ACTIVE = 50_000
-/** Of those that found no room a node remembers so many. */
+/** The most refused actors that a node remembers. */
 const MAX_REFUSED = 50_000
 
-/** What can be activated under one name: its code, here or in a process of its own. */
+/** An actor type that this node can activate, with code that runs either in this process or in a sandbox. */
 export interface Kind {
   traits: Omit<Traits, 'idle'> & { idle?: number }
   definition: Pick<AnyDefinition, 'needs' | 'placement' | 'restart' | 'replicas'>
   fenced: boolean
-  /** One of the nodes' own, which always finds room: jobs go on. */
+  /** Marks a built-in type. It is exempt from the limit of active actors, so that jobs continue on a full node. */
   everywhere?: boolean
-  /** CID of the bundle that its code is of; none of what this node's own program registered. */
+  /** CID of the deployed bundle, or undefined if this node's own program registered the type. */
   version?: string
   /** Version of the state's schema; undefined if the actor has no persistent state. */
   stateVersion?: number | undefined
@@ -64,23 +64,23 @@ export interface ActivationsInit {
   logger: Logger
   ledger: Ledger
   callable: Callable
-  /** Actors that may be active at a time. @default 50000 */
+  /** The most actors that may be active at a time. @default 50000 */
   most: number | undefined
-  /** What is activated under a name now. */
+  /** Returns the current type for an actor name. */
   kind(actor: string): Kind | undefined
   durable(target: Address, kind: Kind): Durable
-  /** Has what an actor logs kept, if it is to be. */
+  /** Returns a logger whose lines also appear in `mesh logs`, if that applies to the actor. */
   heard(target: Address, logger: Logger): Logger
   /**
-   * What a soft actor left on another node that has not handed it over yet, if there may be such a one.
+   * Fetches the state of a soft actor from a node that has not handed it over yet. Returns undefined if no such node can exist.
    *
-   * @param refused - it found no room before, here or on another node
+   * @param refused - whether this or another node has refused the actor before
    */
   recall(target: Address, refused: boolean): Promise<KeptState | undefined> | undefined
   monitor(watcher: string, target: Address, linked: boolean, on: boolean): void
-  /** Has an actor activated wherever it belongs. */
+  /** Activates an actor on the node where placement puts it. */
   wake(name: string): void
-  /** It crashed: whoever monitors it is told. */
+  /** Notifies the watchers of an actor that has crashed. */
   crashed(name: string, reason: string): void
 }
 
@@ -88,7 +88,7 @@ interface Entry {
   activation: Activation
   kind: Kind
   lease: Lease | undefined
-  /** So many nodes of its placement would not take it. */
+  /** How many nodes earlier in the placement order refused the actor. */
   choice: number
 }
 
@@ -103,28 +103,28 @@ interface Ending {
   activations: Set<Activation>
 }
 
-/** The actors that live on this node. */
+/** Creates, passivates and restarts the activations on this node. */
 export class Activations {
   readonly #init: ActivationsInit
   readonly #entries = new Map<string, Entry>()
   readonly #restarts = new Map<string, { state: SupervisionState; cancel: () => void }>()
   readonly #stash: Stash
-  /** Activations that are ending, and whether the next one of that name goes on with what they leave. */
+  /** The actors whose activation is ending. */
   readonly #ending = new Map<string, Ending>()
-  /** States that other nodes are handing over, or may give back. */
-  readonly #coming = new Map<string, Promise<KeptState | undefined>>()
-  /** Soft actors that found no room here: each may live on the next node of its placement. */
+  /** States that are in transit from another node, or that an unfinished handover may return. */
+  readonly #incoming = new Map<string, Promise<KeptState | undefined>>()
+  /** Soft actors that this node has refused. Each may be running on the next node in its placement order. */
   readonly #refused = new Set<string>()
-  /** Pinned loops that were to begin again after a crash and found no room. */
-  readonly #waiting = new Map<string, Entry>()
-  readonly #cancel: NodeJS.Timeout
+  /** Pinned actors with a `run` loop whose restart was refused. The periodic scan retries them. */
+  readonly #pendingRestarts = new Map<string, Entry>()
+  readonly #scanTimer: NodeJS.Timeout
   #sequence = 0
 
   constructor(init: ActivationsInit) {
     this.#init = init
     this.#stash = new Stash(init.logger)
-    this.#cancel = setInterval(() => this.#look(), LOOK)
-    this.#cancel.unref()
+    this.#scanTimer = setInterval(() => this.#scan(), SCAN_INTERVAL_MS)
+    this.#scanTimer.unref()
   }
 
   get(name: string): Activation | undefined {
@@ -136,12 +136,12 @@ export class Activations {
     return [...this.#entries].map(([name, { activation, kind, choice }]) => ({ name, activation, kind, choice }))
   }
 
-  /** Settles when no state of that name is on its way to this node. */
+  /** Resolves when the actor's state is no longer in transit to this node. */
   async arrived(name: string): Promise<void> {
-    await this.#coming.get(name)
+    await this.#incoming.get(name)
   }
 
-  /** What is told of each. */
+  /** Returns a summary of each active actor. */
   active(): ActiveActor[] {
     return this.list().map(({ name, activation, kind }) => ({
       name,
@@ -153,70 +153,72 @@ export class Activations {
     }))
   }
 
-  /** Names of those that are ending. */
+  /** Returns the names of the actors whose activation is ending. */
   ending(): string[] {
     return [...this.#ending.keys()]
   }
 
-  /** Whether an actor lives or sleeps here. */
+  /** Whether an actor is active, ending or passivated on this node. */
   has(name: string): boolean {
     return this.#entries.has(name) || this.#ending.has(name) || this.#stash.has(name)
   }
 
-  /** Whether it found no room here when it was called last. */
+  /** Whether this node refused the actor at its last call. */
   refuses(name: string): boolean {
     return this.#refused.has(name)
   }
 
-  /** Whether as many are active as may be: others are to go to another node. */
+  /** Whether this node has reached its limit of active actors. */
   get full(): boolean {
     return this.#entries.size >= (this.#init.most ?? MAX_ACTIVE)
   }
 
-  /** Actors that sleep here with their state. */
+  /** The states of the soft actors that are passivated on this node. */
   get stash(): Stash {
     return this.#stash
   }
 
   /**
-   * Sets aside the state of an actor that moves here, or that no other node has taken. One that is activated before it has arrived waits
-   * for it; one that lives here has its own.
+   * Stores the state of an actor that moves here, or that no other node has accepted. An activation that starts before the state arrives
+   * waits for it. If the actor is already active here, it keeps its own state.
    *
-   * @param returned - it was here before, and another node may have taken it all the same
+   * @param returned - the state comes back from a failed handover, and the other node may have accepted it anyway
    */
   async adopt(name: string, coming: Promise<KeptState | undefined>, returned = false): Promise<void> {
-    // A soft actor whose state got lost begins anew.
+    // A soft actor whose state was lost in transit starts with a new one.
     const arrives = coming.catch(() => undefined)
-    if (!this.#entries.has(name)) this.#coming.set(name, arrives)
-    const waits = () => this.#coming.get(name) === arrives
+    if (!this.#entries.has(name)) this.#incoming.set(name, arrives)
+    const waits = () => this.#incoming.get(name) === arrives
     try {
       const state = await coming
       if (waits() && state !== undefined) this.#stash.adopt(name, state, returned)
     } finally {
-      if (waits()) this.#coming.delete(name)
+      if (waits()) this.#incoming.delete(name)
     }
   }
 
   /**
-   * Begins an activation.
+   * Starts an activation.
    *
-   * @throws Refused when there is no room for it, or the node's ledger has not what it needs
-   * @throws Moved when it crashed a moment ago and is started again soon, CrashedError when it crashed too often, or is asked for here alone
+   * @throws Refused if the node is full or cannot lease the resources that the actor needs
+   * @throws Moved if the actor is waiting to be restarted after a crash, or CrashedError in that case if the call is pinned
+   * @throws CrashedError if the actor has crashed too often
    */
   activate(target: Address, kind: Kind, choice: number, pinned: boolean): Activation {
     const name = formatAddress(target)
     if (this.full && kind.everywhere !== true)
-      throw this.#refuse(kind, name, `${name} finds no room: as many actors are active on this node as may be`)
+      throw this.#refuse(kind, name, `cannot activate ${name}: this node has reached its limit of active actors`)
     const supervised = this.#restarts.get(name)?.state
     if (supervised?.phase === 'waiting') {
-      const why = `${name} crashed a moment ago and is started again soon`
+      const why = `${name} has just crashed and will be restarted shortly`
       throw pinned ? new CrashedError(why) : new Moved(why)
     }
-    if (supervised?.phase === 'failed') throw new CrashedError(`${name} crashed too often and is given up for now`, { retryable: false })
+    if (supervised?.phase === 'failed')
+      throw new CrashedError(`${name} crashed too often and is not restarted for now`, { retryable: false })
     const { self, clock, callable, heard } = this.#init
     const logger = heard(target, this.#init.logger.child(name))
     const before = this.#ending.get(name)
-    // What the one that ends has leased is the next one's.
+    // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
     const stashed = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
     const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.unsafe)
@@ -224,7 +226,7 @@ export class Activations {
       () =>
         new Activation({
           address: target,
-          traits: { ...kind.traits, idle: kind.traits.idle ?? IDLE },
+          traits: { ...kind.traits, idle: kind.traits.idle ?? DEFAULT_IDLE_MS },
           logger,
           id: `${this.#init.life}.${++this.#sequence}`,
           self,
@@ -240,13 +242,13 @@ export class Activations {
     activation.pinned = pinned && !kind.fenced
     const entry = { activation, kind, lease, choice }
     this.#entries.set(name, entry)
-    // One that could not be made is made anew with the next call, and takes no place until then.
+    // A failed start is reported to the callers. It frees its slot, and the next call tries again.
     activation.created.catch(() => this.#drop(name, activation))
     return activation
   }
 
   /**
-   * Takes the state of a soft actor from wherever it is: the activation before, the passivation store or another node.
+   * Takes the state of a soft actor from wherever it is: the previous activation, the passivation store or another node.
    *
    * @param recall - whether to ask other nodes if this one has no state
    * @param refused - whether a node has refused the actor, so that another one may have its state
@@ -255,11 +257,11 @@ export class Activations {
   #takeState(target: Address, recall: boolean, refused: boolean): KeptState | undefined | Promise<KeptState | undefined> {
     const name = formatAddress(target)
     const before = this.#ending.get(name)
-    const asleep = this.#stash.take(name)
+    const passivated = this.#stash.take(name)
     if (before !== undefined) before.followed = true
-    const arrives = before?.over ?? this.#coming.get(name)
-    this.#coming.delete(name)
-    const elsewhere = () => asleep ?? (recall ? this.#init.recall(target, refused) : undefined)
+    const arrives = before?.over ?? this.#incoming.get(name)
+    this.#incoming.delete(name)
+    const elsewhere = () => passivated ?? (recall ? this.#init.recall(target, refused) : undefined)
     return arrives === undefined ? elsewhere() : arrives.then(state => state ?? elsewhere())
   }
 
@@ -286,13 +288,13 @@ export class Activations {
     const before = Promise.resolve(this.#takeState(target, soft, this.#refused.has(name) || choice > 0))
     const after = before.then(operation)
     // If the operation fails, the actor keeps its state and the error is thrown below.
-    await this.#leave(
+    await this.#retire(
       name,
       { lease },
       after.catch(() => before)
     )
     const state = await after
-    if (stop && entry?.activation.pinned === true && state !== undefined) this.#again(name, entry)
+    if (stop && entry?.activation.pinned === true && state !== undefined) this.#restartPinned(name, entry)
   }
 
   /**
@@ -307,12 +309,12 @@ export class Activations {
     this.endWithin(name, 0, reason)
     this.#init.crashed(name, reason)
     await this.#ending.get(name)?.over
-    if (entry?.activation.pinned === true) this.#again(name, entry)
+    if (entry?.activation.pinned === true) this.#restartPinned(name, entry)
     else if (entry?.kind.traits.runs === true) this.#init.wake(name)
     return true
   }
 
-  /** Starts to end the actor's activation in order, and kills it if it has not ended after `graceMs`. */
+  /** Starts to end the actor's activation gracefully, and kills it if it has not ended after `graceMs`. */
   endWithin(name: string, graceMs: number, reason: string): void {
     this.end(name).catch(error => this.#init.logger.warn(`${name} did not end cleanly: ${error.message}`))
     const ending = this.#ending.get(name)
@@ -340,19 +342,19 @@ export class Activations {
     return this.#init.heard(parseAddress(name), this.#init.logger)
   }
 
-  /** Ends one in order. Its state, where no other nodes keep it, is set aside or given to `move`. */
+  /** Ends an activation gracefully. The state of a soft actor is passed to `move`, or else to the passivation store. */
   async end(name: string, move?: (state: KeptState) => Promise<void>): Promise<void> {
-    this.#waiting.delete(name)
+    this.#pendingRestarts.delete(name)
     const entry = this.#entries.get(name)
     if (entry === undefined) {
       await this.#ending.get(name)?.over
       return
     }
-    await this.#leave(name, entry, entry.activation.end(), move)
+    await this.#retire(name, entry, entry.activation.end(), move)
   }
 
-  /** A call that comes from now on waits for a new activation, and that for the end of this one: it has what this one leaves and had leased. */
-  async #leave(
+  /** Marks an actor as ending. A later call gets a new activation, which waits for `over` and inherits the state and the lease. */
+  async #retire(
     name: string,
     { lease, activation }: Pick<Entry, 'lease'> & Partial<Entry>,
     over: Promise<KeptState | undefined>,
@@ -372,7 +374,7 @@ export class Activations {
   }
 
   async close(): Promise<void> {
-    clearInterval(this.#cancel)
+    clearInterval(this.#scanTimer)
     for (const { cancel } of this.#restarts.values()) cancel()
     await Promise.all([...this.#entries.keys(), ...this.#ending.keys()].map(name => this.end(name)))
   }
@@ -397,7 +399,7 @@ export class Activations {
   #drop(name: string, activation: Activation): boolean {
     const entry = this.#entries.get(name)
     if (entry?.activation !== activation) return false
-    this.#leave(name, entry, activation.over()).catch(error => this.#init.logger.warn(`the end of ${name}: ${error.message}`))
+    this.#retire(name, entry, activation.over()).catch(error => this.#init.logger.warn(`${name} did not end cleanly: ${error.message}`))
     return true
   }
 
@@ -408,9 +410,9 @@ export class Activations {
     }
     const entry = this.#entries.get(name)
     if (!this.#drop(name, activation) || entry === undefined) return
-    // Fenced or without its voters: it did nothing wrong, and may go on elsewhere.
+    // The actor was fenced off or lost its quorum. That is not a crash, and it may continue on another node.
     if (!(crash instanceof CrashedError)) {
-      this.#loggerOf(name).info(`${name} stopped here: ${crash.message}`)
+      this.#loggerOf(name).info(`${name} stopped on this node: ${crash.message}`)
       return
     }
     this.#loggerOf(name).warn(crash.message)
@@ -426,13 +428,13 @@ export class Activations {
     if (state.phase === 'failed') state.phase = 'running'
     const random = createRng(name)
     const { clock } = this.#init
-    const again = () => {
+    const restartLoop = () => {
       if (!entry.kind.traits.runs || this.#entries.has(name)) return
-      if (entry.activation.pinned) this.#again(name, entry)
-      // It may belong to another node by now, and live there.
+      if (entry.activation.pinned) this.#restartPinned(name, entry)
+      // Placement may have assigned the actor to another node in the meantime.
       else outsideTurns(() => this.#init.wake(name))
     }
-    // None of its restarts counts any more then: it has another chance.
+    // After a full window none of the earlier restarts count any more, so the actor gets another chance.
     const forget = (then = () => {}) =>
       clock.setTimer(policy.window, () => {
         this.#restarts.delete(name)
@@ -444,40 +446,40 @@ export class Activations {
         known.cancel = clock.setTimer(effect.delay, () => {
           supervisionStep(state, { type: 'timer', id: effect.id }, { now: clock.now(), random })
           known.cancel = forget()
-          again()
+          restartLoop()
         })
       } else if (effect.type === 'giveUp') {
         this.#loggerOf(name).error(effect.reason)
-        known.cancel = forget(again)
+        known.cancel = forget(restartLoop)
       }
     }
   }
 
-  #again(name: string, entry: Entry): void {
+  #restartPinned(name: string, entry: Entry): void {
     const target = parseAddress(name)
-    // Its code may be another by now, or none.
+    // The actor's code may have been replaced or undeployed in the meantime.
     const kind = this.#init.kind(target.actor)
     if (kind === undefined || this.#entries.has(name)) return
     try {
       this.activate(target, kind, entry.choice, true)
     } catch (error) {
-      if (error instanceof Refused) this.#waiting.set(name, entry)
-      else this.#init.logger.warn(`${name} was not started again: ${(error as Error).message}`)
+      if (error instanceof Refused) this.#pendingRestarts.set(name, entry)
+      else this.#init.logger.warn(`could not restart ${name}: ${(error as Error).message}`)
     }
   }
 
-  #look(): void {
+  #scan(): void {
     for (const name of this.#stash.due(Date.now())) this.#init.wake(name)
     const now = performance.now()
-    // A full node needs the room of those that nobody calls at the moment.
-    const patience = this.full ? LOOK : Number.POSITIVE_INFINITY
+    // A full node passivates idle actors early to make room.
+    const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY
     for (const [name, { activation }] of this.#entries) {
-      const idle = now - activation.lastUsed > Math.min(activation.idle, patience)
+      const idle = now - activation.lastUsed > Math.min(activation.idle, maxIdleMs)
       if (!activation.pinned && activation.active && activation.quiet && idle) void this.end(name)
     }
-    for (const [name, entry] of [...this.#waiting]) {
-      this.#waiting.delete(name)
-      if (!this.#entries.has(name)) this.#again(name, entry)
+    for (const [name, entry] of [...this.#pendingRestarts]) {
+      this.#pendingRestarts.delete(name)
+      if (!this.#entries.has(name)) this.#restartPinned(name, entry)
     }
   }
 }

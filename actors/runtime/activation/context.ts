@@ -4,9 +4,9 @@ import { type Callable, createHandle, currentTurn, type Emitted, type Handle, ty
 import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnContext } from '../definition.ts'
 import type { TimerChange } from '../state/index.ts'
 import { encodeValue } from '../values.ts'
-import type { TurnInput } from './instance.ts'
+import type { TurnInput } from './turn.ts'
 
-/** What the code of an actor asks its activation for, besides calls. */
+/** A request, other than a call, from an actor's code to its activation. */
 export type Effect =
   | { type: 'emit'; event: string; value: Uint8Array }
   | { type: 'timers'; changes: TimerChange[] }
@@ -14,11 +14,11 @@ export type Effect =
   | { type: 'unmonitor'; target: Address }
   | { type: 'passivate' }
   | { type: 'erase' }
-  /** The loop takes one more message. */
+  /** The `run` loop is ready for another message. */
   | { type: 'next' }
-  /** What was changed until now is told, and kept with what comes next. */
+  /** The changes so far have been reported, and are committed together with the next ones. */
   | { type: 'changed' }
-  /** What was changed, emitted and set outside of turns is to be kept and told. */
+  /** The state changes, events and timers from outside of turns must be made durable and published. */
   | { type: 'keep' }
   /** The process that ran the actor's code is gone. */
   | { type: 'lost'; error: Error }
@@ -34,8 +34,8 @@ export interface Actions {
   events: EventSchemas
   /** The actor's handlers, by method name. */
   calls: object
-  /** Whether the state, and timers with it, outlive the activation. */
-  keeps: boolean
+  /** Whether the actor has persistent state. Timers require it, because they are stored with the state. */
+  persistent: boolean
   effect(effect: Effect): void
 }
 
@@ -104,7 +104,7 @@ export class Context implements TurnContext<any, EventTable> {
       throw new InvalidParametersError(`${this.actor} defines no event ${JSON.stringify(event)}`)
     }
     const checked = this.#actions.events[event]!['~standard'].validate(value)
-    if (checked instanceof Promise) throw new InvalidParametersError(`the schema of event ${event} is asynchronous: use one that is not`)
+    if (checked instanceof Promise) throw new InvalidParametersError(`the schema of event ${event} is asynchronous: use a synchronous one`)
     if (checked.issues !== undefined) throw new InvalidParametersError(`event ${event} of ${this.actor}: ${checked.issues[0]?.message}`)
     const trace = outgoingTrace(currentTurn()?.trace)
     const emitted: Emitted = { value: checked.value, ...(trace && { trace }) }
@@ -112,9 +112,12 @@ export class Context implements TurnContext<any, EventTable> {
   }
 
   readonly schedule = (name: string, { after, call, argument }: TimerSpec): void => {
-    if (!this.#actions.keeps) throw new InvalidParametersError(`${this.actor} keeps no state, and timers are kept with it: define one`)
+    if (!this.#actions.persistent)
+      throw new InvalidParametersError(`${this.actor} cannot use timers because it keeps no state: define a state`)
     if (name === '' || name.length > MAX_NAME || !(Number.isFinite(after) && after >= 0)) {
-      throw new InvalidParametersError(`timer ${JSON.stringify(name.slice(0, MAX_NAME))}: give a short name and milliseconds from now`)
+      throw new InvalidParametersError(
+        `invalid timer ${JSON.stringify(name.slice(0, MAX_NAME))}: use a name of 1 to ${MAX_NAME} characters and a delay of 0 ms or more`
+      )
     }
     const { calls } = this.#actions
     if (typeof call !== 'string' || !Object.hasOwn(calls, call)) {
@@ -128,7 +131,7 @@ export class Context implements TurnContext<any, EventTable> {
   }
 
   readonly unschedule = (name: string): void => {
-    // No timer is called so.
+    // No timer can have a name this long.
     if (name.length > MAX_NAME) return
     this.#actions.effect({ type: 'timers', changes: [{ name }] })
   }
@@ -154,6 +157,13 @@ export class Context implements TurnContext<any, EventTable> {
   }
 }
 
-/** Largest event with its trace context, and largest argument of a timer, bytes. */
+/** The largest event, including its trace context, and the largest argument of a timer, in bytes. */
 export const MAX_EVENT = 256 * 1024
 export const MAX_TIMER = 16 * 1024
+/** The largest total size of the events that wait for a commit. */
+export const MAX_EMITTED_BYTES = 64 * 1024 * 1024
+
+/** Estimates the memory that a pending event uses, including the objects around it. */
+export function eventSize(value: Uint8Array): number {
+  return value.byteLength + 200
+}

@@ -1,12 +1,12 @@
 import { type Callable, currentTurn, inTurn, outsideTurns } from '../calls/index.ts'
 
 /**
- * The calls of a fenced actor: they leave once what its earlier turns changed is safe, so that nobody is told what may be gone.
+ * Holds back an actor's outgoing calls until its earlier changes are durable, so that no other actor sees state that may still be lost.
  *
- * @param unsafe - settles when all changes are safe; undefined when they are
+ * @param unsafe - returns a promise that settles when all changes are durable, or undefined if they already are
  */
 export function gated(callable: Callable, unsafe: () => Promise<void> | undefined): Callable {
-  /** The latest call that waits; the next goes after it. */
+  /** The most recent call that is held back. The next call queues behind it. */
   let last: Promise<void> | undefined
   const pass = <T>(run: () => Promise<T>): Promise<T> => {
     const [safe, earlier] = [unsafe(), last]
@@ -14,7 +14,7 @@ export function gated(callable: Callable, unsafe: () => Promise<void> | undefine
     const scope = currentTurn()
     const open = Promise.all([earlier, safe]).then(() => {})
     last = open
-    // In the name of the turn that calls, which may be over by then.
+    // The call belongs to the turn that made it, even if that turn has ended by now.
     const result = open.then(() => (scope === undefined ? outsideTurns(run) : inTurn({ ...scope, ended: false }, run)))
     const leave = () => {
       if (last === open) last = undefined
@@ -27,7 +27,7 @@ export function gated(callable: Callable, unsafe: () => Promise<void> | undefine
     subscribe: (to, event, options) => pass(() => callable.subscribe(to, event, options)),
     stream: (to, method, argument, options) => {
       const opened = pass(async () => callable.stream(to, method, argument, options))
-      // Who reads it is told.
+      // The reader of the stream receives the error.
       opened.catch(() => {})
       return (async function* () {
         yield* await opened

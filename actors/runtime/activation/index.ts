@@ -1,18 +1,19 @@
 /**
  * @packageDocumentation
  *
- * Activations: the mailbox of an actor, its turns, and the instance of its code and state, from the first call until it is passivated or
- * crashes.
+ * Runs actors on this node. An activation holds an actor's mailbox, turns, code and state, from the first call until the actor is
+ * passivated or crashes.
  *
  * @example
  * const activation = activations.activate(address('counter', 'a'), kindOf(definition, true), 0)
  * await activation.call({ method: 'add', argument: 2, from: self, deadline: 1000, reply: 'as-is' })
  */
+export type { IncomingCall } from '../calls/index.ts'
 export type { Activation } from './activation.ts'
 export type { Behaviour, Durable } from './activation-types.ts'
 export { Activations, type Kind, kindOf } from './activations.ts'
 export { type Effect, MAX_EVENT, MAX_TIMER } from './context.ts'
-export { Instance, type InstanceServices, noInput, type TurnInput } from './instance.ts'
+export { Instance, type InstanceServices, noInput } from './instance.ts'
 export { activationOf, type HostedActor, host } from './local.ts'
 export { patiently } from './patience.ts'
 export {
@@ -23,4 +24,4 @@ export {
   type SupervisionEvent,
   supervisionStep
 } from './supervision-core.ts'
-export type { IncomingCall } from './turn.ts'
+export type { TurnInput } from './turn.ts'

@@ -10,7 +10,7 @@ import {
   OverloadedError
 } from '../../../common/index.ts'
 import { type Address, formatAddress } from '../address.ts'
-import { type Callable, DOWN, inTurn, Queue, type TraceHeaders, type TurnScope, traced } from '../calls/index.ts'
+import { type Callable, DOWN, inTurn, Queue, type TurnScope, traced } from '../calls/index.ts'
 import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definition.ts'
 import {
   describeIssue,
@@ -26,35 +26,12 @@ import {
   versioned
 } from '../state/index.ts'
 import { encodeValue, isolate, isStream } from '../values.ts'
-import { type Actions, Context, type Effect } from './context.ts'
-import { eventSize, MAX_EMITTED } from './outbox.ts'
+import { type Actions, Context, type Effect, eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import { own, thrown } from './own-errors.ts'
 import { patiently } from './patience.ts'
+import type { TurnInput } from './turn.ts'
 
-/** One message as the code of an actor gets it. */
-export interface TurnInput {
-  method: string
-  argument: unknown
-  from: string
-  caller: string | undefined
-  /** Made when it is asked for. */
-  signal(): AbortSignal
-  deadline: number
-  /** Turns that led here, the outermost first, and this one. */
-  chain: readonly string[]
-  trace: TraceHeaders | undefined
-  input: AsyncIterable<unknown>
-  /** What becomes of the value: sent away as bytes, copied for a caller in this process, or handed over as it is. */
-  reply: 'bytes' | 'copy' | 'as-is'
-  /**
-   * For a caller that reads a stream: hands over an item, encoded, and what was changed until then. Called first without one.
-   *
-   * @returns whether another is wanted, once that is known
-   */
-  give?: ((item?: Uint8Array) => Promise<boolean>) | undefined
-}
-
-/** What an instance has from its activation. */
+/** The services that an activation provides to its instance. */
 export interface InstanceServices {
   address: Address
   /** Known once the activation is open. */
@@ -68,12 +45,13 @@ export interface InstanceServices {
   explain?(error: unknown): void
 }
 
-/** Messages that a loop has asked for and not yet got; the mailbox sees to it that they are no more. */
+/** The most messages that may wait in the inbox of a `run` loop. The mailbox never delivers more than this. */
 const MAX_INBOX = 1024
-const nothing: AsyncIterable<never> = { [Symbol.asyncIterator]: () => ({ next: async () => ({ done: true, value: undefined }) }) }
-export const noInput: AsyncIterable<unknown> = nothing
+export const noInput: AsyncIterable<unknown> = {
+  [Symbol.asyncIterator]: () => ({ next: async () => ({ done: true, value: undefined }) })
+}
 
-/** The code and the state of one activation, in the process that runs them. */
+/** Runs the handlers of one activation and holds its state. It lives in the process that runs the actor's code. */
 export class Instance {
   readonly #definition: AnyDefinition
   readonly #services: InstanceServices
@@ -81,19 +59,19 @@ export class Instance {
   readonly #ended = new AbortController()
   readonly #actions: Actions
   readonly #inbox: Queue<InboxMessage> | undefined
-  /** Messages that the loop has not handled; each can be taken back. */
+  /** Messages that the `run` loop has not handled yet, each with a function that withdraws it. */
   readonly #unhandled = new Map<InboxMessage, () => void>()
-  /** Tells the loop to end. */
-  readonly #leaving = new AbortController()
+  /** Signals the `run` loop to end. */
+  readonly #stopLoop = new AbortController()
   #loop: Promise<void> | undefined
-  /** The latest turn that the loop has begun. */
+  /** The most recent turn that the `run` loop has started. */
   #latest: Promise<unknown> = Promise.resolve()
-  /** Handlers under way. */
+  /** The number of handlers in progress. */
   #running = 0
-  /** Is told when none is. */
-  #quiet: (() => void) | undefined
+  /** Called when the last handler in progress ends. */
+  #onIdle: (() => void) | undefined
   #stopped = false
-  /** What was emitted, and which timers were set, since the state was fixed last. */
+  /** The events and timer changes since the last commit. */
   #emitted: Effect[] = []
   #timers: TimerChange[] = []
   #erased = false
@@ -125,7 +103,7 @@ export class Instance {
       },
       events: definition.events ?? {},
       calls: definition.calls,
-      keeps: definition.state !== undefined,
+      persistent: definition.state !== undefined,
       effect: effect => this.#effect(effect)
     }
   }
@@ -150,17 +128,17 @@ export class Instance {
         this.#state = await definition.create({ key, logger: this.#services.logger, signal: this.#ended.signal })
       }
     } catch (error) {
-      throw this.#thrown(`the making of ${this.#name}`, error)
+      throw this.#thrown(`the activation of ${this.#name}`, error)
     }
     this.#opened = true
     return unknownPaths
   }
 
   /**
-   * Executes one message, until its handler has ended and its stream with it.
+   * Executes one message, until its handler and its result stream have ended.
    *
-   * @returns the answer in the form that is wanted, or a promise of it
-   * @throws ActorError, or what of the closed set the handler throws; changes of kept state are then undone, unless turns interleave
+   * @returns the result in the form that `t.reply` requests, or a promise of it
+   * @throws ActorError, or the GradmeshError that the handler threw. Persistent state is then rolled back, unless the actor is reentrant
    */
   turn(t: TurnInput): unknown {
     if (t.method === DOWN) {
@@ -170,14 +148,14 @@ export class Instance {
     const { calls } = this.#definition
     const handler = Object.hasOwn(calls, t.method) ? (calls[t.method] as CallHandler<any, any>) : undefined
     if (handler === undefined) {
-      // The loop asked for a message, and still does.
+      // The loop never sees this message, so it is still waiting for one.
       if (this.#inbox !== undefined) this.#services.effect({ type: 'next' })
       throw new NotFoundError(`${this.#name} has no method ${JSON.stringify(t.method.slice(0, 80))}`)
     }
-    return this.#inbox === undefined ? this.#checked(t, handler) : this.#leave(t, handler, this.#inbox)
+    return this.#inbox === undefined ? this.#validateAndExecute(t, handler) : this.#enqueue(t, handler, this.#inbox)
   }
 
-  /** The loop of the actor's own; undefined when it has none. Settles when it ends. */
+  /** Starts the actor's `run` loop and settles when it ends. Returns undefined if the actor has none. */
   run(): Promise<void> | undefined {
     const { run } = this.#definition
     const queue = this.#inbox
@@ -191,7 +169,7 @@ export class Instance {
       [Symbol.asyncIterator]: () => ({ next, return: async () => ({ done: true, value: undefined }) })
     }
     const context = Object.assign(new Context(this.#actions, undefined), { inbox })
-    Object.defineProperty(context, 'signal', { value: this.#leaving.signal })
+    Object.defineProperty(context, 'signal', { value: this.#stopLoop.signal })
     const scope: TurnScope = {
       actor: this.#name,
       epoch: this.#services.epoch(),
@@ -201,25 +179,26 @@ export class Instance {
       ended: false
     }
     const loop = inTurn(scope, async () => run(context as any)).then(
-      () => this.#giveBack(),
+      () => this.#withdrawUnhandled(),
       error => {
         this.#log(`the run loop of ${this.#name}`, error)
         throw error
       }
     )
+    // The error is logged above and reaches the caller through `loop`.
     this.#loop = loop.catch(() => {})
     return loop
   }
 
-  /** What turns have changed since it was asked last, and the loop until it last emitted something; undefined when nothing, or it is not kept. */
+  /** Returns the changes that were committed since the last call, or undefined if there are none or the state is not persistent. */
   patch(): Patch | undefined {
     return this.#kept?.patch()
   }
 
-  /** Ends the loop, once it has done what it still wants to do. What was changed outside of turns is then among what has changed. */
+  /** Signals the `run` loop to end, waits for it, and commits the changes that were made outside of turns. */
   async stop(): Promise<void> {
     this.#stopped = true
-    this.#leaving.abort()
+    this.#stopLoop.abort()
     this.#inbox?.close()
     await this.#loop
     try {
@@ -230,19 +209,19 @@ export class Instance {
   }
 
   async close(killed = false): Promise<void> {
-    this.#leaving.abort()
+    this.#stopLoop.abort()
     this.#ended.abort()
     this.#inbox?.close()
-    this.#giveBack()
-    // Whoever has to end at once may be in mid-turn, and at work with what `destroy` takes away.
+    this.#withdrawUnhandled()
+    // After a failure, handlers may still be running and using the resources that `destroy` releases.
     if (!this.#stopped && !killed) {
       if (this.#loop !== undefined) await patiently(this.#loop)
-      if (this.#running > 0) await patiently(new Promise(resolve => (this.#quiet = resolve)))
+      if (this.#running > 0) await patiently(new Promise(resolve => (this.#onIdle = resolve)))
     }
     if (this.#opened && this.#definition.create !== undefined) await patiently(Promise.resolve(this.#definition.destroy?.(this.#state)))
   }
 
-  /** What is told and kept waits for the end of the turn, which may fail. */
+  /** Buffers events, timer changes and erasure until the commit, because the turn may still fail. */
   #effect(effect: Effect): void {
     if (effect.type === 'emit') this.#emit(effect)
     else if (effect.type === 'timers') this.#timers.push(...effect.changes)
@@ -256,10 +235,10 @@ export class Instance {
     else keep()
   }
 
-  /** @throws OverloadedError when there is no room for more */
+  /** @throws OverloadedError if the buffered events exceed the limit */
   #emit(effect: Extract<Effect, { type: 'emit' }>): void {
     this.#bytes += eventSize(effect.value)
-    if (this.#bytes > MAX_EMITTED) throw new OverloadedError(`${this.#name} emits more than ${MAX_EMITTED} bytes in one turn`)
+    if (this.#bytes > MAX_EMITTED_BYTES) throw new OverloadedError(`${this.#name} emits more than ${MAX_EMITTED_BYTES} bytes in one turn`)
     this.#emitted.push(effect)
   }
 
@@ -334,8 +313,8 @@ export class Instance {
     this.#erased = false
   }
 
-  #checked(t: TurnInput, handler: CallHandler<any, any>): unknown {
-    // Its loop may have taken it before the one that erased the actor.
+  #validateAndExecute(t: TurnInput, handler: CallHandler<any, any>): unknown {
+    // The `run` loop may have taken this message before another turn erased the actor.
     if (this.#erased) throw new NotDeliveredError(`${this.#name} was erased: call again`)
     if (handler.schema === undefined) return this.#execute(t, handler)
     const what = `the argument of ${this.#name}.${t.method}`
@@ -357,7 +336,7 @@ export class Instance {
       ended: false
     }
     const context = new Context(this.#actions, t)
-    const run = () => inTurn(scope, () => this.#answer(t, handler(context, t.argument, t.input)))
+    const run = () => inTurn(scope, () => this.#toReply(t, handler(context, t.argument, t.input)))
     const what = `${this.#name}.${t.method}`
     const rollback = this.#rollback
     const checkRollback = () => {
@@ -370,7 +349,7 @@ export class Instance {
       return pending === undefined ? done(answer) : pending.then(checkRollback).then(() => done(answer))
     }
     const done = (answer: unknown) => {
-      this.#over(scope)
+      this.#endTurn(scope)
       return answer
     }
     this.#running++
@@ -385,7 +364,7 @@ export class Instance {
 
   /** Ends a turn that failed. Throws the error for its caller, or returns a promise that rejects with it. */
   #failed(what: string, scope: TurnScope, cause: unknown): Promise<never> {
-    this.#over(scope)
+    this.#endTurn(scope)
     const error = this.#thrown(what, cause)
     if (this.#definition.reentrant !== true) {
       this.#undo()
@@ -396,20 +375,20 @@ export class Instance {
     return (async () => await this.#commit())().then(fail, fail)
   }
 
-  #over(scope: TurnScope): void {
+  #endTurn(scope: TurnScope): void {
     scope.ended = true
-    if (--this.#running === 0) this.#quiet?.()
+    if (--this.#running === 0) this.#onIdle?.()
   }
 
-  /** What the handler has answered, in the form that the caller takes. */
-  #answer(t: TurnInput, result: unknown): unknown {
-    if (result instanceof Promise) return result.then(value => this.#answer(t, value))
+  /** Converts a handler's result to the form that the caller requested. */
+  #toReply(t: TurnInput, result: unknown): unknown {
+    if (result instanceof Promise) return result.then(value => this.#toReply(t, value))
     const what = `${this.#name}.${t.method}`
     if (isStream(result)) {
-      if (t.give === undefined) throw new InvalidParametersError(`${what} answers with a stream: use stream()`)
+      if (t.give === undefined) throw new InvalidParametersError(`${what} returns a stream: use stream()`)
       return this.#stream(what, result, t.give)
     }
-    if (t.give !== undefined) throw new InvalidParametersError(`${what} answers with a value: use call()`)
+    if (t.give !== undefined) throw new InvalidParametersError(`${what} returns a value: use call()`)
     if (t.reply === 'as-is') return result
     return own(() => (t.reply === 'bytes' ? encodeValue(result, `result of ${what}`) : isolate(result, `result of ${what}`)))
   }
@@ -423,8 +402,8 @@ export class Instance {
     }
   }
 
-  /** Leaves a message to the loop: its turn begins when that handles it. */
-  #leave(t: TurnInput, handler: CallHandler<any, any>, inbox: Queue<InboxMessage>): Promise<unknown> {
+  /** Passes a message to the `run` loop. Its turn starts when the loop handles it. */
+  #enqueue(t: TurnInput, handler: CallHandler<any, any>, inbox: Queue<InboxMessage>): Promise<unknown> {
     const { promise, resolve, reject } = Promise.withResolvers<unknown>()
     const signal = t.signal()
     const message: InboxMessage = {
@@ -432,9 +411,9 @@ export class Instance {
       argument: t.argument,
       from: t.from,
       handle: async () => {
-        // Whoever sent it may have given up.
+        // The caller may have cancelled.
         if (!this.#unhandled.delete(message)) return
-        signal.removeEventListener('abort', takeBack)
+        signal.removeEventListener('abort', withdraw)
         await this.#inOrder(async () => {
           try {
             const pending = this.#commit()
@@ -443,27 +422,28 @@ export class Instance {
             reject(error)
             throw error
           }
-          await (async () => this.#checked(t, handler))().then(resolve, reject)
+          await (async () => this.#validateAndExecute(t, handler))().then(resolve, reject)
         })
       }
     }
-    const takeBack = () => {
+    const withdraw = () => {
       if (this.#unhandled.delete(message)) reject(new NotDeliveredError(`${this.#name} did not handle ${t.method}: call again`))
     }
-    this.#unhandled.set(message, takeBack)
-    signal.addEventListener('abort', takeBack, { once: true })
-    if (signal.aborted || !inbox.push(message)) takeBack()
+    this.#unhandled.set(message, withdraw)
+    signal.addEventListener('abort', withdraw, { once: true })
+    if (signal.aborted || !inbox.push(message)) withdraw()
     return promise
   }
 
-  #giveBack(): void {
-    for (const takeBack of [...this.#unhandled.values()]) takeBack()
+  #withdrawUnhandled(): void {
+    for (const withdraw of [...this.#unhandled.values()]) withdraw()
   }
 
-  /** Turns that a loop has begun at once do not interleave, either. */
+  /** Serializes turns, so that they do not interleave even if the `run` loop starts several at once. */
   #inOrder<T>(run: () => Promise<T>): Promise<T> {
     if (this.#definition.reentrant === true) return run()
     const turn = this.#latest.then(run)
+    // The turn's caller receives its error, and the next turn only waits for it.
     this.#latest = turn.catch(() => {})
     return turn
   }

@@ -5,12 +5,12 @@ import type { ActorType, AnyDefinition, CallTable } from '../definition.ts'
 import { Activation } from './activation.ts'
 import { kindOf } from './activations.ts'
 
-/** An actor that whoever made it ends. */
+/** An actor in this process whose creator is responsible for ending it. */
 export interface HostedActor<Calls extends CallTable> extends Handle<Calls> {
   end(): Promise<void>
 }
 
-/** An activation that no node knows of: whoever made it calls it. */
+/** Creates an activation that is not registered with any node. Only its creator can call it. */
 export function activationOf(definition: AnyDefinition, target: Address, self: string, logger: Logger, callable: Callable): Activation {
   const { traits, behaviour } = kindOf(definition, false)
   return new Activation({
@@ -24,20 +24,20 @@ export function activationOf(definition: AnyDefinition, target: Address, self: s
 }
 
 /**
- * Activates an actor in this process and gives the handle to it: a mailbox and turns of its own, reachable from here alone. Values are
- * handed over as they are, not copied.
+ * Activates an actor in this process and returns a handle to it. The actor has its own mailbox and turns, but other processes cannot
+ * reach it. Values are passed by reference, not copied.
  *
- * @throws InvalidParametersError when the type runs in a process of its own
+ * @throws InvalidParametersError if the type is a process actor
  */
 export function host<Calls extends CallTable>(type: ActorType<Calls>, key: string, self: string, logger: Logger): HostedActor<Calls> {
   if (type.definition === undefined) throw new InvalidParametersError(`${type.name} runs in a process of its own: spawn it`)
   const ended = new AbortController()
   const unreachable = () => {
-    throw new UnreachableError(`${type.name}/${key} is reachable by calls from its own process only`)
+    throw new UnreachableError(`${type.name}/${key} is hosted in its own process only and supports no streams or subscriptions`)
   }
   const callable: Callable = {
     call: async (_, method, argument, options) => {
-      if (options?.signal?.aborted) throw new AbortedError(`the call of ${type.name}/${key}.${method} was given up`)
+      if (options?.signal?.aborted) throw new AbortedError(`the call to ${type.name}/${key}.${method} was cancelled`)
       const signal = AbortSignal.any([ended.signal, ...(options?.signal === undefined ? [] : [options.signal])])
       const deadline = options?.deadline ?? Number.POSITIVE_INFINITY
       const given = options?.input === undefined ? {} : { input: options.input }

@@ -1,77 +1,66 @@
 import { MAX_MAILBOX } from '../../../common/index.ts'
+import type { Numbered } from '../calls/index.ts'
 
-/** Callers whose order and replies one activation remembers. */
+/** The most callers whose sequence numbers one activation remembers. */
 export const MAX_CALLERS = 1024
-/** Replies that one activation keeps for callers that ask again. */
+/** The most replies that one activation caches for resent requests. */
 export const MAX_REPLIES = 512
 
-/** Bytes of those replies together. */
+/** The largest total size of the cached replies. */
 export const MAX_REPLY_BYTES = 8 * 1024 * 1024
 
 /** What a mailbox knows of one caller. */
 interface Caller {
-  /** Highest sequence number taken. */
+  /** The highest sequence number that was accepted. */
   last: number
 }
 
-/** What waits for an actor's attention, what it is at, and what it remembers of those who call. */
+/** The waiting and running messages of one activation, and the records that order and deduplicate its calls. */
 export interface MailboxState {
-  /** The activation that it is of. */
+  /** Id of the activation that owns this mailbox. */
   activation: string
   limit: number
   waiting: number[]
-  /** Turns that may be under way at once: 1, or more for an actor that said it is reentrant. */
+  /** The most turns that may be in progress: 1, unless the actor is reentrant or has a `run` loop. */
   turns: number
-  /** Messages that the actor's loop has asked for and not got; without bound for an actor that has no loop. */
+  /** How many more messages the `run` loop has requested. It is infinite for an actor without a loop. */
   wanted: number
-  /** Ids of the messages whose turn it is, or that the loop has taken. */
+  /** Ids of the messages whose turn is in progress, or that the `run` loop has taken. */
   current: Set<number>
   closed: boolean
-  /** In the order in which they were last heard. */
+  /** Ordered from the least to the most recently seen. */
   callers: Map<string, Caller>
-  /** The message that first carried a request id; answered ones are kept while there is room. */
+  /** For each request id, the first message that carried it. Answered requests stay until the reply cache is full. */
   requests: Map<string, { id: number; bytes: number }>
-  /** Requests answered, oldest first. */
+  /** Ids of the answered requests, oldest first. */
   answered: string[]
-  /** Bytes of the replies kept. */
+  /** Total size of the cached replies. */
   bytes: number
-  /** Request of each message that is under way. */
+  /** The request id of each unfinished message. */
   requestOf: Map<number, string>
 }
 
-/** A call with the caller's number of it: numbers of one caller rise, a request keeps its id when it is sent again. */
-export interface Numbered {
-  caller: string
-  sequence: number
-  /** Undefined of a caller in the same process, who never asks again: its reply is not kept. */
-  request: string | undefined
-  /** Sent before; the first copy may have arrived. */
-  again: boolean
-  /** Where it may have: only that activation can tell. */
-  activation: string
-}
-
 export type MailboxEvent =
-  /** `aside`: it does not wait for the loop. */
+  /** With `aside`, the message starts its turn without waiting for the `run` loop. */
   | { type: 'arrived'; id: number; numbered?: Numbered | undefined; aside?: boolean }
-  /** The loop asks for one more message. */
+  /** The `run` loop requests another message. */
   | { type: 'wanted' }
-  /** A turn is over; its reply has so many bytes. */
+  /** A turn has ended. `bytes` is the size of its reply. */
   | { type: 'finished'; id: number; bytes?: number }
-  /** The caller gave up; a message that waits is dropped, one in its turn goes on. */
+  /** The caller cancelled. A waiting message is dropped, but a turn in progress continues. */
   | { type: 'cancelled'; id: number }
-  /** The activation ends: nothing that waits will be executed. */
+  /** The activation is ending, so no waiting message will be executed. */
   | { type: 'closed' }
 
-/** `overtaken`: a later call of that caller was taken before. `forgotten`: it may have been executed, its reply is gone. */
+/** `overtaken`: a later call from the same caller was accepted first. `forgotten`: the call may have run, but no reply is cached. */
 export type RefusalReason = 'overloaded' | 'closed' | 'overtaken' | 'forgotten'
 
 export type MailboxEffect =
   | { type: 'turn'; id: number }
   | { type: 'refuse'; id: number; reason: RefusalReason }
-  /** The message is a copy of `first`: it gets that one's reply, now or when there is one. */
+  /** The message is a resend of `first` and gets the same reply, as soon as there is one. */
   | { type: 'same'; id: number; first: number }
-  /** The reply to this message need not be kept any more. */
+  /** The reply to this message has been evicted from the cache. */
   | { type: 'forget'; id: number }
 
 export function createMailbox(activation: string, limit = MAX_MAILBOX, turns = 1, wanted = Number.POSITIVE_INFINITY): MailboxState {
@@ -92,8 +81,8 @@ export function createMailbox(activation: string, limit = MAX_MAILBOX, turns = 1
 }
 
 /**
- * One actor's mailbox: bounded, first in first out, one turn at a time unless the actor is reentrant or takes its messages by a
- * loop of its own. Calls of one caller are taken in the order of their numbers or refused, and a request that comes twice is executed once.
+ * The bounded FIFO mailbox of one actor. It runs one turn at a time, unless the actor is reentrant or has a `run` loop. A caller's calls
+ * are accepted in sequence order or refused, and a request that arrives twice is executed once.
  */
 export function mailboxStep(s: MailboxState, event: MailboxEvent): MailboxEffect[] {
   switch (event.type) {
@@ -156,7 +145,7 @@ function hasRoom(s: MailboxState): boolean {
 }
 
 function remember(s: MailboxState, id: number, { caller, sequence, request }: Numbered): void {
-  // Re-inserted, so that the first of the map is the one not heard for longest.
+  // Reinserting the caller keeps the least recently seen one at the front of the map.
   s.callers.delete(caller)
   s.callers.set(caller, { last: sequence })
   if (s.callers.size > MAX_CALLERS) s.callers.delete(s.callers.keys().next().value as string)

@@ -1,27 +1,20 @@
-import { OverloadedError } from '../../../common/index.ts'
+import { OutcomeUnknownError, OverloadedError } from '../../../common/index.ts'
 import { applyPatch, type KeptState, mergePatches, type Patch, type Timers } from '../state/index.ts'
-import { type Behaviour, type Durable, unsafe } from './activation-types.ts'
+import type { Behaviour, Durable } from './activation-types.ts'
+import { eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import type { Subscriptions } from './subscriptions.ts'
-
-/** Bytes of events that wait for the state they rest on. */
-export const MAX_EMITTED = 64 * 1024 * 1024
-
-/** What surrounds a small one takes memory, too. */
-export function eventSize(value: Uint8Array): number {
-  return value.byteLength + 200
-}
 
 export interface OutboxInit {
   behaviour: Pick<Behaviour, 'patch'>
   timers: Timers
   subscriptions: Subscriptions
-  /** The actor may not write any more. */
+  /** Called when a commit fails, which means that the actor may no longer write. */
   lost(error: Error): void
 }
 
-/** What an actor has changed, its timers and what it has emitted: all is made safe together, and told only then. */
+/** Collects an actor's state changes, timer changes and events. It makes the changes durable together, and then publishes the events. */
 export class Outbox {
-  /** Keeps the state of a fenced actor, once that is open. */
+  /** Replicates the state of a fenced actor. It is set once the activation is open. */
   durable: Durable | undefined
   /**
    * The state and timers as of the last finished turn. The node holds them, rather than the actor's code, so that they can be read while
@@ -31,9 +24,9 @@ export class Outbox {
   readonly #init: OutboxInit
   #emitted: { event: string; value: Uint8Array }[] = []
   #bytes = 0
-  /** What was given to be made safe last. */
+  /** The most recent flush. */
   #latest: Promise<void> | undefined
-  /** Settles when all changes are safe; undefined when they are. */
+  /** Settles when all changes are durable, or is undefined if they already are. */
   unsafe: Promise<void> | undefined
 
   constructor(init: OutboxInit) {
@@ -50,21 +43,22 @@ export class Outbox {
     return copyOf(this.#committed)
   }
 
-  /** @throws OverloadedError when more waits than may */
+  /** @throws OverloadedError if the pending events exceed the limit */
   emit(event: string, value: Uint8Array): void {
     this.#bytes += eventSize(value)
-    if (this.#bytes > MAX_EMITTED) throw new OverloadedError(`${event} is not emitted: more than ${MAX_EMITTED} bytes of events wait`)
+    if (this.#bytes > MAX_EMITTED_BYTES)
+      throw new OverloadedError(`cannot emit ${event}: more than ${MAX_EMITTED_BYTES} bytes of events are pending`)
     this.#emitted.push({ event, value })
   }
 
   /**
-   * Makes safe all that there is since the last time, then tells subscribers of it.
+   * Makes all changes since the last flush durable, and then publishes the pending events.
    *
-   * @param what - names it in the error
-   * @param always - also when there is nothing: an answer still rests on what is kept, which may have another owner by now
-   * @returns undefined when it is done already; rejects with what a caller is told that waits for it
+   * @param what - names the turn in the error
+   * @param always - commit even without changes. A reply depends on the state, and another node may own the actor by now
+   * @returns undefined if there is nothing to wait for, or else a promise that rejects with the error for the turn's caller
    */
-  keep(what: string, always = true): Promise<void> | undefined {
+  flush(what: string, always = true): Promise<void> | undefined {
     const patch = this.#patch()
     if (patch !== undefined) {
       this.#committed ??= { version: patch.version, fields: new Map() }
@@ -81,23 +75,25 @@ export class Outbox {
       return undefined
     }
     if (!always && patch === undefined && emitted.length === 0) return undefined
-    const safe = this.durable.commit(patch)
-    if (patch !== undefined) this.unsafe = safe
-    this.#latest = safe.then(
+    const committed = this.durable.commit(patch)
+    if (patch !== undefined) this.unsafe = committed
+    this.#latest = committed.then(
       () => {
-        if (this.unsafe === safe) this.unsafe = undefined
+        if (this.unsafe === committed) this.unsafe = undefined
         publish()
       },
       error => {
         this.#init.lost(error)
-        throw unsafe(what, error)
+        // The outcome is unknown even if the state did not change, because the turn may have had external effects.
+        throw new OutcomeUnknownError(`${what} was executed, but it is not known whether its changes were saved: ${error.message}`)
       }
     )
+    // `lost` has reported the error, and some callers do not wait for the result.
     this.#latest.catch(() => {})
     return this.#latest
   }
 
-  /** Settles when everything that was passed to {@link keep} is safe. */
+  /** Settles when every {@link flush} so far is durable. */
   async settled(): Promise<void> {
     await this.#latest
   }

@@ -1,18 +1,18 @@
-/** A stream on its way from a turn to the one who reads it: one item at a time, each when it is asked for. */
+/** Passes a result stream from a turn to its reader. It has no buffer: each item is produced when the reader requests it. */
 export class Outlet implements AsyncIterableIterator<Uint8Array> {
   #reader: PromiseWithResolvers<IteratorResult<Uint8Array>> | undefined
   #writer: PromiseWithResolvers<boolean> | undefined
   #ended = false
   #error: unknown
 
-  /** Settles once an item is asked for; false when nobody will. */
+  /** Resolves to true when the reader requests an item, and to false when the stream has ended. */
   wanted(): Promise<boolean> {
     if (this.#ended || this.#reader !== undefined) return Promise.resolve(!this.#ended)
     this.#writer = Promise.withResolvers()
     return this.#writer.promise
   }
 
-  /** Gives the item that was asked for. */
+  /** Delivers the requested item. */
   give(item: Uint8Array): void {
     this.#reader?.resolve({ done: false, value: item })
     this.#reader = undefined

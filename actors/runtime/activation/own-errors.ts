@@ -1,13 +1,13 @@
 import { ActorError, GradmeshError, InvalidParametersError } from '../../../common/index.ts'
 
-/** What a caller is told of an error of the actor's own code, the same wherever the actor lives. Those of the closed set pass as they are. */
+/** Converts an exception of an actor's code to the error for its caller, whether local or remote. A GradmeshError is passed unchanged. */
 export function thrown(what: string, error: unknown): GradmeshError {
   if (error instanceof GradmeshError) return error
-  const said = error instanceof Error ? `${error.name}: ${error.message}` : String(error)
-  return new ActorError(`${what} threw ${said}`, { cause: error })
+  const description = error instanceof Error ? `${error.name}: ${error.message}` : String(error)
+  return new ActorError(`${what} threw ${description}`, { cause: error })
 }
 
-/** Encodes what an actor's code has made. That it cannot be encoded is no fault of the caller's parameters. @throws ActorError, TooLargeError */
+/** Encodes a value from an actor's code, and blames the actor rather than the caller if it cannot. @throws ActorError, TooLargeError */
 export function own<T>(encode: () => T): T {
   try {
     return encode()

@@ -1,11 +1,11 @@
-/** An activation that ends waits so long for its loop, and for a turn whose caller does not wait any more, ms. */
-const PATIENCE = 5000
+/** How long an ending activation waits for its `run` loop, or for a turn whose caller is no longer waiting. */
+const SHUTDOWN_TIMEOUT_MS = 5000
 
-/** Waits, but not for ever: code that does not end must not hold up its node. @returns whether it has come to its end */
+/** Waits for a limited time, so that code that never ends cannot block its node. @returns whether the promise resolved in time */
 export async function patiently(promise: Promise<void> | undefined): Promise<boolean> {
   let timer: NodeJS.Timeout | undefined
   const late = new Promise<boolean>(resolve => {
-    timer = setTimeout(() => resolve(false), PATIENCE)
+    timer = setTimeout(() => resolve(false), SHUTDOWN_TIMEOUT_MS)
   })
   try {
     return await Promise.race([Promise.resolve(promise).then(() => true), late])

@@ -1,34 +1,34 @@
 import { NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { Queue } from '../calls/index.ts'
 
-/** Events that may wait for one subscriber. */
-const MAX_BEHIND = 256
-/** Subscribers of one actor. */
+/** The most unread events that are buffered for one subscriber. */
+const MAX_UNREAD_EVENTS = 256
+/** The most subscribers that one actor may have. */
 const MAX_SUBSCRIBERS = 4096
 
-/** Who listens to an activation. A subscriber that does not read is cut off; the actor never waits. */
+/** Publishes an activation's events to its subscribers. The actor never waits: a subscriber that falls behind is disconnected. */
 export class Subscriptions {
   readonly #name: string
   readonly #events: readonly string[]
   readonly #queues = new Map<string, Set<Queue<Uint8Array>>>()
   size = 0
 
-  /** @param events - what can be subscribed to */
+  /** @param events - the names of the actor's events */
   constructor(name: string, events: readonly string[]) {
     this.#name = name
     this.#events = events
   }
 
   /**
-   * What is published from now on.
+   * Adds a subscriber, which receives the events that are published from now on.
    *
-   * @param opening - settles once the actor can publish; rejects with what stopped it from that
-   * @throws NotFoundError when there is no such event, OverloadedError when there are too many subscribers
+   * @param opening - resolves when the actor is active, and rejects if it cannot be activated
+   * @throws NotFoundError if there is no such event, OverloadedError if there are too many subscribers
    */
   async add(event: string, signal: AbortSignal, opening: Promise<void>): Promise<AsyncIterable<Uint8Array>> {
     if (!this.#events.includes(event)) throw new NotFoundError(`${this.#name} has no event ${JSON.stringify(event.slice(0, 80))}`)
-    if (this.size >= MAX_SUBSCRIBERS) throw new OverloadedError(`${MAX_SUBSCRIBERS} subscribers listen to ${this.#name} already`)
-    const queue = new Queue<Uint8Array>(MAX_BEHIND)
+    if (this.size >= MAX_SUBSCRIBERS) throw new OverloadedError(`${this.#name} has reached its limit of ${MAX_SUBSCRIBERS} subscribers`)
+    const queue = new Queue<Uint8Array>(MAX_UNREAD_EVENTS)
     const queues = this.#queues.get(event) ?? new Set()
     this.#queues.set(event, queues.add(queue))
     this.size++
@@ -48,7 +48,7 @@ export class Subscriptions {
       if (queue.push(value)) continue
       this.#queues.get(event)!.delete(queue)
       this.size--
-      queue.close(new OverloadedError(`${MAX_BEHIND} events of ${this.#name} wait for this subscriber: read faster, then subscribe again`))
+      queue.close(new OverloadedError(`${MAX_UNREAD_EVENTS} events of ${this.#name} are unread: read faster, then subscribe again`))
     }
   }
 

@@ -1,11 +1,11 @@
 import type { CancelTimer, Env, SetTimer, TimerEvent } from '../../../common/index.ts'
 
 export interface RestartPolicy {
-  /** Restarts allowed within `window`; one more and the actor is given up. @default 5 */
+  /** The most restarts within `window`. After one more crash, the actor is not restarted. @default 5 */
   intensity: number
   /** Milliseconds over which restarts are counted. @default 60000 */
   window: number
-  /** First wait before a restart, milliseconds; doubles with each restart in the window. @default 200 */
+  /** Milliseconds before the first restart. The delay doubles with each restart in the window. @default 200 */
   backoff: number
 }
 
@@ -15,7 +15,7 @@ export const defaultRestart: RestartPolicy = { intensity: 5, window: 60_000, bac
 export interface SupervisionState {
   policy: RestartPolicy
   phase: 'running' | 'waiting' | 'stopped' | 'failed'
-  /** Times of the restarts that still count. */
+  /** Times of the restarts within the window. */
   restarts: number[]
 }
 
@@ -27,7 +27,7 @@ export function createSupervision(policy: RestartPolicy = defaultRestart): Super
   return { policy, phase: 'running', restarts: [] }
 }
 
-/** Restarts a process that ended by itself, later each time, and gives up past the policy's intensity (Erlang/OTP's rule). */
+/** Restarts a process that exited, with exponential backoff. As in Erlang/OTP, it gives up when restarts exceed the policy's intensity. */
 export function supervisionStep(s: SupervisionState, event: SupervisionEvent, env: Env): SupervisionEffect[] {
   switch (event.type) {
     case 'exited': {

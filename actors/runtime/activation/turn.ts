@@ -1,52 +1,48 @@
 import { AbortedError, DeadlineError, UnreachableError } from '../../../common/index.ts'
-import { Moved, type TraceHeaders } from '../calls/index.ts'
-import type { TimerTurn } from '../state/index.ts'
-import type { Numbered } from './mailbox-core.ts'
+import { type IncomingCall, Moved, type TraceHeaders } from '../calls/index.ts'
 import { Outlet } from './outlet.ts'
 
-/** One call as it reaches an activation. */
-export interface IncomingCall {
+/** A message as the actor's code receives it. */
+export interface TurnInput {
   method: string
   argument: unknown
-  /** Peer id of the node that called. */
   from: string
-  /** `name/key` of the actor that called. */
-  caller?: string
-  /** Turns under way that led here, the outermost first. */
-  chain?: readonly string[]
-  /** Aborted when the caller gives up. It is asked for only where a turn is not over at once. */
-  signal?: () => AbortSignal
-  /** Milliseconds. */
+  caller: string | undefined
+  /** Creates the signal on first use. */
+  signal(): AbortSignal
   deadline: number
-  numbered?: Numbered
-  trace?: TraceHeaders
-  input?: AsyncIterable<unknown>
-  /** What becomes of the value: sent away as bytes, copied for a caller in this process, or handed over as it is. */
-  reply: 'bytes' | 'copy' | 'as-is'
-  /** The caller reads a stream. */
-  streams?: boolean
-  /** The timer that it comes from. */
-  timer?: TimerTurn
+  /** The call chain, from the outermost turn to this one. */
+  chain: readonly string[]
+  trace: TraceHeaders | undefined
+  input: AsyncIterable<unknown>
+  reply: IncomingCall['reply']
+  /**
+   * Set if the caller expects a stream. It sends an encoded item together with the changes so far. The first call passes no item and
+   * opens the stream.
+   *
+   * @returns whether the caller wants another item
+   */
+  give?: ((item?: Uint8Array) => Promise<boolean>) | undefined
 }
 
-/** One call in its activation: from its arrival until its handler has ended. */
+/** Tracks one call inside an activation, from its arrival until its handler has ended. */
 export class Turn {
   readonly id: number
   call: IncomingCall
-  /** The method, as messages name it. */
+  /** The actor and method, for use in error messages. */
   readonly what: string
   readonly deadlineAt: number
-  /** The answer; of a stream, its beginning. */
+  /** The reply. For a stream, it resolves when the stream opens. */
   readonly promise: Promise<unknown>
-  /** Its caller has had all that it gets. */
+  /** Whether the caller has received its final result or error. */
   settled = false
-  /** Its handler has ended; what it changed may not be safe yet. */
+  /** Whether the handler has ended. Its changes may not be durable yet. */
   executed = false
-  /** Its handler has ended or never begins, and its caller has been answered. */
+  /** Whether the caller has its reply, and the handler has ended or will never start. */
   over = false
-  /** Settles then, if it has begun. */
+  /** Set when the turn starts, and settles when it is over. */
   running: Promise<void> | undefined
-  /** Kept after its answer, for a copy of the request. */
+  /** Whether the reply stays cached in case the request is resent. */
   kept: boolean
   readonly #resolve: (value: unknown) => void
   readonly #reject: (error: unknown) => void
@@ -66,12 +62,12 @@ export class Turn {
     this.#reject = reject
   }
 
-  /** Calls back when the caller gives up. */
+  /** Calls back when the caller cancels. */
   onAbort(callback: () => void): void {
     const signal = this.call.signal?.()
     if (signal === undefined) return
     this.#onAbort = () => {
-      if (!this.#givenUp()) return
+      if (!this.#isCancelled()) return
       this.#controller?.abort(signal.reason)
       callback()
     }
@@ -79,14 +75,14 @@ export class Turn {
     else signal.addEventListener('abort', this.#onAbort, { once: true })
   }
 
-  /** What the handler sees; made only when it looks. */
+  /** Returns the handler's signal, which is created on first use. */
   signal(): AbortSignal {
     this.#controller ??= new AbortController()
-    if (this.settled || this.#givenUp()) this.#controller.abort()
+    if (this.settled || this.#isCancelled()) this.#controller.abort()
     return this.#controller.signal
   }
 
-  /** Gives the caller an item of its stream, or with none the stream itself. @returns whether it wants another, once that is known */
+  /** Sends a stream item to the caller. The first call opens the stream instead. @returns whether the caller wants another item */
   async give(item: Uint8Array | undefined): Promise<boolean> {
     if (this.settled) return false
     if (this.#outlet === undefined) {
@@ -104,29 +100,30 @@ export class Turn {
 
   reject(error: unknown): void {
     if (!this.#settle()) return
-    // A handler that is still at it is told.
+    // Signal a handler that is still running.
     this.#controller?.abort()
     if (this.#outlet === undefined) this.#reject(error)
-    else this.#outlet.end(error instanceof Moved ? new UnreachableError(`${this.what} broke off: its actor lives elsewhere now`) : error)
+    else
+      this.#outlet.end(error instanceof Moved ? new UnreachableError(`the stream of ${this.what} broke off: its actor has moved`) : error)
   }
 
-  giveUp(): void {
-    this.reject(new AbortedError(`the call of ${this.what} was given up`))
+  cancel(): void {
+    this.reject(new AbortedError(`the call to ${this.what} was cancelled`))
   }
 
-  late(): void {
+  timeOut(): void {
     this.reject(new DeadlineError(`${this.what} did not answer within ${Math.round(this.call.deadline)} ms`))
   }
 
-  /** It is over. Only its answer may be asked for again: what came with the call may be large. */
+  /** Marks the turn as over and drops the call's argument, which may be large. Only the reply can be requested again. */
   end(): void {
     this.over = true
     const { method, from, deadline, reply } = this.call
     this.call = { method, argument: undefined, from, deadline, reply }
   }
 
-  /** Who has lost the connection asks again for the answer to this very request. */
-  #givenUp(): boolean {
+  /** A lost connection is not a cancellation if the request has an id, because the caller will resend it to get the reply. */
+  #isCancelled(): boolean {
     const { numbered } = this.call
     const signal = this.call.signal?.()
     return signal?.aborted === true && !(numbered?.request !== undefined && signal.reason instanceof UnreachableError)

@@ -1,13 +1,14 @@
-import { type IncomingCall, Turn } from './turn.ts'
+import type { IncomingCall } from '../calls/index.ts'
+import { Turn } from './turn.ts'
 
-/** The turns of one activation: those that wait or are under way, and answered ones whose replies are kept. */
+/** Holds the turns of one activation that are waiting or in progress, and finished turns whose replies are cached. */
 export class Turns {
   readonly #turns = new Map<number, Turn>()
   #sequence = 0
   #pending = 0
   #whenQuiet: (() => void)[] = []
 
-  /** How many are not over. */
+  /** The number of turns that are not over. */
   get pending(): number {
     return this.#pending
   }
@@ -27,7 +28,7 @@ export class Turns {
     return [...this.#turns.values()]
   }
 
-  /** Its answer is kept for copies of its request, or it is forgotten. */
+  /** Ends a turn, and removes it unless its reply stays cached. */
   over(turn: Turn): void {
     if (turn.over) return
     turn.end()
@@ -44,7 +45,7 @@ export class Turns {
     this.#turns.clear()
   }
 
-  /** Settles once none is pending. */
+  /** Resolves when no turn is pending. */
   async quiet(): Promise<void> {
     if (this.#pending > 0) await new Promise<void>(resolve => this.#whenQuiet.push(resolve))
   }

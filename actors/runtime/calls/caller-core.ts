@@ -1,79 +1,79 @@
 import type { CancelTimer, Env, SetTimer, TimerEvent } from '../../../common/index.ts'
 
-/** Calls of one caller to one actor that may be under way. */
-export const MAX_LANE = 1024
-/** Calls of one node, of all its callers to all actors, that may be under way. */
+/** The most calls that one caller may have in flight to one actor. */
+export const MAX_SESSION_CALLS = 1024
+/** The most calls that one node may have in flight in total. */
 export const MAX_CALLS = 16_384
-/** Redirects followed without a pause: views that differ for longer need time, not haste. */
+/** Redirects that are followed without a delay. More than this means that membership views disagree and need time to converge. */
 const MAX_HOPS = 6
-/** First and longest pause before a call is sent again, ms. */
-const PAUSE = 20
-const MAX_PAUSE = 1000
+/** The first and the longest delay before a call is resent. */
+const RETRY_DELAY_MS = 20
+const MAX_RETRY_DELAY_MS = 1000
 
-/** Where a call was sent, and to which life of the actor. */
+/** The node and the activation that calls are sent to. */
 export interface Location {
   node: string
-  /** Id of the activation that answered last from there; '' when none has. */
+  /** Id of the activation that last replied from that node, or '' if none has. */
   activation: string
 }
 
-interface LaneCall {
+interface SessionCall {
   id: number
   sequence: number
   idempotent: boolean
-  /** When nobody waits for it any more, ms. */
+  /** The time, in milliseconds, at which the call times out. */
   until: number
   phase: 'queued' | 'sent'
-  /** Of its placement, that it was sent to last. */
+  /** Index, in the placement order, of the node that the call was last sent to. */
   choice: number
-  /** It was handed to the network before, and nobody knows what became of it. */
+  /** Whether an earlier attempt was sent and its outcome is unknown. */
   again: boolean
-  /** The activation that a copy may have reached; only that one can tell. */
+  /** The activation that the earlier attempt may have reached. No other activation can know whether it was executed. */
   activation: string
 }
 
-/** All that goes from one caller to one actor: calls leave in order, and those that must be sent again go before later ones. */
-interface Lane {
-  calls: Map<number, LaneCall>
-  /** Those that wait to be sent, in no order. */
-  queue: LaneCall[]
-  /** Tells this lane from an earlier one to the same actor, whose numbers began at 1, too. */
+/** The calls from one caller to one actor. They are sent in order, and a resent call goes before later ones. */
+interface Session {
+  calls: Map<number, SessionCall>
+  /** Calls that wait to be sent, unsorted. */
+  queue: SessionCall[]
+  /** Distinguishes this session from an earlier one with the same actor, whose sequence numbers also started at 1. */
   generation: number
   sequence: number
   location: Location | undefined
-  /** Nodes that would not take the actor, in the order of its placement. */
+  /** Index in the placement order of the node to try. It advances each time that a node refuses the actor. */
   choice: number
-  /** One call came back unexecuted: nothing leaves until all that are out have come back. */
+  /** Set when a call has to be resent. To preserve order, nothing is sent until every call in flight has returned. */
   recovering: boolean
-  /** Waits before the next attempt. */
+  /** Set during the delay before the next attempt. */
   pausing: boolean
   attempts: number
   hops: number
 }
 
-/** The callers of one node. Pure: placement, network and clock are the driver's. */
+/** The outgoing calls of one node. This is a pure state machine: the router supplies placement, the network and the clock. */
 export interface CallerState {
-  lanes: Map<string, Lane>
+  lanes: Map<string, Session>
   laneOf: Map<number, string>
   generations: number
 }
 
 export type CallerEvent =
-  /** @param deadline - from now, ms */
-  | { type: 'call'; id: number; lane: string; idempotent: boolean; deadline: number }
-  /** Executed, or refused for good; `location` tells who answered. */
+  /** `deadline` is in milliseconds from now. */
+  | { type: 'call'; id: number; session: string; idempotent: boolean; deadline: number }
+  /** The call was executed or failed permanently. `location` is where the reply came from. */
   | { type: 'answered'; id: number; location?: Location }
-  /** Not executed there: the actor lives at `node`, or where placement says now when absent. */
+  /** The call was not executed because the actor is on `node`. Without `node`, placement decides where to try next. */
   | { type: 'redirected'; id: number; node?: string }
-  /** The node may not or cannot take the actor: the next choice of its placement is asked. */
+  /** The node refused to host the actor, so the next node in the placement order is tried. */
   | { type: 'refused'; id: number }
-  /** Certainly not executed: it was not delivered. */
+  /** The call was not delivered, so it was certainly not executed. */
   | { type: 'undelivered'; id: number }
-  /** Sent, and no answer can come any more; `answered` when whoever has the actor now said that it may have been executed. */
+  /** The call was sent and its outcome is unknown. `answered` means that the actor's node reported this, rather than the transport. */
   | { type: 'lost'; id: number; answered?: boolean }
-  /** The caller gave up. */
+  /** The caller cancelled the call. */
   | { type: 'ended'; id: number }
-  /** Comes again and again while calls are under way: ends those that are late. */
+  /** Occurs periodically while calls are in flight, and fails those that are past their deadline. */
   | { type: 'tick' }
   | TimerEvent
 
@@ -81,7 +81,7 @@ export type CallerEffect =
   | {
       type: 'send'
       id: number
-      /** Undefined: to the placement's choice number `choice`. */
+      /** If undefined, the call goes to the node at index `choice` in the placement order. */
       node: string | undefined
       choice: number
       generation: number
@@ -97,22 +97,22 @@ export function createCallers(): CallerState {
   return { lanes: new Map(), laneOf: new Map(), generations: 0 }
 }
 
-/** Whether nothing is under way in a lane, so that a call may take a shorter way without overtaking another. */
-export function laneIsIdle(s: CallerState, lane: string): boolean {
-  return (s.lanes.get(lane)?.calls.size ?? 0) === 0
+/** Whether a session has no calls in flight, so that a call can bypass routing without overtaking another. */
+export function sessionIsIdle(s: CallerState, session: string): boolean {
+  return (s.lanes.get(session)?.calls.size ?? 0) === 0
 }
 
 /**
- * Carries calls to actors that move and to nodes that die: redirects are followed, what was not delivered is sent again, what may have
- * been executed is asked for again where the same activation can tell, and else ends as unknown, or is executed once more if it may.
+ * Delivers calls to actors that may move and to nodes that may fail. It follows redirects and resends undelivered calls. A call that may
+ * have been executed is resent if the same activation can deduplicate it, or if it is idempotent. Otherwise its outcome is unknown.
  */
 export function callerStep(s: CallerState, event: CallerEvent, env: Env): CallerEffect[] {
   const out: CallerEffect[] = []
   if (event.type === 'timer') {
-    const lane = s.lanes.get(event.id)
-    if (lane === undefined) return out
-    lane.pausing = false
-    flush(lane, out)
+    const session = s.lanes.get(event.id)
+    if (session === undefined) return out
+    session.pausing = false
+    flush(session, out)
     return out
   }
   if (event.type === 'tick') {
@@ -124,94 +124,103 @@ export function callerStep(s: CallerState, event: CallerEvent, env: Env): Caller
   }
   if (event.type === 'call') {
     if (s.laneOf.size >= MAX_CALLS) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
-    const lane = open(s, event.lane)
-    if (lane.calls.size >= MAX_LANE) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
-    s.laneOf.set(event.id, event.lane)
+    const session = open(s, event.session)
+    if (session.calls.size >= MAX_SESSION_CALLS) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
+    s.laneOf.set(event.id, event.session)
     const { id, idempotent } = event
     const until = env.now + event.deadline
-    const call: LaneCall = { id, sequence: ++lane.sequence, idempotent, until, phase: 'sent', choice: 0, again: false, activation: '' }
-    lane.calls.set(id, call)
-    queue(lane, call)
-    flush(lane, out)
+    const call: SessionCall = {
+      id,
+      sequence: ++session.sequence,
+      idempotent,
+      until,
+      phase: 'sent',
+      choice: 0,
+      again: false,
+      activation: ''
+    }
+    session.calls.set(id, call)
+    queue(session, call)
+    flush(session, out)
     return out
   }
   const name = s.laneOf.get(event.id)
-  const lane = name === undefined ? undefined : s.lanes.get(name)
-  const call = lane?.calls.get(event.id)
-  if (name === undefined || lane === undefined || call === undefined) return out
+  const session = name === undefined ? undefined : s.lanes.get(name)
+  const call = session?.calls.get(event.id)
+  if (name === undefined || session === undefined || call === undefined) return out
   switch (event.type) {
     case 'answered':
       if (event.location !== undefined) {
-        lane.location = event.location
-        lane.attempts = 0
-        lane.hops = 0
-        lane.choice = 0
+        session.location = event.location
+        session.attempts = 0
+        session.hops = 0
+        session.choice = 0
       }
-      end(s, lane, call)
+      end(s, session, call)
       break
     case 'ended':
-      // Where no answer came from may be half dead: the next call asks placement.
-      if (call.phase === 'sent') lane.location = undefined
-      end(s, lane, call)
+      // A node that did not reply may be failing, so the next call consults placement.
+      if (call.phase === 'sent') session.location = undefined
+      end(s, session, call)
       break
     case 'redirected':
       if (call.phase !== 'sent') break
-      queue(lane, call)
-      lane.recovering = true
-      lane.location = event.node === undefined ? undefined : { node: event.node, activation: '' }
-      lane.hops++
-      if (event.node === undefined || lane.hops > MAX_HOPS) pause(name, lane, env, out)
+      queue(session, call)
+      session.recovering = true
+      session.location = event.node === undefined ? undefined : { node: event.node, activation: '' }
+      session.hops++
+      if (event.node === undefined || session.hops > MAX_HOPS) pause(name, session, env, out)
       break
     case 'refused':
       if (call.phase !== 'sent') break
-      queue(lane, call)
-      lane.recovering = true
-      lane.location = undefined
-      // Those that were sent together are refused one by one, all by the same node.
-      if (call.choice === lane.choice) lane.choice++
+      queue(session, call)
+      session.recovering = true
+      session.location = undefined
+      // One node refuses each call of a batch separately, but the choice must advance only once.
+      if (call.choice === session.choice) session.choice++
       break
     case 'undelivered':
       if (call.phase !== 'sent') break
-      queue(lane, call)
-      lane.recovering = true
-      lane.location = undefined
-      pause(name, lane, env, out)
+      queue(session, call)
+      session.recovering = true
+      session.location = undefined
+      pause(name, session, env, out)
       break
     case 'lost':
       if (call.phase !== 'sent') break
-      lane.recovering = true
+      session.recovering = true
       if (call.idempotent && event.answered === true) {
-        // As a new call: the activation that took it is gone, or has no other answer to it.
-        call.sequence = ++lane.sequence
-        queue(lane, call)
-        if (!call.again) pause(name, lane, env, out)
+        // Resend it as a new call, because the activation that received it is gone or would repeat the same reply.
+        call.sequence = ++session.sequence
+        queue(session, call)
+        if (!call.again) pause(name, session, env, out)
         call.again = false
       } else if (call.idempotent || call.activation !== '') {
-        // Under its old number: an activation that has it executes it no second time.
+        // Resend it under its old number, so that an activation that has received it does not execute it twice.
         call.again = true
-        queue(lane, call)
-        if (call.idempotent) lane.location = undefined
-        pause(name, lane, env, out)
+        queue(session, call)
+        if (call.idempotent) session.location = undefined
+        pause(name, session, env, out)
       } else {
         out.push({ type: 'fail', id: call.id, reason: 'unknown' })
-        lane.location = undefined
-        end(s, lane, call)
+        session.location = undefined
+        end(s, session, call)
       }
       break
   }
-  flush(lane, out)
-  if (lane.calls.size === 0 && !lane.pausing) lane.recovering = false
+  flush(session, out)
+  if (session.calls.size === 0 && !session.pausing) session.recovering = false
   return out
 }
 
-/** Actors that one node has called and remembers the way to: half of them at least are idle, and may be forgotten. */
-const MAX_LANES = 2 * MAX_CALLS
+/** The most sessions that one node remembers. At this limit, at least half of them have no calls in flight and can be evicted. */
+const MAX_SESSIONS = 2 * MAX_CALLS
 
-function open(s: CallerState, name: string): Lane {
+function open(s: CallerState, name: string): Session {
   const known = s.lanes.get(name)
   if (known !== undefined) return known
-  if (s.lanes.size >= MAX_LANES) forgetIdle(s)
-  const lane: Lane = {
+  if (s.lanes.size >= MAX_SESSIONS) forgetIdle(s)
+  const session: Session = {
     calls: new Map(),
     queue: [],
     generation: ++s.generations,
@@ -223,56 +232,56 @@ function open(s: CallerState, name: string): Lane {
     attempts: 0,
     hops: 0
   }
-  s.lanes.set(name, lane)
-  return lane
+  s.lanes.set(name, session)
+  return session
 }
 
-/** Makes room: half of the lanes, those not used for longest first. */
+/** Evicts up to half of the sessions, oldest first, skipping those that are in use. */
 function forgetIdle(s: CallerState): void {
-  let spare = MAX_LANES / 2
-  for (const [name, lane] of s.lanes) {
-    if (lane.calls.size > 0 || lane.pausing) continue
+  let spare = MAX_SESSIONS / 2
+  for (const [name, session] of s.lanes) {
+    if (session.calls.size > 0 || session.pausing) continue
     s.lanes.delete(name)
     if (--spare <= 0) return
   }
 }
 
-function queue(lane: Lane, call: LaneCall): void {
+function queue(session: Session, call: SessionCall): void {
   call.phase = 'queued'
-  lane.queue.push(call)
+  session.queue.push(call)
 }
 
-function end(s: CallerState, lane: Lane, call: LaneCall): void {
-  lane.calls.delete(call.id)
+function end(s: CallerState, session: Session, call: SessionCall): void {
+  session.calls.delete(call.id)
   s.laneOf.delete(call.id)
-  // Whoever was full may have room for the next.
-  if (lane.calls.size === 0) lane.choice = 0
+  // A node that refused the actor may have capacity by the time of the next call.
+  if (session.calls.size === 0) session.choice = 0
 }
 
-/** Waits before the lane's next attempt, longer each time. */
-function pause(name: string, lane: Lane, env: Env, out: CallerEffect[]): void {
-  if (lane.pausing) return
-  lane.pausing = true
-  lane.hops = 0
-  const delay = Math.min(MAX_PAUSE, PAUSE * 2 ** Math.min(lane.attempts++, 10))
+/** Delays the session's next attempt, with exponential backoff and jitter. */
+function pause(name: string, session: Session, env: Env, out: CallerEffect[]): void {
+  if (session.pausing) return
+  session.pausing = true
+  session.hops = 0
+  const delay = Math.min(MAX_RETRY_DELAY_MS, RETRY_DELAY_MS * 2 ** Math.min(session.attempts++, 10))
   out.push({ type: 'setTimer', id: name, delay: delay * (0.5 + env.random.float() / 2) })
 }
 
-function flush(lane: Lane, out: CallerEffect[]): void {
-  if (lane.pausing) return
-  if (lane.recovering) {
-    for (const call of lane.calls.values()) if (call.phase === 'sent') return
-    lane.recovering = false
+function flush(session: Session, out: CallerEffect[]): void {
+  if (session.pausing) return
+  if (session.recovering) {
+    for (const call of session.calls.values()) if (call.phase === 'sent') return
+    session.recovering = false
   }
-  if (lane.queue.length > 1) lane.queue.sort((a, b) => a.sequence - b.sequence)
-  for (const call of lane.queue) {
-    if (!lane.calls.has(call.id)) continue
+  if (session.queue.length > 1) session.queue.sort((a, b) => a.sequence - b.sequence)
+  for (const call of session.queue) {
+    if (!session.calls.has(call.id)) continue
     call.phase = 'sent'
-    call.choice = lane.choice
-    if (!call.again) call.activation = lane.location?.activation ?? ''
+    call.choice = session.choice
+    if (!call.again) call.activation = session.location?.activation ?? ''
     const { id, sequence, again, activation } = call
-    const { location, choice, generation } = lane
+    const { location, choice, generation } = session
     out.push({ type: 'send', id, node: location?.node, choice, generation, sequence, again, activation })
   }
-  lane.queue.length = 0
+  session.queue.length = 0
 }

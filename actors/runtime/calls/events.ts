@@ -2,31 +2,31 @@ import { MalformedError } from '../../../common/index.ts'
 import { isPlain } from '../values.ts'
 import { checkTrace, type TraceHeaders } from './trace.ts'
 
-/** An event as it travels: its value, and the W3C trace context in which it was emitted, if there was one. */
+/** An event as it is sent: its value, and the W3C trace context in which it was emitted, if there was one. */
 export interface Emitted<T = unknown> {
   value: T
   trace?: TraceHeaders
 }
 
-/** The values of an actor's events. It has one reader, of either form; ending the iteration ends the subscription. */
+/** The values of an actor's events. Only one reader may iterate it, with or without traces. Ending the iteration unsubscribes. */
 export interface Subscription<T> extends AsyncIterable<T> {
-  /** The same events, each with its trace context: for `options.trace` of the calls that it leads to, or OpenTelemetry's `propagation.extract`. */
+  /** The same events with their trace contexts, which can be passed to `options.trace` or to OpenTelemetry's `propagation.extract`. */
   withTrace(): AsyncIterable<Emitted<T>>
 }
 
-/** @param events - as they came from the actor's node; one that is no `Emitted` ends the subscription with MalformedError */
+/** @param events - unvalidated events from the actor's node; a malformed one ends the subscription with MalformedError */
 export function subscription(events: AsyncIterable<unknown>): Subscription<unknown> {
   return { ...mapped(events, event => checkEmitted(event).value), withTrace: () => mapped(events, checkEmitted) }
 }
 
 function checkEmitted(event: unknown): Emitted {
-  if (!isPlain(event) || !('value' in event)) throw new MalformedError('an event came without a value: update gradmesh on all nodes')
+  if (!isPlain(event) || !('value' in event)) throw new MalformedError('received an event without a value: update gradmesh on all nodes')
   const { traceparent, tracestate = '' } = isPlain(event['trace']) ? event['trace'] : {}
   const trace = typeof traceparent === 'string' && typeof tracestate === 'string' ? checkTrace(traceparent, tracestate) : undefined
   return { value: event['value'], ...(trace && { trace }) }
 }
 
-/** No generator: its `return()` would wait for an event that may never come. */
+/** This is not a generator, because a generator's `return()` would wait for an event that may never arrive. */
 function mapped<T>(events: AsyncIterable<unknown>, map: (event: unknown) => T): AsyncIterable<T> {
   return {
     [Symbol.asyncIterator]() {

@@ -1,43 +1,48 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
-import type { ActorType, CallTable, EventTable } from '../definition.ts'
 import { type Subscription, subscription } from './events.ts'
 import type { TraceHeaders } from './trace.ts'
 
+/** The typed calls of an actor. A method takes one argument and optionally an input stream, and returns a value or a stream. */
+export type CallTable = { [method: string]: (argument: any, input: AsyncIterable<any>) => any }
+
+/** The typed events of an actor: the type of each event's value. */
+export type EventTable = { [event: string]: unknown }
+
 export interface CallOptions {
   signal?: AbortSignal
-  /** Milliseconds until the call fails with `DeadlineError`. @default 10000, and never after that of the turn that calls */
+  /** Milliseconds until the call fails with `DeadlineError`. It never outlasts the deadline of the calling turn. @default 10000 */
   deadline?: number
-  /** Executing it twice does no harm: it is sent again where its outcome is unknown. @default false */
+  /** Whether the call may safely be executed twice. If so, it is retried when its outcome is unknown. @default false */
   idempotent?: boolean
-  /** W3C trace context, where no OpenTelemetry SDK supplies it. */
+  /** W3C trace context, for programs that have no OpenTelemetry SDK to supply it. */
   trace?: TraceHeaders
-  /** What the method reads, as fast as it does. It is read once: such a call cannot be idempotent. */
+  /** A stream that the method reads, with backpressure. It can be read only once, so the call cannot be idempotent. */
   input?: AsyncIterable<unknown>
 }
 
 export const DEFAULT_DEADLINE = 10_000
 
 export interface HandleOptions {
-  /** Pins the address to one node; else the actor is found by its placement. */
+  /** Sends calls to this node only. By default, placement decides where the actor is. */
   node?: string
 }
 
-/** An address, and the node it is pinned to if any. */
+/** An address, optionally pinned to a node. */
 export interface CallTarget extends Address {
   node?: string
 }
 
-/** Whatever can carry calls to an address. */
+/** Delivers calls to actors by address. */
 export interface Callable {
   call(to: CallTarget, method: string, argument: unknown, options?: CallOptions): Promise<unknown>
   stream(to: CallTarget, method: string, argument: unknown, options?: StreamOptions): AsyncIterable<unknown>
-  /** @returns events as they travel, not checked yet */
+  /** @returns the events in their wire form, not yet validated */
   subscribe(to: CallTarget, event: string, options?: { signal?: AbortSignal }): Promise<AsyncIterable<unknown>>
 }
 
 export interface StreamOptions extends Pick<CallOptions, 'signal' | 'trace' | 'input'> {
-  /** Milliseconds until the stream must have ended, else it fails with `DeadlineError`. @default that of the turn that calls, or none */
+  /** Milliseconds until an unfinished stream fails with `DeadlineError`. @default the deadline of the calling turn, or none */
   deadline?: number
 }
 
@@ -48,7 +53,7 @@ type Streaming<Calls extends CallTable> = {
 }[keyof Calls] &
   string
 type Item<T> = T extends AsyncIterable<infer I> ? I : never
-/** A method that takes nothing is called without an argument. */
+/** The argument is optional if the method takes none or accepts `undefined`. */
 type Arguments<F extends (...args: any) => any, O> =
   Parameters<F> extends []
     ? [argument?: null, options?: O]
@@ -61,27 +66,27 @@ type Input<F extends (...args: any) => any> = Parameters<F>[1] extends AsyncIter
 
 type WithInput<O, F extends (...args: any) => any> = Omit<O, 'input'> & { input?: Input<F> }
 
-/** An address to call, with the types of its actor's calls and events. Nobody is spawned: the first call activates. */
+/** A typed reference to an actor. Creating a handle starts nothing: the first call activates the actor. */
 export interface Handle<Calls extends CallTable, Events extends EventTable = any> extends Address {
   call<M extends Unary<Calls>>(
     method: M,
     ...rest: Arguments<Calls[M], WithInput<CallOptions, Calls[M]>>
   ): Promise<Awaited<ReturnType<Calls[M]>>>
-  /** Calls a method that answers with a stream. Ending the iteration ends the method's. */
+  /** Calls a method that returns a stream. Ending the iteration also ends the stream in the actor. */
   stream<M extends Streaming<Calls>>(
     method: M,
     ...rest: Arguments<Calls[M], WithInput<StreamOptions, Calls[M]>>
   ): AsyncIterable<Item<ReturnType<Calls[M]>>>
   /**
-   * What the actor emits from the moment this resolves. The actor does not wait for a subscriber: one that falls 256 events behind is
-   * cut off with OverloadedError. When the actor moves, the subscription follows it; what it emits in between is not seen.
+   * Receives the events that the actor emits after this promise resolves. The actor never waits for a subscriber: one that falls 256
+   * events behind gets OverloadedError. When the actor moves, the subscription follows it but misses the events emitted in between.
    */
   subscribe<K extends keyof Events & string>(event: K, options?: { signal?: AbortSignal }): Promise<Subscription<Events[K]>>
 }
 
 export function createHandle<Calls extends CallTable, Events extends EventTable>(
   callable: Callable,
-  type: ActorType<Calls, Events>,
+  type: { readonly name: string; readonly calls?: Calls; readonly events?: Events },
   key: string,
   options: HandleOptions = {}
 ): Handle<Calls, Events> {
@@ -103,7 +108,7 @@ class AddressHandle implements Address {
 
   call(method: string, argument?: unknown, options?: CallOptions): Promise<unknown> {
     if (method.startsWith('$'))
-      return Promise.reject(new InvalidParametersError(`${method}: names that begin with $ are the runtime's own`))
+      return Promise.reject(new InvalidParametersError(`cannot call ${method}: names that begin with $ are reserved for the runtime`))
     return this.#callable.call(this.#target, method, argument, options)
   }
 

@@ -1,10 +1,10 @@
 /**
  * @packageDocumentation
  *
- * Calls: the way of a call, a stream or a subscription from a caller to an actor wherever it lives, and what becomes of it when nodes die.
+ * Routes calls, streams and subscriptions to an actor on any node, and decides what happens to them when nodes fail.
  *
  * @example
- * const router = new Router({ mesh, clock, random, life, place, here, isHere, stale, subscribeHere })
+ * const router = new Router({ mesh, clock, random, life, place, callLocal, isLocal, stale, subscribeLocal })
  * await router.call(address('counter', 'a'), 'add', 2, { deadline: 1000 })
  */
 export type { Emitted, Subscription } from './events.ts'
@@ -18,6 +18,7 @@ export {
   type HandleOptions,
   type StreamOptions
 } from './handle.ts'
+export type { IncomingCall, Numbered } from './incoming-call.ts'
 export { Queue } from './queue.ts'
 export { Router } from './router.ts'
 export { currentTurn, inTurn, MAX_CHAIN, outsideTurns, type TurnScope } from './scope.ts'
@@ -35,11 +36,11 @@ export {
   INPUT_PROTOCOL,
   KILL,
   Moved,
+  REWATCH,
   type ReceivedCall,
   Refused,
   SET_STATE,
   STREAM_PROTOCOL,
-  TIES,
   valueReply,
   WAKE,
   WATCH

@@ -5,6 +5,7 @@ export class Queue<T> implements AsyncIterable<T> {
   #waiting: ((result: IteratorResult<T>) => void) | undefined
   #failed: ((error: unknown) => void) | undefined
   #closed = false
+  #finishing = false
   #error: unknown
 
   constructor(limit: number) {
@@ -19,7 +20,7 @@ export class Queue<T> implements AsyncIterable<T> {
     return this.#closed
   }
 
-  /** @returns false when it is full or closed */
+  /** @returns false if the queue is full or closed */
   push(item: T): boolean {
     if (this.#closed) return false
     if (this.#waiting !== undefined) {
@@ -33,7 +34,7 @@ export class Queue<T> implements AsyncIterable<T> {
     return true
   }
 
-  /** Ends the reading: at once with an error, else after what is queued unless that is taken. @returns what nobody has read */
+  /** Ends the iteration immediately, with `error` if one is given. @returns the unread items, which the reader will not receive */
   close(error?: unknown): T[] {
     if (this.#closed) return []
     this.#closed = true
@@ -44,13 +45,11 @@ export class Queue<T> implements AsyncIterable<T> {
     return this.#items.splice(0)
   }
 
-  /** Lets the reader have what is queued, then end. */
+  /** Ends the iteration after the reader has received the queued items. */
   finish(): void {
     if (this.#items.length === 0) this.close()
     else this.#finishing = true
   }
-
-  #finishing = false
 
   next(): Promise<IteratorResult<T>> {
     const item = this.#items.shift()

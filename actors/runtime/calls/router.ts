@@ -1,47 +1,26 @@
 import {
   AbortedError,
-  type Clock,
   CrashedError,
   DeadlineError,
   deadlines,
-  type FencedError,
   GradmeshError,
   InvalidParametersError,
   NotDeliveredError,
   NotFoundError,
   OutcomeUnknownError,
   OverloadedError,
-  type Rng,
   Timers,
   UnreachableError
 } from '../../../common/index.ts'
-import type { IncomingCall } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
-import type { RuntimeMesh } from '../runtime-types.ts'
 import { decodeValue, encodeValue, isolate } from '../values.ts'
-import { type CallerEffect, callerStep, createCallers, laneIsIdle, MAX_CALLS, MAX_LANE } from './caller-core.ts'
-import { callerName, incoming, laneName, remaining, wireOf } from './forms.ts'
+import { callerName, localCall, remaining, remoteCall, sessionName } from './build-call.ts'
+import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, sessionIsIdle } from './caller-core.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
+import type { RouterInit } from './router-init.ts'
 import { currentTurn, type TurnScope } from './scope.ts'
 import { Streams } from './streams.ts'
 import { ACTOR_PROTOCOL, decodeReply, Elsewhere, encodeCall, Moved, Refused } from './wire.ts'
-
-export interface RouterInit {
-  mesh: RuntimeMesh
-  clock: Clock
-  random: Rng
-  /** Tells this life of the node from its earlier ones. */
-  life: string
-  /** Choice number `choice` of an actor's placement. @throws NotFoundError when no member can take it */
-  place(target: Address, choice: number): string
-  /** Executes a call here. @throws Elsewhere, Refused, Moved */
-  here(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown>
-  /** Whether the actor is active here, so that a call needs no way to it. */
-  isHere(name: string): boolean
-  /** Why a turn may not call any more: its actor has a newer epoch elsewhere. */
-  stale(scope: TurnScope | undefined): FencedError | undefined
-  subscribeHere(target: Address, event: string, signal: AbortSignal, choice: number, pinned: boolean): Promise<AsyncIterable<Uint8Array>>
-}
 
 interface Outgoing {
   id: number
@@ -50,17 +29,17 @@ interface Outgoing {
   argument: unknown
   options: CallOptions
   scope: TurnScope | undefined
-  /** Name of the stream that goes with it; '' for none. */
+  /** Id of the call's input stream, or '' if it has none. */
   input: string
   deadlineAt: number
   deadline: number
   resolve(value: unknown): void
   reject(error: unknown): void
-  /** Why it was not executed the last time. */
+  /** Why the last attempt failed. It is included in the timeout error. */
   reason: string
 }
 
-/** Carries calls from this node to actors wherever they live. */
+/** Delivers calls from this node to actors on any node. */
 export class Router implements Callable {
   readonly #init: RouterInit
   readonly #state = createCallers()
@@ -79,20 +58,20 @@ export class Router implements Callable {
   call(to: CallTarget, method: string, argument: unknown, options: CallOptions = {}): Promise<unknown> {
     const scope = currentTurn()
     const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE, scope)
-    if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call of ${formatAddress(to)}.${method} was given up`))
+    if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
     if (options.input !== undefined && options.idempotent === true) {
-      return Promise.reject(new InvalidParametersError('an input is read once: a call with one cannot be idempotent'))
+      return Promise.reject(new InvalidParametersError('a call with an input stream cannot be idempotent: the input is read once'))
     }
     if (!(deadline > 0)) return Promise.reject(new DeadlineError(`the turn that calls ${formatAddress(to)}.${method} is past its deadline`))
     const stale = this.#init.stale(scope)
     if (stale !== undefined) return Promise.reject(stale)
-    if (to.node !== undefined) return this.#pinned(to, to.node, method, argument, options, scope, deadline)
+    if (to.node !== undefined) return this.#callPinned(to, to.node, method, argument, options, scope, deadline)
     const name = formatAddress(to)
-    const lane = laneName(name, scope)
-    if (this.#init.isHere(name) && laneIsIdle(this.#state, lane)) {
-      return this.#short(to, lane, method, argument, options, scope, deadline)
+    const session = sessionName(name, scope)
+    if (this.#init.isLocal(name) && sessionIsIdle(this.#state, session)) {
+      return this.#callDirect(to, session, method, argument, options, scope, deadline)
     }
-    return this.#long(address(to.actor, to.key), lane, method, argument, options, scope, deadline)
+    return this.#callRouted(address(to.actor, to.key), session, method, argument, options, scope, deadline)
   }
 
   stream(to: CallTarget, method: string, argument: unknown, options: StreamOptions = {}): AsyncIterable<unknown> {
@@ -103,12 +82,12 @@ export class Router implements Callable {
     return this.#streams.subscribe(to, event, options)
   }
 
-  /** What a caller offers as a stream to a method, for the node that asks. */
+  /** Serves the input stream of a call from this node to the node that runs the method. */
   input(id: string, from: string): AsyncIterable<Uint8Array> {
     return this.#streams.input(id, from)
   }
 
-  /** Input of a call that arrived, taken from its caller when the method reads it. */
+  /** Returns the input stream of a received call. It is fetched from the caller when the method reads it. */
   pull(from: string, id: string, signal: AbortSignal): AsyncIterable<unknown> {
     return this.#streams.pull(from, id, signal)
   }
@@ -125,10 +104,10 @@ export class Router implements Callable {
     return this.#calls.size > 0
   }
 
-  /** An actor of this process: the call goes straight to its mailbox. */
-  async #short(
+  /** The fast path for an actor in this process: the call goes directly to its mailbox. */
+  async #callDirect(
     to: Address,
-    lane: string,
+    session: string,
     method: string,
     argument: unknown,
     options: CallOptions,
@@ -138,16 +117,16 @@ export class Router implements Callable {
     const copy = isolate(argument, `argument of ${to.actor}.${method}`)
     const begun = performance.now()
     try {
-      return await this.#init.here(to, incoming(this.#init.mesh.peer, method, copy, options, scope, deadline, 'copy'), 0, false)
+      return await this.#init.callLocal(to, localCall(this.#init.mesh.peer, method, copy, options, scope, deadline, 'copy'), 0, false)
     } catch (error) {
-      if (!(error instanceof Moved) && !(error instanceof Refused) && !mayRepeat(error, options)) throw error
+      if (!(error instanceof Moved) && !(error instanceof Refused) && !shouldRetry(error, options)) throw error
       const left = deadline - (performance.now() - begun)
-      return await this.#long(address(to.actor, to.key), lane, method, copy, options, scope, left)
+      return await this.#callRouted(address(to.actor, to.key), session, method, copy, options, scope, left)
     }
   }
 
-  /** A call to one node, whoever owns the actor: nobody else is asked. */
-  async #pinned(
+  /** Calls the actor on one specific node, regardless of placement, and follows no redirects. */
+  async #callPinned(
     to: Address,
     node: string,
     method: string,
@@ -161,12 +140,12 @@ export class Router implements Callable {
     let input = ''
     try {
       if (node === mesh.peer) {
-        const call = incoming(mesh.peer, method, isolate(argument, what), options, scope, deadline, 'copy')
-        return await this.#init.here(address(to.actor, to.key), call, 0, true)
+        const call = localCall(mesh.peer, method, isolate(argument, what), options, scope, deadline, 'copy')
+        return await this.#init.callLocal(address(to.actor, to.key), call, 0, true)
       }
       const encoded = encodeValue(argument, what)
       input = this.#streams.offer(to, options.input)
-      const request = encodeCall({ ...wireOf(to, method, encoded, options, scope, input), pinned: true })
+      const request = encodeCall({ ...remoteCall(to, method, encoded, options, scope, input), pinned: true })
       const { signal } = options
       const reply = decodeReply(
         await mesh.request(node, ACTOR_PROTOCOL, request, signal === undefined ? { deadline } : { deadline, signal })
@@ -178,16 +157,16 @@ export class Router implements Callable {
     } catch (error) {
       if (error instanceof Refused) throw new OverloadedError(error.message)
       if (error instanceof Moved)
-        throw new UnreachableError(error.message || `${formatAddress(to)} has ended here: call again and it is found where it lives now`)
+        throw new UnreachableError(error.message || `${formatAddress(to)} has ended on this node: call again to reach its next activation`)
       throw error
     } finally {
       this.#streams.withdraw(input)
     }
   }
 
-  async #long(
+  async #callRouted(
     to: Address,
-    lane: string,
+    session: string,
     method: string,
     argument: unknown,
     options: CallOptions,
@@ -216,7 +195,7 @@ export class Router implements Callable {
       }
       const { signal } = options
       if (signal !== undefined) {
-        const onAbort = () => this.#end(call, new AbortedError(`the call of ${formatAddress(to)}.${method} was given up`))
+        const onAbort = () => this.#end(call, new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
         signal.addEventListener('abort', onAbort, { once: true })
         call.resolve = value => {
           signal.removeEventListener('abort', onAbort)
@@ -229,11 +208,11 @@ export class Router implements Callable {
       }
       this.#calls.set(id, call)
       if (this.#calls.size === 1) deadlines.watch(this)
-      this.#step({ type: 'call', id, lane, idempotent: options.idempotent ?? false, deadline })
+      this.#step({ type: 'call', id, session, idempotent: options.idempotent ?? false, deadline })
     })
   }
 
-  /** Whoever takes a call ends it. @returns whether it was still there */
+  /** Removes a pending call. @returns whether it was still pending, in which case the caller must settle it */
   #take(call: Outgoing): boolean {
     this.#streams.withdraw(call.input)
     return this.#calls.delete(call.id)
@@ -247,10 +226,10 @@ export class Router implements Callable {
 
   #step(event: Parameters<typeof callerStep>[1]): void {
     const { clock, random } = this.#init
-    for (const effect of callerStep(this.#state, event, { now: clock.now(), random })) this.#carryOut(effect)
+    for (const effect of callerStep(this.#state, event, { now: clock.now(), random })) this.#applyEffect(effect)
   }
 
-  #carryOut(effect: CallerEffect): void {
+  #applyEffect(effect: CallerEffect): void {
     if (effect.type === 'setTimer') {
       this.#timers.set(effect.id, effect.delay)
       return
@@ -278,20 +257,20 @@ export class Router implements Callable {
     let placed = node !== undefined
     try {
       node ??= this.#init.place(to, choice)
-      placed = node !== mesh.peer || !again || this.#init.isHere(formatAddress(to))
+      placed = node !== mesh.peer || !again || this.#init.isLocal(formatAddress(to))
       const deadline = Math.max(1, Math.ceil(call.deadlineAt - performance.now()))
       const caller = callerName(this.#init.life, generation, scope)
       if (node === mesh.peer) {
-        // As any other node would see to it.
+        // A remote node would make the same check when it receives the call.
         const stale = this.#init.stale(scope)
         if (stale !== undefined) throw stale
-        const base = incoming(mesh.peer, method, decodeValue(argument, 'argument'), options, scope, deadline, 'copy')
+        const base = localCall(mesh.peer, method, decodeValue(argument, 'argument'), options, scope, deadline, 'copy')
         const numbered = { caller: `${node}/${caller}`, sequence, request: undefined, again, activation }
-        const value = await this.#init.here(to, { ...base, numbered }, choice, false)
+        const value = await this.#init.callLocal(to, { ...base, numbered }, choice, false)
         return this.#answered(call, { node, activation: '' }, () => call.resolve(value))
       }
       const request = encodeCall({
-        ...wireOf(to, method, argument, options, scope, call.input),
+        ...remoteCall(to, method, argument, options, scope, call.input),
         caller,
         sequence,
         again,
@@ -305,7 +284,7 @@ export class Router implements Callable {
         const value = decodeValue(reply.value, `result of ${to.actor}.${method}`)
         this.#answered(call, { node, activation: reply.activation }, () => call.resolve(value))
       } else if (reply.type === 'failed') {
-        if (mayRepeat(reply.error, options)) return this.#failed(call, reply.error, true)
+        if (shouldRetry(reply.error, options)) return this.#failed(call, reply.error, true)
         const location = reply.activation === '' ? undefined : { node, activation: reply.activation }
         this.#answered(call, location, () => call.reject(reply.error))
       } else if (reply.type === 'elsewhere') {
@@ -317,7 +296,7 @@ export class Router implements Callable {
     } catch (error) {
       const found = placed || error instanceof Elsewhere || error instanceof Moved || error instanceof Refused
       if (found || !again || options.idempotent === true) return this.#failed(call, error, node === mesh.peer)
-      // Who had it is gone, and nobody else could have it: that says nothing of what was executed.
+      // The node that received the first attempt is gone and no other can host the actor, so the outcome remains unknown.
       const why = `${formatAddress(to)} may have executed ${method} before its node was lost: ${(error as Error).message}`
       this.#end(call, new OutcomeUnknownError(why))
     }
@@ -328,7 +307,7 @@ export class Router implements Callable {
     this.#step(location === undefined ? { type: 'answered', id: call.id } : { type: 'answered', id: call.id, location })
   }
 
-  /** @param answered - by whoever has the actor, and not by the way there */
+  /** @param answered - whether the error came from the actor's node, rather than from the transport */
   #failed(call: Outgoing, error: unknown, answered: boolean): void {
     if (!this.#calls.has(call.id)) return
     const { id } = call
@@ -346,18 +325,18 @@ export class Router implements Callable {
       this.#step({ type: 'refused', id })
       return
     }
-    // What an actor itself does not find comes as its answer: a node that does not answer to this protocol is about to go.
+    // The actor's own NotFoundError arrives as a reply. From the transport, it means that the node is stopping.
     if (!answered && (error instanceof UnreachableError || error instanceof NotDeliveredError || error instanceof NotFoundError)) {
       call.reason = error.message
       this.#step({ type: 'undelivered', id })
       return
     }
-    if (mayRepeat(error, call.options) || (!answered && error instanceof OutcomeUnknownError)) {
+    if (shouldRetry(error, call.options) || (!answered && error instanceof OutcomeUnknownError)) {
       call.reason = (error as Error).message
       this.#step({ type: 'lost', id, answered })
       return
     }
-    // The call's own deadline ends it.
+    // The call fails when its own deadline passes.
     if (!answered && error instanceof DeadlineError) return
     this.#answered(call, undefined, () => call.reject(error instanceof GradmeshError ? error : toError(error)))
   }
@@ -368,7 +347,7 @@ function failure({ to, method, deadline, reason }: Outgoing, why: Extract<Caller
   switch (why) {
     case 'overloaded':
       return new OverloadedError(
-        `${name} is not called: ${MAX_LANE} calls to it, or ${MAX_CALLS} of this node, wait for an answer: slow down`
+        `cannot call ${name}: too many calls are in flight (at most ${MAX_SESSION_CALLS} per actor, ${MAX_CALLS} per node); slow down`
       )
     case 'unknown':
       return new OutcomeUnknownError(`the connection was lost before ${name} answered ${method}: it may have been executed`)
@@ -377,8 +356,8 @@ function failure({ to, method, deadline, reason }: Outgoing, why: Extract<Caller
   }
 }
 
-/** It may have been executed, or its actor is started again soon: a call that does no harm when it is executed twice is sent again. */
-function mayRepeat(error: unknown, { idempotent }: CallOptions): boolean {
+/** Whether to retry: an idempotent call is retried if its outcome is unknown, or if its actor crashed and will be restarted. */
+function shouldRetry(error: unknown, { idempotent }: CallOptions): boolean {
   return idempotent === true && (error instanceof OutcomeUnknownError || (error instanceof CrashedError && error.retryable))
 }
 

@@ -1,27 +1,27 @@
 import { AsyncLocalStorage } from 'node:async_hooks'
 import type { TraceHeaders } from './trace.ts'
 
-/** Turns that one chain of calls may pass through. */
+/** The most turns that one chain of calls may pass through. */
 export const MAX_CHAIN = 64
 
-/** What the turn that is under way hands on to the calls it makes. */
+/** The context that the current turn passes on to the calls that it makes. */
 export interface TurnScope {
   /** `name/key` of the actor whose turn it is. */
   actor: string
-  /** Of a fenced actor; 0 of a soft one. */
+  /** The epoch of a fenced actor, or 0 for a soft actor. */
   epoch: number
-  /** The turns of this chain, the outermost first, this one the last; none in an actor's loop. */
+  /** The turns of this chain, from the outermost to this one. It is empty in an actor's `run` loop. */
   chain: readonly string[]
-  /** `performance.now()` after which nobody waits for this turn. */
+  /** The `performance.now()` value at which this turn times out. */
   deadline: number
   trace: TraceHeaders | undefined
-  /** The turn is over: what it has left behind (timers, listeners, processes) acts for nobody. */
+  /** Set when the turn is over. Timers, listeners and processes that it left behind then no longer belong to any turn. */
   ended: boolean
 }
 
 const storage = new AsyncLocalStorage<TurnScope>()
 
-/** The turn that the code which asks belongs to. */
+/** Returns the turn that the calling code belongs to. */
 export function currentTurn(): TurnScope | undefined {
   const scope = storage.getStore()
   return scope?.ended === false ? scope : undefined
@@ -31,7 +31,7 @@ export function inTurn<T>(scope: TurnScope, run: () => T): T {
   return storage.run(scope, run)
 }
 
-/** Runs what belongs to no turn, though one has brought it about. */
+/** Runs a function outside of any turn, even if a turn triggered it. */
 export function outsideTurns<T>(run: () => T): T {
   return storage.exit(run)
 }

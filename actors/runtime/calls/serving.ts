@@ -1,22 +1,22 @@
-import type { IncomingCall } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
+import type { IncomingCall } from './incoming-call.ts'
 import type { Router } from './router.ts'
 import { ACTOR_PROTOCOL, decodeCall, failureReply, INPUT_PROTOCOL, type ReceivedCall, STREAM_PROTOCOL, valueReply } from './wire.ts'
 
 export interface ServingInit {
   mesh: Pick<RuntimeMesh, 'handle' | 'handleStream'>
   router: Pick<Router, 'input' | 'pull'>
-  /** Throws what stands against a call, if anything does. */
+  /** Throws if the call is not allowed. */
   check(received: ReceivedCall): void
-  /** Executes a call here. */
-  here(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown>
+  /** Executes a call on this node. */
+  callLocal(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown>
   subscribe(target: Address, event: string, signal: AbortSignal, choice: number, pinned: boolean): Promise<AsyncIterable<Uint8Array>>
-  /** Id of the activation of that name, if it lives here. */
-  lifeOf(name: string): string | undefined
+  /** Returns the id of the actor's activation on this node, if it has one. */
+  activationIdOf(name: string): string | undefined
 }
 
-/** Answers what other nodes ask of the actors of this one. @returns what ends that */
+/** Serves calls, streams and subscriptions from other nodes. @returns functions that unregister the handlers */
 export function serveCalls(init: ServingInit): (() => void)[] {
   const { mesh, router } = init
   return [
@@ -33,28 +33,28 @@ export function serveCalls(init: ServingInit): (() => void)[] {
       )
     ),
     mesh.handleStream(INPUT_PROTOCOL, (request, { from }) => router.input(new TextDecoder().decode(request.subarray(0, 200)), from))
-  ].map(on)
+  ].map(unregisterOrNoop)
 }
 
-async function answer({ router, check, here, lifeOf }: ServingInit, received: ReceivedCall): Promise<Uint8Array> {
+async function answer({ router, check, callLocal, activationIdOf }: ServingInit, received: ReceivedCall): Promise<Uint8Array> {
   const { to, call, choice, pinned, input } = received
-  // A caller's stream is not held open once its call has its answer.
+  // The caller's input stream is closed as soon as the call has a reply.
   const ended = input === '' ? undefined : new AbortController()
-  let life = ''
+  let activationId = ''
   try {
     check(received)
     if (ended !== undefined) call.input = router.pull(call.from, input, AbortSignal.any([ended.signal, call.signal!()]))
-    const value = here(to, call, choice, pinned)
-    life = lifeOf(formatAddress(to)) ?? ''
-    return valueReply((await value) as Uint8Array, life)
+    const value = callLocal(to, call, choice, pinned)
+    activationId = activationIdOf(formatAddress(to)) ?? ''
+    return valueReply((await value) as Uint8Array, activationId)
   } catch (error) {
-    return failureReply(error, life)
+    return failureReply(error, activationId)
   } finally {
     ended?.abort()
   }
 }
 
-async function* stream({ router, check, here, subscribe }: ServingInit, received: ReceivedCall): AsyncGenerator<Uint8Array> {
+async function* stream({ router, check, callLocal, subscribe }: ServingInit, received: ReceivedCall): AsyncGenerator<Uint8Array> {
   const { to, call, choice, pinned, event, input } = received
   let items: AsyncIterable<Uint8Array>
   try {
@@ -63,7 +63,7 @@ async function* stream({ router, check, here, subscribe }: ServingInit, received
     if (event !== '') items = await subscribe(to, event, signal, choice, pinned)
     else {
       const given = input === '' ? {} : { input: router.pull(call.from, input, signal) }
-      const result = (await here(to, { ...call, ...given, streams: true }, choice, pinned)) as { stream: AsyncIterable<Uint8Array> }
+      const result = (await callLocal(to, { ...call, ...given, streams: true }, choice, pinned)) as { stream: AsyncIterable<Uint8Array> }
       items = result.stream
     }
   } catch (error) {
@@ -74,7 +74,6 @@ async function* stream({ router, check, here, subscribe }: ServingInit, received
   yield* items
 }
 
-/** What takes a registration back, where there is something to take back. */
-function on(off: unknown): () => void {
+function unregisterOrNoop(off: unknown): () => void {
   return typeof off === 'function' ? (off as () => void) : () => {}
 }

@@ -12,21 +12,21 @@ import {
 } from '../../../common/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import { decodeValue, encodeValue } from '../values.ts'
-import { incoming, remaining, wireOf } from './forms.ts'
+import { localCall, remaining, remoteCall } from './build-call.ts'
 import { type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
 import { Queue } from './queue.ts'
-import type { RouterInit } from './router.ts'
+import type { RouterInit } from './router-init.ts'
 import { currentTurn, type TurnScope } from './scope.ts'
 import { decodeReply, Elsewhere, encodeCall, INPUT_PROTOCOL, Moved, Refused, STREAM_PROTOCOL } from './wire.ts'
 
-/** Streams that callers of this node offer at a time. */
+/** The most input streams that callers on this node may offer at a time. */
 const MAX_INPUTS = 1024
-/** Longest wait between two attempts to find the actor, ms. */
-const MAX_PAUSE = 500
-/** Longest time that the platform's timers take, ms. */
-const MAX_TIMER = 2 ** 31 - 1
-/** Events that wait for whoever reads a subscription. */
-const MAX_BEHIND = 256
+/** The longest delay between two attempts to find an actor. */
+const MAX_RETRY_DELAY_MS = 500
+/** The longest delay that Node.js timers support. */
+const MAX_TIMEOUT_MS = 2 ** 31 - 1
+/** The most unread events that a subscription may buffer. */
+const MAX_UNREAD_EVENTS = 256
 
 interface Input {
   to: string
@@ -37,7 +37,7 @@ interface Opened {
   items: AsyncIterable<unknown>
 }
 
-/** Streams of results, of input and of events, from this node to actors wherever they live. */
+/** Opens result streams, input streams and event subscriptions from this node to actors on any node. */
 export class Streams {
   readonly #init: RouterInit
   readonly #inputs = new Map<string, Input>()
@@ -65,25 +65,25 @@ export class Streams {
     const encoded = encodeValue(argument, `argument of ${to.actor}.${method}`)
     const input = this.offer(to, options.input)
     const begun = performance.now()
-    const timer = Number.isFinite(deadline) ? setTimeout(() => ended.abort(late), Math.min(deadline, MAX_TIMER)) : undefined
+    const timer = Number.isFinite(deadline) ? setTimeout(() => ended.abort(late), Math.min(deadline, MAX_TIMEOUT_MS)) : undefined
     try {
       const { items } = await this.#find(to, what, signal, async (node, choice) => {
         const pinned = to.node !== undefined
         const left = Math.max(1, deadline - (performance.now() - begun))
         if (node !== this.#init.mesh.peer) {
-          const wire = { ...wireOf(to, method, encoded, options, scope, input), choice, pinned }
+          const wire = { ...remoteCall(to, method, encoded, options, scope, input), choice, pinned }
           return await this.#open(node, encodeCall(wire), { signal, deadline: left }, what)
         }
-        const call = incoming(node, method, decodeValue(encoded, 'argument'), { ...options, signal }, scope, left, 'as-is')
-        const answer = this.#init.here(to, { ...call, streams: true }, choice, pinned).catch(error => {
+        const call = localCall(node, method, decodeValue(encoded, 'argument'), { ...options, signal }, scope, left, 'as-is')
+        const answer = this.#init.callLocal(to, { ...call, streams: true }, choice, pinned).catch(error => {
           throw error instanceof Elsewhere || error instanceof Moved || error instanceof Refused ? error : new Answered(error)
         })
         const { stream } = (await answer) as { stream: AsyncIterable<Uint8Array> }
         return { items: decoded(stream, what) }
       })
-      // One that never gives its next item is given up, too.
+      // Cancellation must also work if the next item never arrives.
       yield* abortable(items, signal)
-      if (signal.aborted) throw new AbortedError(`the stream of ${what} was given up`)
+      if (signal.aborted) throw new AbortedError(`the stream of ${what} was cancelled`)
     } catch (error) {
       throw ended.signal.reason === late ? late : error
     } finally {
@@ -99,7 +99,7 @@ export class Streams {
     const ended = new AbortController()
     const signal = options.signal === undefined ? ended.signal : AbortSignal.any([ended.signal, options.signal])
     const what = `event ${event} of ${formatAddress(to)}`
-    const queue = new Queue<unknown>(MAX_BEHIND)
+    const queue = new Queue<unknown>(MAX_UNREAD_EVENTS)
     signal.addEventListener('abort', () => queue.finish(), { once: true })
     const open = () => this.#find(to, what, signal, (node, choice) => this.#listen(to, event, node, choice, signal, what))
     const first = await open()
@@ -108,16 +108,17 @@ export class Streams {
       for (;;) {
         try {
           for await (const item of opened.items) {
-            if (!queue.push(item)) throw new OverloadedError(`${MAX_BEHIND} of ${what} wait to be read: read faster, then subscribe again`)
+            if (!queue.push(item))
+              throw new OverloadedError(`${what} has ${MAX_UNREAD_EVENTS} unread values: read faster, then subscribe again`)
           }
           if (signal.aborted) return
         } catch (error) {
           if (signal.aborted) return
-          if (!lost(error)) return void queue.close(error)
+          if (!isConnectionLoss(error)) return void queue.close(error)
         }
         try {
-          // The actor has moved, or its node is gone: the subscription follows it.
-          opened = await found(open, signal)
+          // The actor has moved or its node has failed, so the subscription follows it.
+          opened = await reopen(open, signal)
         } catch (error) {
           queue.close(signal.aborted ? undefined : error)
           return
@@ -136,7 +137,7 @@ export class Streams {
     }
   }
 
-  /** The items of an input that `from` may read, once. */
+  /** Serves an offered input stream to the node `from`. Each stream can be read once. */
   async *input(id: string, from: string): AsyncGenerator<Uint8Array> {
     const input = this.#inputs.get(id)
     if (input === undefined)
@@ -145,50 +146,50 @@ export class Streams {
     for await (const item of input.items) yield encodeValue(item, `item for ${input.to}`)
   }
 
-  /** The input of a call that came from `from`, read when the method reads. */
+  /** Fetches the input stream of a call from the calling node, when the method starts to read it. */
   async *pull(from: string, id: string, signal: AbortSignal): AsyncGenerator<unknown> {
     const request = new TextEncoder().encode(id)
     for await (const item of this.#init.mesh.stream(from, INPUT_PROTOCOL, request, { signal })) yield decodeValue(item, 'item of an input')
   }
 
-  /** Lets the node that runs a method read what its caller gives. @returns its name; '' for nothing @throws OverloadedError */
+  /** Makes a caller's input available to the node that runs the method. @returns its id, or '' without input @throws OverloadedError */
   offer(to: Address, items: AsyncIterable<unknown> | undefined): string {
     if (items === undefined) return ''
-    if (this.#inputs.size >= MAX_INPUTS) throw new OverloadedError(`${MAX_INPUTS} input streams are offered here already`)
+    if (this.#inputs.size >= MAX_INPUTS) throw new OverloadedError(`this node has reached its limit of ${MAX_INPUTS} input streams`)
     const id = `${this.#init.life}.${++this.#sequence}.${Math.floor(this.#init.random.float() * 2 ** 32).toString(36)}`
     this.#inputs.set(id, { to: formatAddress(to), items })
     return id
   }
 
-  /** Nobody will ask for it any more. */
+  /** Removes an offered input stream once its call is over. */
   withdraw(input: string): void {
     if (input !== '') this.#inputs.delete(input)
   }
 
   async #listen(to: CallTarget, event: string, node: string, choice: number, signal: AbortSignal, what: string): Promise<Opened> {
     if (node === this.#init.mesh.peer) {
-      const items = await this.#init.subscribeHere(address(to.actor, to.key), event, signal, choice, to.node !== undefined)
+      const items = await this.#init.subscribeLocal(address(to.actor, to.key), event, signal, choice, to.node !== undefined)
       return { items: decoded(items, what) }
     }
     const scope = currentTurn()
     const none = new Uint8Array(0)
-    const wire = { ...wireOf(to, '', none, {}, scope, ''), event, choice, pinned: to.node !== undefined }
+    const wire = { ...remoteCall(to, '', none, {}, scope, ''), event, choice, pinned: to.node !== undefined }
     try {
       return await this.#open(node, encodeCall(wire), { signal }, what)
     } catch (error) {
-      // To subscribe executes nothing.
+      // Subscribing executes no method, so it is always safe to retry.
       throw error instanceof Answered ? error.error : error
     }
   }
 
-  /** Asks `node`; its first frame says whether it is the right one. */
+  /** Opens a stream to `node`. The first frame says whether that node hosts the actor. */
   async #open(node: string, request: Uint8Array, options: { signal: AbortSignal; deadline?: number }, what: string): Promise<Opened> {
     const iterator = this.#init.mesh.stream(node, STREAM_PROTOCOL, request, options)[Symbol.asyncIterator]()
     const first = await iterator.next().catch(error => {
-      // As of a call: the node is about to go.
+      // As with a call, NotFoundError from the transport means that the node is stopping.
       throw error instanceof NotFoundError ? new UnreachableError(error.message) : error
     })
-    if (first.done === true) throw new MalformedError(`${this.#init.mesh.hostName(node)} answered ${what} with nothing`)
+    if (first.done === true) throw new MalformedError(`${this.#init.mesh.hostName(node)} closed the stream of ${what} without a reply`)
     const reply = decodeReply(first.value)
     if (reply.type !== 'value') {
       await iterator.return?.()
@@ -198,7 +199,7 @@ export class Streams {
     return { items: decoded({ [Symbol.asyncIterator]: () => iterator }, what) }
   }
 
-  /** Tries nodes until one takes it. Nothing has been executed by those that did not. */
+  /** Tries nodes until one accepts the request. The nodes that decline it have executed nothing. */
   async #find(
     to: CallTarget,
     what: string,
@@ -210,7 +211,7 @@ export class Streams {
     let choice = 0
     let reason = ''
     for (let tries = 0; performance.now() < end; tries++) {
-      if (signal.aborted) throw new AbortedError(`${what} was given up`)
+      if (signal.aborted) throw new AbortedError(`${what} was cancelled`)
       try {
         return await attempt(node ?? this.#init.place(to, choice), choice)
       } catch (error) {
@@ -225,14 +226,14 @@ export class Streams {
           continue
         } else if (!(error instanceof Moved) && !(error instanceof UnreachableError) && !(error instanceof NotDeliveredError)) throw error
         reason = error instanceof Moved ? 'it is moving' : (error as Error).message
-        if (node === undefined) await paused(Math.min(MAX_PAUSE, 20 * 2 ** tries), signal)
+        if (node === undefined) await sleep(Math.min(MAX_RETRY_DELAY_MS, 20 * 2 ** tries), signal)
       }
     }
     throw new DeadlineError(`${what} was not found within ${DEFAULT_DEADLINE} ms (${reason})`)
   }
 }
 
-/** What an actor has answered, whatever it is: its method may have been executed, and is not called again. */
+/** Wraps an error that came from the actor. Its method may have been executed, so the request must not be retried. */
 class Answered {
   readonly error: unknown
 
@@ -241,15 +242,15 @@ class Answered {
   }
 }
 
-function lost(error: unknown): boolean {
+function isConnectionLoss(error: unknown): boolean {
   return error instanceof OutcomeUnknownError || error instanceof UnreachableError || error instanceof NotDeliveredError
 }
 
-/** Opens anew what was lost; an actor that is on its way to another node may refuse for a while. */
-async function found(open: () => Promise<Opened>, signal: AbortSignal): Promise<Opened> {
+/** Reopens a lost subscription. It retries for a while, because an actor that is moving may refuse at first. */
+async function reopen(open: () => Promise<Opened>, signal: AbortSignal): Promise<Opened> {
   const end = performance.now() + DEFAULT_DEADLINE
-  for (let pause = MAX_PAUSE / 10; ; pause = MAX_PAUSE) {
-    await paused(pause, signal)
+  for (let pause = MAX_RETRY_DELAY_MS / 10; ; pause = MAX_RETRY_DELAY_MS) {
+    await sleep(pause, signal)
     try {
       return await open()
     } catch (error) {
@@ -263,7 +264,8 @@ async function* decoded(items: AsyncIterable<Uint8Array>, what: string): AsyncGe
   for await (const item of items) yield decodeValue(item, `item of ${what}`)
 }
 
-async function paused(ms: number, signal: AbortSignal): Promise<void> {
+/** Resolves after `ms`, or as soon as `signal` is aborted. */
+async function sleep(ms: number, signal: AbortSignal): Promise<void> {
   await new Promise<void>(resolve => {
     const timer = setTimeout(done, ms)
     function done() {

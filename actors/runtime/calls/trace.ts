@@ -1,17 +1,17 @@
 import { context, propagation, SpanKind, SpanStatusCode, trace } from '@opentelemetry/api'
 
-/** W3C trace context as it travels with a message: `traceparent` and, where there is one, `tracestate`. */
+/** The W3C trace context that is sent with a message. */
 export interface TraceHeaders {
   traceparent: string
   tracestate?: string
 }
 
 const MAX_HEADER = 512
-const form = /^[\da-f]{2}-[\da-f]{32}-[\da-f]{16}-[\da-f]{2}$/
+const TRACEPARENT_PATTERN = /^[\da-f]{2}-[\da-f]{32}-[\da-f]{16}-[\da-f]{2}$/
 
 /**
- * The trace context that a message sent now carries: what the program's OpenTelemetry SDK says is active, else that of the message
- * whose turn this is, so that a mesh of nodes without an SDK still passes on what a caller began.
+ * Returns the trace context for an outgoing message: the active context of the program's OpenTelemetry SDK, or else the context that the
+ * current turn inherited. Nodes without an SDK therefore still propagate a trace that a caller started.
  */
 export function outgoingTrace(inherited: TraceHeaders | undefined): TraceHeaders | undefined {
   const carrier: Record<string, string> = {}
@@ -21,9 +21,9 @@ export function outgoingTrace(inherited: TraceHeaders | undefined): TraceHeaders
   return tracestate ? { traceparent, tracestate } : { traceparent }
 }
 
-/** What a peer sent, if it has the form it must have. */
+/** Validates trace headers from a peer. A malformed `traceparent` gives undefined, and an oversized `tracestate` is dropped. */
 export function checkTrace(traceparent: string, tracestate: string): TraceHeaders | undefined {
-  if (!form.test(traceparent)) return undefined
+  if (!TRACEPARENT_PATTERN.test(traceparent)) return undefined
   return tracestate !== '' && tracestate.length <= MAX_HEADER ? { traceparent, tracestate } : { traceparent }
 }
 

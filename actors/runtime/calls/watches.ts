@@ -1,52 +1,52 @@
 import { type Logger, MalformedError } from '../../../common/index.ts'
-import type { IncomingCall } from '../activation/index.ts'
 import { type Address, formatAddress, parseAddress } from '../address.ts'
 import type { Down } from '../definition.ts'
 import { encodeValue } from '../values.ts'
 import type { Callable } from './handle.ts'
-import { DOWN, TIES, WATCH } from './wire.ts'
+import type { IncomingCall } from './incoming-call.ts'
+import { DOWN, REWATCH, WATCH } from './wire.ts'
 
-/** Monitors that one node keeps. */
+/** The most actors that one node may monitor or have monitored, and the most monitors of one actor. */
 const MAX_WATCHES = 100_000
-/** A node that hands over monitors waits so long for each, ms. */
-const HAND_OVER = 10_000
+/** The timeout of each call that re-establishes monitors after an actor has moved. */
+const HANDOVER_TIMEOUT_MS = 10_000
 
 export interface WatchesInit {
   /** Peer id of this node. */
   self: string
   callable: Callable
   logger: Logger
-  /** @throws AdmissionError when `watcher` may not monitor `target` */
+  /** @throws AdmissionError if `watcher` may not monitor `target` */
   check(watcher: string, target: Address): void
-  /** Tells an actor of this node. */
+  /** Notifies an actor on this node that an actor it monitors has ended. */
   down(watcher: string, down: Down): void
 }
 
 interface Watched {
-  /** Where it was found last; '' until then. */
+  /** The node where the actor was last found, or '' if it has not been found yet. */
   node: string
-  /** Number of the latest question where it is: what an earlier one finds is old. */
+  /** Counts the lookups of that node, so that the result of an outdated lookup can be ignored. */
   asked: number
-  /** Actors of this node that monitor it, and whether they are linked. */
+  /** The actors on this node that monitor it, and whether each is linked. */
   watchers: Map<string, boolean>
 }
 
 /**
- * Who monitors whom. The node of a monitored actor tells when it crashes; the node of a monitoring one sees when that whole node is
- * gone. Passivating and moving are no end of an actor: whoever it leaves has both sides find each other anew.
+ * Tracks monitors and links between actors. The node of a monitored actor reports when the actor crashes, and the node of a monitoring
+ * actor detects when that whole node fails. Passivation and moves do not end an actor: the node that it leaves re-establishes its monitors.
  */
 export class Watches {
   readonly #init: WatchesInit
-  /** What actors of this node monitor. */
+  /** The actors that are monitored from this node. */
   readonly #watched = new Map<string, Watched>()
-  /** Who monitors actors of this node: by target, watcher and whether linked. */
+  /** For each monitored actor on this node, its watchers and whether each is linked. */
   readonly #watchers = new Map<string, Map<string, boolean>>()
 
   constructor(init: WatchesInit) {
     this.#init = init
   }
 
-  /** An actor of this node begins or ends to monitor another. Resolves when that one's node knows. */
+  /** Starts or stops a monitor for an actor on this node. Resolves once the target's node has recorded the change. */
   async change(watcher: string, target: Address, linked: boolean, on: boolean): Promise<void> {
     const name = formatAddress(target)
     try {
@@ -58,7 +58,7 @@ export class Watches {
     const entry = this.#watched.get(name) ?? { node: '', asked: 0, watchers: new Map() }
     if (on) {
       if (!this.#watched.has(name) && this.#watched.size >= MAX_WATCHES) {
-        this.#init.logger.warn(`${watcher} cannot monitor ${name}: ${MAX_WATCHES} actors are monitored from this node already`)
+        this.#init.logger.warn(`${watcher} cannot monitor ${name}: this node has reached its limit of ${MAX_WATCHES} monitored actors`)
         return
       }
       this.#watched.set(name, entry)
@@ -72,16 +72,16 @@ export class Watches {
       const node = await this.#init.callable.call(target, WATCH, { watcher, linked, on }, { idempotent: true })
       if (entry.asked === asked) entry.node = String(node)
     } catch (error) {
-      if (on) this.#tell(name, `it cannot be reached: ${(error as Error).message}`)
+      if (on) this.#notifyDown(name, `it cannot be reached: ${(error as Error).message}`)
     }
   }
 
-  /** Actors that monitor or are monitored from here. */
+  /** Returns the actors on this node that monitor or are monitored. */
   names(): Set<string> {
     return new Set([...this.#watchers.keys(), ...[...this.#watched.values()].flatMap(w => [...w.watchers.keys()])])
   }
 
-  /** An actor does not live on this node any more: where it lives now, and where those are that monitor it, what was known here is set up anew. */
+  /** Re-establishes the monitors of an actor that has left this node: both its own, and those that other actors have on it. */
   async moved(name: string): Promise<void> {
     const watchers = this.#watchers.get(name) ?? new Map<string, boolean>()
     this.#watchers.delete(name)
@@ -93,68 +93,67 @@ export class Watches {
     }
     const tie = async (watcher: string, ties: [string, boolean][]) => {
       try {
-        await this.#init.callable.call(parseAddress(watcher), TIES, ties, { idempotent: true, deadline: HAND_OVER })
+        await this.#init.callable.call(parseAddress(watcher), REWATCH, ties, { idempotent: true, deadline: HANDOVER_TIMEOUT_MS })
       } catch (error) {
-        this.#init.logger.warn(
-          `${watcher} does not monitor ${ties.map(([target]) => target).join(', ')} any more: ${(error as Error).message}`
-        )
+        this.#init.logger.warn(`${watcher} no longer monitors ${ties.map(([target]) => target).join(', ')}: ${(error as Error).message}`)
       }
     }
     if (own.length > 0) await tie(name, own)
     await Promise.all([...watchers].map(([watcher, linked]) => tie(watcher, [[name, linked]])))
   }
 
-  /** Does what a node asks that concerns the monitors of an actor which lives here. @returns where that is */
+  /** Handles a `$watch`, `$down` or `$ties` call for an actor on this node. @returns this node's peer id */
   async answer(name: string, { method, argument, reply }: IncomingCall): Promise<unknown> {
-    if (method === WATCH) this.asked(name, argument)
-    else if (method === DOWN) this.told(name, argument)
-    else await this.tied(name, argument)
+    if (method === WATCH) this.onWatch(name, argument)
+    else if (method === DOWN) this.#onDown(name, argument)
+    else await this.#onRewatch(name, argument)
     const { self } = this.#init
     return reply === 'bytes' ? encodeValue(self, 'result') : self
   }
 
-  /** A node that an actor has left asks for its monitors to be set up here, or for one whose target has moved. */
-  async tied(watcher: string, ties: unknown): Promise<void> {
-    if (!Array.isArray(ties) || ties.length > MAX_WATCHES || !ties.every(Array.isArray)) throw new MalformedError('no list of monitors')
+  /** Sets up monitors again because the watcher or its target has moved. */
+  async #onRewatch(watcher: string, ties: unknown): Promise<void> {
+    if (!Array.isArray(ties) || ties.length > MAX_WATCHES || !ties.every(Array.isArray))
+      throw new MalformedError('malformed list of monitors')
     await Promise.all(ties.map(([target, linked]) => this.change(watcher, parseAddress(String(target)), linked === true, true)))
   }
 
-  /** A node asks on behalf of an actor of its own. */
-  asked(target: string, argument: unknown): void {
+  /** Records that an actor starts or stops monitoring `target`, which is on this node. */
+  onWatch(target: string, argument: unknown): void {
     const { watcher, linked, on } = argument as { watcher: string; linked: boolean; on: boolean }
     formatAddress(parseAddress(String(watcher)))
     const watchers = this.#watchers.get(target) ?? new Map<string, boolean>()
     if (on !== true) {
       const linkedBefore = watchers.get(watcher) === true
       watchers.delete(watcher)
-      // As it works both ways, so does its end.
+      // A link is symmetric, so removing it removes both directions.
       if (linkedBefore) void this.change(target, parseAddress(watcher), true, false)
     } else if (watchers.size < MAX_WATCHES) watchers.set(watcher, linked === true)
     if (watchers.size === 0) this.#watchers.delete(target)
     else if (this.#watchers.has(target) || this.#watchers.size < MAX_WATCHES) this.#watchers.set(target, watchers)
-    // A link works both ways: who is linked to is linked, too.
+    // A link is symmetric, so the target links back to the watcher.
     if (on === true && linked === true && !this.#watched.get(watcher)?.watchers.has(target)) {
       void this.change(target, parseAddress(watcher), true, true)
     }
   }
 
-  /** An actor of this node crashed. */
+  /** Notifies the watchers of an actor that has crashed on this node. */
   crashed(target: string, reason: string): void {
     const watchers = this.#watchers.get(target)
     this.#watchers.delete(target)
     for (const [watcher, linked] of watchers ?? []) {
       this.#init.callable
         .call(parseAddress(watcher), DOWN, { ...parseAddress(target), reason, linked }, { idempotent: true })
-        .catch(error => this.#init.logger.debug(`${watcher} was not told that ${target} crashed: ${(error as Error).message}`))
+        .catch(error => this.#init.logger.debug(`could not notify ${watcher} that ${target} crashed: ${(error as Error).message}`))
     }
-    // What it monitored itself is forgotten with it.
+    // The crashed actor's own monitors end with it.
     for (const [name, { watchers }] of this.#watched) {
       if (watchers.delete(target) && watchers.size === 0) this.#watched.delete(name)
     }
   }
 
-  /** Another node tells an actor of this one. */
-  told(watcher: string, argument: unknown): void {
+  /** Delivers a crash notification to a watcher on this node. */
+  #onDown(watcher: string, argument: unknown): void {
     const { actor, key, reason } = argument as Down
     const name = formatAddress({ actor: String(actor), key: String(key) })
     const watchers = this.#watched.get(name)?.watchers
@@ -165,12 +164,12 @@ export class Watches {
     this.#init.down(watcher, { actor: String(actor), key: String(key), reason: String(reason).slice(0, 2000), linked })
   }
 
-  /** A node is dead or has left. */
+  /** Notifies the watchers of every actor on a node that has failed or left. */
   nodeGone(node: string, reason: string): void {
-    for (const [name, watched] of [...this.#watched]) if (watched.node === node) this.#tell(name, reason)
+    for (const [name, watched] of [...this.#watched]) if (watched.node === node) this.#notifyDown(name, reason)
   }
 
-  #tell(target: string, reason: string): void {
+  #notifyDown(target: string, reason: string): void {
     const watchers = this.#watched.get(target)?.watchers
     this.#watched.delete(target)
     for (const [watcher, linked] of watchers ?? []) this.#init.down(watcher, { ...parseAddress(target), reason, linked })

@@ -1,29 +1,29 @@
 import { fromWireError, type GradmeshError, InvalidParametersError, MalformedError, toWireError } from '../../../common/index.ts'
-import type { IncomingCall } from '../activation/index.ts'
 import { type Address, address } from '../address.ts'
 import { decodeValue } from '../values.ts'
+import type { IncomingCall } from './incoming-call.ts'
 import { ActorCall, ActorReply } from './pb/actor.ts'
 import { MAX_CHAIN } from './scope.ts'
 import { checkTrace } from './trace.ts'
 
 export const ACTOR_PROTOCOL = '/gradmesh/actor/2.0.0'
-/** Streamed results, and events. */
+/** Carries streamed results and events. */
 export const STREAM_PROTOCOL = '/gradmesh/actor-stream/2.0.0'
-/** What a caller streams to a method: asked for by the node that runs it. */
+/** Carries a caller's input stream. The node that runs the method opens it. */
 export const INPUT_PROTOCOL = '/gradmesh/actor-input/1.0.0'
 
-const MAX_TEXT = 600
-const MAX_ERROR = 2000
+const MAX_STRING_LENGTH = 600
+const MAX_ERROR_LENGTH = 2000
 const none = new Uint8Array(0)
 
-/** A call as it is sent; what is absent is left out. */
+/** A call as it is sent. Fields with default values may be omitted. */
 export type OutgoingCall = Partial<ActorCall> & Pick<ActorCall, 'actor' | 'key'>
 
 export function encodeCall(call: OutgoingCall): Uint8Array {
   return ActorCall.encode(call)
 }
 
-/** A call from a peer, its form checked. */
+/** A decoded and validated call from a peer. */
 export interface ReceivedCall {
   to: Address
   call: IncomingCall
@@ -43,11 +43,13 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
     throw new MalformedError(`malformed actor call: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
   }
   const { actor, key, method, caller, sequence, again, activation, sender, epoch, chain, choice, pinned, event, input } = wire
-  if ([method, caller, activation, sender, event, input, ...chain].some(text => text.length > MAX_TEXT)) {
-    throw new MalformedError(`an actor call with a text of over ${MAX_TEXT} characters`)
+  if ([method, caller, activation, sender, event, input, ...chain].some(text => text.length > MAX_STRING_LENGTH)) {
+    throw new MalformedError(`malformed actor call: a string is longer than ${MAX_STRING_LENGTH} characters`)
   }
-  // What begins so is the runtime's own.
-  if (method.startsWith('$') && !own.has(method)) throw new InvalidParametersError(`${actor} has no method ${JSON.stringify(method)}`)
+  // Names that begin with $ are reserved for the runtime.
+  if (method.startsWith('$') && !RUNTIME_METHODS.has(method)) {
+    throw new InvalidParametersError(`${actor} has no method ${JSON.stringify(method)}`)
+  }
   const trace = checkTrace(wire.traceparent, wire.tracestate)
   return {
     to: address(actor, key),
@@ -74,26 +76,26 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
 }
 
 /**
- * Methods of the runtime itself that a peer may call: wakes an actor, monitors it, tells a monitoring one that it is gone, has it
- * monitor again what it did before one of the two moved. The last four are an operator's commands, which take no turn.
+ * The runtime's own methods that a peer may call. The first four activate an actor, monitor it, notify a watcher that its target has
+ * ended, and re-establish monitors after a move. The last four are an operator's commands, which take no turn.
  */
 export const WAKE = '$wake'
 export const WATCH = '$watch'
 export const DOWN = '$down'
-export const TIES = '$ties'
+export const REWATCH = '$ties'
 export const ERASE = '$erase'
 export const KILL = '$kill'
 export const GET_STATE = '$get-state'
 export const SET_STATE = '$set-state'
-const own = new Set([WAKE, WATCH, DOWN, TIES, ERASE, KILL, GET_STATE, SET_STATE])
+const RUNTIME_METHODS = new Set([WAKE, WATCH, DOWN, REWATCH, ERASE, KILL, GET_STATE, SET_STATE])
 
-/** This node would not take the actor: the next choice of its placement is asked. */
+/** This node cannot host the actor. The caller tries the next node in the placement order. */
 export class Refused extends Error {}
 
-/** The actor does not live here (any more): the call was not executed and has to look for it anew. */
+/** The actor is not, or no longer, on this node. The call was not executed, and the caller must locate the actor again. */
 export class Moved extends Error {}
 
-/** Where an actor is that is not here. */
+/** Like {@link Moved}, but it names the node that hosts the actor, if that is known. */
 export class Elsewhere extends Moved {
   readonly node: string | undefined
 
@@ -107,13 +109,13 @@ export function valueReply(value: Uint8Array, activation: string): Uint8Array {
   return ActorReply.encode({ value: value as Uint8Array<ArrayBuffer>, activation })
 }
 
-/** What became of a call that has no value. */
+/** Encodes the reply to a call that was redirected, refused or failed. */
 export function failureReply(error: unknown, activation = ''): Uint8Array {
   if (error instanceof Moved)
     return ActorReply.encode({ value: none, activation, elsewhere: error instanceof Elsewhere ? (error.node ?? '') : '' })
-  if (error instanceof Refused) return ActorReply.encode({ value: none, activation, refused: error.message.slice(0, MAX_ERROR) })
+  if (error instanceof Refused) return ActorReply.encode({ value: none, activation, refused: error.message.slice(0, MAX_ERROR_LENGTH) })
   const { name, message, retryable } = toWireError(error)
-  return ActorReply.encode({ value: none, activation, failure: { name, message: message.slice(0, MAX_ERROR), retryable } })
+  return ActorReply.encode({ value: none, activation, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
 }
 
 export type Reply =

@@ -1,5 +1,5 @@
-// `node bundle.mjs`: makes the bundles that this package's own processes and threads start from (program.mjs). The launcher
-// runs it when they are missing. Plain JavaScript, as that is. `node bundle.mjs FOLDER MODULE ...` bundles others, such as tests.
+// `node bundle.mjs` builds the bundles that this package's processes and threads start from (see program.mjs). The launcher runs it when
+// they are missing, so it is plain JavaScript like the launcher. `node bundle.mjs FOLDER MODULE ...` bundles other modules, such as tests.
 import { chmodSync, existsSync, mkdirSync, mkdtempSync, readdirSync, renameSync, rmSync, statSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import { dirname, join, relative, sep } from 'node:path'
@@ -18,14 +18,14 @@ const entries = [
   'actors/training/engines/probe-process',
   'actors/training/trainer/process'
 ]
-/** Packages with files of their own beside their code, or that few commands load. */
+/** Packages that load files from beside their code, or that few commands need. */
 const external = ['esbuild', 'onnxruntime-node', 'sharp', 'vega', 'vega-lite']
-/** Bundles that are kept: a node that still runs may load more of its own. */
-const KEPT = 10
+/** How many bundle folders to retain. A node that is still running may load more files from an older folder. */
+const MAX_BUNDLES = 10
 
-/** A module that asks where it lies, to find others, is told where its source lies. */
-const places = {
-  name: 'places',
+/** Rewrites `import.meta.url` to the location of the source file, because modules use it to find other files. */
+const sourceUrls = {
+  name: 'source-urls',
   setup({ onLoad }) {
     onLoad({ filter: /\.(ts|js|mjs)$/ }, async ({ path }) => {
       if (path.includes(`${sep}node_modules${sep}`, modules.length)) return undefined
@@ -47,26 +47,26 @@ if (folder !== null && !existsSync(folder)) {
       entryPoints: Object.fromEntries(paths.map(path => [bundleOf(path).slice(0, -'.js'.length), path])),
       outdir: scratch,
       bundle: true,
-      // What several of them use is there once.
+      // Shared code is emitted only once.
       splitting: true,
       format: 'esm',
       platform: 'node',
       target: 'node22',
       keepNames: true,
       external,
-      plugins: [places],
+      plugins: [sourceUrls],
       banner: { js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);" },
       logLevel: 'warning'
     })
-    // Whoever may read the sources may read these.
+    // Any user who can read the sources must be able to read the bundles.
     chmodSync(scratch, 0o755)
     renameSync(scratch, folder)
   } catch (error) {
     rmSync(scratch, { recursive: true, force: true })
-    // Another process may have been as quick.
+    // Another process may have built the same folder concurrently.
     if (!existsSync(folder)) throw error
   }
   const age = name => -statSync(join(all, name), { throwIfNoEntry: false })?.mtimeMs
   const bundles = readdirSync(all).filter(name => name.startsWith('program-'))
-  for (const name of bundles.sort((a, b) => age(a) - age(b)).slice(KEPT)) rmSync(join(all, name), { recursive: true, force: true })
+  for (const name of bundles.sort((a, b) => age(a) - age(b)).slice(MAX_BUNDLES)) rmSync(join(all, name), { recursive: true, force: true })
 }

@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * State that is kept: its schema and versions, the change that a turn made, timers among its fields, and what sleeps on this node.
+ * Persistent actor state: its schema and versions, the patches that turns produce, durable timers, and the passivation store.
  *
  * @example
  * const kept = new Kept(1, undefined, { n: 0 })

@@ -7,14 +7,14 @@ import { decodeValue, encodeValue } from '../values.ts'
  */
 const PATCH_FORMAT = 1
 
-/** A state as it is kept: each field of the object in CBOR. */
+/** An actor's persistent state in its stored form, with each field encoded as CBOR. */
 export interface KeptState {
   /** Version of the definition's schema. */
   version: number
   fields: Map<string, Uint8Array>
 }
 
-/** What one or several turns changed. */
+/** The changes of one or more turns. */
 export interface Patch {
   version: number
   set: [string, Uint8Array][]
@@ -28,7 +28,7 @@ export function applyPatch(state: KeptState, patch: Patch): void {
   for (const [name, bytes] of patch.set) state.fields.set(name, bytes)
 }
 
-/** One patch that does what the two do one after the other. */
+/** Returns a patch with the same effect as applying `first` and then `second`. */
 export function mergePatches(first: Patch | undefined, second: Patch): Patch {
   if (first === undefined) return second
   const set = new Map(first.set)
@@ -45,18 +45,18 @@ export function mergePatches(first: Patch | undefined, second: Patch): Patch {
 }
 
 export function encodePatch(patch: Patch): Uint8Array {
-  return encodeValue([patch.version, patch.set, patch.del, PATCH_FORMAT], 'change of state', Number.POSITIVE_INFINITY)
+  return encodeValue([patch.version, patch.set, patch.del, PATCH_FORMAT], 'state patch', Number.POSITIVE_INFINITY)
 }
 
 /** @throws MalformedError */
 export function decodePatch(bytes: Uint8Array): Patch {
-  return patchOf(decodeValue(bytes, 'change of state'))
+  return patchOf(decodeValue(bytes, 'state patch'))
 }
 
 /** @throws MalformedError */
 export function patchOf(value: unknown): Patch {
   if (Array.isArray(value)) checkFormatVersion('the stored state of an actor', value[3], PATCH_FORMAT)
-  if (!Array.isArray(value) || !Number.isSafeInteger(value[0]) || !isPairs(value[1]) || !isTexts(value[2])) {
+  if (!Array.isArray(value) || !Number.isSafeInteger(value[0]) || !isPairs(value[1]) || !isStrings(value[2])) {
     throw new MalformedError('malformed actor state: expected a version, changed fields and deleted fields')
   }
   return { version: value[0], set: value[1], del: value[2] }
@@ -76,6 +76,6 @@ function isPairs(value: unknown): value is [string, Uint8Array][] {
   return Array.isArray(value) && value.every(p => Array.isArray(p) && typeof p[0] === 'string' && p[1] instanceof Uint8Array)
 }
 
-function isTexts(value: unknown): value is string[] {
+function isStrings(value: unknown): value is string[] {
   return Array.isArray(value) && value.every(x => typeof x === 'string')
 }

@@ -2,7 +2,7 @@ import { TooLargeError } from '../../../common/index.ts'
 import { decodeValue, encodeValue, isPlain } from '../values.ts'
 import type { KeptState, Patch } from './kept-state.ts'
 
-/** Largest kept state, bytes; what is larger belongs into several actors, or into files. */
+/** The largest persistent state, in bytes. Larger data belongs in several actors or in files. */
 export const MAX_STATE = 32 * 1024 * 1024
 
 /**
@@ -105,15 +105,15 @@ export function sameFields(a: Map<string, Uint8Array>, b: Map<string, Uint8Array
   return a.size === b.size && [...b].every(([name, bytes]) => sameBytes(a.get(name), bytes))
 }
 
-/** The value of a kept state. */
+/** Decodes a stored state. */
 export function readKept(kept: KeptState): { version: number; value: unknown } {
   return { version: kept.version, value: join(kept.fields) }
 }
 
 /**
- * A plain object is kept field by field (`s` + name), anything else as one (`v`).
+ * Encodes a state. Each property of a plain object becomes a field named `s` plus its name. Any other value becomes the single field `v`.
  *
- * @throws InvalidParametersError when it holds what cannot be kept, TooLargeError
+ * @throws InvalidParametersError if the state is not serializable, TooLargeError
  */
 export function fieldsOf(state: unknown): Map<string, Uint8Array> {
   const fields = new Map<string, Uint8Array>()
@@ -131,16 +131,16 @@ function checkSize(fields: Map<string, Uint8Array>): void {
   if (bytes > MAX_STATE) throw new TooLargeError(`the state may hold ${MAX_STATE} bytes, not ${bytes}: split it across several actors`)
 }
 
-/** @param into - an object to be made that state, if it can be changed */
+/** Decodes fields into a state. @param into - an object to overwrite with the result, if it is mutable */
 function join(fields: Map<string, Uint8Array>, into?: unknown): unknown {
   const whole = fields.get('v')
-  if (whole !== undefined) return decodeValue(whole, 'kept state')
+  if (whole !== undefined) return decodeValue(whole, 'stored state')
   const reusable = typeof into === 'object' && into !== null && !Array.isArray(into) && !Object.isSealed(into)
   const state = (reusable ? into : {}) as Record<string, unknown>
   for (const name of Object.keys(state)) delete state[name]
   for (const [name, bytes] of fields) {
     Object.defineProperty(state, name.slice(1), {
-      value: decodeValue(bytes, `kept field ${name.slice(1)}`),
+      value: decodeValue(bytes, `stored field ${name.slice(1)}`),
       enumerable: true,
       writable: true,
       configurable: true

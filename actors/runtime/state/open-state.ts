@@ -35,7 +35,7 @@ export async function openState(
 ): Promise<OpenedState> {
   const { schema, version, initial } = versioned(spec)
   if (stored === undefined) {
-    const state = await validate(schema, initial === undefined ? {} : initial(key), `the first state of ${name}`)
+    const state = await validate(schema, initial === undefined ? {} : initial(key), `the initial state of ${name}`)
     return { state, kept: encode(() => new Kept(version, undefined, state)), unknownPaths: [] }
   }
   const { state, unknown, unknownPaths } = await load(spec, name, stored)

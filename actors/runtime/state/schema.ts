@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 
-/** What any validator library offers (zod, valibot, arktype …): Standard Schema, version 1. */
+/** Standard Schema version 1, the interface that validator libraries such as zod, valibot and arktype share. */
 export interface StandardSchema<Input = unknown, Output = Input> {
   readonly '~standard': {
     readonly version: 1
@@ -14,14 +14,14 @@ export type StandardResult<Output> =
   | { readonly value: Output; readonly issues?: undefined }
   | { readonly issues: readonly { readonly message: string; readonly path?: readonly unknown[] | undefined }[] }
 
-/** State that is kept, with what is needed to read what older code wrote. */
+/** The schema of a persistent state, with the migrations for state that older code wrote. */
 export interface VersionedState<S> {
   schema: StandardSchema<any, S>
-  /** Of this shape; rises by one with each migration. @default 1 */
+  /** The version of this schema. Increase it by one with each migration. @default 1 */
   version?: number
-  /** State of a new actor. @default what the schema makes of `{}` */
+  /** Returns the state of a new actor. @default the result of parsing `{}` with the schema */
   initial?: (key: string) => S
-  /** `migrations[v]` makes version v + 1 out of version v. */
+  /** `migrations[v]` converts a state from version v to version v + 1. */
   migrations?: Record<number, (old: any) => unknown>
 }
 
@@ -32,10 +32,10 @@ export function versioned<S>(spec: StateSpec<S>): VersionedState<S> & { version:
 }
 
 /**
- * `value` as the schema gives it back.
+ * Validates `value` and returns the schema's output.
  *
  * @param what - names the value in the error
- * @throws InvalidParametersError that says where it does not fit
+ * @throws InvalidParametersError with the path of the first issue
  */
 export async function validate<T>(schema: StandardSchema<any, T>, value: unknown, what: string): Promise<T> {
   const result = await schema['~standard'].validate(value)

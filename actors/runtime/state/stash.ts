@@ -2,17 +2,17 @@ import type { Logger } from '../../../common/index.ts'
 import { decodeState, encodeState, type KeptState } from './kept-state.ts'
 import { nextTimer } from './timers.ts'
 
-/** Actors that may sleep on one node, and bytes of their states. */
+/** The most passivated actors on one node, and the largest total size of their states. */
 const MAX_ACTORS = 1_000_000
 const MAX_BYTES = 512 * 1024 * 1024
 
-/** States of soft actors that this node passivated, until they wake here. They end with the node. */
+/** The passivation store. It holds the states of this node's passivated soft actors in memory, so they are lost if the node fails. */
 export class Stash {
   readonly #logger: Logger
   readonly #states = new Map<string, Uint8Array>()
-  /** When the next timer of an actor is due, milliseconds since 1970. */
+  /** When each actor's next timer is due, in milliseconds since 1970. */
   readonly #due = new Map<string, number>()
-  /** What another node may have taken, and handed on newer. */
+  /** Actors whose state came back from a failed handover. Another node may have accepted it anyway and may return a newer one. */
   readonly #doubtful = new Set<string>()
   #bytes = 0
 
@@ -41,12 +41,12 @@ export class Stash {
     if (due !== undefined) this.#due.set(name, due)
     while (this.#states.size > MAX_ACTORS || this.#bytes > MAX_BYTES) {
       const oldest = this.#states.keys().next().value as string
-      this.#logger.warn(`the state of ${oldest} is dropped: too many soft actors sleep on this node`)
+      this.#logger.warn(`the state of ${oldest} was dropped: too many soft actors are passivated on this node`)
       this.#remove(oldest)
     }
   }
 
-  /** Of two states of one actor the one that sleeps here is the newer, unless it is doubtful. */
+  /** Stores a state from another node. A state that is already stored counts as newer and stays, unless it is marked as doubtful. */
   adopt(name: string, state: KeptState, doubtful: boolean): void {
     if (this.#states.has(name) && !this.#doubtful.has(name)) return
     this.put(name, state)
@@ -60,7 +60,7 @@ export class Stash {
     return decodeState(bytes)
   }
 
-  /** Whose timers are due at `now`, milliseconds since 1970. */
+  /** Returns the actors that have a timer due at `now`, in milliseconds since 1970. */
   due(now: number): string[] {
     return [...this.#due].flatMap(([name, due]) => (due <= now ? [name] : []))
   }

@@ -2,16 +2,16 @@ import { DeadlineError, OverloadedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import type { KeptState, Patch } from './kept-state.ts'
 
-/** Timers of one actor. */
+/** The most timers that one actor may have. */
 const MAX_TIMERS = 256
-/** Longest wait that the platform's timers take, ms. */
-const MAX_WAIT = 2 ** 31 - 1
-/** Fields of a kept state whose names begin so are timers. */
+/** The longest delay that Node.js timers support. */
+const MAX_TIMEOUT_MS = 2 ** 31 - 1
+/** Stored fields with this prefix are timers. */
 const PREFIX = 't'
 
-/** A turn that did not begin is asked for again after so long, ms; one that failed after twice as long each time, up to the second. */
-const RETRY = 1000
-const LONGEST_RETRY = 600_000
+/** A timer whose turn did not start is retried after the first delay. After each failed turn the delay doubles, up to the maximum. */
+const RETRY_MS = 1000
+const MAX_RETRY_MS = 600_000
 
 export interface Timer {
   /** Milliseconds since 1970. */
@@ -20,42 +20,42 @@ export interface Timer {
   argument: Uint8Array
 }
 
-/** One that is set anew, or without `timer` is there no more. */
+/** Sets the named timer, or removes it if `timer` is undefined. */
 export interface TimerChange {
   name: string
   timer?: Timer | undefined
 }
 
 interface Armed extends Timer {
-  /** When its turn is asked for, milliseconds since 1970; never, while it waits for the turn that it was given. */
+  /** When the timer fires next, in milliseconds since 1970. It is infinite while the timer's turn is pending. */
   next: number
-  /** Turns of it that failed one after the other. */
+  /** The number of consecutive failed turns. */
   failures: number
 }
 
-/** What becomes of the turn that a timer is given. */
+/** Callbacks that report the progress of a timer's turn. */
 export interface TimerTurn {
   began(): void
-  /** Its handler has ended, well or with an error, and what it changed is not kept yet. */
+  /** Called when the handler has returned or thrown, before its changes are durable. */
   ended(error?: Error): void
 }
 
 export interface TimersInit {
-  /** Takes a turn of the actor's own; rejects when it could not be taken, its handler failed, or nobody waits for that any more. */
+  /** Runs a turn for a timer. Rejects if the turn cannot start, fails or times out. */
   take(method: string, argument: unknown, turn: TimerTurn): Promise<unknown>
   /** @param retryMs - the delay until the timer fires again; undefined if its handler is still running */
   failed(name: string, error: Error, retryMs: number | undefined): void
 }
 
 /**
- * The timers of one activation, kept among the fields of its state. One is gone only with what its own turn changed: should that fail or not
- * be kept, or the turn never come, it fires again, here or where the actor lives next.
+ * The durable timers of one activation, which are stored as fields of its state. A timer is removed in the same commit as the changes of
+ * its turn. If that turn never runs, fails or is not committed, the timer fires again, on this node or on the actor's next one.
  */
 export class Timers {
   readonly #init: TimersInit
   readonly #timers = new Map<string, Armed>()
   readonly #changed = new Set<string>()
-  /** Those whose turn has begun: its end takes them away. */
+  /** Timers whose turn is in progress. They are removed when it succeeds. */
   readonly #running = new Set<Armed>()
   #wait: NodeJS.Timeout | undefined
   #closed = false
@@ -72,7 +72,7 @@ export class Timers {
     this.#arm()
   }
 
-  /** @throws OverloadedError when there would be too many; nothing has changed then */
+  /** @throws OverloadedError if there would be too many timers, in which case nothing is changed */
   change(changes: readonly TimerChange[]): void {
     const names = new Set([...this.#timers].flatMap(([name, timer]) => (this.#running.has(timer) ? [] : [name])))
     for (const { name, timer } of changes) {
@@ -92,14 +92,14 @@ export class Timers {
     this.change([...this.#timers.keys()].map(name => ({ name })))
   }
 
-  /** What changed, as fields of the kept state. */
+  /** Returns the changes since the last call, as stored fields. */
   patch(): Omit<Patch, 'version'> | undefined {
     if (this.#changed.size === 0) return undefined
     const patch: Omit<Patch, 'version'> = { set: [], del: [] }
     for (const name of this.#changed) {
       const timer = this.#timers.get(name)
       if (timer === undefined) patch.del.push(PREFIX + name)
-      else patch.set.push(kept(name, timer))
+      else patch.set.push(encodeTimer(name, timer))
     }
     this.#changed.clear()
     return patch
@@ -113,11 +113,11 @@ export class Timers {
 
   #arm(): void {
     clearTimeout(this.#wait)
-    // A handler that its activation does not wait for may still set some.
+    // A handler that outlives its activation may still set timers.
     if (this.#closed) return
     const next = Math.min(...[...this.#timers.values()].map(t => t.next))
     if (!Number.isFinite(next)) return
-    this.#wait = setTimeout(() => this.#due(), Math.min(MAX_WAIT, Math.max(0, next - Date.now())))
+    this.#wait = setTimeout(() => this.#due(), Math.min(MAX_TIMEOUT_MS, Math.max(0, next - Date.now())))
     this.#wait.unref()
   }
 
@@ -142,30 +142,30 @@ export class Timers {
       ended: error => {
         this.#running.delete(timer)
         if (error !== undefined) {
-          const retryMs = Math.min(LONGEST_RETRY, RETRY * 2 ** timer.failures++)
+          const retryMs = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** timer.failures++)
           this.#init.failed(name, error, retryMs)
           again(retryMs)
           return
         }
-        // Its handler may have set it anew.
+        // The handler may have scheduled the timer again.
         if (this.#timers.get(name) !== timer) return
         this.#timers.delete(name)
         this.#changed.add(name)
       }
     }
-    // Once it has begun only its end tells what became of it, however late that is.
+    // Once the turn has started, only `ended` decides its outcome, even after a timeout.
     this.#init.take(timer.method, decodeValue(timer.argument, 'argument of a timer'), turn).catch(error => {
-      if (!begun) again(RETRY)
+      if (!begun) again(RETRY_MS)
       else if (error instanceof DeadlineError && this.#running.has(timer)) this.#init.failed(name, error, undefined)
     })
   }
 }
 
-function kept(name: string, { due, method, argument }: Timer): [string, Uint8Array] {
+function encodeTimer(name: string, { due, method, argument }: Timer): [string, Uint8Array] {
   return [PREFIX + name, encodeValue({ due, method, argument }, 'timer')]
 }
 
-/** Whether a field of a kept state is a timer. */
+/** Whether a stored field is a timer. */
 export function isTimer(field: string): boolean {
   return field.startsWith(PREFIX)
 }
@@ -186,7 +186,7 @@ export function listTimers(timers: Map<string, Uint8Array>): { name: string; cal
   })
 }
 
-/** When the next timer of a kept state is due, milliseconds since 1970; undefined when it has none. */
+/** Returns when the next timer in a stored state is due, in milliseconds since 1970, or undefined if there is none. */
 export function nextTimer(fields: Iterable<[string, Uint8Array]>): number | undefined {
   let next: number | undefined
   for (const [name, bytes] of fields) {

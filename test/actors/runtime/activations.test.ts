@@ -36,7 +36,7 @@ t.test('a soft actor that found no room here is looked for on other nodes once t
   const kind = kindOf({ calls: {} }, false)
   const activate = (key: string, choice = 0) => activations.activate(address('a', key), kind, choice, false)
   activate('first')
-  t.throws(() => activate('second'), { message: /finds no room/ })
+  t.throws(() => activate('second'), { message: /reached its limit of active actors/ })
   for (const [before, key] of [
     ['first', 'second'],
     ['second', 'third'],

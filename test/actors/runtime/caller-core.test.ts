@@ -6,7 +6,7 @@ t.test('calls that one node refuses together all go to the next choice', async t
   const state = createCallers()
   const step = (event: CallerEvent) => callerStep(state, event, { now: 0, random: createRng('calls') })
   for (const id of [1, 2, 3])
-    t.match(step({ type: 'call', id, lane: 'tally/x', idempotent: false, deadline: 100 }), [{ type: 'send', id, choice: 0 }])
+    t.match(step({ type: 'call', id, session: 'tally/x', idempotent: false, deadline: 100 }), [{ type: 'send', id, choice: 0 }])
   t.same(step({ type: 'refused', id: 1 }), [], 'none leaves before all have come back')
   t.same(step({ type: 'refused', id: 2 }), [])
   const sent = step({ type: 'refused', id: 3 })
@@ -20,8 +20,8 @@ t.test('calls that one node refuses together all go to the next choice', async t
 t.test('a call ends when it is late, and those behind it go on', async t => {
   const state = createCallers()
   const step = (event: CallerEvent, now: number) => callerStep(state, event, { now, random: createRng('calls') })
-  step({ type: 'call', id: 1, lane: 'tally/x', idempotent: false, deadline: 100 }, 0)
-  step({ type: 'call', id: 2, lane: 'tally/x', idempotent: false, deadline: 1000 }, 0)
+  step({ type: 'call', id: 1, session: 'tally/x', idempotent: false, deadline: 100 }, 0)
+  step({ type: 'call', id: 2, session: 'tally/x', idempotent: false, deadline: 1000 }, 0)
   t.same(step({ type: 'redirected', id: 2, node: 'b' }, 50), [], 'it waits for the first')
   t.same(step({ type: 'tick' }, 99), [])
   t.match(step({ type: 'tick' }, 100), [
@@ -34,7 +34,7 @@ t.test('a call ends when it is late, and those behind it go on', async t => {
 t.test('an idempotent call that was lost goes under its old number, and under a new one once nobody has that', async t => {
   const state = createCallers()
   const step = (event: CallerEvent) => callerStep(state, event, { now: 0, random: createRng('calls') })
-  step({ type: 'call', id: 1, lane: 'tally/x', idempotent: true, deadline: 100 })
+  step({ type: 'call', id: 1, session: 'tally/x', idempotent: true, deadline: 100 })
   t.match(step({ type: 'lost', id: 1 }), [{ type: 'setTimer' }])
   t.match(step({ type: 'timer', id: 'tally/x' }), [{ type: 'send', id: 1, sequence: 1, again: true }])
   t.match(step({ type: 'lost', id: 1, answered: true }), [{ type: 'send', id: 1, sequence: 2, again: false }], 'at once')

@@ -112,7 +112,7 @@ t.test('a call whose actor crashes in its turn ends as unknown; an idempotent on
 t.test('calls that wait for an answer are bounded for a whole node, whomever they go to', async t => {
   const env = { now: 0, random: createRng('calls') }
   const callers = createCallers()
-  const call = (id: number) => callerStep(callers, { type: 'call', id, lane: `soft/${id}`, idempotent: false, deadline: 1000 }, env)
+  const call = (id: number) => callerStep(callers, { type: 'call', id, session: `soft/${id}`, idempotent: false, deadline: 1000 }, env)
   for (let id = 0; id < MAX_CALLS; id++) call(id)
   t.same(call(MAX_CALLS), [{ type: 'fail', id: MAX_CALLS, reason: 'overloaded' }])
   callerStep(callers, { type: 'ended', id: 0 }, env)
@@ -319,7 +319,7 @@ t.test('a state that cannot be kept is refused to the caller, put back, and harm
   const Soft: typeof Kept = { name: 'soft', definition: { ...Kept.definition!, identity: 'soft' } }
   for (const type of [Kept, Soft]) runtime.register(type)
   t.equal(await runtime.at(Kept, 'k').call('count'), 1)
-  await t.rejects(runtime.at(Kept, 'k').call('spoil'), { name: 'ActorError', message: /state's field f cannot travel/ })
+  await t.rejects(runtime.at(Kept, 'k').call('spoil'), { name: 'ActorError', message: /state's field f is not serializable/ })
   t.equal(await runtime.at(Kept, 'k').call('count'), 2)
   t.equal(await runtime.at(Soft, 'k').call('count'), 1)
   await t.rejects(runtime.at(Soft, 'k').call('spoil'), { name: 'ActorError' })

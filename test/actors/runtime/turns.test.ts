@@ -72,7 +72,7 @@ t.test('a turn that fails changes, schedules and emits nothing, and goes back to
     const said = (await failing.subscribe('said'))[Symbol.asyncIterator]()
     t.equal(await failing.call('add'), 1)
     await t.rejects(failing.call('fail', 'throw'), ActorError)
-    await t.rejects(failing.call('fail', 'answer'), { name: 'ActorError', message: /result of .*fail cannot travel/ })
+    await t.rejects(failing.call('fail', 'answer'), { name: 'ActorError', message: /result of .*fail is not serializable/ })
     await failing.call('say')
     t.equal((await said.next()).value, 'after')
     await said.return?.()

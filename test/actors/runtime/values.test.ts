@@ -30,7 +30,10 @@ t.test('a value that would arrive as something else is refused, wherever it is',
   const arrays = [Int8Array, Uint8ClampedArray, Int16Array, Uint16Array, Int32Array, Uint32Array, Float32Array, Float64Array]
   for (const value of [...types, ...arrays.map(A => new A(2)), new BigInt64Array(2), new BigUint64Array(2)]) {
     for (const held of [value, [value], { a: { b: value } }]) {
-      t.throws(() => encodeValue(held, 'value'), { name: 'InvalidParametersError', message: /value cannot travel \(unsupported type: / })
+      t.throws(() => encodeValue(held, 'value'), {
+        name: 'InvalidParametersError',
+        message: /value is not serializable \(unsupported type: /
+      })
       t.throws(() => isolate(held, 'value'), InvalidParametersError)
     }
   }
@@ -67,6 +70,6 @@ t.test('a state that could not be opened again is refused when it is made', asyn
   ]
   for (const type of types) {
     a!.register(type)
-    await t.rejects(a!.at(type, 'x').call('get'), { name: 'ActorError', message: /cannot travel \(unsupported type: Map\)/ })
+    await t.rejects(a!.at(type, 'x').call('get'), { name: 'ActorError', message: /is not serializable \(unsupported type: Map\)/ })
   }
 })

@@ -36,7 +36,7 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
     const state = createCallers()
     const sent = new Map<number, { to: string; attempt: number; caller: string; choice: number }>()
     let attempts = 0
-    const lanes = new Map<number, string>()
+    const sessions = new Map<number, string>()
     let calls = 0
     const idempotents = new Set<number>()
 
@@ -62,17 +62,17 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
       }
     }
     const ended = (id: number, how: string) => {
-      if (!lanes.delete(id)) return
+      if (!sessions.delete(id)) return
       host.observe('ended', { node: host.name, life: host.life, id, how })
     }
     const step = (event: CallerEvent) => {
       for (const effect of callers(state, event, { now: host.now(), random: host.random })) {
-        if (effect.type === 'setTimer') host.setTimer(`lane:${effect.id}`, effect.delay)
+        if (effect.type === 'setTimer') host.setTimer(`session:${effect.id}`, effect.delay)
         else if (effect.type === 'fail') ended(effect.id, effect.reason)
         else if (effect.type === 'send') {
           const { id, choice } = effect
           const caller = `${host.name}/${host.life}.${effect.generation}`
-          const to = effect.node ?? names[(names.indexOf(lanes.get(id)!) + choice) % names.length]!
+          const to = effect.node ?? names[(names.indexOf(sessions.get(id)!) + choice) % names.length]!
           if (effect.node === undefined) host.observe('asked', { caller, choice })
           const attempt = ++attempts
           sent.set(id, { to, attempt, caller, choice })
@@ -112,9 +112,9 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
         step({ type: 'answered', id: message.id, location: { node: from, activation: message.activation } })
       },
       timer(id) {
-        if (id.startsWith('lane:')) return step({ type: 'timer', id: id.slice(5) })
+        if (id.startsWith('session:')) return step({ type: 'timer', id: id.slice('session:'.length) })
         step({ type: 'tick' })
-        if (lanes.size > 0) host.setTimer('tick', TICK)
+        if (sessions.size > 0) host.setTimer('tick', TICK)
       },
       closed(peer) {
         for (const [id, { to }] of [...sent]) {
@@ -125,11 +125,11 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
       },
       command(_, { to, idempotent }: { to: string; idempotent: boolean }) {
         const id = ++calls
-        lanes.set(id, to)
+        sessions.set(id, to)
         if (idempotent) idempotents.add(id)
         host.observe('called', { node: host.name, life: host.life, id })
-        if (lanes.size === 1) host.setTimer('tick', TICK)
-        step({ type: 'call', id, lane: to, idempotent, deadline: DEADLINE })
+        if (sessions.size === 1) host.setTimer('tick', TICK)
+        step({ type: 'call', id, session: to, idempotent, deadline: DEADLINE })
       }
     }
   }

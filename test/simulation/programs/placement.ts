@@ -74,7 +74,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
     }
     const step = (event: CallerEvent) => {
       for (const effect of callerStep(callers, event, { now: host.now(), random: host.random })) {
-        if (effect.type === 'setTimer') host.setTimer(`lane:${effect.id}`, effect.delay)
+        if (effect.type === 'setTimer') host.setTimer(`session:${effect.id}`, effect.delay)
         else if (effect.type === 'fail') ended(effect.id, effect.reason)
         else if (effect.type === 'send') {
           const call = calls.get(effect.id)!
@@ -152,7 +152,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
         else members.receive(from, message as MembershipMessage)
       },
       timer(id) {
-        if (id.startsWith('lane:')) return step({ type: 'timer', id: id.slice('lane:'.length) })
+        if (id.startsWith('session:')) return step({ type: 'timer', id: id.slice('session:'.length) })
         if (id !== 'tick') return members.run({ type: 'timer', id })
         step({ type: 'tick' })
         if (calls.size > 0) host.setTimer('tick', TICK)
@@ -166,7 +166,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
         calls.set(id, { key, to: '' })
         host.observe('called', { node: host.name, life: host.life, id })
         if (calls.size === 1) host.setTimer('tick', TICK)
-        step({ type: 'call', id, lane: key, idempotent: false, deadline: DEADLINE })
+        step({ type: 'call', id, session: key, idempotent: false, deadline: DEADLINE })
       }
     }
   }

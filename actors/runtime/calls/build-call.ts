@@ -1,37 +1,37 @@
 import { TooLargeError } from '../../../common/index.ts'
-import type { IncomingCall } from '../activation/index.ts'
 import type { Address } from '../address.ts'
 import { isolate } from '../values.ts'
 import type { CallOptions } from './handle.ts'
+import type { IncomingCall } from './incoming-call.ts'
 import { MAX_CHAIN, type TurnScope } from './scope.ts'
 import { outgoingTrace } from './trace.ts'
 import type { OutgoingCall } from './wire.ts'
 
-/** What is left of a turn's time bounds the calls it makes. */
+/** Limits the timeout of a call to the time that the calling turn has left. */
 export function remaining(deadline: number, scope: TurnScope | undefined): number {
   const left = scope === undefined ? deadline : Math.min(deadline, scope.deadline - performance.now())
-  // The platform's timers take whole milliseconds.
+  // Node.js timers take whole milliseconds.
   return Number.isFinite(left) ? Math.ceil(left) : left
 }
 
-/** Order is kept between one caller, an actor or the node itself, and one actor. */
-export function laneName(target: string, scope: TurnScope | undefined): string {
+/** Names the session between one caller (an actor, or the node itself) and one actor. Calls are ordered within a session. */
+export function sessionName(target: string, scope: TurnScope | undefined): string {
   return scope === undefined ? target : `${target}\n${scope.actor}`
 }
 
-/** Who counts the calls of a lane, as their receiver knows it. */
+/** The name under which the receiver tracks the sequence numbers of a session. */
 export function callerName(life: string, generation: number, scope: TurnScope | undefined): string {
   return scope === undefined ? `${life}.${generation}` : `${life}.${generation}.${scope.epoch}`
 }
 
-/** The turns that led to a call. @throws TooLargeError when there may be no further one, here or elsewhere */
+/** Returns the turns that led to a call. @throws TooLargeError if the chain has reached its maximum length */
 function chainOf({ actor, chain }: TurnScope): readonly string[] {
   if (chain.length < MAX_CHAIN) return chain
-  throw new TooLargeError(`a chain of calls has at most ${MAX_CHAIN} turns, and ${actor} is in the last`)
+  throw new TooLargeError(`${actor} cannot make another call: a chain of calls has at most ${MAX_CHAIN} turns`)
 }
 
-/** A call for an actor of this node. */
-export function incoming(
+/** Builds a call to an actor on this node. */
+export function localCall(
   from: string,
   method: string,
   argument: unknown,
@@ -55,8 +55,8 @@ export function incoming(
   }
 }
 
-/** A call for an actor of another node. @param input - name of the stream that this node offers with it; '' for none */
-export function wireOf(
+/** Builds a call to an actor on another node. @param input - id of the input stream that this node offers, or '' for none */
+export function remoteCall(
   to: Address,
   method: string,
   argument: Uint8Array<ArrayBuffer>,
