@@ -7,43 +7,43 @@ import type { RuntimeMesh } from './runtime-types.ts'
 import { decodeState, encodeState, type KeptState, MAX_STATE } from './state/index.ts'
 import { decodeValue, encodeValue } from './values.ts'
 
-/** Hands an actor over: its name, and its state unless that is large. */
+/** Hands an actor over to another node. The request has its name, and its state unless that is large. */
 const ADOPT_PROTOCOL = '/gradmesh/actor-adopt/1.0.0'
-/** Gives a large state, while it is handed over, to the node that takes it. */
+/** Streams a large state to the node that is adopting the actor. */
 const STATE_PROTOCOL = '/gradmesh/actor-state/1.0.0'
-/** Asks for an actor to be handed over at once. The answer is who has it then, or '' when nobody knows. */
+/** Requests the immediate handover of an actor. The reply is the node that has it afterwards, or '' if that is unknown. */
 const RECALL_PROTOCOL = '/gradmesh/actor-recall/1.0.0'
-/** A state of more bytes is fetched in pieces. */
-const LARGE = 1024 * 1024
-/** Actors follow so long after members, or what these can run, have changed, ms. */
-const SETTLE = 300
-/** So long at a time they are looked at, ms: the node has other work. */
-const SLICE = 5
-/** A node waits so long until another has taken one actor, and so long for a large state, ms. */
-const PATIENCE = 5000
-const PATIENCE_LARGE = 60_000
-/** Actors that no node has taken are offered again after so long, ms. */
-const RETRY = 2000
-/** So long after members have changed, an actor that is called may still be on its way, ms. */
-const RECENT = 60_000
-/** So many nodes are asked for it. */
-const EARLIER = 3
-/** Who has it and cannot hand it over yet, as in a long turn, is asked again after so long, and for so long, ms. */
-const ASK_AGAIN = 500
-const LONGEST_TURN = 600_000
+/** A larger state is fetched in chunks. */
+const MAX_INLINE_STATE_BYTES = 1024 * 1024
+/** The delay between a change of members or their capabilities and the rebalancing that it causes. */
+const REBALANCE_DELAY_MS = 300
+/** Rebalancing yields to the event loop after running for this long. */
+const TIME_SLICE_MS = 5
+/** How long to wait for another node to adopt one actor, with a small and with a large state. */
+const HANDOVER_TIMEOUT_MS = 5000
+const LARGE_HANDOVER_TIMEOUT_MS = 60_000
+/** The delay before actors that no node has adopted are offered again. */
+const OFFER_RETRY_MS = 2000
+/** For this long after a membership change, an actor that is called may still be on its previous node. */
+const RECALL_WINDOW_MS = 60_000
+/** How many possible previous hosts are asked for the actor. */
+const MAX_RECALL_NODES = 3
+/** A node that cannot hand over an actor yet, for example during a long turn, is asked again at this interval until the timeout. */
+const RECALL_RETRY_MS = 500
+const RECALL_TIMEOUT_MS = 600_000
 
-/** One that this node has asked for. */
+/** A request from this node for an actor's state. */
 interface Recall {
-  /** Nodes that may yet hand it over. */
+  /** The nodes that may still hand it over. */
   from: Set<string>
   end(state: KeptState | undefined): void
 }
 
-/** One on its way from here. */
+/** An actor that is being handed over from this node. */
 interface Leaving {
   over: Promise<void>
-  /** Who has it. */
-  given: string | undefined
+  /** The node that has adopted it. */
+  adoptedBy: string | undefined
 }
 
 export interface MovesInit {
@@ -56,119 +56,119 @@ export interface MovesInit {
   kind(actor: string): Kind | undefined
 }
 
-/** Soft actors on their way to other nodes, awake or asleep, with their state, their timers and who monitors them. */
+/** Moves active and passivated soft actors between nodes, together with their state, timers and monitors. */
 export class Moves {
   readonly #init: MovesInit
   readonly #leaving = new Map<string, Leaving>()
-  /** Large states on their way. */
-  readonly #large = new Map<string, Uint8Array>()
+  /** The large states that are being offered to other nodes. */
+  readonly #largeStates = new Map<string, Uint8Array>()
   readonly #recalls = new Map<string, Recall>()
-  /** What each member could run when it was heard last. */
-  readonly #able = new Map<string, string>()
-  readonly #offs: unknown[]
-  #settle: (() => void) | undefined
-  /** Who was alive when that changed last. */
+  /** Each member's last known actor types and draining label, to detect changes that affect placement. */
+  readonly #capabilities = new Map<string, string>()
+  readonly #unregister: unknown[]
+  #cancelRebalance: (() => void) | undefined
+  /** The live members as of the last membership change. */
   #alive = ''
   #changedAt = Number.NEGATIVE_INFINITY
   #closed = false
 
   constructor(init: MovesInit) {
     this.#init = init
-    this.#offs = [
-      init.mesh.handle(ADOPT_PROTOCOL, (request, { from, signal }) => this.#adopt(decodeValue(request, 'actor that moves'), from, signal)),
+    this.#unregister = [
+      init.mesh.handle(ADOPT_PROTOCOL, (request, { from, signal }) => this.#adopt(decodeValue(request, 'handover request'), from, signal)),
       init.mesh.handle(RECALL_PROTOCOL, async (request, { from }) =>
-        encodeValue(await this.#recalled(String(decodeValue(request, 'name of an actor')), from), 'answer')
+        encodeValue(await this.#onRecall(String(decodeValue(request, 'name of an actor')), from), 'answer')
       ),
-      init.mesh.handleStream(STATE_PROTOCOL, request => this.#give(String(decodeValue(request, 'name of an actor')))),
+      init.mesh.handleStream(STATE_PROTOCOL, request => this.#serveState(String(decodeValue(request, 'name of an actor')))),
       init.mesh.onMembers(({ change, member }) => {
-        // Placement follows who is alive, and a suspect still is.
+        // Placement depends only on which members are alive, and a suspected member still counts as alive.
         const alive = init.mesh.alive().join()
-        if (alive !== this.#alive) this.#changed()
+        if (alive !== this.#alive) this.#scheduleRebalance()
         this.#alive = alive
         if (change !== 'dead' && change !== 'left') return
-        this.#able.delete(member.peer)
-        for (const recall of [...this.#recalls.values()]) this.#without(recall, member.peer)
+        this.#capabilities.delete(member.peer)
+        for (const recall of [...this.#recalls.values()]) this.#removeSource(recall, member.peer)
       }),
       init.mesh.onCapabilities(({ peer, actors = [], labels }) => {
-        const able = `${actors.join()} ${labels[DRAINING] ?? ''}`.trim()
-        if ((this.#able.get(peer) ?? '') === able) return
-        this.#able.set(peer, able)
-        this.#changed()
+        const summary = `${actors.join()} ${labels[DRAINING] ?? ''}`.trim()
+        if ((this.#capabilities.get(peer) ?? '') === summary) return
+        this.#capabilities.set(peer, summary)
+        this.#scheduleRebalance()
       })
     ]
   }
 
   close(): void {
     this.#closed = true
-    this.#settle?.()
+    this.#cancelRebalance?.()
     for (const recall of [...this.#recalls.values()]) recall.end(undefined)
-    for (const off of this.#offs) if (typeof off === 'function') off()
+    for (const off of this.#unregister) if (typeof off === 'function') off()
   }
 
-  #changed(delay = SETTLE): void {
+  #scheduleRebalance(delay = REBALANCE_DELAY_MS): void {
     if (this.#closed) return
     this.#changedAt = performance.now()
-    this.#settle ??= this.#init.clock.setTimer(delay, () => {
-      this.#settle = undefined
+    this.#cancelRebalance ??= this.#init.clock.setTimer(delay, () => {
+      this.#cancelRebalance = undefined
       if (this.#init.places.draining) return
-      // Where an actor wants to be near another, its own program says to which.
-      this.follow().catch(error => this.#init.logger.warn(`actors do not follow their placement: ${(error as Error).message}`))
+      // This can fail because a `near` placement may run a function from the actor's own program.
+      this.follow().catch(error => this.#init.logger.warn(`could not rebalance actors: ${(error as Error).message}`))
     })
   }
 
-  /** Those follow their placement that live elsewhere now. */
+  /** Moves every soft actor that placement now assigns to another node. */
   async follow(): Promise<void> {
     const { activations } = this.#init
     let since = performance.now()
     const pause = async () => {
-      if (performance.now() - since < SLICE) return
+      if (performance.now() - since < TIME_SLICE_MS) return
       await new Promise(resolve => setImmediate(resolve))
       since = performance.now()
     }
     for (const { name, activation, kind, choice } of activations.list()) {
       await pause()
-      if (!activation.pinned && !kind.fenced && !this.#stays(name, choice)) await this.#begin(name)
+      if (!activation.pinned && !kind.fenced && !this.#stays(name, choice)) await this.#startMove(name)
     }
     for (const name of activations.stash.names()) {
       await pause()
-      if (!this.#stays(name, 0)) await this.#begin(name)
+      if (!this.#stays(name, 0)) await this.#startMove(name)
     }
   }
 
-  /** Moves an actor; those behind it do not wait for a long turn of its. */
-  async #begin(name: string): Promise<void> {
-    await patiently(this.#move(name).catch(error => this.#init.logger.warn(`${name} did not move: ${error.message}`)))
+  /** Moves an actor, but waits only for a limited time, so that one long turn does not delay the other moves. */
+  async #startMove(name: string): Promise<void> {
+    await patiently(this.#move(name).catch(error => this.#init.logger.warn(`could not move ${name}: ${error.message}`)))
   }
 
-  /** All go, since this node does. */
+  /** Moves all unpinned actors away, because this node is leaving. */
   async drain(): Promise<void> {
     const { activations } = this.#init
     for (const { name, activation } of activations.list()) if (!activation.pinned) await this.#move(name)
-    // What nobody has taken comes back, and is offered once more.
+    // A state that no node adopts returns to the passivation store and is offered once more.
     for (let round = 0; round < 2; round++) {
       for (const name of new Set([...this.#leaving.keys(), ...activations.ending(), ...activations.stash.names()])) await this.#move(name)
     }
   }
 
   /**
-   * What a soft actor left where it lived before members came or began to leave: whoever calls it may know of the change sooner than that
-   * node has handed it over.
+   * Fetches the state of a soft actor from the node that hosted it before a membership change. This is needed because a caller may learn
+   * of the change before that node has handed the actor over.
    *
-   * @param refused - a node had no room for it, this one or one before it in its placement, and another may have its state
+   * @param refused - whether this node or an earlier one in the placement order has refused the actor, so another may have its state
    */
   recall(target: Address, refused: boolean): Promise<KeptState | undefined> | undefined {
     const { mesh, places, kind, clock, logger } = this.#init
-    if (!refused && performance.now() - this.#changedAt > RECENT) return undefined
+    if (!refused && performance.now() - this.#changedAt > RECALL_WINDOW_MS) return undefined
     const before = places.order(target, kind(target.actor), true).filter(peer => peer !== mesh.peer)
-    const from = new Set(before.slice(0, EARLIER))
+    const from = new Set(before.slice(0, MAX_RECALL_NODES))
     if (from.size === 0) return undefined
     const name = formatAddress(target)
     const { promise, resolve } = Promise.withResolvers<KeptState | undefined>()
-    const late = clock.setTimer(LONGEST_TURN, () => recall.end(undefined))
+    const cancelTimeout = clock.setTimer(RECALL_TIMEOUT_MS, () => recall.end(undefined))
     const recall: Recall = {
       from,
       end: state => {
-        late()
+        cancelTimeout()
         if (this.#recalls.get(name) === recall) this.#recalls.delete(name)
         resolve(state)
       }
@@ -176,60 +176,60 @@ export class Moves {
     this.#recalls.set(name, recall)
     for (const node of from) {
       this.#ask(node, name)
-        .catch(error => logger.debug(`${node} was asked in vain for ${name}: ${error.message}`))
-        .finally(() => this.#without(recall, node))
+        .catch(error => logger.debug(`could not recall ${name} from ${node}: ${error.message}`))
+        .finally(() => this.#removeSource(recall, node))
     }
     return promise
   }
 
-  /** Settles when an actor has been handed over, or nobody knows of it. */
+  /** Asks for an actor and follows redirects, until it has been handed over or no node knows where it is. */
   async #ask(first: string, name: string): Promise<void> {
     const { mesh, clock } = this.#init
     const request = encodeValue(name, 'name of an actor')
     for (let node = first; this.#recalls.has(name); ) {
       try {
-        const answer = await mesh.request(node, RECALL_PROTOCOL, request, { deadline: PATIENCE_LARGE })
-        const now = String(decodeValue(answer, 'answer'))
-        if (now === '' || now === mesh.peer) return
-        node = now
+        const answer = await mesh.request(node, RECALL_PROTOCOL, request, { deadline: LARGE_HANDOVER_TIMEOUT_MS })
+        const holder = String(decodeValue(answer, 'answer'))
+        if (holder === '' || holder === mesh.peer) return
+        node = holder
       } catch (error) {
         if (!mesh.alive().includes(node)) throw error
-        await new Promise<void>(resolve => clock.setTimer(ASK_AGAIN, resolve))
+        await new Promise<void>(resolve => clock.setTimer(RECALL_RETRY_MS, resolve))
       }
     }
   }
 
-  #without(recall: Recall, node: string): void {
+  #removeSource(recall: Recall, node: string): void {
     recall.from.delete(node)
     if (recall.from.size === 0) recall.end(undefined)
   }
 
   /**
-   * Another node asks for an actor that it takes for its own.
+   * Handles a request from another node that considers itself the actor's new host.
    *
-   * @returns who has it now
-   * @throws UnreachableError when it is still here
+   * @returns the node that has the actor now, or '' if that is unknown or the actor stays here
+   * @throws UnreachableError if the handover failed and the actor is still here
    */
-  async #recalled(name: string, from: string): Promise<string> {
+  async #onRecall(name: string, from: string): Promise<string> {
     const { places, activations, kind } = this.#init
     const target = parseAddress(name)
     await activations.arrived(name)
     for (let leaving = this.#leaving.get(name); leaving !== undefined; leaving = this.#leaving.get(name)) {
       await leaving.over
-      if (leaving.given !== undefined) return leaving.given
+      if (leaving.adoptedBy !== undefined) return leaving.adoptedBy
     }
-    // Two that wait for each other would wait long.
+    // This node is recalling the actor too, and the two nodes must not wait for each other.
     if (this.#recalls.has(name)) return ''
     const known = kind(target.actor)
     if (known?.fenced !== false || activations.get(name)?.pinned === true || !activations.has(name)) return ''
-    // Of one that has just come this node may not know yet what it can run. Whoever finds no room here takes its state along.
+    // Placement may not include a node that has just joined, but it still gets the actor. So does any node if this one refused the actor.
     if (places.order(target, known).includes(from) && this.#stays(name, 0) && !activations.refuses(name)) return ''
     const moving = this.#move(name, from)
     const leaving = this.#leaving.get(name)!
-    moving.catch(error => this.#init.logger.warn(`${name} did not move: ${error.message}`))
+    moving.catch(error => this.#init.logger.warn(`could not move ${name}: ${error.message}`))
     await leaving.over
-    if (leaving.given === undefined && activations.has(name)) throw new UnreachableError(`${name} could not be handed over yet`)
-    return leaving.given ?? ''
+    if (leaving.adoptedBy === undefined && activations.has(name)) throw new UnreachableError(`${name} could not be handed over yet`)
+    return leaving.adoptedBy ?? ''
   }
 
   #stays(name: string, choice: number): boolean {
@@ -240,11 +240,11 @@ export class Moves {
     return at === -1 ? order.length === 0 : at <= choice
   }
 
-  /** Takes an actor from here, awake or asleep, to where it belongs. */
+  /** Moves an active or passivated actor to `to`, or else to the node that placement chooses. */
   async #move(name: string, to?: string): Promise<void> {
     const known = this.#leaving.get(name)
     if (known !== undefined) return await known.over
-    const leaving: Leaving = { over: Promise.resolve(), given: undefined }
+    const leaving: Leaving = { over: Promise.resolve(), adoptedBy: undefined }
     this.#leaving.set(name, leaving)
     leaving.over = this.#moveOnce(name, leaving, to).finally(() => this.#leaving.delete(name))
     await leaving.over
@@ -254,57 +254,58 @@ export class Moves {
   async #moveOnce(name: string, leaving: Leaving, to: string | undefined): Promise<void> {
     const { activations } = this.#init
     const give = (state: KeptState) => this.#handOver(name, state, leaving, to)
-    const asleep = activations.stash.take(name)
-    if (asleep !== undefined) await give(asleep)
+    const passivated = activations.stash.take(name)
+    if (passivated !== undefined) await give(passivated)
     else {
       const ending = activations.get(name) === undefined
       await activations.end(name, give)
-      // It was falling asleep.
+      // If the actor was already being passivated, its state is now in the passivation store.
       const left = ending ? activations.stash.take(name) : undefined
       if (left !== undefined) await give(left)
     }
   }
 
-  /** Gives a state to the node that its actor belongs to. Where that does not take it, it stays here, and whoever is activated here meanwhile has it. */
+  /** Offers a state to the actor's new node. If it is not adopted it stays here, and an activation that started meanwhile receives it. */
   async #handOver(name: string, state: KeptState, leaving: Leaving, to: string | undefined): Promise<void> {
     const { mesh, places, kind, logger, activations } = this.#init
     const target = parseAddress(name)
     const others = to === undefined ? places.order(target, kind(target.actor)).filter(peer => peer !== mesh.peer) : [to]
-    if (others.length === 0) return logger.warn(`the state of ${name} ends here: no other node can run it`)
+    if (others.length === 0) return logger.warn(`the state of ${name} is lost: no other node can run this actor`)
     const offer = async () => {
       const bytes = encodeState(state)
-      // One that leaves cannot wait until the others agree on who is alive.
+      // A node that is leaving tries every candidate, because it cannot wait for membership views to converge.
       for (const node of places.draining ? others : others.slice(0, 1)) {
         if (!(await this.#offer(node, name, bytes))) continue
-        leaving.given = node
+        leaving.adoptedBy = node
         return undefined
       }
-      this.#changed(RETRY)
+      this.#scheduleRebalance(OFFER_RETRY_MS)
       return state
     }
     await activations.adopt(name, offer(), true)
   }
 
-  /** @returns whether the node has taken it */
+  /** @returns whether the node adopted the actor */
   async #offer(node: string, name: string, bytes: Uint8Array): Promise<boolean> {
     const { mesh, logger } = this.#init
-    const large = bytes.byteLength > LARGE
+    const large = bytes.byteLength > MAX_INLINE_STATE_BYTES
     try {
-      if (large) this.#large.set(name, bytes)
-      const request = encodeValue(large ? [name] : [name, bytes], 'actor that moves')
-      await mesh.request(node, ADOPT_PROTOCOL, request, { deadline: large ? PATIENCE_LARGE : PATIENCE })
+      if (large) this.#largeStates.set(name, bytes)
+      const request = encodeValue(large ? [name] : [name, bytes], 'handover request')
+      await mesh.request(node, ADOPT_PROTOCOL, request, { deadline: large ? LARGE_HANDOVER_TIMEOUT_MS : HANDOVER_TIMEOUT_MS })
       return true
     } catch (error) {
       logger.warn(`the state of ${name} was not taken by ${node}: ${(error as Error).message}`)
       return false
     } finally {
-      this.#large.delete(name)
+      this.#largeStates.delete(name)
     }
   }
 
   async #adopt(request: unknown, from: string, signal: AbortSignal): Promise<Uint8Array> {
     const [given, whole] = Array.isArray(request) ? request : []
-    if (typeof given !== 'string' || !(whole === undefined || whole instanceof Uint8Array)) throw new MalformedError('no actor that moves')
+    if (typeof given !== 'string' || !(whole === undefined || whole instanceof Uint8Array))
+      throw new MalformedError('malformed handover request')
     const name = formatAddress(parseAddress(given))
     const state = async () => decodeState(whole ?? (await this.#fetch(from, name, signal)))
     const recall = this.#recalls.get(name)
@@ -318,15 +319,15 @@ export class Moves {
     let size = 0
     for await (const part of this.#init.mesh.stream(from, STATE_PROTOCOL, encodeValue(name, 'name of an actor'), { signal })) {
       size += part.byteLength
-      if (size > 2 * MAX_STATE) throw new MalformedError(`the state of ${name} has more bytes than a state may have`)
+      if (size > 2 * MAX_STATE) throw new MalformedError(`the state of ${name} exceeds the size limit of ${MAX_STATE} bytes`)
       parts.push(part)
     }
     return Buffer.concat(parts)
   }
 
-  async *#give(name: string): AsyncGenerator<Uint8Array> {
-    const bytes = this.#large.get(name)
-    if (bytes === undefined) throw new NotFoundError(`${name} is not on its way from here`)
+  async *#serveState(name: string): AsyncGenerator<Uint8Array> {
+    const bytes = this.#largeStates.get(name)
+    if (bytes === undefined) throw new NotFoundError(`this node is not handing over ${name}`)
     for (let at = 0; at < bytes.byteLength; at += MAX_BULK_CHUNK) yield bytes.subarray(at, at + MAX_BULK_CHUNK)
   }
 }

@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Placement: which node an actor lives on, and what its node has given away.
+ * Decides which node hosts an actor, and tracks the devices and memory that each node has leased.
  *
  * @example
  * const places = new Places({ mesh, kind, ownerOf })

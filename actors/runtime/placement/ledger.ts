@@ -3,7 +3,7 @@ import type { Device } from '../../../mesh/index.ts'
 import { availableMemory } from '../../../native/index.ts'
 import type { Needs } from '../definition.ts'
 
-/** What a node has given to somebody until it is given back. */
+/** Resources of a node that are reserved for one holder until it releases them. */
 export interface Lease {
   /** Ids of the devices. */
   devices: string[]
@@ -13,25 +13,25 @@ export interface Lease {
 export interface LedgerInit {
   /** Ids and kinds of this node's devices. */
   devices(): Pick<Device, 'id' | 'kind' | 'uuid'>[]
-  /** Bytes that actors may set aside together. @default what is free when the ledger is made */
+  /** The total bytes that actors may reserve. @default the memory that is free when the table is created */
   memory?: number
   /**
-   * Keeps the other nodes of this machine, which offer the same GPUs, from one of them.
+   * Locks a GPU against the other nodes on this machine, which offer the same GPUs.
    *
-   * @param uuid - the vendor's own id of it
-   * @returns gives it back; undefined when another node has it
+   * @param uuid - the vendor's id of the GPU
+   * @returns a function that unlocks it, or undefined if another node holds it
    */
   hold?: ((uuid: string) => (() => void) | undefined) | undefined
-  /** What is free has changed. */
+  /** Called when a device is leased or released. */
   onChange?(): unknown
 }
 
-/** Who holds what of one node: each device has one holder at most. Admits or refuses, and no view of others overrules it. */
+/** The lease table of one node. Each device has at most one holder, and this table decides regardless of what other nodes believe. */
 export class Ledger {
   readonly #init: LedgerInit
   readonly #leases = new Set<Lease>()
   readonly #holders = new Map<string, string>()
-  /** Bytes that actors may set aside together. */
+  /** The total bytes that actors may reserve. */
   readonly memory: number
   #taken = 0
 
@@ -40,7 +40,7 @@ export class Ledger {
     this.memory = init.memory ?? availableMemory()
   }
 
-  /** Devices that nobody holds. */
+  /** Returns the ids of the devices that are not leased. */
   free(): string[] {
     return this.#init
       .devices()
@@ -48,7 +48,7 @@ export class Ledger {
       .filter(id => !this.#holders.has(id))
   }
 
-  /** Who holds which device. */
+  /** Returns the holder of each leased device. */
   held(): Record<string, string> {
     return Object.fromEntries(Array.from(this.#holders, ([device, holder]) => [device, holder.slice(0, 256)]))
   }
@@ -56,20 +56,20 @@ export class Ledger {
   /**
    * Leases one device by its id.
    *
-   * @param itself - the holder is a process that keeps the other nodes of this machine from the device by itself
-   * @throws NotFoundError when there is none, OverloadedError when it is held
+   * @param itself - the holder is a process that locks the device against the other nodes on this machine by itself
+   * @throws NotFoundError if there is no such device, OverloadedError if it is already leased
    */
   lease(device: string, holder: string, { itself = false } = {}): Lease {
     const found = this.#init.devices().find(d => d.id === device)
     if (found === undefined) throw new NotFoundError(`this node has no device ${device}`)
     const held = this.#holders.get(device)
     if (held !== undefined) throw new OverloadedError(`device ${device} is held by ${held}`)
-    const free = itself ? () => {} : this.#hold(found)
-    if (free === undefined) throw new OverloadedError(`device ${device} is held by another node of this machine`)
-    return this.#take(new Map([[device, free]]), 0, holder)
+    const unlock = itself ? () => {} : this.#hold(found)
+    if (unlock === undefined) throw new OverloadedError(`device ${device} is held by another node of this machine`)
+    return this.#take(new Map([[device, unlock]]), 0, holder)
   }
 
-  /** Leases what an actor needs, all or nothing. @throws OverloadedError when it is not free */
+  /** Leases all the resources that an actor needs, or none of them. @throws OverloadedError if they are not free */
   admit(needs: Needs, holder: string): Lease {
     const { devices: wanted, memory = 0 } = needs
     if (this.#taken + memory > this.memory) {
@@ -80,11 +80,11 @@ export class Ledger {
     for (const device of this.#init.devices()) {
       if (devices.size >= count) break
       if (device.kind !== wanted?.kind || this.#holders.has(device.id)) continue
-      const free = this.#hold(device)
-      if (free !== undefined) devices.set(device.id, free)
+      const unlock = this.#hold(device)
+      if (unlock !== undefined) devices.set(device.id, unlock)
     }
     if (devices.size < count) {
-      for (const free of devices.values()) free()
+      for (const unlock of devices.values()) unlock()
       throw new OverloadedError(`${holder} needs ${count} ${wanted?.kind} and ${devices.size} are free on this node`)
     }
     return this.#take(devices, memory, holder)
@@ -95,7 +95,7 @@ export class Ledger {
     return uuid === undefined || hold === undefined ? () => {} : hold(uuid)
   }
 
-  /** @param devices - by id, what frees each for the other nodes of this machine */
+  /** @param devices - for each device id, the function that unlocks it for the other nodes on this machine */
   #take(devices: Map<string, () => void>, memory: number, holder: string): Lease {
     for (const id of devices.keys()) this.#holders.set(id, holder)
     this.#taken += memory
@@ -104,9 +104,9 @@ export class Ledger {
       devices: [...devices.keys()],
       release: () => {
         if (!this.#leases.delete(lease)) return
-        for (const [id, free] of devices) {
+        for (const [id, unlock] of devices) {
           this.#holders.delete(id)
-          free()
+          unlock()
         }
         this.#taken -= memory
         if (devices.size > 0) this.#init.onChange?.()
@@ -116,7 +116,7 @@ export class Ledger {
     return lease
   }
 
-  /** The node has ended: what was not given back is free for the others of this machine. */
+  /** Releases all remaining leases when the node stops, so that other nodes on this machine can use the devices. */
   close(): void {
     for (const lease of this.#leases) lease.release()
   }

@@ -3,16 +3,16 @@ import { type Capabilities, usable } from '../../../mesh/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { AnyDefinition, Needs } from '../definition.ts'
 
-/** A member as placement sees it: itself and what it says it has, when that is known. */
+/** A member and its announced capabilities, if they are known. */
 export interface Candidate {
   peer: string
   capabilities: Capabilities | undefined
 }
 
 /**
- * Who may run an actor, the first choice first: a pure function of the view, so that equal views give equal owners.
+ * Returns the nodes that may host an actor, in order of preference. It is a pure function, so nodes with the same view agree on the host.
  *
- * @param near - the owner of the actor that it wants to be near to
+ * @param near - the host of the actor that this one prefers to be near
  */
 export function placementOrder(
   target: Address,
@@ -29,7 +29,7 @@ export function placementOrder(
   return [near, ...order.filter(peer => peer !== near)]
 }
 
-/** Whether a node says that it has what is needed, held or not. Memory is its own ledger's to judge. */
+/** Whether a node has the needed devices and labels, even if the devices are leased. Memory is checked by that node's lease table. */
 export function meets(capabilities: Capabilities | undefined, needs: Needs): boolean {
   const { devices, labels } = needs
   if (devices === undefined && labels === undefined) return true
@@ -38,7 +38,7 @@ export function meets(capabilities: Capabilities | undefined, needs: Needs): boo
   return Object.entries(labels ?? {}).every(([name, value]) => capabilities.labels[name] === value)
 }
 
-/** A node's share of actors: how many of them its devices could hold, else one. */
+/** Returns a node's placement weight: how many such actors its devices could hold, or 1 for an actor that needs no devices. */
 function weightOf(capabilities: Capabilities | undefined, needs: Needs | undefined): number {
   const devices = needs?.devices
   if (devices === undefined || capabilities === undefined) return 1

@@ -6,31 +6,31 @@ import type { Placement } from '../definition.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import { type Candidate, placementOrder } from './placement.ts'
 
-/** A node that is about to leave says so in its labels, and placement passes it over. */
+/** The label of a node that is about to leave. Placement skips such nodes. */
 export const DRAINING = 'gradmesh.draining'
 
 export interface PlacesInit {
   mesh: RuntimeMesh
   kind(actor: string): Kind | undefined
-  /** Whether all nodes can run it: its code was deployed, or is the nodes' own. */
+  /** Whether every node can run the actor, because it is deployed or built in. */
   everywhere(actor: string): boolean
-  /** Who owns a fenced actor, if that node lives. */
+  /** Returns the owner of a fenced actor, if that node is alive. */
   ownerOf(name: string): string | undefined
   /** Whether a member may host this actor, for types that only some members can run. */
   eligible?(target: Address, peer: string): boolean
 }
 
-/** Where actors live, as this node sees the mesh. */
+/** Locates actors according to this node's view of the mesh. */
 export class Places {
   readonly #init: PlacesInit
-  /** This node is about to leave. */
+  /** Whether this node is about to leave. */
   draining = false
 
   constructor(init: PlacesInit) {
     this.#init = init
   }
 
-  /** From now on no node places actors here. */
+  /** Announces that this node is leaving, so that other nodes stop placing actors here. */
   drain(): void {
     this.draining = true
     const { mesh } = this.#init
@@ -38,7 +38,7 @@ export class Places {
     mesh.publishCapabilities({ labels: { ...labels, [DRAINING]: 'true' } })
   }
 
-  /** Where an actor lives, or would. @throws OverloadedError when no member can take it */
+  /** Returns the node that hosts or would host an actor. @throws OverloadedError if no member can host it */
   where(target: Address, kind: Kind | undefined, choice: number): string {
     const owner = this.#ownerOf(target)
     if (owner !== undefined && choice === 0) return owner
@@ -48,20 +48,20 @@ export class Places {
     const needs = kind?.definition.needs
     if (needs === undefined && order.length === 0) return this.#init.mesh.peer
     const wanted = needs === undefined ? '' : `: it needs ${JSON.stringify(needs)}`
-    throw new OverloadedError(`no node of this mesh can take ${formatAddress(target)} now${wanted}`)
+    throw new OverloadedError(`no node in this mesh can host ${formatAddress(target)} now${wanted}`)
   }
 
-  /** Who owns a fenced actor, if it lives, stays and has not said that it cannot run it. */
+  /** Returns the owner of a fenced actor, unless it is dead, ineligible or unable to run the actor, or is this node while it drains. */
   #ownerOf(target: Address): string | undefined {
     const { mesh, ownerOf, everywhere } = this.#init
     const owner = ownerOf(formatAddress(target))
     if (owner === undefined || (owner === mesh.peer && this.draining)) return undefined
     if (this.#init.eligible?.(target, owner) === false) return undefined
     const capabilities = mesh.capabilities(owner)
-    return capabilities === undefined || everywhere(target.actor) || names(capabilities, target.actor) ? owner : undefined
+    return capabilities === undefined || everywhere(target.actor) || canRun(capabilities, target.actor) ? owner : undefined
   }
 
-  /** Who may take an actor, the first choice first. @param leaving - with those that are about to leave, as before they were */
+  /** Returns the nodes that may host an actor, in order of preference. @param leaving - whether to include draining nodes */
   order(target: Address, kind: Kind | undefined, leaving = false): string[] {
     const { placement } = kind?.definition ?? {}
     let near: string | undefined
@@ -70,7 +70,7 @@ export class Places {
       const hosts = this.#eligible(other, this.candidates(other.actor))
       near = this.#ownerOf(other) ?? placementOrder(other, this.#init.kind(other.actor)?.definition, hosts)[0]
     }
-    const candidates = leaving ? this.#able(target.actor) : this.candidates(target.actor)
+    const candidates = leaving ? this.#capableMembers(target.actor) : this.candidates(target.actor)
     return placementOrder(target, kind?.definition, this.#eligible(target, candidates), near)
   }
 
@@ -78,21 +78,21 @@ export class Places {
     return candidates.filter(({ peer }) => this.#init.eligible?.(target, peer) !== false)
   }
 
-  /** Members that stay. @param actor - only those that can run actors of this name */
+  /** Returns the members that are not draining, or all if every one is. @param actor - only members that can run this actor type */
   candidates(actor?: string): Candidate[] {
-    const all = this.#able(actor)
+    const all = this.#capableMembers(actor)
     const staying = all.filter(c => (c.peer === this.#init.mesh.peer ? !this.draining : c.capabilities?.labels[DRAINING] === undefined))
     return staying.length > 0 ? staying : all
   }
 
-  #able(actor: string | undefined): Candidate[] {
+  #capableMembers(actor: string | undefined): Candidate[] {
     const { mesh, everywhere } = this.#init
     const members = mesh.alive().map(peer => ({ peer, capabilities: mesh.capabilities(peer) }))
-    return actor === undefined || everywhere(actor) ? members : members.filter(m => names(m.capabilities, actor))
+    return actor === undefined || everywhere(actor) ? members : members.filter(m => canRun(m.capabilities, actor))
   }
 }
 
-function names(capabilities: Capabilities | undefined, actor: string): boolean {
+function canRun(capabilities: Capabilities | undefined, actor: string): boolean {
   return capabilities?.actors?.includes(actor) === true
 }
 
