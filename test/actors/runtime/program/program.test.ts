@@ -14,7 +14,7 @@ t.test('whatever this package starts by itself, it starts from a bundle', async 
   // makes them where they are missing
   spawnSync(process.execPath, [join(root, 'actors', 'runtime', 'program', 'bundle.mjs')], { stdio: 'inherit' })
   const started: URL[] = []
-  for (const path of globSync('{actors,cli}/**/*.ts', { cwd: root })) {
+  for (const path of globSync('{actors,cli,experiments}/**/*.ts', { cwd: root })) {
     const text = await readFile(join(root, path), 'utf8')
     for (const [, name] of text.matchAll(/(?:startOf\(|process: )(?:moduleUrl\(import\.meta\.url, '|new URL\(`)([\w./-]+)/g)) {
       started.push(new URL(`${name}.ts`, pathToFileURL(join(root, path))))
