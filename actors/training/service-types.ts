@@ -239,7 +239,15 @@ export type JobEvent =
   | { type: 'paused'; job: string; missing: string[]; message: string }
   | { type: 'resumed'; job: string }
   | { type: 'state'; job: string; state: JobState; message?: string }
-  | { type: 'log'; level: 'debug' | 'info' | 'warn' | 'error'; message: string; node: string; host?: string }
+  | {
+      type: 'log'
+      level: 'debug' | 'info' | 'warn' | 'error'
+      message: string
+      node: string
+      host?: string
+      /** Set on the warning that the history is incomplete: the peer ids of the nodes whose events are missing. */
+      absent?: string[]
+    }
   | { type: 'checkpoint'; job: string; step: number; name: string }
 
 /** One file of a job's run: a checkpoint's part, a manifest, the exported model. */

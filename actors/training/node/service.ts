@@ -38,6 +38,7 @@ import { strategyNamed } from '../strategies/index.ts'
 import type { TrainerState } from '../trainer/definition.ts'
 import type { NodeAgent } from './agent.ts'
 import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from './compatibility.ts'
+import { absentHistoryWarning } from './events/absent-history.ts'
 import { follow } from './events/follow.ts'
 import { eventWithHostNames } from './events/host-names.ts'
 import type { LocalJob } from './local-job.ts'
@@ -182,6 +183,8 @@ export class Service implements NodeService {
     let final = false
     const { mesh, closing } = this.#init
     const signal = options.signal === undefined ? closing : AbortSignal.any([options.signal, closing])
+    const warning = absentHistoryWarning(mesh, job)
+    if (warning !== undefined && skip-- <= 0) yield eventWithHostNames(warning, mesh)
     for await (const event of follow(mesh, job, { ...options, signal })) {
       if (event.type === 'state' && isFinal(event.state)) {
         final = true
