@@ -10,6 +10,8 @@ import { SerialQueue } from './serial-queue.ts'
 
 /** Most events kept while the node does not take them. */
 const MAX_WAITING = 4096
+/** A test loss of this many times the first training loss gives a warning. */
+const SUSPICIOUS_GROWTH = 10
 
 /** Figures of one applied step. */
 export interface AppliedStep {
@@ -45,6 +47,7 @@ export class Reporter {
   readonly #initial: (checkpoint?: string, signal?: AbortSignal) => Promise<void>
   readonly #logger: Logger
   #waiting: JobEvent[] = []
+  #warnedOfLoss = false
   #flushing: Promise<void> | undefined
   #failedForGood = false
   readonly #writing = new SerialQueue()
@@ -124,6 +127,12 @@ export class Reporter {
   }
 
   evaluation(epoch: number, step: number, evaluation: Evaluation, worstLocalAccuracy?: number): void {
+    const first = this.#run.initialLoss
+    if (!this.#warnedOfLoss && first !== undefined && evaluation.loss > SUSPICIOUS_GROWTH * Math.max(Math.abs(first), 1)) {
+      this.#warnedOfLoss = true
+      const growth = `the test loss at step ${step} is ${evaluation.loss.toPrecision(3)}, but training began at ${first.toPrecision(3)}`
+      this.warn(`${growth}; the run may be diverging, so consider a lower --lr and an earlier checkpoint`)
+    }
     if (evaluation.accuracy !== undefined) this.told.score = { step, accuracy: evaluation.accuracy }
     this.event({
       type: 'evaluation',

@@ -63,8 +63,10 @@ export class TrainingRun {
   readonly #computing = new SerialQueue()
   /** The first sample ids of the training batches that were read before `#probe` was set. */
   readonly #idsOf = new WeakMap<Batch, Uint32Array>()
-  /** Samples of the first batch whose loss was finite, and that loss. */
-  #probe: { ids: Uint32Array; loss: number } | undefined
+  /** Samples of the first batch whose loss was finite. */
+  #probe: Uint32Array | undefined
+  /** The first finite training loss of the run. It is saved in checkpoints, so that resuming does not raise the limit for divergence. */
+  initialLoss: number | undefined
 
   private constructor(init: RunInit, dataset: Dataset, model: OpenedModel, arenas: TrainerArenas, engine: Engine, optimizer: Optimizer) {
     this.job = init.job
@@ -201,7 +203,10 @@ export class TrainingRun {
     this.#spare.push(outcome.batch)
     const ids = this.#idsOf.get(batch)
     const loss = outcome.lossSum / outcome.denominator
-    if (ids !== undefined && Number.isFinite(loss)) this.#probe ??= { ids, loss }
+    if (ids !== undefined && Number.isFinite(loss)) {
+      this.#probe ??= ids
+      this.initialLoss ??= loss
+    }
     this.#shape?.(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
     return outcome
   }
@@ -322,6 +327,7 @@ export class TrainingRun {
       optimizer: this.job.spec.optimizer,
       spec: this.job.spec,
       parameters: this.training.layout.total,
+      initialLoss: this.initialLoss,
       ...extra
     }
     this.divergence.checkState(step, { parameters, optimizer, state })
@@ -341,12 +347,12 @@ export class TrainingRun {
 
   /** Computes the loss of parameters that are about to be saved; see {@link DivergenceDetector.checkProbe}. */
   async #probeLoss(step: number, parameters: Float32Array<SharedArrayBuffer>): Promise<void> {
-    const probe = this.#probe
-    if (probe === undefined) return
+    const [ids, first] = [this.#probe, this.initialLoss]
+    if (ids === undefined || first === undefined) return
     try {
-      const { lossSum, denominator, batch } = await this.engine.forward(this.#fill(this.dataset.train, probe.ids), parameters)
+      const { lossSum, denominator, batch } = await this.engine.forward(this.#fill(this.dataset.train, ids), parameters)
       this.#spare.push(batch)
-      if (denominator !== 0) this.divergence.checkProbe(step, lossSum / denominator, probe.loss, this.training.state.total > 0)
+      if (denominator !== 0) this.divergence.checkProbe(step, lossSum / denominator, first, this.training.state.total > 0)
     } catch (error) {
       // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
       if (!(error instanceof GradmeshError)) throw error

@@ -265,39 +265,44 @@ export class Trainer {
   async #enrol(): Promise<void> {
     const { signal } = this.#closed
     while (!signal.aborted) {
-      try {
-        const reply = await this.#crew.call(
-          'enrol',
-          {
-            member: {
-              trainer: this.#self,
-              node: this.#context.self,
-              slot: this.#context.argument.slot,
-              endpoints: this.#endpoint.endpoints().slice(0, MAX_ENDPOINTS)
-            },
-            generation: this.#synchronous ? (this.#group?.record.generation ?? 0) : this.#asynchronous?.holdsState === true ? 1 : 0,
-            ...(this.#phase === 'frozen' && { fence: this.#fence }),
-            ...(this.#broken === this.#group?.record.generation && { broken: true }),
-            progress: this.#progress(),
-            ready: this.#run !== undefined && this.#phase !== 'failed',
-            ...(this.#told.version === undefined ? {} : { version: this.#told.version }),
-            probed: this.#faults.probationPassed,
-            ...this.#reporter?.told,
-            ...this.#activity.report(systemClock.now(), {
-              step: this.#progress().step,
-              working: this.#isWorking(),
-              bytesReceived: this.#peers?.payloadBytesReceived() ?? 0,
-              ...this.#reporter?.told
-            })
-          },
-          { signal, deadline: 2000 }
-        )
-        this.#follow(reply)
-      } catch (error) {
-        this.#logger.debug(`the job's actor did not answer: ${error instanceof Error ? error.message : error}`)
-      }
+      await this.#sendHeartbeat()
       const waits = this.#phase === 'ready' || this.#phase === 'frozen' || this.#phase === 'opening'
       await pause(systemClock, waits ? IDLE_INTERVAL : ENROL_INTERVAL, signal).catch(() => {})
+    }
+  }
+
+  async #sendHeartbeat(): Promise<void> {
+    const { signal } = this.#closed
+    try {
+      const reply = await this.#crew.call(
+        'enrol',
+        {
+          member: {
+            trainer: this.#self,
+            node: this.#context.self,
+            slot: this.#context.argument.slot,
+            endpoints: this.#endpoint.endpoints().slice(0, MAX_ENDPOINTS)
+          },
+          generation: this.#synchronous ? (this.#group?.record.generation ?? 0) : this.#asynchronous?.holdsState === true ? 1 : 0,
+          ...(this.#phase === 'frozen' && { fence: this.#fence }),
+          ...(this.#broken === this.#group?.record.generation && { broken: true }),
+          progress: this.#progress(),
+          ready: this.#run !== undefined && this.#phase !== 'failed',
+          ...(this.#told.version === undefined ? {} : { version: this.#told.version }),
+          probed: this.#faults.probationPassed,
+          ...this.#reporter?.told,
+          ...this.#activity.report(systemClock.now(), {
+            step: this.#progress().step,
+            working: this.#isWorking(),
+            bytesReceived: this.#peers?.payloadBytesReceived() ?? 0,
+            ...this.#reporter?.told
+          })
+        },
+        { signal, deadline: 2000 }
+      )
+      this.#follow(reply)
+    } catch (error) {
+      this.#logger.debug(`the job's actor did not answer: ${error instanceof Error ? error.message : error}`)
     }
   }
 
@@ -430,8 +435,10 @@ export class Trainer {
     this.#resume = await readSavedRun(await this.#node.call('locate', { job: this.#record.job, checkpoint }, options))
   }
 
-  #notice(notice: TrainerNotice): Promise<unknown> {
-    return this.#node.call(
+  async #notice(notice: TrainerNotice): Promise<unknown> {
+    // The result of a failed job takes its step from the coordinator, which may have last heard of it many steps ago.
+    if (notice.type === 'failed' && notice.mends === 'nothing') await this.#sendHeartbeat()
+    return await this.#node.call(
       'notice',
       { job: this.#record.job, slot: this.#context.argument.slot, trainer: this.#self, notice },
       notice.type === 'files' ? { deadline: FILES_DEADLINE } : {}

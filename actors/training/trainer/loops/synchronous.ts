@@ -42,6 +42,8 @@ export interface SessionInit {
 /** All of a generation live and know of it: who has no channel to another by then has no way to it, ms; and more for each, since every one connects to every other. */
 const CONNECT_PATIENCE = 20_000
 const CONNECT_EACH = 50
+/** With short epochs, the reports of several can be lost together with the node that had to store them. */
+const REMEMBERED_EPOCHS = 32
 
 /**
  * One generation of a synchronous job on one trainer: connects to the others, takes the state the generation begins with if this
@@ -76,8 +78,8 @@ export class SynchronousSession {
   #roundCounts = false
   /** Whether the job was warned that they cannot. */
   #warned = false
-  /** The epochs of the last commit that finished any, and the trainer that had to report them. */
-  #lastEpochs: { epochs: EpochCount[]; reporter: string } | undefined
+  /** The most recent epochs, each with the trainer that had to report it. */
+  #lastEpochs: (EpochCount & { reporter: string })[] = []
   /** The last epoch that has ended since the previous step boundary. */
   #epochOver: number | undefined
   readonly #committed: CommittedState
@@ -197,9 +199,10 @@ export class SynchronousSession {
       return
     }
     if (position === 0 && epoch > 0) this.#epochOver = epoch - 1
-    const last = this.#lastEpochs
-    if (last === undefined || from.length === 0 || from.includes(last.reporter)) return
-    this.#announce(last.epochs, from[0]!)
+    if (from.length === 0) return
+    const unconfirmed = this.#lastEpochs.filter(({ reporter }) => !from.includes(reporter))
+    this.#lastEpochs = this.#lastEpochs.filter(({ reporter }) => from.includes(reporter))
+    this.#announce(unconfirmed, from[0]!)
   }
 
   /** Waits for channels to all others. Whom it cannot reach it tells the job, which goes on without one of the two. */
@@ -431,7 +434,7 @@ export class SynchronousSession {
   /** Reports finished epochs if this trainer is `by`. Every rank remembers them, in case that trainer fails first. */
   #announce(epochs: EpochCount[], by: string): void {
     const { run, reporter, self } = this.#init
-    this.#lastEpochs = { epochs, reporter: by }
+    this.#lastEpochs = [...this.#lastEpochs, ...epochs.map(count => ({ ...count, reporter: by }))].slice(-REMEMBERED_EPOCHS)
     if (by !== self) return
     const { count } = run.dataset.train
     for (const { epoch, samples } of epochs) {
