@@ -212,7 +212,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       ports: {
         clock,
         random: random.fork('agreement'),
-        send: send(AGREEMENT_PROTOCOL),
+        send: (peer, bytes) => blackHoles.allows(peer) && send(AGREEMENT_PROTOCOL)(peer, bytes),
         store: {
           load: () => registers.entries(),
           persist: async (key, value) => registers.put(key, value),
@@ -221,7 +221,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }
     })
     cleanups.push(() => agreement.stop())
-    control.onNotify(AGREEMENT_PROTOCOL, (from, bytes) => agreement.receive(from, bytes))
+    control.onNotify(AGREEMENT_PROTOCOL, (from, bytes) => blackHoles.allows(from) && agreement.receive(from, bytes))
 
     const isNode = (peer: string) => membership.member(peer) !== undefined && host.connection(peer) !== undefined
     const records = createRecords({
