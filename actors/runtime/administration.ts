@@ -16,6 +16,7 @@ import type { Processes } from './process/index.ts'
 import type { RuntimeMesh } from './runtime-types.ts'
 import {
   applyPatch,
+  decodeFields,
   decodeState,
   encodeState,
   fieldsOf,
@@ -24,7 +25,6 @@ import {
   listTimers,
   MAX_STATE,
   type Patch,
-  readKept,
   splitTimers
 } from './state/index.ts'
 import { encodeValue } from './values.ts'
@@ -95,7 +95,7 @@ export class Administration {
   async getState(target: Address, { signal }: { signal?: AbortSignal | undefined } = {}): Promise<StoredState> {
     const chunks = this.#init.router.stream(target, GET_STATE, null, { deadline: TIMEOUT_MS, ...(signal && { signal }) })
     const { state, timers } = splitTimers(await receiveState(chunks).catch(explainOldNode))
-    return { version: state?.version ?? null, state: state === undefined ? null : readKept(state).value, timers: listTimers(timers) }
+    return { version: state?.version ?? null, state: state === undefined ? null : decodeFields(state).value, timers: listTimers(timers) }
   }
 
   async setState(target: Address, state: unknown, { version, signal }: SetStateOptions = {}): Promise<SetStateResult> {
@@ -187,7 +187,7 @@ export class Administration {
     const fields = given?.fields ?? new Map<string, Uint8Array>()
     const unknownFields = await this.#validate(target, kind, { version, fields })
     // A field that neither the schema nor the stored state has is most likely a typo, which would reset the intended field.
-    const added = Object.keys(Object(readKept({ version, fields }).value)).filter(field => !stored?.fields.has(`s${field}`))
+    const added = Object.keys(Object(decodeFields({ version, fields }).value)).filter(field => !stored?.fields.has(`s${field}`))
     const typo = added.find(field => unknownFields.includes(field))
     if (typo !== undefined)
       throw new InvalidParametersError(`the schema of ${name} has no field ${JSON.stringify(typo)}; the state was not changed`)

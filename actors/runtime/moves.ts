@@ -1,5 +1,5 @@
-import { type Clock, type Logger, MAX_BULK_CHUNK, MalformedError, NotFoundError, UnreachableError } from '../../common/index.ts'
-import { type Activations, type Kind, patiently } from './activation/index.ts'
+import { type Clock, invariant, type Logger, MAX_BULK_CHUNK, MalformedError, NotFoundError, UnreachableError } from '../../common/index.ts'
+import { type Activations, type Kind, waitForShutdown } from './activation/index.ts'
 import { type Address, formatAddress, parseAddress } from './address.ts'
 import type { Watches } from './calls/index.ts'
 import { DRAINING, type Places } from './placement/index.ts'
@@ -129,7 +129,7 @@ export class Moves {
       await pause()
       if (!activation.pinned && !kind.fenced && !this.#stays(name, choice)) await this.#startMove(name)
     }
-    for (const name of activations.stash.names()) {
+    for (const name of activations.passivated.names()) {
       await pause()
       if (!this.#stays(name, 0)) await this.#startMove(name)
     }
@@ -137,7 +137,7 @@ export class Moves {
 
   /** Moves an actor, but waits only for a limited time, so that one long turn does not delay the other moves. */
   async #startMove(name: string): Promise<void> {
-    await patiently(this.#move(name).catch(error => this.#init.logger.warn(`could not move ${name}: ${error.message}`)))
+    await waitForShutdown(this.#move(name).catch(error => this.#init.logger.warn(`could not move ${name}: ${error.message}`)))
   }
 
   /** Moves all unpinned actors away, because this node is leaving. */
@@ -146,7 +146,8 @@ export class Moves {
     for (const { name, activation } of activations.list()) if (!activation.pinned) await this.#move(name)
     // A state that no node adopts returns to the passivation store and is offered once more.
     for (let round = 0; round < 2; round++) {
-      for (const name of new Set([...this.#leaving.keys(), ...activations.ending(), ...activations.stash.names()])) await this.#move(name)
+      for (const name of new Set([...this.#leaving.keys(), ...activations.ending(), ...activations.passivated.names()]))
+        await this.#move(name)
     }
   }
 
@@ -225,7 +226,8 @@ export class Moves {
     // Placement may not include a node that has just joined, but it still gets the actor. So does any node if this one refused the actor.
     if (places.order(target, known).includes(from) && this.#stays(name, 0) && !activations.refuses(name)) return ''
     const moving = this.#move(name, from)
-    const leaving = this.#leaving.get(name)!
+    const leaving = this.#leaving.get(name)
+    invariant(leaving !== undefined, 'a move is registered as soon as it starts')
     moving.catch(error => this.#init.logger.warn(`could not move ${name}: ${error.message}`))
     await leaving.over
     if (leaving.adoptedBy === undefined && activations.has(name)) throw new UnreachableError(`${name} could not be handed over yet`)
@@ -254,13 +256,13 @@ export class Moves {
   async #moveOnce(name: string, leaving: Leaving, to: string | undefined): Promise<void> {
     const { activations } = this.#init
     const give = (state: KeptState) => this.#handOver(name, state, leaving, to)
-    const passivated = activations.stash.take(name)
-    if (passivated !== undefined) await give(passivated)
+    const stored = activations.passivated.take(name)
+    if (stored !== undefined) await give(stored)
     else {
       const ending = activations.get(name) === undefined
       await activations.end(name, give)
       // If the actor was already being passivated, its state is now in the passivation store.
-      const left = ending ? activations.stash.take(name) : undefined
+      const left = ending ? activations.passivated.take(name) : undefined
       if (left !== undefined) await give(left)
     }
   }

@@ -68,7 +68,7 @@ export interface ActivationInit {
   /** Settles when the previous activation has ended and its state is available. */
   after?: Promise<unknown> | undefined
   /** The state that a soft actor had when it was passivated or moved. */
-  stashed?: KeptState | Promise<KeptState | undefined>
+  previousState?: KeptState | Promise<KeptState | undefined>
   /** Peer id of this node. */
   self: string
   onMonitor?(target: Address, linked: boolean, on: boolean): void

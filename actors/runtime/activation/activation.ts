@@ -16,10 +16,10 @@ import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, m
 import type { Effect } from './context.ts'
 import { type MailboxEffect, mailboxStep } from './mailbox-core.ts'
 import { Outbox } from './outbox.ts'
-import { patiently } from './patience.ts'
 import { Subscriptions } from './subscriptions.ts'
 import type { Turn } from './turn.ts'
 import { Turns } from './turns.ts'
+import { waitForShutdown } from './wait-for-shutdown.ts'
 
 /**
  * One running instance of an actor, with its mailbox, turns, timers and subscribers.
@@ -107,9 +107,9 @@ export class Activation {
   /** Settles when a failed activation has released its resources. Returns the last committed state of a soft actor. */
   async over(): Promise<KeptState | undefined> {
     // A failed start has already been reported to the callers.
-    await patiently(this.#opening.catch(() => {}))
+    await waitForShutdown(this.#opening.catch(() => {}))
     await this.#finishing
-    return this.#open ? this.#rescued : await this.#init.stashed
+    return this.#open ? this.#rescued : await this.#init.previousState
   }
 
   /** Returns the committed state and timers of an active actor without taking a turn. @throws FencedError, NoQuorumError */
@@ -186,7 +186,7 @@ export class Activation {
     this.#applyEffects(mailboxStep(this.#mailbox, { type: 'closed' }))
     const killed = new Promise<void>(resolve => (this.#stopWaiting = resolve))
     // A failed start has already been reported to the callers.
-    if (!(await patiently(Promise.race([this.#opening.catch(() => {}), killed])))) {
+    if (!(await waitForShutdown(Promise.race([this.#opening.catch(() => {}), killed])))) {
       this.#failure = new Moved()
       this.#refuseAll(this.#failure)
     }
@@ -200,7 +200,7 @@ export class Activation {
       state = this.#softState()
       await this.#outbox.settled().catch(lost)
       this.#refuseAll(new UnreachableError('the activation was stopped'))
-    } else state = await this.#init.stashed
+    } else state = await this.#init.previousState
     await this.#close()
     return state
   }
@@ -221,7 +221,7 @@ export class Activation {
   async #drain(lost: (error: Error) => void): Promise<void> {
     const stopped = this.#behaviour.stop().catch(lost)
     await Promise.all(this.#turns.all().map(turn => this.#waitForTurn(turn)))
-    if (!(await patiently(stopped))) lost(new DeadlineError('its run loop did not end after its signal was aborted'))
+    if (!(await waitForShutdown(stopped))) lost(new DeadlineError('its run loop did not end after its signal was aborted'))
   }
 
   #softState(): KeptState | undefined {
@@ -239,13 +239,13 @@ export class Activation {
   }
 
   async #start(): Promise<void> {
-    const { durable, stashed, after } = this.#init
+    const { durable, previousState, after } = this.#init
     try {
       await after
       if (this.#failure !== undefined) throw this.#failure
       this.#durable = durable?.()
       this.#durable?.onLost(error => this.fail(error))
-      const kept = await (this.#durable === undefined ? stashed : this.#durable.open())
+      const kept = await (this.#durable === undefined ? previousState : this.#durable.open())
       const { state, timers } = splitTimers(kept)
       this.#outbox.open(kept)
       await this.#openBehaviour(state)
@@ -312,7 +312,7 @@ export class Activation {
     await turn.promise.catch(() => {})
     // A stream may never end by itself, so its reader is notified that the actor is moving.
     if (turn.call.streams === true) turn.reject(new Moved())
-    if (!turn.over) await patiently(turn.running)
+    if (!turn.over) await waitForShutdown(turn.running)
   }
 
   #applyEffects(effects: MailboxEffect[]): void {
@@ -425,7 +425,7 @@ export class Activation {
         this.#timers.erase()
         // Waiting calls go to a new activation. Streams in progress are read to their end.
         this.#applyEffects(mailboxStep(this.#mailbox, { type: 'closed' }))
-        void patiently(this.#init.traits.runs ? undefined : this.#turns.quiet()).then(() => this.#effect({ type: 'passivate' }))
+        void waitForShutdown(this.#init.traits.runs ? undefined : this.#turns.quiet()).then(() => this.#effect({ type: 'passivate' }))
         break
       case 'passivate':
         // The turn that requested passivation must be able to finish first.

@@ -4,7 +4,7 @@ import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
 import type { Lease, Ledger } from '../placement/ledger.ts'
 import type { ActiveActor } from '../runtime-types.ts'
-import { type KeptState, Stash, versioned } from '../state/index.ts'
+import { type KeptState, PassivationStore, versioned } from '../state/index.ts'
 import { Activation } from './activation.ts'
 import type { Behaviour, Durable, Traits } from './activation-types.ts'
 import { gated } from './gate.ts'
@@ -108,7 +108,7 @@ export class Activations {
   readonly #init: ActivationsInit
   readonly #entries = new Map<string, Entry>()
   readonly #restarts = new Map<string, { state: SupervisionState; cancel: () => void }>()
-  readonly #stash: Stash
+  readonly #passivated: PassivationStore
   /** The actors whose activation is ending. */
   readonly #ending = new Map<string, Ending>()
   /** States that are in transit from another node, or that an unfinished handover may return. */
@@ -122,7 +122,7 @@ export class Activations {
 
   constructor(init: ActivationsInit) {
     this.#init = init
-    this.#stash = new Stash(init.logger)
+    this.#passivated = new PassivationStore(init.logger)
     this.#scanTimer = setInterval(() => this.#scan(), SCAN_INTERVAL_MS)
     this.#scanTimer.unref()
   }
@@ -160,7 +160,7 @@ export class Activations {
 
   /** Whether an actor is active, ending or passivated on this node. */
   has(name: string): boolean {
-    return this.#entries.has(name) || this.#ending.has(name) || this.#stash.has(name)
+    return this.#entries.has(name) || this.#ending.has(name) || this.#passivated.has(name)
   }
 
   /** Whether this node refused the actor at its last call. */
@@ -174,8 +174,8 @@ export class Activations {
   }
 
   /** The states of the soft actors that are passivated on this node. */
-  get stash(): Stash {
-    return this.#stash
+  get passivated(): PassivationStore {
+    return this.#passivated
   }
 
   /**
@@ -191,7 +191,7 @@ export class Activations {
     const waits = () => this.#incoming.get(name) === arrives
     try {
       const state = await coming
-      if (waits() && state !== undefined) this.#stash.adopt(name, state, returned)
+      if (waits() && state !== undefined) this.#passivated.adopt(name, state, returned)
     } finally {
       if (waits()) this.#incoming.delete(name)
     }
@@ -220,7 +220,7 @@ export class Activations {
     const before = this.#ending.get(name)
     // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
-    const stashed = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
+    const previousState = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
     const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.unsafe)
     const activation: Activation = outsideTurns(
       () =>
@@ -233,8 +233,8 @@ export class Activations {
           behaviour: ({ address, epoch, effect }) =>
             kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [] }),
           ...(kind.fenced ? { durable: () => this.#init.durable(target, kind) } : {}),
-          after: stashed instanceof Promise ? stashed : undefined,
-          ...(stashed === undefined ? {} : { stashed }),
+          after: previousState instanceof Promise ? previousState : undefined,
+          ...(previousState === undefined ? {} : { previousState }),
           onMonitor: (watched, linked, on) => this.#init.monitor(name, watched, linked, on),
           onEnd: crash => this.#ended(name, activation, crash, clock.now())
         })
@@ -257,7 +257,7 @@ export class Activations {
   #takeState(target: Address, recall: boolean, refused: boolean): KeptState | undefined | Promise<KeptState | undefined> {
     const name = formatAddress(target)
     const before = this.#ending.get(name)
-    const passivated = this.#stash.take(name)
+    const passivated = this.#passivated.take(name)
     if (before !== undefined) before.followed = true
     const arrives = before?.over ?? this.#incoming.get(name)
     this.#incoming.delete(name)
@@ -358,7 +358,7 @@ export class Activations {
     name: string,
     { lease, activation }: Pick<Entry, 'lease'> & Partial<Entry>,
     over: Promise<KeptState | undefined>,
-    move = async (state: KeptState) => this.#stash.put(name, state)
+    move = async (state: KeptState) => this.#passivated.put(name, state)
   ): Promise<void> {
     this.#entries.delete(name)
     const activations = this.#ending.get(name)?.activations ?? new Set<Activation>()
@@ -469,7 +469,7 @@ export class Activations {
   }
 
   #scan(): void {
-    for (const name of this.#stash.due(Date.now())) this.#init.wake(name)
+    for (const name of this.#passivated.due(Date.now())) this.#init.wake(name)
     const now = performance.now()
     // A full node passivates idle actors early to make room.
     const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY

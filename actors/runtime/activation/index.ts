@@ -15,7 +15,6 @@ export { Activations, type Kind, kindOf } from './activations.ts'
 export { type Effect, MAX_EVENT, MAX_TIMER } from './context.ts'
 export { Instance, type InstanceServices, noInput } from './instance.ts'
 export { activationOf, type HostedActor, host } from './local.ts'
-export { patiently } from './patience.ts'
 export {
   createSupervision,
   defaultRestart,
@@ -25,3 +24,4 @@ export {
   supervisionStep
 } from './supervision-core.ts'
 export type { TurnInput } from './turn.ts'
+export { waitForShutdown } from './wait-for-shutdown.ts'

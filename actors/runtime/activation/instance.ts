@@ -13,12 +13,12 @@ import { type Address, formatAddress } from '../address.ts'
 import { type Callable, DOWN, inTurn, Queue, type TurnScope, traced } from '../calls/index.ts'
 import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definition.ts'
 import {
+  decodeFields,
   describeIssue,
   type Kept,
   type KeptState,
   openState,
   type Patch,
-  readKept,
   type StandardResult,
   type StandardSchema,
   type TimerChange,
@@ -28,8 +28,8 @@ import {
 import { encodeValue, isolate, isStream } from '../values.ts'
 import { type Actions, Context, type Effect, eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import { own, thrown } from './own-errors.ts'
-import { patiently } from './patience.ts'
 import type { TurnInput } from './turn.ts'
+import { waitForShutdown } from './wait-for-shutdown.ts'
 
 /** The services that an activation provides to its instance. */
 export interface InstanceServices {
@@ -215,10 +215,11 @@ export class Instance {
     this.#withdrawUnhandled()
     // After a failure, handlers may still be running and using the resources that `destroy` releases.
     if (!this.#stopped && !killed) {
-      if (this.#loop !== undefined) await patiently(this.#loop)
-      if (this.#running > 0) await patiently(new Promise(resolve => (this.#onIdle = resolve)))
+      if (this.#loop !== undefined) await waitForShutdown(this.#loop)
+      if (this.#running > 0) await waitForShutdown(new Promise(resolve => (this.#onIdle = resolve)))
     }
-    if (this.#opened && this.#definition.create !== undefined) await patiently(Promise.resolve(this.#definition.destroy?.(this.#state)))
+    if (this.#opened && this.#definition.create !== undefined)
+      await waitForShutdown(Promise.resolve(this.#definition.destroy?.(this.#state)))
   }
 
   /** Buffers events, timer changes and erasure until the commit, because the turn may still fail. */
@@ -270,7 +271,7 @@ export class Instance {
       const result = fields === undefined ? undefined : this.#schema?.['~standard'].validate(state)
       if (!(result instanceof Promise)) return void apply(result)
       // The state may change while the schema runs, so the verdict must be about a copy of what is committed.
-      const snapshot = readKept({ version: 1, fields: fields! }).value
+      const snapshot = decodeFields({ version: 1, fields: fields! }).value
       const pending = Promise.all([this.#schema!['~standard'].validate(snapshot), result])
         .then(([verdict]) => apply(verdict))
         .catch(error => this.#refuse(error))

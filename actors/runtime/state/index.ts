@@ -8,7 +8,9 @@
  * kept.commit({ n: 1 }, kept.changes({ n: 1 }))
  * kept.patch() // { version: 1, set: [['sn', …]], del: [] }
  */
-export { fieldsOf, Kept, MAX_STATE, readKept } from './kept.ts'
+
+export { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS, openState } from './open-state.ts'
+export { PassivationStore } from './passivation-store.ts'
 export {
   applyPatch,
   decodePatch,
@@ -19,8 +21,7 @@ export {
   mergePatches,
   type Patch,
   patchOf
-} from './kept-state.ts'
-export { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS, openState } from './open-state.ts'
+} from './patches.ts'
 export {
   describeIssue,
   type StandardResult,
@@ -30,5 +31,5 @@ export {
   validate,
   versioned
 } from './schema.ts'
-export { Stash } from './stash.ts'
+export { decodeFields, fieldsOf, Kept, MAX_STATE } from './state-tracker.ts'
 export { isTimer, listTimers, nextTimer, splitTimers, type TimerChange, Timers, type TimerTurn } from './timers.ts'

@@ -1,8 +1,8 @@
 import { VersionError } from '../../../common/index.ts'
 import { isPlain } from '../values.ts'
-import { fieldsOf, Kept, readKept, sameFields } from './kept.ts'
-import type { KeptState } from './kept-state.ts'
+import type { KeptState } from './patches.ts'
 import { type StateSpec, validate, versioned } from './schema.ts'
+import { decodeFields, fieldsOf, Kept, sameFields } from './state-tracker.ts'
 
 /** At most this many unknown fields are reported, each with a path of at most this length. */
 export const MAX_UNKNOWN_PATHS = 20
@@ -60,7 +60,7 @@ async function load(
   if (stored.version > version) {
     throw new VersionError(`the state of ${name} has version ${stored.version} and this code knows ${version}: deploy the newer code again`)
   }
-  let { value } = readKept(stored)
+  let { value } = decodeFields(stored)
   for (let v = stored.version; v < version; v++) {
     const migrate = Object.hasOwn(migrations, v) ? migrations[v] : undefined
     if (migrate === undefined) throw new VersionError(`the state of ${name} has version ${v} and no migration leads from it to ${v + 1}`)

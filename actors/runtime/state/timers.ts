@@ -1,6 +1,6 @@
 import { DeadlineError, OverloadedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
-import type { KeptState, Patch } from './kept-state.ts'
+import type { KeptState, Patch } from './patches.ts'
 
 /** The most timers that one actor may have. */
 const MAX_TIMERS = 256

@@ -55,7 +55,7 @@ t.test('actors follow their placement when other members are alive, and the node
         return ['a', 'b']
       }
     },
-    activations: { list: () => actors, stash: { names: () => [] } },
+    activations: { list: () => actors, passivated: { names: () => [] } },
     watches: undefined,
     kind: () => undefined
   } as unknown as MovesInit)

@@ -1,5 +1,5 @@
 import type { Logger } from '../../../common/index.ts'
-import { decodeState, encodeState, type KeptState } from './kept-state.ts'
+import { decodeState, encodeState, type KeptState } from './patches.ts'
 import { nextTimer } from './timers.ts'
 
 /** The most passivated actors on one node, and the largest total size of their states. */
@@ -7,7 +7,7 @@ const MAX_ACTORS = 1_000_000
 const MAX_BYTES = 512 * 1024 * 1024
 
 /** The passivation store. It holds the states of this node's passivated soft actors in memory, so they are lost if the node fails. */
-export class Stash {
+export class PassivationStore {
   readonly #logger: Logger
   readonly #states = new Map<string, Uint8Array>()
   /** When each actor's next timer is due, in milliseconds since 1970. */

@@ -2,7 +2,7 @@
 const SHUTDOWN_TIMEOUT_MS = 5000
 
 /** Waits for a limited time, so that code that never ends cannot block its node. @returns whether the promise resolved in time */
-export async function patiently(promise: Promise<void> | undefined): Promise<boolean> {
+export async function waitForShutdown(promise: Promise<void> | undefined): Promise<boolean> {
   let timer: NodeJS.Timeout | undefined
   const late = new Promise<boolean>(resolve => {
     timer = setTimeout(() => resolve(false), SHUTDOWN_TIMEOUT_MS)

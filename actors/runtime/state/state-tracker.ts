@@ -1,6 +1,6 @@
 import { TooLargeError } from '../../../common/index.ts'
 import { decodeValue, encodeValue, isPlain } from '../values.ts'
-import type { KeptState, Patch } from './kept-state.ts'
+import type { KeptState, Patch } from './patches.ts'
 
 /** The largest persistent state, in bytes. Larger data belongs in several actors or in files. */
 export const MAX_STATE = 32 * 1024 * 1024
@@ -106,7 +106,7 @@ export function sameFields(a: Map<string, Uint8Array>, b: Map<string, Uint8Array
 }
 
 /** Decodes a stored state. */
-export function readKept(kept: KeptState): { version: number; value: unknown } {
+export function decodeFields(kept: KeptState): { version: number; value: unknown } {
   return { version: kept.version, value: join(kept.fields) }
 }
 
