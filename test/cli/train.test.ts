@@ -100,7 +100,7 @@ t.test('a net of Caffe’s is trained on the databases that it names, unless oth
   writeFileSync(join(folder, 'TRAIN_lmdb', 'data.mdb'), '')
   const train = (...more: string[]) => w.mesh('train', '--solver', join(folder, 'solver.prototxt'), ...more)
   t.equal(await train(), 2)
-  t.match(w.stderr.lines, [/solver\.prototxt: the source 'examples\/small\/TEST_lmdb' is not there.* --data /])
+  t.match(w.stderr.lines, [/solver\.prototxt: the source 'examples\/small\/TEST_lmdb' was not found.* --data /])
   w.stderr.text = ''
   writeFileSync(join(folder, 'TEST_lmdb', 'data.mdb'), '')
   t.equal(await train('--out', 'a'), 0, w.stderr.text)

@@ -10,12 +10,12 @@ export interface NamedTensor {
   data: Float32Array
 }
 
-/** Largest header accepted, bytes: the format's own limit. */
-const MAX_HEADER = 100_000_000
+/** The limit that the safetensors format sets on the size of a header. */
+const MAX_HEADER_BYTES = 100_000_000
 
 /**
- * Writes a safetensors file: 8 bytes little-endian header length, a JSON header, the tensors in order. It appears under `path` only
- * once it is whole and on disk.
+ * Writes a safetensors file: the header length as 8 little-endian bytes, a JSON header, and the tensors in order. The file appears at
+ * `path` only after it is complete and flushed to disk.
  */
 export async function writeSafetensors(path: string, tensors: Iterable<NamedTensor>, metadata: Record<string, string> = {}): Promise<void> {
   const list = [...tensors]
@@ -26,7 +26,7 @@ export async function writeSafetensors(path: string, tensors: Iterable<NamedTens
     offset += data.byteLength
   }
   let json = JSON.stringify(header)
-  // The data begins at a multiple of 8.
+  // Pad the header so that the data starts at a multiple of 8 bytes.
   json = json.padEnd(Math.ceil(Buffer.byteLength(json) / 8) * 8 - Buffer.byteLength(json) + json.length, ' ')
   const head = Buffer.from(json)
   const length = Buffer.alloc(8)
@@ -34,13 +34,13 @@ export async function writeSafetensors(path: string, tensors: Iterable<NamedTens
   await writeAtomically(path, [length, head, ...list.map(({ data }) => bytesOf(data))])
 }
 
-/** Bytes read at a time: a large tensor leaves the thread pool to others now and then, and no call can read 2 GiB. */
-const PIECE = 8 * 1024 * 1024
+/** Reading in chunks lets other work use the thread pool during a large tensor, and a single call cannot read 2 GiB. */
+const READ_CHUNK_BYTES = 8 * 1024 * 1024
 
-/** @returns false where the file ends before */
+/** Fills `bytes` from the file, starting at `position`. Returns false if the file ends first. */
 async function readAll(file: FileHandle, bytes: Uint8Array, position: number): Promise<boolean> {
   for (let at = 0; at < bytes.length; ) {
-    const { bytesRead } = await file.read(bytes, at, Math.min(bytes.length - at, PIECE), position + at)
+    const { bytesRead } = await file.read(bytes, at, Math.min(bytes.length - at, READ_CHUNK_BYTES), position + at)
     if (bytesRead === 0) return false
     at += bytesRead
   }
@@ -50,7 +50,7 @@ async function readAll(file: FileHandle, bytes: Uint8Array, position: number): P
 /**
  * Reads the float32 tensors of a safetensors file.
  *
- * @throws MalformedError naming the file and what is wrong with it, before anything of the claimed size is allocated
+ * @throws MalformedError if the file is invalid; sizes in the header are checked before any memory is allocated for them
  */
 export async function readSafetensors(path: string): Promise<{ tensors: Map<string, NamedTensor>; metadata: Record<string, string> }> {
   const file = await open(path)
@@ -59,7 +59,7 @@ export async function readSafetensors(path: string): Promise<{ tensors: Map<stri
     const tensors = new Map<string, NamedTensor>()
     for (const [name, { shape, start, end }] of entries) {
       const bytes = new Uint8Array(end - start)
-      if (!(await readAll(file, bytes, start))) throw new MalformedError(`${path}: ends inside tensor ${name}`)
+      if (!(await readAll(file, bytes, start))) throw new MalformedError(`${path}: the file is truncated inside tensor ${name}`)
       tensors.set(name, { name, shape, data: new Float32Array(bytes.buffer) })
     }
     return { tensors, metadata: typeof metadata === 'object' && metadata !== null ? (metadata as Record<string, string>) : {} }
@@ -68,16 +68,16 @@ export async function readSafetensors(path: string): Promise<{ tensors: Map<stri
   }
 }
 
-/** A tensor's shape, and where in the file its data lies. */
+/** A tensor's shape and the byte range of its data in the file. */
 type Entry = ReturnType<typeof checkEntry>
 
 async function readHeader(file: FileHandle, path: string): Promise<{ entries: Map<string, Entry>; metadata: unknown }> {
   const { size } = await file.stat()
   const length = Buffer.alloc(8)
-  if ((await file.read(length, 0, 8, 0)).bytesRead < 8) throw new MalformedError(`${path}: shorter than a safetensors header`)
+  if ((await file.read(length, 0, 8, 0)).bytesRead < 8) throw new MalformedError(`${path}: the file is shorter than a safetensors header`)
   const headerBytes = Number(length.readBigUInt64LE())
-  if (headerBytes > MAX_HEADER || headerBytes + 8 > size) {
-    throw new MalformedError(`${path}: claims a header of ${headerBytes} bytes, the file has ${size}`)
+  if (headerBytes > MAX_HEADER_BYTES || headerBytes + 8 > size) {
+    throw new MalformedError(`${path}: invalid header length of ${headerBytes} bytes in a file of ${size} bytes`)
   }
   const head = Buffer.alloc(headerBytes)
   await file.read(head, 0, headerBytes, 8)
@@ -95,20 +95,22 @@ function parseHeader(path: string, text: string): Record<string, unknown> {
   try {
     const header: unknown = JSON.parse(text)
     if (typeof header === 'object' && header !== null && !Array.isArray(header)) return header as Record<string, unknown>
-  } catch {}
+  } catch {
+    // Invalid JSON gets the same error as a header of the wrong type.
+  }
   throw new MalformedError(`${path}: its header is not a JSON object`)
 }
 
 function checkEntry(path: string, name: string, entry: unknown, available: number): { shape: number[]; start: number; end: number } {
   const { dtype, shape, data_offsets: offsets } = (entry ?? {}) as { dtype?: unknown; shape?: unknown; data_offsets?: unknown }
   const wrong = (what: string) => new MalformedError(`${path}: tensor ${JSON.stringify(name.slice(0, 80))} ${what}`)
-  if (dtype !== 'F32') throw wrong(`has type ${JSON.stringify(dtype)}; only F32 is read`)
+  if (dtype !== 'F32') throw wrong(`has type ${JSON.stringify(dtype)}; only F32 is supported`)
   const natural = (x: unknown): x is number => Number.isSafeInteger(x) && (x as number) >= 0
   if (!Array.isArray(shape) || shape.length > 16 || !shape.every(natural)) throw wrong('has no valid shape')
   if (!Array.isArray(offsets) || offsets.length !== 2 || !offsets.every(natural)) throw wrong('has no valid offsets')
   const [start, end] = offsets as [number, number]
   const bytes = shape.reduce((a, b) => a * b, 4)
-  if (end < start || end > available) throw wrong(`lies at ${start} to ${end}, beyond the file's ${available} bytes of data`)
+  if (end < start || end > available) throw wrong(`has the byte range ${start} to ${end}, outside the file's ${available} bytes of data`)
   if (end - start !== bytes) throw wrong(`has ${end - start} bytes for shape [${shape}], which needs ${bytes}`)
   return { shape, start, end }
 }

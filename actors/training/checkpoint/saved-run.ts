@@ -8,57 +8,60 @@ const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */
 export const CHECKPOINT_FORMAT = `gradmesh-checkpoint/${CHECKPOINT_VERSION}`
 
-/** What a checkpoint's manifest says of the strategy that wrote it; from a file, so the strategy checks it. */
+/** The strategy's entry in a checkpoint manifest. It is read from a file, so the strategy must validate it. */
 export interface SavedStrategy {
   name?: string
   [key: string]: unknown
 }
 
-/** What a checkpoint's manifest says besides what every run knows. */
+/** The manifest fields that depend on the strategy, in addition to those that every run writes. */
 export interface CheckpointExtra {
-  /** Of an asynchronous job, as it stands and not as one trainer counts. */
+  /** For an asynchronous job, the progress of the whole job rather than of one trainer. */
   step?: number
   epoch?: number
   position?: number
-  /** Of an asynchronous job: see {@link stepsTaken}. */
+  /** For an asynchronous job, the samples trained so far, expressed in steps of the initial world size (see `stepsTaken`). */
   taken?: number
   generation?: number
-  /** Of a synchronous job: trainers it began with. */
+  /** For a synchronous job, the initial world size. */
   founders?: number
   strategy: SavedStrategy
-  /** Samples that count, of an asynchronous job, in base64. */
+  /** For an asynchronous job, the encoded sample ledger in base64. */
   ledger?: string
 }
 
-/** What a synchronous job saves beside its run. */
+/** Returns the additional manifest fields of a synchronous job. */
 export function extraOf({ generation, founders, algorithm }: GroupRecord): CheckpointExtra {
   return { generation, founders, strategy: { name: algorithm, version: STRATEGY_STATE_VERSION } }
 }
 
-/** A checkpoint, as its manifest tells. */
+/** A checkpoint as its manifest describes it. */
 export interface SavedRun {
-  /** Path of its tensors. */
+  /** The path of the safetensors file. */
   state: string
   progress: Progress
   strategy: SavedStrategy
-  /** Of an asynchronous job: which samples are trained, encoded. */
+  /** For an asynchronous job, the encoded sample ledger. */
   ledger?: Uint8Array
+  /** For a synchronous job, the initial world size. */
   founders?: number
-  /** Of an asynchronous job: see {@link stepsTaken}. */
+  /** For an asynchronous job, the samples trained so far, expressed in steps of the initial world size (see `stepsTaken`). */
   taken?: number
-  /** The rest is absent where the checkpoint was made of another program's snapshot. */
+  /** The loss of the run's first batch, which divergence is measured against. Release 0.1.0 does not write it. */
+  initialLoss?: number
+  /** This field and the following ones are absent if the checkpoint was converted from a Caffe snapshot. */
   optimizer?: OptimizerSpec
   seed?: number
-  /** Digest of the data. */
+  /** The digest of the dataset. */
   data?: string
 }
 
-/** Where a job begins that goes on from a checkpoint. */
+/** Returns the starting point of a job that resumes from a checkpoint. */
 export function startOf({ progress, founders }: Pick<SavedRun, 'progress' | 'founders'>): Start {
   return { ...progress, ...(founders !== undefined && { founders }) }
 }
 
-/** @throws InvalidParametersError when the manifest is none */
+/** Reads a checkpoint's manifest and adds the path of its tensors. It throws the same errors as {@link readManifest}. */
 export async function readSavedRun(paths: { state: string; manifest: string }): Promise<SavedRun> {
   return { state: paths.state, ...(await readManifest(paths.manifest)) }
 }
@@ -84,12 +87,14 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   try {
     manifest = JSON.parse(text)
   } catch {
-    // said below
+    // Invalid JSON is reported below as an invalid manifest.
   }
   checkFormat(path, (manifest as { format?: unknown } | null | undefined)?.format)
   const progress = parseProgress(manifest)
-  if (progress === undefined) throw new InvalidParametersError(`${path} is no checkpoint's manifest`)
-  const { ledger, strategy, founders, taken, optimizer, seed, data } = manifest as Partial<Omit<SavedRun, 'ledger'>> & { ledger?: unknown }
+  if (progress === undefined) throw new InvalidParametersError(`${path} is not a valid checkpoint manifest`)
+  const { ledger, strategy, founders, taken, initialLoss, optimizer, seed, data } = manifest as Partial<Omit<SavedRun, 'ledger'>> & {
+    ledger?: unknown
+  }
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
     progress,
@@ -97,6 +102,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(typeof ledger === 'string' ? { ledger: Buffer.from(ledger, 'base64') } : {}),
     ...(Number.isSafeInteger(founders) && founders! > 0 && { founders }),
     ...(Number.isFinite(taken) && taken! >= 0 && { taken }),
+    ...(Number.isFinite(initialLoss) && { initialLoss }),
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(data !== undefined && { data })

@@ -1,6 +1,6 @@
 import { rename, rm, writeFile } from 'node:fs/promises'
 
-/** Writes a file that is there whole or not at all. @param content - parts are written one behind the other */
+/** Writes a file under a temporary name and renames it, so that it is never seen incomplete. An iterable's parts are concatenated. */
 export async function writeAtomically(path: string, content: string | Uint8Array | Iterable<Uint8Array>): Promise<void> {
   const temporary = `${path}.${process.pid}.part`
   try {

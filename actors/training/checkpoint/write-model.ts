@@ -3,26 +3,26 @@ import { join } from 'node:path'
 import { exportModel } from '../../../models/index.ts'
 import { writeAtomically } from './write-file.ts'
 
-/** Of values, bytes: no runtime opens a file of 2 GiB, and the graph needs room, too. */
-const MOST = 2 ** 31 - 2 ** 27
+/** ONNX runtimes cannot open a file of 2 GiB or more. This limit on the weights leaves space for the graph. */
+const MAX_INLINE_BYTES = 2 ** 31 - 2 ** 27
 
 /**
- * Writes `model.onnx`, which any runtime opens; the values of a large model lie beside it, in `model.onnx.data`.
+ * Writes a standard `model.onnx`. The weights of a large model are stored next to it as external data, in `model.onnx.data`.
  *
- * @param model - what {@link exportModel} takes
- * @param most - bytes of values that one file may hold
- * @returns the names of the files
+ * @param model - the arguments of {@link exportModel}
+ * @param maxInlineBytes - the total size of the weights above which they are stored as external data
+ * @returns the names of the files written
  */
 export async function writeModel(
   folder: string,
   [graph, layout, parameters, metadata, states]: Parameters<typeof exportModel>,
-  most = MOST
+  maxInlineBytes = MAX_INLINE_BYTES
 ): Promise<string[]> {
-  const aside = { location: 'model.onnx.data', above: most, parts: [] as Uint8Array[] }
-  const bytes = exportModel(graph, layout, parameters, metadata, states, aside)
+  const external = { location: 'model.onnx.data', above: maxInlineBytes, parts: [] as Uint8Array[] }
+  const bytes = exportModel(graph, layout, parameters, metadata, states, external)
   await mkdir(folder, { recursive: true })
   const files = [
-    ...(aside.parts.length > 0 ? [{ name: aside.location, content: aside.parts }] : []),
+    ...(external.parts.length > 0 ? [{ name: external.location, content: external.parts }] : []),
     { name: 'model.onnx', content: bytes }
   ]
   for (const { name, content } of files) await writeAtomically(join(folder, name), content)

@@ -1,22 +1,24 @@
 import { add } from '../../../native/index.ts'
 import type { Batch, Engine, Outcome } from './engine.ts'
 
-/** A step's batch in pieces. */
+/** The batch of one step, split into micro-batches for gradient accumulation. */
 export interface Pieces {
+  /** The number of micro-batches. */
   pieces: number
+  /** Loads one micro-batch. */
   part(piece: number): Batch
-  /** What the engine writes; in the end the sum over all pieces. */
+  /** The array that the engine writes to. It ends up holding the sum over all micro-batches. */
   gradients: Float32Array
-  /** As many floats, to sum in. */
+  /** Scratch space for the running sum, as long as `gradients`. */
   sums: Float32Array
   onOutcome(outcome: Outcome): void
-  /** The last piece's gradients, and with them the sum, are there from a float on. */
+  /** Called during the last micro-batch when the summed gradients are final from index `from` to the end. */
   onReady?: ((from: number) => void) | undefined
-  /** Ends it before the next piece. */
+  /** Aborts before the next micro-batch. */
   signal?: AbortSignal | undefined
 }
 
-/** Computes piece after piece and sums their gradients in this order. */
+/** Runs the micro-batches one at a time and sums their gradients in that order. */
 export async function accumulate(engine: Engine, { pieces, part, gradients, sums, onOutcome, onReady, signal }: Pieces): Promise<void> {
   for (let piece = 0; piece < pieces - 1; piece++) {
     onOutcome(await engine.forwardBackward(part(piece)))

@@ -2,8 +2,8 @@ import { blockProbe } from '../../../models/index.ts'
 import * as ort from '../onnx-runtime.ts'
 
 /**
- * Channels a block of the layout that onnxruntime convolves in on this machine, for a training graph that runs here; 1 where it has none. ONNX
- * Runtime is asked: it is what chooses by the vector units that it finds.
+ * Returns the number of channels per block in the layout that ONNX Runtime uses for convolutions on this machine, or 1 if it has no
+ * blocked layout. ONNX Runtime chooses the size from the CPU's vector extensions, so the size is read from the output of a probe graph.
  */
 export async function channelBlockSize(provider: string): Promise<number> {
   if (provider !== 'cpu') return 1
@@ -14,7 +14,7 @@ export async function channelBlockSize(provider: string): Promise<number> {
     const channels = output!.dims[1]!
     return channels > 4 ? channels : 1
   } catch {
-    // Builds of onnxruntime for machines without the layout do not know it.
+    // Builds of ONNX Runtime for machines without the blocked layout reject the probe's operator.
     return 1
   }
 }

@@ -7,17 +7,17 @@ import { type Batch, buffersOf, type EngineReply, type EngineRequest, type Engin
 import { openSession, type Session } from './session.ts'
 import { StagedSession } from './staged-session.ts'
 
-/** The engine's thread: owns the sessions and nothing else. */
+/** The engine's worker thread. It owns the ONNX Runtime sessions and runs one batch at a time. */
 
 const init = workerData as EngineWorkerData
 const port = parentPort!
 
-// Sessions work on the arenas themselves. ONNX Runtime refuses tensors over a SharedArrayBuffer: there, this thread keeps copies.
+// Sessions use the arenas in place where possible. ONNX Runtime rejects tensors over a SharedArrayBuffer, so such arenas are copied.
 const parameterArena = fromThread(init.parameterArena)
 const gradientArena = fromThread(init.gradientArena)
 const total = parameterArena.view.length
 const live = parameterArena.direct && !init.snapshot
-/** Parameters of this thread's own: of the step that runs, or of an evaluation; made when first needed. */
+/** This thread's private copy of the parameters for the current step or evaluation. It is allocated on first use. */
 let copy: { values: Float32Array; feeds: Record<string, ort.Tensor> } | undefined
 const liveFeeds = live ? feedsOver(parameterArena.view) : undefined
 const gradients = gradientArena.direct ? gradientArena.view : new Float32Array(total)
@@ -51,10 +51,10 @@ const scalarFetches = Object.fromEntries(Object.entries(scalars).map(([name, val
 const trainFetches = { ...fetches, ...scalarFetches }
 
 try {
-  // On Linux this lowers the calling thread alone: the main threads, which move the bytes, get a core when they need one.
+  // On Linux this lowers the priority of this thread only, so that the main threads, which do the networking, get a core promptly.
   os.setPriority(0, Math.min(os.constants.priority.PRIORITY_LOW, os.getPriority() + 5))
 } catch {
-  // Some sandboxes forbid it; training only gets less even.
+  // Some sandboxes forbid changing the priority. Training still works, but step times vary more.
 }
 
 const train = await StagedSession.create(init.train, init)
@@ -63,15 +63,15 @@ let evaluate: Session | undefined
 function inputsOf(batch: Batch): Record<string, ort.Tensor> {
   const { data, labels, samples } = init.inputs
   const inputs = {
-    [data.name]: fed(data.type, batch.data, batch.count, data.shape),
-    [labels.name]: fed(labels.type, batch.labels, batch.count, labels.shape)
+    [data.name]: inputTensor(data.type, batch.data, batch.count, data.shape),
+    [labels.name]: inputTensor(labels.type, batch.labels, batch.count, labels.shape)
   }
-  if (samples !== undefined && batch.samples !== undefined) inputs[samples.name] = fed(samples.type, batch.samples, batch.count, [])
+  if (samples !== undefined && batch.samples !== undefined) inputs[samples.name] = inputTensor(samples.type, batch.samples, batch.count, [])
   return inputs
 }
 
-/** The first `count` samples of a batch as a tensor of the type that the graph asks for. */
-function fed(type: DataType, values: Float32Array | Int32Array, count: number, each: number[]): ort.Tensor {
+/** Converts the first `count` samples of a batch to a tensor of the type that the graph expects. */
+function inputTensor(type: DataType, values: Float32Array | Int32Array, count: number, each: number[]): ort.Tensor {
   const part = values.subarray(
     0,
     each.reduce((a, b) => a * b, count)
@@ -93,7 +93,7 @@ function fed(type: DataType, values: Float32Array | Int32Array, count: number, e
     case 'uint8':
       return new ort.Tensor(type, Uint8Array.from(part), shape)
     default:
-      throw new Error(`no numbers of type ${type} can be fed`)
+      throw new Error(`graph inputs of type ${type} are not supported`)
   }
 }
 
@@ -129,7 +129,10 @@ async function answer(request: EngineRequest): Promise<Outcome> {
   return outcome(batch, performance.now() - start)
 }
 
-/** What the first stage gives beside gradients: changes of the running statistics, in the place of their new values, and the tail. */
+/**
+ * Completes the outputs of the first stage. It replaces the new running statistics with their changes, scaled by the loss's denominator,
+ * and appends the step statistics to the gradients.
+ */
 function finishStates(values: Float32Array, samples: number): void {
   const [lossSum, denominator, correct] = Object.values(scalars).map(([value]) => value!) as [number, number, number]
   for (const { offset, size } of init.states) {
@@ -138,7 +141,7 @@ function finishStates(values: Float32Array, samples: number): void {
   gradientArena.view.set([lossSum, denominator, correct, samples], total)
 }
 
-// One request at a time, in order: the copies above belong to whichever runs.
+// Requests run one at a time and in order, because they share the buffers above.
 let queue: Promise<void> = Promise.resolve()
 port.on('message', (request: EngineRequest) => {
   queue = queue.then(async () => {

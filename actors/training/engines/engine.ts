@@ -2,71 +2,73 @@ import { Worker } from 'node:worker_threads'
 import { CrashedError } from '../../../common/index.ts'
 import type { ParameterLayout, TrainingGraph, TrainingStage } from '../../../models/index.ts'
 import { moduleUrl, startOf } from '../../runtime/index.ts'
-import type { GraphLabels } from '../model/index.ts'
 import { type FloatsForThread, forThread } from '../trainer/arenas.ts'
 import { engineError, withoutInternals } from './engine-error.ts'
 
-/** One batch; the buffers are given away and come back with the result. */
+/** A batch of samples. Its buffers are transferred to the engine and returned with the result. */
 export interface Batch {
-  /** float32, count × the sample's size. */
+  /** `count` samples, stored consecutively. */
   data: Float32Array<ArrayBuffer>
-  labels: GraphLabels
-  /** One number a sample for what is random in training, where the graph asks for it. */
+  labels: Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
+  /** One random seed per sample, for graphs with random operations such as dropout. */
   samples?: Int32Array<ArrayBuffer>
   count: number
 }
 
 export interface Outcome {
-  /** Sum of the samples' losses. */
+  /** The sum of the per-sample losses. */
   lossSum: number
-  /** What the mean divides by: the samples that count. */
+  /** The divisor of the mean loss: the number of labels that are not ignored. */
   denominator: number
-  /** Samples whose label scored highest. */
+  /** The number of correct predictions. */
   correct: number
-  /** Time that the session ran, ms. */
+  /** How long the session ran. */
   computeMs: number
-  /** The batch's buffers, for the next one. */
+  /** The batch, returned so that the caller can reuse its buffers. */
   batch: Batch
 }
 
 /**
- * Computes losses and gradients. Gradients are of the summed loss and end in the `gradients` arena.
+ * Computes losses and gradients. The gradients are those of the summed loss, and are written to the `gradients` arena.
  *
- * A computation rejects with `InvalidParametersError` when the same batch would always fail, and with `CrashedError` when a retry may help.
+ * A computation rejects with `InvalidParametersError` if the same batch would always fail, and with `CrashedError` if a retry may help.
  */
 export interface Engine {
   readonly provider: string
   /**
-   * @param options.onReady - where the graph has stages: arena `gradients` holds what it shall from float `from` on, while the rest is being computed
+   * Runs the forward and backward passes on a batch.
+   *
+   * @param options.onReady - for a graph with several gradient buckets (stages), called when the gradients are final from index `from`
+   *   to the end while the earlier ones are still being computed
    */
   forwardBackward(batch: Batch, options?: { onReady?(from: number): void }): Promise<Outcome>
-  /** Loss and hits of a batch under `parameters`, without gradients. */
+  /** Evaluates a batch with the given parameters, without computing gradients. */
   forward(batch: Batch, parameters: Float32Array<SharedArrayBuffer>): Promise<Outcome>
   close(): Promise<void>
 }
 
 export interface EngineInit {
   graph: TrainingGraph
-  /** Execution provider of onnxruntime: `cpu`, `cuda`, `webgpu`. */
+  /** The ONNX Runtime execution provider: `cpu`, `cuda` or `webgpu`. */
   provider: string
-  /** Threads inside one operator. */
+  /** The number of intra-op threads. */
   threads: number
-  /** Parameters, and behind them the running statistics. */
+  /** The parameters, followed by the running statistics. */
   parameters: Float32Array
   /**
-   * Gradients; where the statistics lie among the parameters, what a step changes in them times the loss's denominator, so that summing
-   * over trainers and dividing gives their mean; then the tail.
+   * The gradients, then the changes in the running statistics, then the step statistics. The changes are multiplied by the loss's
+   * denominator, so that they can be summed over trainers and averaged like the gradients.
    */
   gradients: Float32Array
   /**
-   * Take a copy of the parameters when a computation begins, because others change them while it runs.
+   * Whether to copy the parameters at the start of each computation. This is required if they can change while it runs.
    *
-   * @default false: they stay as they are until it ends
+   * @default false
    */
   snapshot?: boolean
 }
 
-/** A tensor's place among the parameters. */
+/** The position of a tensor in the parameter arena, in floats. */
 export interface Place {
   name: string
   shape: number[]
@@ -74,14 +76,14 @@ export interface Place {
   size: number
 }
 
-/** What the engine's thread is started with. */
+/** The `workerData` of the engine's thread. */
 export interface EngineWorkerData {
   train: TrainingStage[]
   evaluate: Uint8Array
   inputs: TrainingGraph['inputs']
   outputs: TrainingGraph['outputs']
   parameters: Place[]
-  /** Running statistics, behind the parameters. */
+  /** The running statistics, which follow the parameters. */
   states: Place[]
   provider: string
   threads: number
@@ -100,7 +102,7 @@ export type EngineReply =
   | { type: 'done'; id: number; outcome: Outcome }
   | { type: 'failed'; id: number; message: string }
 
-/** An engine on onnxruntime-node, in a thread of its own: `run()` blocks the thread that calls it. */
+/** Creates an ONNX Runtime engine. It runs in a worker thread, because a session's `run()` blocks the calling thread. */
 export async function createEngine(init: EngineInit): Promise<Engine> {
   const { graph } = init
   const data: EngineWorkerData = {
@@ -139,7 +141,7 @@ export async function createEngine(init: EngineInit): Promise<Engine> {
   worker.on('error', error => {
     fail(new CrashedError(`the engine's thread failed: ${withoutInternals(error instanceof Error ? error.message : String(error))}`))
   })
-  worker.on('exit', code => fail(new CrashedError(`the engine's thread ended with code ${code}`)))
+  worker.on('exit', code => fail(new CrashedError(`the engine's thread exited with code ${code}`)))
   await ready.promise
 
   const ask = (request: EngineRequest, onReady?: (from: number) => void): Promise<Outcome> => {
@@ -166,7 +168,7 @@ function places({ parameters }: ParameterLayout, start: number): Place[] {
   return parameters.map(({ name, shape, offset, size }) => ({ name, shape, offset: start + offset, size }))
 }
 
-/** What of a batch changes hands. */
+/** Returns the transfer list for posting a batch to another thread. */
 export function buffersOf({ data, labels, samples }: Batch): ArrayBuffer[] {
   return [data.buffer, labels.buffer, ...(samples === undefined ? [] : [samples.buffer])]
 }

@@ -1,4 +1,4 @@
-// Started with the name of an execution provider: runs one small session on it, or says in one line why not.
+// Runs one small session on the execution provider named in the first argument. On failure, it prints a one-line reason.
 import { runSession } from './probe.ts'
 
 try {

@@ -7,15 +7,15 @@ import { exportModel, layers, parameterLayout } from '../../../models/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
 import * as ort from '../onnx-runtime.ts'
 
-/** Longest that a GPU's first session may take, ms: some compile then. */
-const PATIENCE = 60_000
+/** The time limit for the first session on a GPU. It is long because some providers compile kernels on first use. */
+const PROBE_TIMEOUT_MS = 60_000
 
 /**
- * Execution providers on which a session really runs on `device`. Listing them is not enough: ONNX Runtime names providers whose
+ * Returns the execution providers that can run a session on `device`. Each one is tried, because ONNX Runtime also lists providers whose
  * libraries or drivers are missing.
  *
- * @param logger - is told why CUDA does not, where WebGPU does
- * @throws UnreachableError that says why, when none does
+ * @param logger - receives a warning with the reason if WebGPU works but CUDA does not
+ * @throws UnreachableError with the reasons, if no provider works
  */
 export async function workingProviders(device: Pick<Device, 'id' | 'kind' | 'uuid'>, logger?: Logger): Promise<string[]> {
   if (device.kind === 'cpu') {
@@ -30,35 +30,35 @@ export async function workingProviders(device: Pick<Device, 'id' | 'kind' | 'uui
     else problems.push(`${provider}: ${problem}`)
   }
   if (working.length === 0) throw new UnreachableError(problems.join('; '))
-  if (!working.includes('cuda')) logger?.warn(`${device.id} runs by WebGPU alone, not by ${problems[0]}; see mesh doctor`)
+  if (!working.includes('cuda')) logger?.warn(`${device.id} can only use WebGPU (${problems[0]}); see mesh doctor`)
   return working
 }
 
-/** What makes a process see one GPU of several. WebGPU takes no notice of it. */
+/** Returns the environment variables that restrict a process to one GPU. WebGPU ignores them. */
 export function pinnedTo({ kind, uuid }: Pick<Device, 'kind' | 'uuid'>): Record<string, string> {
   return kind === 'gpu' && uuid !== undefined ? { CUDA_VISIBLE_DEVICES: uuid } : {}
 }
 
 /**
- * Runs a session on an execution provider, in a process of its own: a driver that crashes takes that one down only.
+ * Runs a session on an execution provider in a child process, so that a crashing GPU driver cannot take down this process.
  *
- * @returns why it fails, in one line; undefined when it runs
+ * @returns a one-line reason for the failure, or undefined on success
  */
 export async function tryProvider(name: string, env: Record<string, string> = {}): Promise<string | undefined> {
   const probe = startOf(moduleUrl(import.meta.url, './probe-process'))
   const execArgv = childArgs()
   const child = fork(probe, [name], {
     ...(execArgv && { execArgv }),
-    timeout: PATIENCE,
+    timeout: PROBE_TIMEOUT_MS,
     stdio: ['ignore', 'ignore', 'pipe', 'ipc'],
     env: { ...process.env, ...env }
   })
-  const [said, [code, signal]] = await Promise.all([text(child.stderr!), once(child, 'exit')])
+  const [stderr, [code, signal]] = await Promise.all([text(child.stderr!), once(child, 'exit')])
   if (code === 0) return undefined
-  return (said.trim().split('\n').at(-1) || `it ended with ${signal ?? code}`).slice(0, 500)
+  return (stderr.trim().split('\n').at(-1) || `the probe process exited with ${signal ?? code}`).slice(0, 500)
 }
 
-/** One small session on an execution provider, in this process. CUDA's looks for cuDNN only when it convolves. */
+/** Runs one small session in this process. The graph includes a convolution, because the CUDA provider loads cuDNN only for those. */
 export async function runSession(provider: string): Promise<void> {
   const graph = layers('probe', [1, 2, 2])
     .convolution('window', { outputs: 2, kernel: 2 })

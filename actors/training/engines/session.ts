@@ -3,15 +3,18 @@ import * as ort from '../onnx-runtime.ts'
 
 export type Tensors = Record<string, ort.Tensor>
 
-/** A graph that an execution provider runs. */
+/** A graph loaded into an execution provider. */
 export interface Session {
   readonly inputNames: readonly string[]
   readonly outputNames: readonly string[]
-  /** @param fetches - where outputs shall lie; null for memory of their own @returns at least those */
+  /**
+   * @param fetches - the tensor to write each output to, or null to let the session allocate it
+   * @returns at least the outputs that the session allocated
+   */
   run(feeds: Tensors, fetches: Record<string, ort.Tensor | null>): Tensors | Promise<Tensors>
 }
 
-/** @param options.threads - inside one operator */
+/** Opens a session with `threads` intra-op threads, through the native addon if possible and through onnxruntime-node otherwise. */
 export async function openSession(graph: Uint8Array, { provider, threads }: { provider: string; threads: number }): Promise<Session> {
   const direct = createSession(graph, threads, provider)
   if (direct !== undefined) {
@@ -30,9 +33,9 @@ export async function openSession(graph: Uint8Array, { provider, threads }: { pr
     interOpNumThreads: 1,
     executionMode: 'sequential',
     graphOptimizationLevel: 'all',
-    // A plan of the whole step's memory is a second block beside the one that the first step grew into: up to twice the memory, and no faster.
+    // Memory patterns allocate a second block next to the one from the first step. That takes up to twice the memory and is no faster.
     enableMemPattern: false,
-    // Threads stay awake within a run, and sleep between two.
+    // Threads spin within a run and sleep between runs.
     extra: { session: { force_spinning_stop: '1' } }
   })
 }

@@ -3,8 +3,8 @@ import * as ort from '../onnx-runtime.ts'
 import { openSession, type Session, type Tensors } from './session.ts'
 
 /**
- * The sessions of a training graph's stages, run one after the other. What one leaves for later ones lies in memory that is made once: a value's
- * shape depends on the size of the batch alone, and is known from the first batch of that size.
+ * Runs the stages of a training graph in order, one session per gradient bucket. Intermediate values that pass between stages use
+ * buffers that are reused across steps. Their shapes depend only on the batch size, and are recorded from the first batch of each size.
  */
 export class StagedSession {
   readonly #stages: { session: Session; from: number }[]
@@ -22,25 +22,25 @@ export class StagedSession {
   }
 
   /**
-   * @param fetches - where the training graph's outputs shall lie
-   * @param count - samples of the batch
-   * @param onStage - a stage has run: gradients of parameters from float `from` on are there
+   * @param fetches - the tensors to write the training graph's outputs to
+   * @param count - the batch size
+   * @param onStage - called after each stage, when the gradients are final from index `from` to the end
    */
   async run(feeds: Tensors, fetches: Tensors, count: number, onStage: (from: number) => void): Promise<void> {
     const values = { ...feeds }
     for (const { session, from } of this.#stages) {
-      const wanted = session.outputNames.map(name => [name, fetches[name] ?? this.#kept(name, count)] as const)
+      const wanted = session.outputNames.map(name => [name, fetches[name] ?? this.#cachedOutput(name, count)] as const)
       const given = Object.fromEntries(session.inputNames.map(name => [name, values[name]!]))
       const results = await session.run(given, Object.fromEntries(wanted))
       for (const [name, place] of wanted) {
         values[name] = place ?? results[name]!
-        if (place === null) this.#keep(name, count, results[name]!)
+        if (place === null) this.#cacheOutput(name, count, results[name]!)
       }
       onStage(from)
     }
   }
 
-  #kept(name: string, count: number): ort.Tensor | null {
+  #cachedOutput(name: string, count: number): ort.Tensor | null {
     const dims = this.#shapes.get(`${count} ${name}`)
     const memory = this.#memory.get(name)
     if (dims === undefined || memory === undefined) return null
@@ -48,10 +48,10 @@ export class StagedSession {
     return new ort.Tensor(memory.type, (memory.data as Float32Array).subarray(0, size), dims)
   }
 
-  #keep(name: string, count: number, { type, data, dims }: ort.Tensor): void {
+  #cacheOutput(name: string, count: number, { type, data, dims }: ort.Tensor): void {
     this.#shapes.set(`${count} ${name}`, dims)
     if ((this.#memory.get(name)?.data.length ?? -1) >= data.length) return
-    // Not what the session gave: that is memory of onnxruntime's own.
+    // Copy the result, because ONNX Runtime owns the memory that the session returned.
     this.#memory.set(name, { type, data: (data as Float32Array).slice() })
   }
 }

@@ -5,8 +5,8 @@ import { ownerOf } from './ownership.ts'
 import { writeSection } from './sections.ts'
 import type { LedgerState } from './state.ts'
 
-/** Ranges of an epoch that somebody alive is at, this trainer included, or that are given to somebody. */
-export function takenOf(state: LedgerState, epoch: number): Set<number> {
+/** Returns the ranges of an epoch that are claimed by a live trainer, including this one, or granted to one. */
+export function takenRanges(state: LedgerState, epoch: number): Set<number> {
   const taken = new Set<number>()
   const add = (at: Iterable<RangeName>) => {
     for (const name of at) if (name.epoch === epoch) taken.add(name.range)
@@ -18,39 +18,39 @@ export function takenOf(state: LedgerState, epoch: number): Set<number> {
 }
 
 /**
- * A claim's number says all about it, so that a trainer's claims may come by any way and in any order.
+ * Records a trainer's claim. Its sequence number identifies it completely, so claims may arrive by any route and in any order.
  *
- * @param whole - it came from `name` itself; what others tell of it is a part, see {@link othersAt}
+ * @param whole - whether the claim came from `name` itself; a claim relayed by another trainer is partial, see {@link claimsForJoiner}
  */
-export function hearClaim(state: LedgerState, name: string, claim: Claim, whole: boolean): void {
+export function recordClaim(state: LedgerState, name: string, claim: Claim, whole: boolean): void {
   if (name === state.self || !state.ownership.view.includes(name)) return
   const known = state.claims.get(name)?.seq ?? -1
   if (claim.seq > known || (whole && claim.seq === known)) state.claims.set(name, claim)
 }
 
-/** What a newcomer must know before it takes over ranges: who is at them, and to whom they are given. Of the others it hears soon enough. */
-export function othersAt(state: LedgerState, newcomer: string): { others: NamedClaim[]; grants: Grant[] } {
+/** Returns the claims and grants on the ranges that a joining trainer will own. It must know these before it starts any range. */
+export function claimsForJoiner(state: LedgerState, joiner: string): { others: NamedClaim[]; grants: Grant[] } {
   const { claims, grants, ownership, ledger } = state
-  const its = ({ epoch, range }: RangeName) => ownerOf(ownership, ledger, epoch, range) === newcomer
+  const ownedByJoiner = ({ epoch, range }: RangeName) => ownerOf(ownership, ledger, epoch, range) === joiner
   const others: NamedClaim[] = []
   for (const [name, claim] of claims) {
-    const at = claim.at.filter(its)
-    if (name !== newcomer && at.length > 0) others.push({ name, claim: { ...claim, at } })
+    const at = claim.at.filter(ownedByJoiner)
+    if (name !== joiner && at.length > 0) others.push({ name, claim: { ...claim, at } })
   }
-  return { others, grants: [...grants.values()].filter(its).slice(0, MAX_VIEW) }
+  return { others, grants: [...grants.values()].filter(ownedByJoiner).slice(0, MAX_VIEW) }
 }
 
-/** Takes down that a range is given to a trainer. */
-export function noteGrant({ grants }: LedgerState, grant: Grant): void {
+/** Records that a range was granted to a trainer. */
+export function recordGrant({ grants }: LedgerState, grant: Grant): void {
   grants.set(`${grant.epoch}/${grant.range}`, grant)
 }
 
-/** Commits that a newcomer is told of with what others are at: more than are on their way to it at a time. */
-const RECENT = 64
+/** The number of recent commits that are sent to a joining trainer with the claims. It exceeds the number in flight at any time. */
+const RECENT_COMMITS = 64
 
-export function noteRecent({ recent }: LedgerState, epoch: number, range: number): void {
+export function recordRecentCommit({ recent }: LedgerState, epoch: number, range: number): void {
   recent.push({ epoch, range })
-  if (recent.length > RECENT) recent.shift()
+  if (recent.length > RECENT_COMMITS) recent.shift()
 }
 
 export function recentSections({ ledger, recent }: LedgerState): Uint8Array {
@@ -59,11 +59,11 @@ export function recentSections({ ledger, recent }: LedgerState): Uint8Array {
   return writer.finish()
 }
 
-/** A grant ends when its range is committed, or its taker is gone, or has had the answer or given it up. */
+/** Removes each grant whose range is committed, or whose recipient has left, has received the reply or has abandoned the request. */
 export function settleGrants(state: LedgerState): void {
   for (const [key, { epoch, range, to, number }] of state.grants) {
     const claim = state.claims.get(to)
-    // from then on the taker's claim protects the range, where it took it
+    // From then on, the recipient's claim protects the range if it accepted it.
     const decided = claim !== undefined && claim.seq > number && claim.asking !== number
     if (isCommitted(state.ledger, epoch, range) || decided || !state.ownership.view.includes(to)) state.grants.delete(key)
   }

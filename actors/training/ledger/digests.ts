@@ -1,33 +1,33 @@
 import { Writer } from '../bytes.ts'
 import { type Ledger, partsOf } from './ledger.ts'
-import { type Digest, MAX_BODY, MAX_DIGESTS } from './messages.ts'
-import { SECTION, writeSection } from './sections.ts'
+import { type Digest, MAX_BODY_BYTES, MAX_DIGESTS } from './messages.ts'
+import { MAX_SECTION_RANGES, writeSection } from './sections.ts'
 
-/** The last epochs, whose parts have digests of their own: trainers are at two of them, and some may have yet to hear the end of the one before. */
-const GROWING = 3
+/** The number of latest epochs with per-part digests. Trainers work on two epochs, and some may not have seen the previous one end. */
+const ACTIVE_EPOCHS = 3
 
-/** What `ledger` holds, in short: the last epochs one by one, all before them together. */
+/** Summarizes a ledger with one digest for each of the latest epochs, and one for all earlier epochs together. */
 export function digestsOf(ledger: Ledger): Digest[] {
   const end = ledger.epochs.length
   const start = Math.max(0, end - MAX_DIGESTS)
   const digests: Digest[] = []
   if (start > 0) digests.push(digestBelow(ledger, start))
   for (let epoch = start; epoch < end; epoch++) {
-    const parts = epoch >= end - GROWING && partsOf(ledger) > 1 ? ledger.epochs[epoch]?.parts : undefined
+    const parts = epoch >= end - ACTIVE_EPOCHS && partsOf(ledger) > 1 ? ledger.epochs[epoch]?.parts : undefined
     digests.push({ ...digestOf(ledger, epoch), ...(parts === undefined ? {} : { parts }) })
   }
   return digests
 }
 
-/** Bytes of a message that are left to sections, beside its sender's claim. */
-const ROOM = MAX_BODY - 4096
+/** The space for sections in a message, after reserving space for the sender's claim. */
+const MAX_SECTION_BYTES = MAX_BODY_BYTES - 4096
 
-/** Whether `ledger` holds as much as whoever sent `digests`. */
+/** Whether `ledger` has at least as many committed ranges as each of a peer's digests. */
 export function holdsAll(ledger: Ledger, digests: readonly Digest[]): boolean {
   return digests.every(({ epoch, below, ranges }) => (below ? digestBelow(ledger, epoch) : digestOf(ledger, epoch)).ranges >= ranges)
 }
 
-/** The sections that whoever sent `digests` may lack, in messages that each fit {@link MAX_BODY}. */
+/** Returns the sections that the sender of `digests` may be missing, split into messages that fit {@link MAX_BODY_BYTES}. */
 export function answerTo(ledger: Ledger, digests: Digest[]): Uint8Array[] {
   const equal = new Set<number>()
   const parts = new Map<number, Uint32Array>()
@@ -44,13 +44,13 @@ export function answerTo(ledger: Ledger, digests: Digest[]): Uint8Array[] {
   const add = (epoch: number, start: number, count: number): void => {
     const section = new Writer()
     writeSection(section, ledger, epoch, start, count)
-    if (section.length > ROOM && count > 1) {
+    if (section.length > MAX_SECTION_BYTES && count > 1) {
       const half = count >> 1
       add(epoch, start, half)
       add(epoch, start + half, count - half)
       return
     }
-    if (writer.length + section.length > ROOM) {
+    if (writer.length + section.length > MAX_SECTION_BYTES) {
       messages.push(writer.finish())
       writer = new Writer()
     }
@@ -64,7 +64,7 @@ export function answerTo(ledger: Ledger, digests: Digest[]): Uint8Array[] {
   return messages
 }
 
-/** Sections that cover what an epoch holds where its digests are not `theirs`: neighbouring parts together, since each section names its trainers. */
+/** Returns sections for the parts of an epoch whose digests differ. Adjacent parts are joined, because each section repeats the names. */
 function differing(ledger: Ledger, epoch: number, theirs?: Uint32Array): { start: number; count: number }[] {
   const ours = ledger.epochs[epoch]!.parts
   const sections: { start: number; count: number }[] = []
@@ -75,8 +75,8 @@ function differing(ledger: Ledger, epoch: number, theirs?: Uint32Array): { start
     const end = Math.min(ledger.ranges, (part + 1) * ledger.partSize)
     for (let start = part * ledger.partSize; start < end; ) {
       const last = sections.at(-1)
-      const joins = last !== undefined && last.start + last.count === start && last.count < SECTION
-      const count = Math.min(end - start, SECTION - (joins ? last.count : 0))
+      const joins = last !== undefined && last.start + last.count === start && last.count < MAX_SECTION_RANGES
+      const count = Math.min(end - start, MAX_SECTION_RANGES - (joins ? last.count : 0))
       if (joins) last.count += count
       else sections.push({ start, count })
       start += count
@@ -90,7 +90,7 @@ function digestOf(ledger: Ledger, epoch: number): Digest {
   return { epoch, below: false, ranges: record?.ranges ?? 0, hash: record?.digest ?? [0, 0] }
 }
 
-/** All epochs before `epoch` in one; each is turned by its number so that two that swap places are told apart. */
+/** Combines the digests of all epochs before `epoch`. The hash depends on their order, so swapping two epochs changes it. */
 function digestBelow(ledger: Ledger, epoch: number): Digest {
   const digest: Digest = { epoch, below: true, ranges: 0, hash: [0, 0] }
   for (let e = 0; e < epoch; e++) {

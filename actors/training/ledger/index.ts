@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * The sample ledger of asynchronous jobs: which ranges of an epoch are trained, by whom, and which range this trainer takes next.
- * Nobody keeps it: it is a grow-only set that spreads by gossip and is merged by union (design.md rule 7).
+ * The sample ledger of an asynchronous job records which ranges of each epoch have been trained and by which trainer, and decides which
+ * range a trainer takes next. It has no central owner: it is a grow-only set that spreads by gossip and is merged by union.
  *
  * @example
  * import { createLedgerCore, figures, ledgerStep } from './actors/training/ledger/index.ts'
@@ -29,6 +29,6 @@ export {
   type Ledger,
   type LedgerSpec
 } from './ledger.ts'
-export { cutsAlike, resumeLedger } from './resume.ts'
+export { resumeLedger } from './resume.ts'
 export { decodeLedger, encodeLedger, mergeLedger } from './sections.ts'
 export { createLedgerCore, type LedgerEffect, type LedgerEvent, type LedgerState } from './state.ts'

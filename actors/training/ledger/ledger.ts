@@ -1,68 +1,68 @@
 import { hash32, InvalidParametersError, MalformedError, mix32, TooLargeError } from '../../../common/index.ts'
 
-/** What is to be trained: every sample of every epoch once, in ranges of the epoch's order. */
+/** The work of a job. Each epoch's sample order is divided into ranges, and each range is to be trained once. */
 export interface LedgerSpec {
   job: string
-  /** Samples of an epoch. */
+  /** The number of samples per epoch. */
   samples: number
-  /** Samples of a range; an epoch's last range may be shorter. */
+  /** The number of samples per range. An epoch's last range may be shorter. */
   rangeSize: number
   epochs: number
 }
 
-/** Trainers that ever committed a range of one job, restarts counted. */
+/** The maximum number of trainers that can commit ranges in one job. A restarted trainer counts again. */
 export const MAX_COMMITTERS = 65_535
-/** Ranges of all epochs together (two bytes each are kept). */
+/** The maximum number of ranges over all epochs. Each takes two bytes of memory. */
 export const MAX_RANGES = 2 ** 28
-/** Parts of an epoch that have digests of their own at most, and ranges of a part at least. */
+/** An epoch is divided into parts with their own digests. These are the maximum number of parts and the minimum ranges per part. */
 const MAX_PARTS = 256
-const MIN_PART = 1024
-/** Longest name of a trainer, UTF-16 units. */
+const MIN_PART_RANGES = 1024
+/** The maximum length of a trainer's name, in UTF-16 code units. */
 export const MAX_NAME = 256
 
-/** Who committed what of one epoch. */
+/** The commits of one epoch. */
 export interface EpochRecord {
-  /** By range: 1 + index of a trainer that committed it, 0 for none. */
+  /** For each range, 1 + the index of a trainer that committed it, or 0 if it is not committed. */
   committer: Uint16Array
-  /** Further committers of ranges that were trained more than once. */
+  /** The additional committers of ranges that were trained more than once. */
   extra: Map<number, number[]>
-  /** Committed ranges. */
+  /** The number of committed ranges. */
   ranges: number
-  /** Committed samples, each counted once. */
+  /** The number of committed samples, each counted once. */
   samples: number
-  /** Samples that were trained again: every commit of a range but one. */
+  /** The number of samples in repeated commits of a range. */
   duplicated: number
-  /** First range that is not committed. */
+  /** The first range that is not committed. */
   low: number
-  /** Digest of the set of (range, trainer): equal sets have equal digests, whatever the order they came in. */
+  /** A digest of the set of (range, trainer) pairs. It does not depend on the order in which they were added. */
   digest: [number, number]
-  /** The same of each of its parts, one after the other. */
+  /** The same digest for each part of the epoch, as consecutive pairs. */
   parts: Uint32Array
 }
 
 /**
- * A grow-only set of (epoch, range, trainer): "this trainer has trained and applied this range". Merged by union, which is
- * commutative, associative and idempotent; all figures are functions of the set.
+ * A grow-only set of (epoch, range, trainer) entries, each meaning that the trainer has trained and applied the range. Ledgers are merged
+ * by union, which is commutative, associative and idempotent. All counts are derived from the set.
  */
 export interface Ledger {
   readonly spec: LedgerSpec
-  /** Ranges of an epoch. */
+  /** The number of ranges per epoch. */
   readonly ranges: number
-  /** Ranges of a part of an epoch; the last may be shorter. */
+  /** The number of ranges per part. An epoch's last part may be shorter. */
   readonly partSize: number
   readonly names: string[]
   readonly indices: Map<string, number>
-  /** By epoch; absent until something of it is committed. */
+  /** The record of each epoch, which is absent until the epoch's first commit. */
   readonly epochs: (EpochRecord | undefined)[]
-  /** First epoch that is not complete. */
+  /** The first epoch that is not complete. */
   low: number
 }
 
 /**
- * An empty ledger.
+ * Creates an empty ledger.
  *
- * @throws InvalidParametersError when the specification makes no sense
- * @throws TooLargeError when it has more than {@link MAX_RANGES} ranges
+ * @throws InvalidParametersError if a count in the specification is not a positive integer
+ * @throws TooLargeError if it has more than {@link MAX_RANGES} ranges
  */
 export function createLedger(spec: LedgerSpec): Ledger {
   for (const [name, value] of [
@@ -75,22 +75,32 @@ export function createLedger(spec: LedgerSpec): Ledger {
   }
   const ranges = Math.ceil(spec.samples / spec.rangeSize)
   if (ranges * spec.epochs > MAX_RANGES) {
-    throw new TooLargeError(`${spec.epochs} epochs of ${ranges} ranges are more than ${MAX_RANGES}; take a larger batch or fewer epochs`)
+    throw new TooLargeError(
+      `${spec.epochs} epochs of ${ranges} ranges exceed the limit of ${MAX_RANGES}; use a larger batch or fewer epochs`
+    )
   }
-  return { spec, ranges, partSize: Math.max(MIN_PART, Math.ceil(ranges / MAX_PARTS)), names: [], indices: new Map(), epochs: [], low: 0 }
+  return {
+    spec,
+    ranges,
+    partSize: Math.max(MIN_PART_RANGES, Math.ceil(ranges / MAX_PARTS)),
+    names: [],
+    indices: new Map(),
+    epochs: [],
+    low: 0
+  }
 }
 
-/** Parts of an epoch. */
+/** Returns the number of parts per epoch. */
 export function partsOf({ ranges, partSize }: Ledger): number {
   return Math.ceil(ranges / partSize)
 }
 
-/** Positions [start, end) of a range in its epoch's order. */
+/** Returns the positions [start, end) of a range in its epoch's sample order. */
 export function bounds({ spec }: Ledger, range: number): { start: number; end: number } {
   return { start: range * spec.rangeSize, end: Math.min((range + 1) * spec.rangeSize, spec.samples) }
 }
 
-/** Whether anyone is known to have committed the range. */
+/** Whether any trainer is known to have committed the range. */
 export function isCommitted(ledger: Ledger, epoch: number, range: number): boolean {
   return (ledger.epochs[epoch]?.committer[range] ?? 0) !== 0
 }
@@ -105,20 +115,20 @@ export function isFinished(ledger: Ledger): boolean {
   return ledger.low === ledger.spec.epochs
 }
 
-/** Figures of an epoch, in samples: `committed` counts each once, `duplicated` what was trained again beside that. */
+/** Returns an epoch's sample counts. `committed` counts each sample once, and `duplicated` counts the repetitions. */
 export function figures(ledger: Ledger, epoch: number): { committed: number; duplicated: number } {
   const record = ledger.epochs[epoch]
   return { committed: record?.samples ?? 0, duplicated: record?.duplicated ?? 0 }
 }
 
-/** Samples committed over all epochs, as far as this trainer knows. */
+/** Returns the number of samples committed over all epochs, as far as this trainer knows. */
 export function committedSamples(ledger: Ledger): number {
   let samples = ledger.low * ledger.spec.samples
   for (let epoch = ledger.low; epoch < Math.min(ledger.low + 2, ledger.spec.epochs); epoch++) samples += figures(ledger, epoch).committed
   return samples
 }
 
-/** First range at or after `from` that nobody has committed, `ranges` when there is none. */
+/** Returns the first uncommitted range at or after `from`, or `ledger.ranges` if there is none. */
 export function nextUncommitted(ledger: Ledger, epoch: number, from: number): number {
   const record = ledger.epochs[epoch]
   if (record === undefined) return Math.min(from, ledger.ranges)
@@ -128,15 +138,15 @@ export function nextUncommitted(ledger: Ledger, epoch: number, from: number): nu
 }
 
 /**
- * Adds (epoch, range, trainer).
+ * Adds the entry (epoch, range, trainer).
  *
- * @returns whether it is news
- * @throws RangeError when there is no such range: the caller checks input of peers before
- * @throws MalformedError when more than {@link MAX_COMMITTERS} trainers are named
+ * @returns whether the entry is new
+ * @throws RangeError if the range does not exist; the caller must validate input from peers first
+ * @throws MalformedError if the ledger would have more than {@link MAX_COMMITTERS} trainers
  */
 export function commit(ledger: Ledger, epoch: number, range: number, trainer: string): boolean {
   if (!(epoch >= 0 && epoch < ledger.spec.epochs && range >= 0 && range < ledger.ranges))
-    throw new RangeError(`no range ${range} of epoch ${epoch}`)
+    throw new RangeError(`range ${range} of epoch ${epoch} does not exist`)
   const index = indexOf(ledger, trainer)
   ledger.epochs[epoch] ??= emptyRecord(ledger)
   const record = ledger.epochs[epoch]
@@ -166,7 +176,7 @@ export function commit(ledger: Ledger, epoch: number, range: number, trainer: st
   return true
 }
 
-/** Every trainer known to have committed the range. */
+/** Returns every trainer that is known to have committed the range. */
 export function committers(ledger: Ledger, epoch: number, range: number): string[] {
   const record = ledger.epochs[epoch]
   if (record === undefined || record.committer[range] === 0) return []
@@ -177,7 +187,7 @@ function indexOf(ledger: Ledger, trainer: string): number {
   const known = ledger.indices.get(trainer)
   if (known !== undefined) return known
   if (trainer.length === 0 || trainer.length > MAX_NAME)
-    throw new MalformedError(`a trainer's name has 1 to ${MAX_NAME} characters, not ${trainer.length}`)
+    throw new MalformedError(`a trainer's name must have 1 to ${MAX_NAME} characters, not ${trainer.length}`)
   if (ledger.names.length >= MAX_COMMITTERS)
     throw new MalformedError(`more than ${MAX_COMMITTERS} trainers in the ledger of job ${ledger.spec.job}`)
   ledger.names.push(trainer)

@@ -8,28 +8,31 @@ export interface RangeName {
   range: number
 }
 
-/** What a trainer is at: its newest claim has the highest `seq`. */
+/** The ranges that a trainer has reserved. Its newest claim has the highest `seq`. */
 export interface Claim {
   seq: number
-  /** What it trains, and what it was given to train after that, in this order. */
+  /** The range that it is training, followed by the ranges that it was granted. */
   at: RangeName[]
-  /** Number of its question that waits for an answer; absent where none does. */
+  /** The number of its pending request for ranges, if it has one. */
   asking?: number
 }
 
-/** A range that its owner gave to another trainer, as the answer to question `number` of that one. */
+/** A range that its owner granted to trainer `to`, in reply to that trainer's request `number`. */
 export interface Grant extends RangeName {
   to: string
   number: number
 }
 
-/** What another trainer is at. */
+/** A claim relayed on behalf of another trainer. */
 export interface NamedClaim {
   name: string
   claim: Claim
 }
 
-/** Digest of one epoch's set of commits, with those of its parts where it may still grow; of all epochs below `epoch` together where `below` is set. */
+/**
+ * The digest of one epoch's commits, with per-part digests if the epoch may still grow. If `below` is set, it covers all epochs before
+ * `epoch` instead.
+ */
 export interface Digest {
   epoch: number
   below: boolean
@@ -39,14 +42,14 @@ export interface Digest {
 }
 
 /**
- * What ledgers tell one another. Every message carries its sender's claim.
+ * The messages of the ledger protocol. Every message includes the sender's claim.
  *
- * - `update`: sections of the sender's ledger follow ({@link readSection}); none where only the claim is news
- * - `hello`: the sender is new and takes over what it owns; answered with `welcome`, after which the receiver starts none of it: with
- *   what others are at and were given, and sections of what was committed last: so a claim never tells of the next range before the
- *   commit of the last
- * - `digest`: what the sender knows, in short; answered with what it lacks, and with a digest where `reply` is not set
- * - `ask`: give me some of your ranges of this epoch, I shall have none left; answered with `grant` or `deny`
+ * - `update` contains sections of the sender's ledger ({@link readSection}), or none if only the claim has changed.
+ * - `hello` announces a joining trainer, which takes over the ranges that it owns. The receiver starts none of them from then on.
+ * - `welcome` is the reply to `hello`. It contains the claims and grants of other trainers and the most recent commits, so that the
+ *   joining trainer never sees a trainer's next range without the commit of its previous one.
+ * - `digest` summarizes the sender's ledger. The receiver replies with the missing sections, and with its own digest unless `reply` is set.
+ * - `ask` requests some of the receiver's ranges of an epoch. The reply is `grant` or `deny`.
  */
 export type LedgerMessage =
   | { type: 'update'; claim: Claim; sections: Uint8Array }
@@ -56,17 +59,17 @@ export type LedgerMessage =
   | { type: 'ask' | 'deny'; claim: Claim; number: number; epoch: number }
   | { type: 'grant'; claim: Claim; number: number; epoch: number; ranges: number[] }
 
-/** Trainers that get a trainer's own news at once; the others learn it by anti-entropy. */
+/** The number of trainers that an update is sent to directly. The others receive it through anti-entropy. */
 export const FAN_OUT = 16
-/** Bytes that a trainer's message takes, less what goes around it: MAX_MESSAGE_BYTES of mesh/bulk. */
-export const MAX_BODY = 65_000
-/** Ranges given at a time. */
+/** The size limit for a ledger message: MAX_MESSAGE_BYTES of mesh/bulk, less space for the envelope. */
+export const MAX_BODY_BYTES = 65_000
+/** The maximum number of ranges in one grant. */
 export const MAX_GRANT = 64
-/** Trainers a view holds. */
+/** The maximum number of trainers in a view. */
 export const MAX_VIEW = MAX_TRAINERS
 
 const kinds = ['update', 'hello', 'welcome', 'digest', 'ask', 'deny', 'grant'] as const
-/** Epochs of which a digest speaks one by one. */
+/** The maximum number of epochs with individual digests in one message. */
 export const MAX_DIGESTS = 64
 const MAX_SEQ = Number.MAX_SAFE_INTEGER
 
@@ -109,14 +112,14 @@ export function encodeMessage(message: LedgerMessage): Uint8Array {
   return writer.finish()
 }
 
-/** @throws MalformedError when the bytes are no message about `ledger` */
+/** @throws MalformedError if the bytes are not a valid message for `ledger` */
 export function decodeMessage(body: Uint8Array, ledger: Ledger): LedgerMessage {
   const reader = new Reader(body, 'a ledger message')
   if (body.length > MAX_CONTROL_MESSAGE) throw reader.malformed(`${body.length} bytes`)
   const type = kinds[reader.byte()]
   if (type === undefined) throw reader.malformed('an unknown kind')
   const message = readRest(type, readClaim(reader, ledger), reader, ledger)
-  if (!reader.done) throw reader.malformed('more than the message')
+  if (!reader.done) throw reader.malformed('trailing bytes')
   return message
 }
 

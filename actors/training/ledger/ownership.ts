@@ -2,13 +2,13 @@ import { rendezvousOwner } from '../../../common/index.ts'
 import { type Ledger, nextUncommitted } from './ledger.ts'
 
 /**
- * Who owns which range while the view stays: the first trainer of the view in rendezvous order on (job, epoch, range), worked out
- * when first asked for and kept.
+ * The owners of the ranges for one view. A range belongs to the first trainer in rendezvous order on (job, epoch, range). Owners are
+ * computed on demand and cached.
  */
 export interface Ownership {
-  /** Live trainers, sorted. */
+  /** The live trainers, sorted. */
   readonly view: readonly string[]
-  /** By epoch and range: 1 + index in the view, 0 for not yet worked out. */
+  /** For each epoch and range, 1 + the owner's index in the view, or 0 if it has not been computed. */
   readonly owners: Map<number, Uint16Array>
 }
 
@@ -16,7 +16,7 @@ export function ownership(view: Iterable<string>): Ownership {
   return { view: [...new Set(view)].sort(), owners: new Map() }
 }
 
-/** The owner of a range; undefined where nobody lives. */
+/** Returns the owner of a range, or undefined if the view is empty. */
 export function ownerOf({ view, owners }: Ownership, ledger: Ledger, epoch: number, range: number): string | undefined {
   let known = owners.get(epoch)
   if (known === undefined) {
@@ -32,7 +32,7 @@ export function ownerOf({ view, owners }: Ownership, ledger: Ledger, epoch: numb
   return view[known[range] - 1]
 }
 
-/** Uncommitted ranges of an epoch but those in `taken`, ascending. */
+/** Yields the uncommitted ranges of an epoch that are not in `taken`, in ascending order. */
 export function* openRanges(ledger: Ledger, epoch: number, taken: ReadonlySet<number>): Generator<number> {
   for (let range = nextUncommitted(ledger, epoch, 0); range < ledger.ranges; range = nextUncommitted(ledger, epoch, range + 1)) {
     if (!taken.has(range)) yield range

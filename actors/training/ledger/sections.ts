@@ -4,19 +4,19 @@ import { commit, createLedger, type Ledger, type LedgerSpec, MAX_COMMITTERS, MAX
 
 const VERSION = 2
 
-/** Ranges that one section covers at most, so that it fits a control message. */
-export const SECTION = 65_536
+/** The maximum number of ranges in one section, so that a section fits in a control message. */
+export const MAX_SECTION_RANGES = 65_536
 
 /**
- * Part of a ledger as bytes: who committed which of the ranges [start, start + count) of an epoch. For each trainer the shorter of a
- * bitmap and a list of runs.
+ * Encodes a section of a ledger: the commits of the ranges [start, start + count) of an epoch. Each trainer's ranges are written as a
+ * bitmap or as a list of runs, whichever is shorter.
  */
 export function writeSection(
   writer: Writer,
   ledger: Ledger,
   epoch: number,
   start = 0,
-  count = Math.min(SECTION, ledger.ranges - start),
+  count = Math.min(MAX_SECTION_RANGES, ledger.ranges - start),
   nameless = false
 ): void {
   const record = ledger.epochs[epoch]
@@ -37,7 +37,7 @@ export function writeSection(
   }
   writer.uint(epoch).uint(start).uint(count).uint(byTrainer.size)
   for (const [trainer, list] of byTrainer) {
-    writer.text(nameless ? earlier(trainer) : ledger.names[trainer]!)
+    writer.text(nameless ? anonymousName(trainer) : ledger.names[trainer]!)
     const runs = writeRuns(list)
     const bitmap = Math.ceil(count / 8)
     if (runs.length <= bitmap) writer.byte(0).bytes(runs)
@@ -46,15 +46,15 @@ export function writeSection(
 }
 
 /**
- * Merges one section.
+ * Reads one section and merges it into the ledger.
  *
- * @returns what it covers, and whether it held news
- * @throws MalformedError when it is not one of this ledger's; what stood before the fault is merged, which is harmless
+ * @returns the ranges that the section covers, and whether it contained new commits
+ * @throws MalformedError if the section is invalid for this ledger; the commits before the error stay merged, which is harmless
  */
 export function readSection(reader: Reader, ledger: Ledger): { epoch: number; start: number; count: number; news: boolean } {
   const epoch = reader.uint(ledger.spec.epochs - 1)
   const start = reader.uint(ledger.ranges - 1)
-  const count = reader.uint(Math.min(SECTION, ledger.ranges - start))
+  const count = reader.uint(Math.min(MAX_SECTION_RANGES, ledger.ranges - start))
   const trainers = reader.uint(MAX_COMMITTERS)
   let news = false
   for (let i = 0; i < trainers; i++) {
@@ -65,18 +65,18 @@ export function readSection(reader: Reader, ledger: Ledger): { epoch: number; st
     const form = reader.byte()
     if (form === 0) readRuns(reader, count, add)
     else if (form === 1) readBitmap(reader, count, add)
-    else throw reader.malformed(`a list of form ${form}`)
+    else throw reader.malformed(`an unknown range encoding ${form}`)
   }
   return { epoch, start, count, news }
 }
 
-/** Who trained what a checkpoint holds: the names of those that once did are of no use to a later run, and there may be thousands. */
-export const earlier = (times: number) => (times === 0 ? 'an earlier run' : `an earlier run, time ${times + 1}`)
+/** The stored name for the nth committer of a range in a checkpoint. A later run does not need the real names, and there may be many. */
+export const anonymousName = (n: number) => (n === 0 ? 'an earlier run' : `an earlier run, time ${n + 1}`)
 
 /**
- * A whole ledger, with how it cuts its epochs.
+ * Encodes a whole ledger, including its epoch size and range size.
  *
- * @param nameless - for a checkpoint: of its trainers it says only how many trained each range
+ * @param nameless - whether to record only how many trainers committed each range, as checkpoints do
  */
 export function encodeLedger(ledger: Ledger, nameless = false): Uint8Array {
   const { samples, rangeSize } = ledger.spec
@@ -84,17 +84,17 @@ export function encodeLedger(ledger: Ledger, nameless = false): Uint8Array {
   writer.byte(VERSION).uint(samples).uint(rangeSize).uint(ledger.epochs.length)
   for (let epoch = 0; epoch < ledger.epochs.length; epoch++) {
     if (ledger.epochs[epoch] === undefined) continue
-    for (let start = 0; start < ledger.ranges; start += SECTION)
-      writeSection(writer, ledger, epoch, start, Math.min(SECTION, ledger.ranges - start), nameless)
+    for (let start = 0; start < ledger.ranges; start += MAX_SECTION_RANGES)
+      writeSection(writer, ledger, epoch, start, Math.min(MAX_SECTION_RANGES, ledger.ranges - start), nameless)
   }
   return writer.finish()
 }
 
 /**
- * Merges what {@link encodeLedger} wrote into `ledger`.
+ * Merges the output of {@link encodeLedger} into `ledger`.
  *
- * @returns whether it held news
- * @throws MalformedError, also when it cuts its epochs otherwise
+ * @returns whether it contained new commits
+ * @throws MalformedError if the bytes are invalid or use a different epoch size or range size
  */
 export function mergeLedger(ledger: Ledger, bytes: Uint8Array): boolean {
   const reader = new Reader(bytes, 'a ledger')
@@ -105,7 +105,7 @@ export function mergeLedger(ledger: Ledger, bytes: Uint8Array): boolean {
 }
 
 /**
- * What {@link encodeLedger} wrote, as a ledger of the epochs that were begun.
+ * Decodes the output of {@link encodeLedger}. The result has only the epochs that had been started.
  *
  * @throws MalformedError, InvalidParametersError, TooLargeError
  */
@@ -129,7 +129,7 @@ function readSections(reader: Reader, ledger: Ledger): boolean {
   return news
 }
 
-/** Number of runs, then for each the gap before it and its length less one. */
+/** Encodes the number of runs, followed by each run's preceding gap and its length minus one. */
 function writeRuns(list: number[]): Uint8Array {
   const writer = new Writer()
   const runs: [gap: number, length: number][] = []
@@ -149,7 +149,7 @@ function readRuns(reader: Reader, count: number, add: (range: number) => void): 
   let at = 0
   for (let i = 0; i < runs; i++) {
     at += reader.uint(count - at)
-    if (at >= count) throw reader.malformed('a run behind the end')
+    if (at >= count) throw reader.malformed('a run past the end of its section')
     const length = reader.uint(count - at - 1) + 1
     for (let k = 0; k < length; k++) add(at++)
   }

@@ -4,10 +4,10 @@ import type { Claim, Grant, RangeName } from './messages.ts'
 import { type Ownership, ownership } from './ownership.ts'
 
 /**
- * - `start`: the job begins here, once. A trainer that joins a running job learns the ledger before it takes a range
- * - `peers`: who of the job's trainers lives, with or without this one
- * - `trained`: the range that `train` named is trained and applied
- * - `leave`: this trainer stops; what it was at is free for others
+ * - `start` is sent once, when this trainer starts the job. A trainer that joins a running job fetches the ledger before taking a range.
+ * - `peers` lists the job's live trainers. It may or may not include this one.
+ * - `trained` reports that the range of the last `train` effect has been trained and applied.
+ * - `leave` reports that this trainer is stopping, which releases its ranges.
  */
 export type LedgerEvent =
   | { type: 'start'; alive: string[]; joining: boolean }
@@ -18,9 +18,9 @@ export type LedgerEvent =
   | { type: 'leave' }
 
 /**
- * - `train`: train the samples at positions [start, end) of the epoch's order, then say `trained`; one at a time
- * - `complete`: every range of the epoch is known to be committed; once an epoch, ascending
- * - `finished`: so is every epoch; the core goes on answering others
+ * - `train` asks the trainer to train positions [start, end) of the epoch's sample order and then send `trained`. Only one is outstanding.
+ * - `complete` reports that every range of an epoch is committed. It is emitted once per epoch, in ascending order.
+ * - `finished` reports that every epoch is complete. The state machine continues to answer other trainers.
  */
 export type LedgerEffect =
   | { type: 'train'; epoch: number; range: number; start: number; end: number }
@@ -35,38 +35,44 @@ export interface LedgerState {
   readonly ledger: Ledger
   phase: 'new' | 'joining' | 'running' | 'left'
   alive: string[]
-  /** Newcomers that said hello before the membership named them, with the time until which that counts. */
+  /** Trainers that sent a hello before the membership listed them, with the time until which they count as alive. */
   introduced: Map<string, number>
   ownership: Ownership
   seq: number
-  /** What this trainer is at. */
+  /** The range that this trainer is training. */
   current?: RangeName
-  /** What others gave this one to train after that. */
+  /** The granted ranges that this trainer will train next. */
   next: RangeName[]
-  /** Ranges of the last grant: with less than half of them left it is time to ask again. */
+  /** The size of the last grant. The trainer asks again when at most half of it is left. */
   given: number
-  /** What was committed last, by anyone, as news came in; newest last. */
+  /** The most recent commits by any trainer, in order of arrival. */
   recent: RangeName[]
-  /** Newest claim of each trainer of the view. */
+  /** The newest claim of each trainer in the view. */
   claims: Map<string, Claim>
-  /** Ranges given to others by their owners, by epoch and range: until committed, or their takers have decided otherwise or are gone. */
+  /** Outstanding grants, keyed by epoch and range. See `settleGrants` for when they end. */
   grants: Map<string, Grant>
-  /** The question that waits for an answer. */
+  /** This trainer's pending request for ranges. */
   asked?: { owner: string; epoch: number; number: number }
-  /** Owners that had nothing to give, and until when they are not asked again. */
+  /** Owners that denied a request or did not reply, with the time until which they are not asked again. */
   denied: Map<string, number>
-  /** A joiner: who has not welcomed it, and how often it asked. */
+  /** While joining, the trainers that have not replied to the hello. */
   unwelcomed: Set<string>
+  /** Whether this trainer has caught up with a peer's ledger, or has given up trying. */
   informed: boolean
+  /** The number of hello attempts since the ledger last grew. */
   hellos: number
-  /** Samples that it knew to be trained when it last asked. */
+  /** While joining, the number of committed samples that were known at the last digest reply. */
   learnt: number
-  /** Epochs reported complete. */
+  /** The number of epochs reported as complete. */
   reported: number
   finished: boolean
 }
 
-/** A ledger core for trainer `self`; `ledger` from a checkpoint, or empty. @throws InvalidParametersError, TooLargeError */
+/**
+ * Creates the ledger state machine of trainer `self`. The ledger is empty unless one from a checkpoint is passed.
+ *
+ * @throws InvalidParametersError, TooLargeError
+ */
 export function createLedgerCore(self: string, spec: LedgerSpec, ledger: Ledger = createLedger(spec)): LedgerState {
   return {
     self,
@@ -86,7 +92,7 @@ export function createLedgerCore(self: string, spec: LedgerSpec, ledger: Ledger 
     informed: false,
     hellos: 0,
     learnt: 0,
-    // Those before were reported by the run that this one goes on from.
+    // The run that this one resumes has already reported the earlier epochs.
     reported: ledger.low,
     finished: false
   }

@@ -4,33 +4,33 @@ import { AbortedError, InvalidParametersError, NotFoundError, TooLargeError } fr
 import { type CaffeNet, type CaffeSolver, isSolver, type NetReference, parseNet, parseSolver } from '../../../models/index.ts'
 import { modelFileName } from './file-name.ts'
 
-/** Largest net or solver, bytes. */
-const MAX_FILE = 16 * 1024 * 1024
-/** Largest file of weights or of a solver's state, bytes: protobuf's own limit. */
-export const MAX_WEIGHTS = 2 ** 31 - 1
-/** Folders above a solver that its net is looked for in. */
-const MAX_ABOVE = 6
+/** The size limit for a net or solver file. */
+const MAX_PROTOTXT_BYTES = 16 * 1024 * 1024
+/** The size limit for a weights file or a solver state, which is protobuf's own limit. */
+export const MAX_WEIGHTS_BYTES = 2 ** 31 - 1
+/** How many directories are searched for a file that a solver refers to, starting with the solver's own and moving up. */
+const MAX_SEARCH_DEPTH = 6
 
-/** A net or solver of Caffe's, with the nets that it names. */
+/** A Caffe net, or a Caffe solver with the nets that it refers to. */
 export interface CaffeFiles {
   text: string
   solver?: CaffeSolver
   net: CaffeNet
-  /** The net that is tested, where it is another. */
+  /** The test net, if it differs from the training net. */
   testNet?: CaffeNet
-  /** Texts of the nets that the solver names, by the names that they have in a job. */
+  /** The text of each net that the solver refers to, by its file name in the job. */
   nets: Map<string, string>
 }
 
 export interface ReadOptions {
-  /** The files lie in a job: side by side, known to their user by their names. */
+  /** Whether these are the job's copies of the files. They are all in one folder, and messages show only their base names. */
   carried?: boolean
   signal?: AbortSignal
 }
 
 /**
- * Reads a net, or a solver and its nets. A solver names them from where Caffe was started; they are looked for from here, from the folders
- * above the solver, and beside it; those of a run's copy only beside it.
+ * Reads a net, or a solver and its nets. A solver's paths are relative to the directory that Caffe was started in, which is unknown here,
+ * so {@link find} searches for them. For the copy of a solver in a job or a run folder, the nets must be next to it.
  *
  * @throws InvalidParametersError, NotFoundError, MalformedError, TooLargeError naming the file
  */
@@ -43,9 +43,11 @@ export async function readCaffe(path: string, { carried = false, signal }: ReadO
   const read = async (reference: NetReference): Promise<CaffeNet> => {
     if ('net' in reference) return reference.net
     const name = netName(reference.file, path)
-    const file = carried || (await isCopy(path)) ? join(dirname(path), name) : await find(reference.file, path)
+    const file = carried || (await isRunCopy(path)) ? join(dirname(path), name) : await find(reference.file, path)
     if (file === undefined) {
-      throw new NotFoundError(`${reference.at}: the net '${reference.file}' is not there; put it beside ${basename(path)} or give its path`)
+      throw new NotFoundError(
+        `${reference.at}: the net '${reference.file}' was not found; put it next to ${basename(path)} or give its path`
+      )
     }
     const text = await readText(file, signal)
     nets.set(name, text)
@@ -55,22 +57,27 @@ export async function readCaffe(path: string, { carried = false, signal }: ReadO
   return { text, solver, net, ...(solver.test === undefined ? {} : { testNet: await read(solver.test) }), nets }
 }
 
-/** What a net is called in a job beside its solver. */
+/** Returns the file name of a net in a job, which must differ from the solver's. */
 function netName(file: string, solver: string): string {
   const name = modelFileName(file)
   return name === modelFileName(solver) ? `net-${name}` : name
 }
 
-/** Whether a net or solver is the copy in a run's folder: what it names lies beside it as in a job, and elsewhere may have changed since. */
-export async function isCopy(path: string): Promise<boolean> {
+/** Whether a net or solver is the copy in a run folder. Such a copy uses only the files next to it, because the originals may change. */
+export async function isRunCopy(path: string): Promise<boolean> {
   const folder = dirname(resolve(path))
   return basename(folder) === 'model' && (await stat(join(folder, '..', 'metrics.jsonl')).catch(() => undefined))?.isFile() === true
 }
 
-/** Where a file lies that a solver names. @param inside - a file that a folder must hold, where a folder is looked for */
+/**
+ * Finds a file that a solver refers to. It tries the path from the working directory, from the solver's directory and from its parents,
+ * and finally the base name next to the solver.
+ *
+ * @param inside - to find a folder instead, the name of a file that it must contain
+ */
 export async function find(file: string, solver: string, inside = ''): Promise<string | undefined> {
   const candidates = [resolve(file)]
-  for (let at = dirname(resolve(solver)), up = 0; !isAbsolute(file) && up < MAX_ABOVE; at = dirname(at), up++)
+  for (let at = dirname(resolve(solver)), up = 0; !isAbsolute(file) && up < MAX_SEARCH_DEPTH; at = dirname(at), up++)
     candidates.push(join(at, file))
   candidates.push(join(dirname(solver), basename(file)))
   for (const candidate of candidates) {
@@ -81,16 +88,16 @@ export async function find(file: string, solver: string, inside = ''): Promise<s
 }
 
 async function readText(path: string, signal?: AbortSignal): Promise<string> {
-  const bytes = await readBytes(path, MAX_FILE, signal)
+  const bytes = await readBytes(path, MAX_PROTOTXT_BYTES, signal)
   return new TextDecoder().decode(bytes)
 }
 
 /** @throws InvalidParametersError, TooLargeError naming the file */
-export async function readBytes(path: string, most: number, signal?: AbortSignal): Promise<Uint8Array<ArrayBuffer>> {
+export async function readBytes(path: string, maxBytes: number, signal?: AbortSignal): Promise<Uint8Array<ArrayBuffer>> {
   try {
     const info = await stat(path)
-    if (!info.isFile()) throw new InvalidParametersError(`${path} is no file`)
-    if (info.size > most) throw new TooLargeError(`${path} has ${info.size} bytes; at most ${most} are read`)
+    if (!info.isFile()) throw new InvalidParametersError(`${path} is not a file`)
+    if (info.size > maxBytes) throw new TooLargeError(`${path} has ${info.size} bytes; the limit is ${maxBytes}`)
     return await readFile(path, signal === undefined ? {} : { signal })
   } catch (error) {
     if (signal?.aborted) throw new AbortedError(`reading ${path} was aborted`, { cause: error })

@@ -10,13 +10,14 @@ import {
   writeSolverState,
   writeWeights
 } from '../../../models/index.ts'
-import { type CaffeFiles, find, MAX_WEIGHTS, readBytes } from './caffe-files.ts'
+import { type CaffeFiles, find, MAX_WEIGHTS_BYTES, readBytes } from './caffe-files.ts'
 import { modelFileName } from './file-name.ts'
 import type { RestoredState, SnapshotFile, TrainedState } from './source.ts'
 
 /**
- * A checkpoint as Caffe writes it: `PREFIX_iter_N.caffemodel` and `.solverstate`. The solver's history is the optimizer's state, a round of
- * all parameters for each of its parts: of SGD the momentum, of Adam the means and then the squares. Running statistics have none.
+ * Converts a checkpoint to a Caffe snapshot: `PREFIX_iter_N.caffemodel` and `.solverstate`. The solver's history is the optimizer state,
+ * with all parameters listed once per state buffer: the momentum for SGD, or the first and then the second moments for Adam. The history
+ * of running statistics and frozen parameters is zero.
  */
 export function snapshot({ train }: CaffeModel, { solver, net }: CaffeFiles, { step, value, optimizer }: TrainedState): SnapshotFile[] {
   const prefix = modelFileName(basename(solver?.snapshotPrefix ?? (net.string('name') || 'net')))
@@ -25,7 +26,7 @@ export function snapshot({ train }: CaffeModel, { solver, net }: CaffeFiles, { s
   const shapeOf = (name: string) => tensorOf(name).shape
   const blob = (name: string): CaffeBlob => {
     const { shape, filler } = tensorOf(name)
-    // Only what has values can be frozen, and it still has them.
+    // A frozen parameter is not in the arena. It must have been loaded from a file, and its filler still has those values.
     return { shape, data: value(name) ?? (filler as Extract<typeof filler, { type: 'given' }>).values }
   }
   const history = optimizer.flatMap(part =>
@@ -42,18 +43,18 @@ export function snapshot({ train }: CaffeModel, { solver, net }: CaffeFiles, { s
 }
 
 /**
- * A `.solverstate` with the weights that it names, which lie beside it or where it says.
+ * Reads a `.solverstate` and the weights file that it refers to, which is searched for like a net.
  *
  * @throws NotFoundError, InvalidParametersError, MalformedError naming the file
  */
 export async function restore({ train }: CaffeModel, path: string, { signal }: { signal?: AbortSignal }): Promise<RestoredState> {
-  const { iter, learnedNet, history } = readSolverState(await readBytes(path, MAX_WEIGHTS, signal), path)
+  const { iter, learnedNet, history } = readSolverState(await readBytes(path, MAX_WEIGHTS_BYTES, signal), path)
   const weights = learnedNet === '' ? undefined : await find(learnedNet, path)
-  if (weights === undefined) throw new NotFoundError(`${path}: the weights '${learnedNet}' that it names are not there; put them beside it`)
-  loadWeights(train, [train.graph], readWeights(await readBytes(weights, MAX_WEIGHTS, signal), weights), weights)
+  if (weights === undefined) throw new NotFoundError(`${path}: its weights file '${learnedNet}' was not found; put it in the same folder`)
+  loadWeights(train, [train.graph], readWeights(await readBytes(weights, MAX_WEIGHTS_BYTES, signal), weights), weights)
   const names = learnable(train)
   if (history.length % names.length !== 0) {
-    throw new InvalidParametersError(`${path}: it holds ${history.length} tensors of history for a net of ${names.length} parameters`)
+    throw new InvalidParametersError(`${path}: its ${history.length} history tensors do not match a net with ${names.length} parameters`)
   }
   const tensor = (name: string) => train.graph.parameters.get(name) ?? train.graph.states.get(name)!
   const rounds = Array.from({ length: history.length / names.length }, (_, round) => {
@@ -61,7 +62,7 @@ export async function restore({ train }: CaffeModel, path: string, { signal }: {
     for (const [name, data] of part) {
       const size = tensor(name).shape.reduce((a, b) => a * b, 1)
       if (data.length !== size)
-        throw new InvalidParametersError(`${path}: the history of '${name}' has ${data.length} values and needs ${size}`)
+        throw new InvalidParametersError(`${path}: the history of '${name}' has ${data.length} values, but the parameter has ${size}`)
     }
     return (name: string) => part.get(name)!
   })

@@ -3,10 +3,10 @@ import { type OptimizerSpec, parseOptimizer, parseSchedule } from '../optimizers
 import type { JobSpec } from '../service-types.ts'
 import type { CaffeFiles } from './caffe-files.ts'
 
-/** Steps between two reports where a solver wants none. */
+/** The logging interval for a solver that disables `display`. */
 const NEVER = Number.MAX_SAFE_INTEGER
 
-/** What a solver and its nets ask of a job: iterations become steps, batches stay those of each trainer. */
+/** Converts a solver and its nets to job settings. Iterations become steps, and the net's batch size is the batch size per trainer. */
 export function jobOf({ solver, net, testNet }: CaffeFiles): Partial<JobSpec> {
   const train = caffeData(net, 'TRAIN', solver?.trainState)
   const batch = train.batch === undefined ? {} : { batch: train.batch }
@@ -19,7 +19,7 @@ export function jobOf({ solver, net, testNet }: CaffeFiles): Partial<JobSpec> {
     lr: solver.baseRate,
     optimizer: optimizerOf(solver),
     schedule: parseSchedule(solver.policy),
-    // Said where it is 1, too: a second stage takes the place of a first one.
+    // Set this even if it is 1, so that it overrides the value of an earlier run that is being resumed.
     accumulate: solver.iterSize,
     logEvery: solver.display ?? NEVER,
     checkpointEvery: solver.snapshot ?? solver.maxIter,
@@ -39,7 +39,7 @@ function tests(solver: CaffeSolver, { batch = 1 }: CaffeData): Partial<JobSpec> 
 
 function optimizerOf({ update, weightDecay, regularization, clip, iterSize }: CaffeSolver): OptimizerSpec {
   const decay = weightDecay === 0 ? {} : regularization === 'L1' ? { l1: weightDecay } : { weightDecay }
-  // Caffe clips the sum of a step's batches, before it divides by their number.
+  // Caffe clips the sum over a step's micro-batches before dividing by their number.
   const common = { ...decay, ...(clip === undefined ? {} : { clipNorm: clip / iterSize }) }
   switch (update.type) {
     case 'SGD':

@@ -11,18 +11,18 @@ import {
   readWeights,
   trainingGraph
 } from '../../../models/index.ts'
-import { type CaffeFiles, find, MAX_WEIGHTS, readBytes, readCaffe } from './caffe-files.ts'
-import { carriedMeans, collectMeans, meanFiles, meanOf } from './caffe-mean.ts'
+import { type CaffeFiles, find, MAX_WEIGHTS_BYTES, readBytes, readCaffe } from './caffe-files.ts'
+import { collectMeans, meanFiles, meanOf, storedMeans } from './caffe-mean.ts'
 import { restore, snapshot } from './caffe-snapshot.ts'
 import { jobOf } from './caffe-solver.ts'
-import { ownData } from './caffe-sources.ts'
+import { netDataset } from './caffe-sources.ts'
 import { labelsFor } from './labels.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
 
-/** What a file of weights is called in a job. */
+/** The name of the weights file in a job. */
 const WEIGHTS = 'weights.caffemodel'
 
-/** A net of Caffe's, or a solver with its nets. */
+/** A Caffe net, or a Caffe solver with its nets. */
 export const caffeSource: ModelSource = {
   ending: '.prototxt',
   takesWeights: true,
@@ -36,7 +36,7 @@ export const caffeSource: ModelSource = {
       ...(await collectMeans(read, path, options.signal))
     ]
     if (options.weights === undefined) return files
-    const content = await readBytes(options.weights, MAX_WEIGHTS, options.signal)
+    const content = await readBytes(options.weights, MAX_WEIGHTS_BYTES, options.signal)
     readWeights(content, options.weights)
     return [...files, { name: WEIGHTS, content }]
   },
@@ -46,38 +46,40 @@ export const caffeSource: ModelSource = {
     return { ...jobOf(files), ...(weights === undefined ? {} : { weights }) }
   },
   async data(path, options) {
-    return await ownData(await readCaffe(path, options), path)
+    return await netDataset(await readCaffe(path, options), path)
   },
   async notes(path, options) {
     const files = await readCaffe(path, options)
     const { solver, net } = files
     const { source } = caffeData(net, 'TRAIN', solver?.trainState)
-    const own = options.data === undefined ? undefined : await ownData(files, path).catch(() => undefined)
+    // If the net's own source is unusable, it cannot be the data in use, and the note below covers that case.
+    const own = options.data === undefined ? undefined : await netDataset(files, path).catch(() => undefined)
     const kept = source === undefined || (own !== undefined && own === options.data)
     const replaced = kept ? [] : [`source '${source}': the data of --data takes its place`]
     if (!kept && /^images:(?!.*[?&]bgr=1)/.test(options.data ?? ''))
-      replaced.push("colours: --data images: puts red first; weights and means made for Caffe's own data want blue first, ?bgr=1")
+      replaced.push('channel order: --data images: is RGB, but Caffe weights and means expect BGR; add ?bgr=1')
     for (const file of meanFiles(files)) {
       if ((await find(file, path)) === undefined)
-        replaced.push(`mean_file '${file}' is not there: the mean of the training data takes its place`)
+        replaced.push(`mean_file '${file}' was not found; the mean of the training data is used instead`)
     }
     return [...replaced, ...(solver?.notes ?? [])]
   },
   async open(path, context, options) {
     const files = await readCaffe(path, { ...options, carried: true })
     const weights =
-      context.spec.weights === undefined ? undefined : await readBytes(join(dirname(path), WEIGHTS), MAX_WEIGHTS, options.signal)
-    return await openCaffe(files, context, { weights, means: await carriedMeans(files, path, options.signal) }, options)
+      context.spec.weights === undefined ? undefined : await readBytes(join(dirname(path), WEIGHTS), MAX_WEIGHTS_BYTES, options.signal)
+    return await openCaffe(files, context, { weights, means: await storedMeans(files, path, options.signal) }, options)
   }
 }
 
-/** The weights that a solver names. */
+/** Finds the weights file that a solver refers to. */
 async function weightsOf({ solver }: CaffeFiles, path: string): Promise<string | undefined> {
   const [file, ...more] = solver?.weights ?? []
   if (file === undefined) return undefined
-  if (more.length > 0) throw new InvalidParametersError(`${path}: 'weights' names ${more.length + 1} files; leave one`)
+  if (more.length > 0) throw new InvalidParametersError(`${path}: 'weights' lists ${more.length + 1} files, but only one is supported`)
   const found = await find(file, path)
-  if (found === undefined) throw new NotFoundError(`${path}: the weights '${file}' are not there; put them beside it or give their path`)
+  if (found === undefined)
+    throw new NotFoundError(`${path}: the weights file '${file}' was not found; put it in the same folder or give its path`)
   return found
 }
 
@@ -118,7 +120,7 @@ function trainable(model: CaffeModel, { spec: { loss, freeze = [] }, block = 1, 
   return { graph, training: trainingGraph(model.train.graph, { ...options, ...frozen, block, portable, stages }) }
 }
 
-/** A classifier must tell as many classes apart as there are. */
+/** Checks that a classifier has at least one output per class of the dataset. */
 function checkClasses({ train }: CaffeModel, net: CaffeNet, classes: number): void {
   const heads = new Set(train.heads.map(h => h.value))
   for (const layer of train.layers) {
@@ -127,7 +129,7 @@ function checkClasses({ train }: CaffeModel, net: CaffeNet, classes: number): vo
       const [, outputs] = train.graph.types.get(scores)!.shape
       if (typeof outputs === 'number' && outputs < classes && layer.strings('bottom')[0] === scores) {
         throw new InvalidParametersError(
-          `${net.source.file}: '${scores}' tells ${outputs} classes apart and the data has ${classes}; give its layer as many outputs`
+          `${net.source.file}: '${scores}' predicts ${outputs} classes, but the data has ${classes}; give its layer one output per class`
         )
       }
     }

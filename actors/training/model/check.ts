@@ -6,46 +6,46 @@ import { sourceOf } from './open.ts'
 import type { ModelContext } from './source.ts'
 
 /**
- * Says what can be said of a model before its data is known.
+ * Performs the checks of a model that do not depend on the dataset.
  *
- * @param spec - its model is a name, or a path on this machine
- * @throws InvalidParametersError, MalformedError naming the file and what is wrong in it
+ * @param spec - its `model` is a zoo name or a local path
+ * @throws InvalidParametersError, MalformedError naming the file and the problem
  */
 export async function checkModel(spec: ModelContext['spec'], options: { signal?: AbortSignal } = {}): Promise<void> {
   if (spec.loss !== undefined) parseLoss(spec.loss)
   const source = sourceOf(spec.model)
   if (spec.weights !== undefined && source?.takesWeights !== true) {
-    throw new InvalidParametersError(`--weights goes with a net of Caffe's (.prototxt); ${spec.model} has values of its own, or takes none`)
+    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${spec.model}; remove the flag`)
   }
   if (source === undefined) parseModelName(spec.model)
   else await source.collect(spec.model, modelFileName(spec.model), { ...options, ...weightsOf(spec) })
 }
 
-/** The file of values to begin with, where a job names one. */
+/** Returns the `weights` option for {@link ModelSource.collect}, if the job has a file of initial weights. */
 export function weightsOf({ weights }: ModelContext['spec']): { weights?: string } {
   return weights === undefined ? {} : { weights }
 }
 
-/** What the file of a model says of how it is trained; nothing for a model of the zoo. @param model - a name, or a path on this machine */
+/** Returns the training settings in a model file. `model` is a local path, or the name of a zoo model, which has no settings. */
 export async function modelSettings(model: string, options: { signal?: AbortSignal } = {}): Promise<Partial<JobSpec>> {
   return (await sourceOf(model)?.settings?.(model, options)) ?? {}
 }
 
 /**
- * The data set that the file of a model names itself; undefined where it names none.
+ * Returns the dataset that a model file refers to, or undefined if it refers to none.
  *
- * @param model - a name, or a path on this machine
- * @throws NotFoundError when that data is not there
+ * @param model - a zoo name or a local path
+ * @throws NotFoundError if that dataset is missing
  */
 export async function modelData(model: string, options: { signal?: AbortSignal } = {}): Promise<string | undefined> {
   return await sourceOf(model)?.data?.(model, options)
 }
 
 /**
- * What of a model's file is done otherwise than it says, one line each.
+ * Returns one line for each setting of a model file that is ignored or replaced.
  *
- * @param model - a name, or a path on this machine
- * @param options.data - what it is trained on
+ * @param model - a zoo name or a local path
+ * @param options.data - the dataset that the job trains on
  */
 export async function modelNotes(model: string, options: { data?: string; signal?: AbortSignal } = {}): Promise<string[]> {
   return (await sourceOf(model)?.notes?.(model, options)) ?? []

@@ -6,15 +6,15 @@ import type { JobSpec } from '../service-types.ts'
 import type { ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
 
-/** What `--lr` is where nobody says. */
+/** The default of `--lr`. */
 const DEFAULT_RATE = 0.01
 
 type Updater = NonNullable<NonNullable<Description['training']>['updater']>
 
-/** The job that a description asks for. */
+/** Returns the job settings in a model description. */
 function jobOf({ seed, training = {} }: Description): Partial<JobSpec> {
   const { updater, schedule, loss, batch, epochs, strategy } = training
-  const said: Partial<JobSpec> = {
+  const settings: Partial<JobSpec> = {
     seed,
     loss,
     batch,
@@ -24,7 +24,7 @@ function jobOf({ seed, training = {} }: Description): Partial<JobSpec> {
     lr: updater?.lr,
     optimizer: optimizerOf(training)
   }
-  return Object.fromEntries(Object.entries(said).filter(([, value]) => value !== undefined))
+  return Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== undefined))
 }
 
 function optimizerOf({ updater, updaters, l2, l1, clipNorm }: NonNullable<Description['training']>): OptimizerSpec | undefined {
@@ -33,7 +33,7 @@ function optimizerOf({ updater, updaters, l2, l1, clipNorm }: NonNullable<Descri
   const groups = updaters?.map(group => ({
     parameters: group.parameters,
     optimizer: spec(group.updater),
-    // A schedule is of the job's rate; a group's own stands in proportion to it.
+    // The schedule applies to the job's learning rate, so a group's rate is stored as a multiple of it.
     ...(group.updater.lr === undefined ? {} : { rate: group.updater.lr / (updater?.lr ?? DEFAULT_RATE) })
   }))
   const whole = { ...(clipNorm === undefined ? {} : { clipNorm }), ...(groups === undefined ? {} : { groups }) }
@@ -41,7 +41,7 @@ function optimizerOf({ updater, updaters, l2, l1, clipNorm }: NonNullable<Descri
   return parseOptimizer({ ...spec(updater ?? { type: 'sgd' }), ...whole })
 }
 
-/** What the description says of single parameters must be about this model's names. */
+/** Checks that each pattern under `updaters` matches a parameter of the model. */
 function checkUpdaters(training: Description['training'], opened: OpenedModel, file: string): void {
   const optimizer = training === undefined ? undefined : optimizerOf(training)
   if (optimizer === undefined) return
@@ -73,5 +73,5 @@ function source(ending: string): ModelSource {
   }
 }
 
-/** Descriptions, by the endings that they have. */
+/** One source for each file extension of a model description. */
 export const descriptionSources: readonly ModelSource[] = ['.yaml', '.yml', '.json'].map(source)

@@ -1,6 +1,6 @@
 import { basename } from 'node:path'
 
-/** What a job calls the file that its user named by a path. */
+/** Returns the sanitized name under which a job stores the file at `path`. */
 export function modelFileName(path: string): string {
   return basename(path)
     .replace(/[^\w.-]/g, '_')

@@ -7,7 +7,7 @@ import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimize
 import { firstNonFinite } from '../trainer/divergence.ts'
 import type { OpenedModel } from './source.ts'
 
-/** A checkpoint that a job is to go on from. */
+/** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {
   folder: string
   optimizer: OptimizerSpec
@@ -16,34 +16,34 @@ export interface CheckpointRequest {
 type Tensors = ReadonlyMap<string, { shape: number[] }>
 
 /**
- * Refuses tensors that are not those of a model and its optimizer.
+ * Checks that a checkpoint's tensors match the sizes of the model's parameters and the optimizer's state.
  *
- * @param path - what the user knows them by
+ * @param path - the checkpoint's name in error messages
  * @throws InvalidParametersError
  */
 export function checkShapes(path: string, tensors: Tensors, training: TrainingGraph, optimizer: Optimizer): void {
   checkParameters(path, tensors, training)
-  const there = sizeOf(tensors, '@optimizer') ?? 0
-  if (there !== optimizer.stateFloats)
-    throw new InvalidParametersError(`${path} holds ${there} numbers of ${optimizer.name}'s state, not ${optimizer.stateFloats}`)
+  const saved = sizeOf(tensors, '@optimizer') ?? 0
+  if (saved !== optimizer.stateFloats)
+    throw new InvalidParametersError(`${path} has ${saved} values of optimizer state, but ${optimizer.name} needs ${optimizer.stateFloats}`)
 }
 
 function checkParameters(path: string, tensors: Tensors, { layout, state }: TrainingGraph): void {
   for (const { name, shape, size: wanted } of [...layout.parameters, ...state.parameters]) {
     if (sizeOf(tensors, name) === wanted) continue
-    const there = tensors.has(name) ? `has shape [${tensors.get(name)!.shape}]` : 'is missing'
+    const problem = tensors.has(name) ? `has shape [${tensors.get(name)!.shape}]` : 'is missing'
     throw new InvalidParametersError(
-      `${path} is of another model: parameter ${name} ${there} there, and the job's has [${shape}]; go on with the model and data that the run had, or train anew with another --out`
+      `${path} belongs to another model: parameter ${name} ${problem} there, but the job expects [${shape}]; resume with the run's model and data, or start a new run with another --out`
     )
   }
 }
 
-/** What is frozen has the values of the model's file, and those that the run came to would be lost. */
+/** Rejects freezing a parameter that the run has trained. A frozen parameter has its initial values, so the training would be lost. */
 function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Graph): void {
   const lost = [...frozen].find(name => tensors.has(name))
   if (lost === undefined) return
   throw new InvalidParametersError(
-    `${path}: '${lost}' was trained there and is frozen here at its first values; leave it out of --freeze, or train anew with another --out`
+    `${path}: '${lost}' was trained in this run, and freezing it would reset it to its initial values; remove it from --freeze, or start a new run with another --out`
   )
 }
 
@@ -63,7 +63,7 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
 }
 
 /**
- * Refuses a checkpoint that a job cannot go on from, before anything is begun.
+ * Checks that a job can resume from a checkpoint, before the job is submitted.
  *
  * @throws InvalidParametersError
  */
@@ -78,6 +78,6 @@ export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointReq
   if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) return checkShapes(folder, tensors, training, optimizer)
   const parts = ({ stateParts }: Optimizer) => [...new Set(stateParts.map(part => part.name))].join(', ') || 'none'
   throw new InvalidParametersError(
-    `${folder}: its optimizer's state is ${parts(before)} (${before.name}), and the job's would be ${parts(optimizer)} (${optimizer.name}); leave the optimizer as the run had it, or train anew with another --out`
+    `${folder}: its optimizer's state is ${parts(before)} (${before.name}), but the job's would be ${parts(optimizer)} (${optimizer.name}); keep the run's optimizer, or start a new run with another --out`
   )
 }

@@ -1,18 +1,18 @@
 /**
- * What a job trains: a model of the zoo by its name, or a file that travels with the job, so that any node can train it and the process
- * that submitted it may end. A kind of file is a {@link ModelSource} in the table of `sources.ts`; everything else follows from there.
+ * Loads the model of a job, which is a zoo model or a file. Files are stored with the job, so any node can train the model and the
+ * submitting process may exit. To support another file type, add a {@link ModelSource} to the list in `open.ts`.
  *
  * @example
- * const { folder, names } = { folder: 'state/jobs/0a1b/model', names: await prepareModel(context, 'state/jobs/0a1b/model') }
+ * const folder = 'state/jobs/0a1b/model'
+ * const fileNames = await prepareModel(context, folder)
  * const { graph, training } = await openModel(context, folder)
  */
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
 export { modelFileName } from './file-name.ts'
 export { type CheckpointRequest, checkShapes } from './fit.ts'
-export { type GraphLabels, labelsFor, type WriteLabels } from './labels.ts'
+export { labelsFor, type WriteLabels } from './labels.ts'
 export { openModel, sourceOf } from './open.ts'
 export { type PrepareOptions, prepareModel } from './prepare.ts'
 export { isSnapshot, type SnapshotRequest } from './restore.ts'
-export type { CarriedFile, ModelContext, ModelSource, OpenedModel, SnapshotFile, TrainedState } from './source.ts'
-export { trainable } from './trainable.ts'
+export type { ModelContext, OpenedModel, TrainedState } from './source.ts'
 export { planTrial, type Trial } from './trial.ts'

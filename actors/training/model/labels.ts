@@ -1,13 +1,13 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { TrainingGraph } from '../../../models/index.ts'
+import type { Batch } from '../engines/engine.ts'
 import type { ModelContext } from './source.ts'
 
-/** What a training graph is fed as labels. */
-export type GraphLabels = Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
+type GraphLabels = Batch['labels']
 
-/** Turns a batch's labels, as data sets give them, into what a training graph takes. */
+/** Converts the labels of a batch from the dataset's representation to the one that a training graph takes. */
 export interface WriteLabels {
-  /** Numbers a sample. */
+  /** The number of values per sample. */
   readonly size: number
   allocate(samples: number): GraphLabels
   /** @param into - at least `labels.length · size` long, from {@link WriteLabels.allocate} */
@@ -15,10 +15,10 @@ export interface WriteLabels {
 }
 
 /**
- * How the classes of a data set become the labels that a loss asks for: the class itself, or, where floats are asked for, one number a
- * class with a 1 at the sample's own, or the class as a number. A text has a class a position. Targets are fed as they are.
+ * Returns the label conversion for a loss. Integer labels get the class index. Float labels get a one-hot vector, or the class index if
+ * there is one value per sample. Text has one class per position. Regression targets are passed unchanged.
  *
- * @throws InvalidParametersError when the loss asks for anything else
+ * @throws InvalidParametersError if the loss needs any other kind of label
  */
 export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: ModelContext['data']): WriteLabels {
   const size = labels.shape.reduce((a, b) => a * b, 1)
@@ -26,7 +26,7 @@ export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: Model
   if (targets) {
     if (labels.type !== 'float32' || size !== positions) {
       throw new InvalidParametersError(
-        `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}] and this data has ${positions} numbers a sample; choose a loss of numbers (mse, l1, huber, bce, soft-ce) and a model with as many outputs`
+        `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], but the data has ${positions} regression targets per sample; choose a loss with float targets (mse, l1, huber, bce, soft-ce) and a model with that many outputs`
       )
     }
     const numbers = (from: Int32Array) => new Float32Array(from.buffer, from.byteOffset, from.length)
@@ -40,7 +40,7 @@ export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: Model
     return { size, allocate: samples => new Int32Array(samples * size), write: (from, into) => into.set(from) }
   }
   throw new InvalidParametersError(
-    `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], which the classes of this data (${data.classes}${positions === 1 ? '' : `, ${positions} a sample`}) cannot be; choose another loss or other data`
+    `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], which does not match the data (${data.classes} classes${positions === 1 ? '' : `, ${positions} labels per sample`}); choose another loss or other data`
   )
 }
 

@@ -3,7 +3,7 @@ import { loadOnnx, mergedParameters, openOnnx, packOnnx } from '../../../models/
 import type { ModelSource } from './source.ts'
 import { trainable } from './trainable.ts'
 
-/** An ONNX file, with its external data folded in. */
+/** An ONNX file. Its external data is inlined when it is stored with a job. */
 export const onnxSource: ModelSource = {
   ending: '.onnx',
   async collect(path, name, options) {
@@ -16,7 +16,7 @@ export const onnxSource: ModelSource = {
     if (first === undefined) return []
     const which = more.length === 0 ? `parameter '${first}'` : `parameters '${first}' and ${more.length} more`
     return [
-      `${basename(path)} lacks ${which} of its PyTorch module: unless tied or unused there, they are merged into others; torch.onnx.export(…, optimize=False) keeps each`
+      `${basename(path)} lacks ${which} of its PyTorch module; parameters that are not tied or unused were merged into others; torch.onnx.export(…, optimize=False) keeps them separate`
     ]
   },
   async open(path, context, options) {

@@ -1,42 +1,46 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { buildNamedModel } from '../../../models/index.ts'
+import { caffeSource } from './caffe.ts'
+import { descriptionSources } from './description.ts'
 import { modelFileName } from './file-name.ts'
 import { onnxSource } from './onnx.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
-import { sources } from './sources.ts'
 import { trainable } from './trainable.ts'
 
-/** The kind of file that a model's name ends in; undefined for a model of the zoo. */
+/** The file types that `--model` accepts. */
+const sources: readonly ModelSource[] = [onnxSource, caffeSource, ...descriptionSources]
+
+/** Returns the source for a model's file extension, or undefined for a zoo model. */
 export function sourceOf(model: string): ModelSource | undefined {
   const end = model.toLowerCase()
   return sources.find(s => end.endsWith(s.ending))
 }
 
 /**
- * Opens what a job trains.
+ * Opens a job's model and builds its training graph.
  *
- * @param folder - where the files lie that the job carries
- * @throws InvalidParametersError, MalformedError naming what is wrong
+ * @param folder - the folder with the job's model files
+ * @throws InvalidParametersError, MalformedError naming the problem
  */
 export async function openModel(context: ModelContext, folder: string, options: { signal?: AbortSignal } = {}): Promise<OpenedModel> {
   const { spec, data } = context
   const source = sourceOf(spec.model)
-  // A file of ONNX says itself what its samples look like; TensorFlow's have the channels last.
+  // An ONNX file declares its own input layout, which is channels-last in models from TensorFlow.
   if (source !== onnxSource) checkChannels(data.shape)
   if (source === undefined) return trainable(buildNamedModel(spec.model, data), context, spec.model)
   return await source.open(join(folder, modelFileName(spec.model)), context, options)
 }
 
-/** Layers take the first dimension for the channels, so that pictures with the channels last would train, and badly. */
+/** Rejects channels-last images. Layers treat the first dimension as the channels, so such data would train poorly without an error. */
 function checkChannels(shape: number[]): void {
   const few = (size: number) => size === 1 || size === 3 || size === 4
   const [first = 0, second = 0, last = 0, more] = shape
   if (more !== undefined || !few(last) || few(first) || Math.min(first, second) <= last) return
-  // Signals of several channels have a last dimension of 1, too.
+  // Multichannel signals also have a last dimension of 1.
   if (last === 1 && first !== second) return
   throw new InvalidParametersError(
-    `the data's samples are [${shape.join(', ')}], as of pictures with the channels last, which go first here: ` +
-      'write the arrays after numpy.moveaxis(x, -1, 1), or with fewer dimensions where they are no pictures'
+    `the data's samples have shape [${shape.join(', ')}], which looks like images with the channels last, but channels must come first; ` +
+      'save the arrays after numpy.moveaxis(x, -1, 1), or with fewer dimensions if they are not images'
   )
 }

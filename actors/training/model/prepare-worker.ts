@@ -36,13 +36,13 @@ async function prepare({ context, folder, snapshot, checkpoint }: PrepareData): 
 
 async function tryModel({ context, trial }: PrepareData, { graph, training }: OpenedModel): Promise<void> {
   const { model } = context.spec
-  // A model of the zoo is built for the shape of the data, so only the values that it looks up in a table can be wrong.
+  // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
   const canFail = sourceOf(model) !== undefined || graph.nodes.some(node => node.op === 'Gather')
   if (trial === undefined || !canFail || training.layout.total > MAX_TRIAL_PARAMETERS) return
   try {
     await runTrial(trial, training, context.data)
   } catch (error) {
-    // Other errors, such as too little memory, are this machine's. The trainers may run elsewhere, and they report their own errors.
+    // Other errors, such as running out of memory, are local. The trainers may run elsewhere, and they report their own errors.
     if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${model}: ${error.message}`)
   }
 }

@@ -21,9 +21,9 @@ export interface PrepareOptions {
 
 /** The request to the process that reads a model. */
 export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
-  /** Its model is a path on this machine, or a name. */
+  /** `context.spec.model` is a local path or a zoo name. */
   context: ModelContext
-  /** Where the files are written that travel with the job. */
+  /** The folder to write the job's model files to. */
   folder: string
 }
 
@@ -34,9 +34,9 @@ export type PrepareReply = { names: string[] } | { done: true } | { error: WireE
  * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
  * seconds, and because a model that crashes ONNX Runtime or exhausts the memory must not end the node.
  *
- * @param folder - where the files are written that the job carries
- * @returns their names; none for a model of the zoo
- * @throws InvalidParametersError, MalformedError, TooLargeError naming the file and what is wrong
+ * @param folder - the folder to write the job's model files to
+ * @returns the names of those files, which is empty for a zoo model
+ * @throws InvalidParametersError, MalformedError, TooLargeError naming the file and the problem
  */
 export async function prepareModel(context: ModelContext, folder: string, options: PrepareOptions = {}): Promise<string[]> {
   const { signal, snapshot, checkpoint, trial } = options

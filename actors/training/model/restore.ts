@@ -8,50 +8,50 @@ import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
 import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import type { OpenedModel } from './source.ts'
 
-/** A snapshot of another program's that a checkpoint is to be made of. */
+/** A request to convert a Caffe snapshot to a checkpoint. */
 export interface SnapshotRequest {
   path: string
-  /** Where the checkpoint is written. */
+  /** The folder to write the checkpoint to. */
   folder: string
   optimizer: OptimizerSpec
-  /** Of what the snapshot has no values for. */
+  /** The seed for initializing parameters that the snapshot does not have. */
   seed: number
-  /** Samples of a step of all trainers, and of an epoch: they say where in the data the snapshot stands. */
+  /** The global batch size and the number of samples per epoch. They determine the snapshot's position in the data. */
   samples: number
   count: number
 }
 
-/** Whether a job's `resume` names a snapshot of another program's, and not a run of ours. */
+/** Whether a job's `resume` refers to a Caffe snapshot rather than to a gradmesh run. */
 export function isSnapshot(resume: string): boolean {
   return resume.endsWith('.solverstate')
 }
 
 /**
- * Writes the checkpoint that a snapshot stands for.
+ * Converts a snapshot to a checkpoint and writes it.
  *
- * @throws InvalidParametersError when it does not go with the model or the optimizer
+ * @throws InvalidParametersError if the snapshot does not match the model or the optimizer
  */
 export async function writeRestored(request: SnapshotRequest, { training, restore }: OpenedModel): Promise<void> {
   const { path, folder, optimizer: spec, seed, samples, count } = request
   if (restore === undefined)
-    throw new InvalidParametersError(`${path}: a snapshot of Caffe's goes with its net; give --solver or --model net.prototxt`)
+    throw new InvalidParametersError(`${path}: a Caffe snapshot requires its net; pass --solver or --model net.prototxt`)
   const state = await restore(path, {})
   const { layout, state: statistics } = training
   const optimizer = createOptimizer(spec, layout)
   const parts = optimizer.stateParts.filter(part => part.size === layout.total)
   if (parts.length > 0 && state.optimizer.length !== parts.length) {
     throw new InvalidParametersError(
-      `${path}: it holds the state of another optimizer than ${spec.name}: ${state.optimizer.length} tensors a parameter, not ${parts.length}`
+      `${path}: its optimizer state does not match ${spec.name}: it has ${state.optimizer.length} tensors per parameter, not ${parts.length}`
     )
   }
   if (spec.name === 'sgd' && spec.form !== 'caffe' && parts.length > 0) {
-    throw new InvalidParametersError(`${path}: its momentum holds the rate; take --optimizer-form caffe`)
+    throw new InvalidParametersError(`${path}: its momentum includes the learning rate; pass --optimizer-form caffe`)
   }
   const arena = new Float32Array(optimizer.stateFloats)
   for (const [i, part] of parts.entries()) {
     for (const p of layout.parameters) arena.set(state.optimizer[i]!(p.name), part.offset + p.offset)
   }
-  // The number of updates, where the optimizer counts them.
+  // Restore the update count, if the optimizer has one.
   for (const part of optimizer.stateParts) if (part.size === 1) arena[part.offset] = state.step
 
   const tensors = [layout, statistics].flatMap(of => {

@@ -2,103 +2,106 @@ import type { Fingerprint, Scaling, Split } from '../../../datasets/index.ts'
 import type { Graph, TrainingGraph } from '../../../models/index.ts'
 import type { JobSpec } from '../service-types.ts'
 
-/** What a model is opened for. */
+/** The job settings, dataset and hardware that a model is opened for. */
 export interface ModelContext {
   spec: Pick<JobSpec, 'model' | 'loss' | 'freeze' | 'weights'>
-  /** What it is trained on. */
+  /** The dataset that the model is trained on. */
   data: Pick<Fingerprint, 'shape' | 'classes' | 'positions' | 'targets'> & {
-    /** How its values were made from bytes. */
+    /** How the dataset's values were derived from bytes. */
     scaling?: Scaling
-    /** Its training samples, where the data is open. */
+    /** The training split, if the dataset is open. */
     train?: Split
   }
-  /** Channels a block of onnxruntime's layout where it will run. @default 1: a graph for any machine */
+  /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number
-  /** Whether it will run on another provider than the CPU's. @default false */
+  /** Whether the graph will run on an execution provider other than the CPU. @default false */
   portable?: boolean
-  /** Stages of its training graph, at the most. @default 1 */
+  /** The maximum number of gradient buckets (stages) in the training graph. @default 1 */
   stages?: number
 }
 
 /** A model ready to be trained. */
 export interface OpenedModel {
-  /** Files of its own kind that go with a checkpoint. */
+  /** Returns snapshot files in the model's own format, which are saved with a checkpoint. */
   snapshot?(state: TrainedState): SnapshotFile[]
   /**
-   * Reads a snapshot of its own kind.
+   * Reads a snapshot in the model's own format.
    *
    * @throws InvalidParametersError, MalformedError naming the file
    */
   restore?(path: string, options: { signal?: AbortSignal }): Promise<RestoredState>
-  /** What `model.onnx` is written of when the run is over. */
+  /** The graph that is exported to `model.onnx` at the end of the run. */
   graph: Graph
   training: TrainingGraph
 }
 
-/** What a run has come to, for {@link OpenedModel.snapshot}. */
+/** The current state of a run, for {@link OpenedModel.snapshot}. */
 export interface TrainedState {
   step: number
-  /** The tensor of a parameter or state; undefined of one that is frozen. */
+  /** Returns the values of a parameter or running statistic, or undefined for a frozen parameter. */
   value(name: string): Float32Array | undefined
-  /** Parts of the optimizer's state that are as long as the parameters, in order, momentum with the rate inside: the part of a parameter; undefined of a state or one that is frozen. */
+  /**
+   * One function for each per-parameter buffer of the optimizer, in order. It returns a parameter's slice of the buffer, or undefined for
+   * a running statistic or a frozen parameter. Momentum includes the learning rate, as in Caffe.
+   */
   optimizer: ((name: string) => Float32Array | undefined)[]
 }
 
-/** What a snapshot holds, for {@link OpenedModel.restore}. */
+/** The contents of a snapshot, from {@link OpenedModel.restore}. */
 export interface RestoredState {
   step: number
-  /** Values of a parameter or state; undefined where the snapshot has none. */
+  /** Returns the values of a parameter or running statistic, or undefined if the snapshot has none. */
   value(name: string): Float32Array | undefined
-  /** Parts of an optimizer's state, each as long as the parameters: the part of a parameter. */
+  /** One function for each per-parameter buffer of the optimizer. It returns a parameter's slice of the buffer. */
   optimizer: ((name: string) => Float32Array)[]
 }
 
-/** A file in parts that are written one behind the other. */
+/** A file whose content is the concatenation of `parts`. */
 export interface SnapshotFile {
   name: string
   parts: Uint8Array[]
 }
 
-/** A file that travels with a job. */
-export interface CarriedFile {
-  /** Letters, digits, `_`, `.` and `-`; unique in its model. */
+/** A model file that is stored with a job. */
+export interface ModelFile {
+  /** A name of letters, digits, `_`, `.` and `-` that is unique among the model's files. */
   name: string
   content: Uint8Array
 }
 
-/** One kind of file that names a model. */
+/** The loader for one type of model file. */
 export interface ModelSource {
-  /** What such a file's name ends in: `.onnx`. */
+  /** The file extension, such as `.onnx`. */
   readonly ending: string
-  /** Whether values to begin with may come in a file of their own. */
+  /** Whether initial weights can be given in a separate file. */
   readonly takesWeights?: boolean
   /**
-   * Reads, on the submitter's machine, everything that the job needs of the model.
+   * Reads all the model files that the job needs. This runs on the submitting machine.
    *
-   * @param path - of the file that the user named
-   * @param name - what that file is called in the job; the first of the result
-   * @param options.weights - path of a file of values to begin with, for sources that take one
+   * @param path - the file that the user specified
+   * @param name - the name of that file in the job; it is the first file of the result
+   * @param options.weights - the path of a file of initial weights, for sources that accept one
    * @throws InvalidParametersError, MalformedError, TooLargeError naming the file
    */
-  collect(path: string, name: string, options: { signal?: AbortSignal; weights?: string }): Promise<CarriedFile[]>
+  collect(path: string, name: string, options: { signal?: AbortSignal; weights?: string }): Promise<ModelFile[]>
   /**
-   * What the file says of how it is trained, where it can say that; what the user says goes before it.
+   * Returns the training settings in the file. The user's own settings take precedence.
    *
-   * @param path - of the file that the user named
+   * @param path - the file that the user specified
    */
   settings?(path: string, options: { signal?: AbortSignal }): Promise<Partial<JobSpec>>
   /**
-   * The data set that the file names itself, for when the user names none.
+   * Returns the dataset that the file refers to, which is used if the user specifies none.
    *
-   * @throws NotFoundError when it is not there
+   * @throws NotFoundError if that dataset is missing
    */
   data?(path: string, options: { signal?: AbortSignal }): Promise<string | undefined>
-  /** What of the file is done otherwise than it says, one line each, for the user. @param options.data - what it is trained on */
+  /** Returns one line for each setting of the file that is ignored or replaced. `options.data` is the dataset that the job trains on. */
   notes?(path: string, options: { data?: string; signal?: AbortSignal }): Promise<string[]>
   /**
-   * Opens what {@link ModelSource.collect} gave, on any node.
+   * Opens the files that {@link ModelSource.collect} returned. This can run on any node.
    *
-   * @param path - of the first file; the others lie beside it
+   * @param path - the first file; the others are in the same folder
    * @throws InvalidParametersError when the model does not fit the data or the loss
    */
   open(path: string, context: ModelContext, options: { signal?: AbortSignal }): Promise<OpenedModel>

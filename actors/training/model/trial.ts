@@ -11,7 +11,7 @@ import type { ModelContext } from './source.ts'
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64
 const MAX_NUMBERS = 2 ** 20
-/** A batch that would take longer than this is tried with fewer samples, because the submitting node may be much slower than the trainers. */
+/** A batch that would take longer than this is tried with fewer samples, because the submitting node may be slower than the trainers. */
 const BATCH_BUDGET_MS = 500
 
 /** The first samples of a split, as `Split.read` writes them, and the batch sizes to try with them. */

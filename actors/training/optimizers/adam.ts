@@ -9,7 +9,7 @@ import type { AdamSpec } from './settings.ts'
  *     pytorch:  w ← w − α/(1−β₁ᵗ) · m ÷ (√v/√(1−β₂ᵗ) + ε)
  *     caffe:    w ← w − α·√(1−β₂ᵗ)/(1−β₁ᵗ) · m ÷ (√v + ε)
  *
- * AdamW takes the decay d from the parameters and not by the gradient: w ← (1 − α·d)·w − ….
+ * AdamW applies the weight decay d directly to the parameters instead of adding it to the gradient: w ← (1 − α·d)·w − ….
  *
  * @see Kingma & Ba 2014, 1412.6980; Loshchilov & Hutter 2017, 1711.05101; Caffe, `src/caffe/solvers/adam_solver.cpp`
  */
@@ -24,9 +24,9 @@ export function adam(spec: AdamSpec, layout: OptimizerLayout): Optimizer {
     update({ w, g, state: [m, v], segment: { decayMult }, rate, scale, step }) {
       const decay = weightDecay * decayMult
       const root = Math.sqrt(1 - power(beta2, step))
-      const pace = rate / (1 - power(beta1, step))
+      const stepSize = rate / (1 - power(beta1, step))
       const scalars = Float32Array.of(
-        ...[scale, decoupled ? 0 : decay, l1 * decayMult, form === 'caffe' ? pace * root : pace, epsilon],
+        ...[scale, decoupled ? 0 : decay, l1 * decayMult, form === 'caffe' ? stepSize * root : stepSize, epsilon],
         ...[beta1, 1 - beta1, beta2, 1 - beta2],
         ...[form === 'caffe' ? 1 : 1 / root, decoupled ? 1 - rate * decay : 1]
       )

@@ -4,7 +4,7 @@ import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import type { AdadeltaSpec, AdagradSpec, RmspropSpec } from './settings.ts'
 
 /**
- * AdaGrad: h ← h + g'²; w ← w − α·g' ÷ (√h + ε), ε outside the root as in Caffe and PyTorch.
+ * AdaGrad: h ← h + g'²; w ← w − α·g' ÷ (√h + ε). As in Caffe and PyTorch, ε is outside the square root.
  *
  * @see Duchi, Hazan & Singer 2011
  */
@@ -34,9 +34,9 @@ export function adadelta({ rho = 0.9, epsilon = 1e-6, weightDecay = 0, l1 = 0 }:
 }
 
 /**
- * RMSProp: h ← ρh + (1−ρ)g'²; w ← w − α·g' ÷ (√h + ε); with momentum the quotient goes through b ← m·b + g' ÷ (√h + ε) first.
+ * RMSProp: h ← ρh + (1−ρ)g'²; w ← w − α·g' ÷ (√h + ε). With momentum, b ← m·b + g' ÷ (√h + ε); w ← w − α·b.
  *
- * @see Tieleman & Hinton 2012, lecture 6.5; ε outside the root and momentum as in PyTorch
+ * @see Tieleman & Hinton 2012, lecture 6.5; the placement of ε and the momentum follow PyTorch
  */
 export function rmsprop(spec: RmspropSpec, layout: OptimizerLayout): Optimizer {
   const { rho = 0.99, epsilon = 1e-8, momentum = 0, weightDecay = 0, l1 = 0 } = spec

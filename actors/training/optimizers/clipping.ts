@@ -2,8 +2,8 @@ import { sumSquares } from '../../../native/index.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 
 /**
- * `optimizer` with the mean gradient's L2 norm, over all parameters, held at `limit`: a larger one is scaled down to it, before any
- * decay. It sees the reduced gradient, so that every rank finds the same norm.
+ * Adds gradient clipping to an optimizer. If the global L2 norm of the mean gradient exceeds `limit`, the gradient is scaled down to that
+ * norm before weight decay. Clipping uses the gradient after the allreduce, so every rank computes the same norm.
  *
  * @see Pascanu, Mikolov & Bengio 2012; Caffe's `clip_gradients`
  */

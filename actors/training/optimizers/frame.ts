@@ -1,6 +1,6 @@
 import type { Optimizer, OptimizerLayout, StatePart, Update } from './optimizer.ts'
 
-/** Neighbouring parameters with the same multipliers: one call of a kernel. */
+/** Adjacent parameters with the same multipliers, which one kernel call updates. */
 export interface Segment {
   start: number
   end: number
@@ -8,37 +8,37 @@ export interface Segment {
   decayMult: number
 }
 
-/** One update of one segment, with views of everything that belongs to it. */
+/** The arguments for updating one segment. The arrays are views of that segment. */
 export interface SegmentUpdate {
   w: Float32Array
   g: Float32Array
   /** The parts of the state, in order. */
   state: Float32Array[]
   segment: Segment
-  /** Of this step, times the segment's lrMult. */
+  /** The learning rate of this step, multiplied by the segment's `lrMult`. */
   rate: number
   scale: number
-  /** Number of this update, from 1; 0 where the optimizer does not count. */
+  /** The number of this update, starting at 1. It is 0 if the optimizer does not count updates. */
   step: number
 }
 
-/** Updates are counted in a float, which holds them all up to here; further on no bias is left to correct. */
-const MOST_STEPS = 2 ** 24
+/** The update count is a float32, which is exact up to this value. By then the bias correction is negligible. */
+const MAX_STEP_COUNT = 2 ** 24
 
-/** What makes an optimizer: its state and what it does with a segment. */
-export interface Frame {
+/** The definition of an optimizer: its state and its update rule for one segment. */
+export interface OptimizerDefinition {
   name: string
   layout: OptimizerLayout
-  /** Names of the state's parts, each as long as the parameters. */
+  /** The names of the state buffers. Each buffer has one float per parameter value. */
   parts: string[]
-  /** Whether its formula needs the number of the update. The count is part of the state, so that it goes wherever the state goes. */
+  /** Whether the rule needs the update count. The count is stored in the state, so that it is checkpointed and transferred with it. */
   counts?: boolean
-  /** Whether every parameter is a segment of its own, because the rule needs its norm. */
+  /** Whether each parameter tensor is a separate segment, because the rule needs its norm. */
   layerwise?: boolean
   update(update: SegmentUpdate): void
 }
 
-export function optimizerOf({ name, layout, parts, counts = false, layerwise = false, update }: Frame): Optimizer {
+export function optimizerOf({ name, layout, parts, counts = false, layerwise = false, update }: OptimizerDefinition): Optimizer {
   const { total } = layout
   const segments = segmentsOf(layout, layerwise)
   const stateFloats = parts.length * total + (counts ? 1 : 0)
@@ -51,16 +51,16 @@ export function optimizerOf({ name, layout, parts, counts = false, layerwise = f
     apply({ parameters, gradients, state, rate, scale }: Update) {
       if (parameters.length < total || gradients.length < total || state.length < stateFloats) {
         throw new RangeError(
-          `an update of ${total} parameters got ${parameters.length} parameters, ${gradients.length} gradients, ${state.length} floats of state`
+          `an update of ${total} parameters got arrays that are too short: ${parameters.length} parameters, ${gradients.length} gradients, ${state.length} floats of state`
         )
       }
       if (!(Number.isFinite(rate) && Number.isFinite(scale))) {
-        throw new RangeError(`rate ${rate} and scale ${scale} of an update must be finite`)
+        throw new RangeError(`the learning rate (${rate}) and the gradient scale (${scale}) must be finite`)
       }
       let step = 0
       if (counts) {
-        // A mean of several trainers' states need not be whole.
-        step = Math.min(Math.round(state[stateFloats - 1]!) + 1, MOST_STEPS)
+        // The count can be fractional after the states of several trainers were averaged.
+        step = Math.min(Math.round(state[stateFloats - 1]!) + 1, MAX_STEP_COUNT)
         state[stateFloats - 1] = step
       }
       for (const segment of segments) {
@@ -89,7 +89,7 @@ function segmentsOf(layout: OptimizerLayout, layerwise: boolean): Segment[] {
   return segments
 }
 
-/** `base` to a whole power by multiplications alone, which every machine rounds alike. */
+/** Raises `base` to an integer power using only multiplication, which rounds identically on every machine. */
 export function power(base: number, exponent: number): number {
   let result = 1
   for (let square = base, n = exponent; n > 0; n = Math.floor(n / 2), square *= square) if (n % 2 === 1) result *= square

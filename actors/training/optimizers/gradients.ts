@@ -4,11 +4,11 @@ import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import type { OptimizerSpec } from './settings.ts'
 
 /**
- * What the settings of any optimizer say of gradients, as an optimizer that changes these in place and no parameter:
+ * Returns an optimizer that leaves the parameters unchanged, and applies only regularization and multipliers to the gradients in place:
  *
  *     g ← α·(scale·g + weight-decay·decay_mult·w + l1·decay_mult·sign(w))
  *
- * α is the rate times lr_mult. Nothing is touched where nothing is set.
+ * α is the learning rate times lr_mult. The gradients are not touched if the formula would not change them.
  */
 export function gradientsOnly({ weightDecay = 0, l1 = 0 }: OptimizerSpec, layout: OptimizerLayout): Optimizer {
   return optimizerOf({

@@ -3,20 +3,20 @@ import { nameMatcher } from '../../../models/index.ts'
 import type { Optimizer, OptimizerLayout, StatePart } from './optimizer.ts'
 import type { OptimizerGroup, OptimizerSpec } from './settings.ts'
 
-/** Neighbouring parameters of one group, with an optimizer and a state of their own. */
+/** Adjacent parameters of one group, with their own optimizer and state. */
 interface Run {
   start: number
   end: number
   optimizer: Optimizer
-  /** Where its state begins. */
+  /** The offset of the run's state in the state arena. */
   state: number
 }
 
 /**
- * Parameters in groups, each with its own rule: that of the first group whose pattern matches the name, else `rest`. Neighbours of one group are one
- * optimizer over their part of the arenas; its state lies behind that of the one before.
+ * Creates an optimizer with parameter groups. A parameter uses the rule of the first group whose pattern matches its name, or `rest` if
+ * none does. Each run of adjacent parameters in one group gets its own optimizer, and the states of the runs are stored consecutively.
  *
- * @throws InvalidParametersError when a pattern matches no parameter, or none that is left
+ * @throws InvalidParametersError if a pattern matches no parameter, or only parameters that earlier patterns matched
  */
 export function grouped(
   rest: OptimizerSpec,
@@ -35,8 +35,9 @@ export function grouped(
     if (last !== undefined && last.group === group && end!.offset + end!.size === p.offset) last.parameters.push(p)
     else runs.push({ group, parameters: [p] })
   }
-  const idle = groups.findIndex((_, i) => !used.has(i))
-  if (idle >= 0) throw new InvalidParametersError(`'${groups[idle]!.parameters}' matches no parameter that has no updater of its own yet`)
+  const unused = groups.findIndex((_, i) => !used.has(i))
+  if (unused >= 0)
+    throw new InvalidParametersError(`'${groups[unused]!.parameters}' matches no parameter that has no updater of its own yet`)
   let stateFloats = 0
   const stateParts: StatePart[] = []
   const made = runs.map(({ group, parameters }): Run => {

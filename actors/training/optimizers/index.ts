@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Optimizers on flat arenas, and the schedules of their rate. Deterministic float32: the same bits everywhere.
+ * Optimizers on flat arenas, and learning rate schedules. Updates use deterministic float32 and are bit-identical on every machine.
  *
  * @example
  * import { createOptimizer, parseSchedule, rateAt } from './actors/training/optimizers/index.ts'
@@ -28,17 +28,18 @@ export * from './schedules.ts'
 export * from './settings.ts'
 
 /**
- * The optimizer that `spec` describes, for parameters laid out as `layout`.
+ * Creates the optimizer that `spec` describes for the parameters in `layout`.
  *
- * @throws InvalidParametersError for an unknown name, a setting the optimizer does not have, or a value it cannot have
+ * @throws InvalidParametersError for an unknown optimizer, an unknown setting or an invalid value
  */
 export function createOptimizer(spec: OptimizerSpec, layout: OptimizerLayout): Optimizer {
   return composed(spec, layout, rule)
 }
 
 /**
- * What `spec` says of clipping, decay and multipliers, for gradients that another rule than the optimizer's applies. They are sums
- * over n samples, n the denominator, and changed in place: g ← lr_mult·(clip·g + n·decay_mult·(weight-decay·w + l1·sign(w))).
+ * Returns a function that applies the clipping, weight decay and multipliers of `spec` to gradients, for strategies that replace the
+ * optimizer with their own update rule. The gradients are sums over n samples, where n is the denominator. They are changed in place:
+ * g ← lr_mult·(clip·g + n·decay_mult·(weight-decay·w + l1·sign(w))).
  */
 export function createGradientRule(spec: OptimizerSpec, layout: OptimizerLayout) {
   const optimizer = composed(spec, layout, gradientsOnly)

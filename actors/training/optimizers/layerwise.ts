@@ -4,8 +4,8 @@ import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import type { LambSpec, LarsSpec } from './settings.ts'
 
 /**
- * LARS: every parameter p has a rate of its own, α·r with r = η·‖w‖ ÷ (‖g‖ + d·‖w‖ + ε), and the rate stands inside the momentum:
- * v ← m·v + α·r·g'; w ← w − v. r is 1 where a norm is 0, and for parameters without decay (decay_mult 0: biases, normalisations).
+ * LARS: each parameter tensor has its own learning rate α·r, where r = η·‖w‖ ÷ (‖g‖ + d·‖w‖ + ε). The momentum includes the rate:
+ * v ← m·v + α·r·g'; w ← w − v. The trust ratio r is 1 if either norm is 0, and for tensors with a decay_mult of 0, such as biases.
  *
  * @see You, Gitman & Ginsburg 2017, 1708.03888
  */
@@ -29,8 +29,8 @@ export function lars(spec: LarsSpec, layout: OptimizerLayout): Optimizer {
 }
 
 /**
- * LAMB: Adam's direction with decoupled decay, u = m̂ ÷ (√v̂ + ε) + d·w, and for every parameter p a rate of its own: w ← w − α·(‖w‖/‖u‖)·u.
- * The quotient is 1 where a norm is 0, and for parameters without decay.
+ * LAMB: Adam's direction with decoupled weight decay, u = m̂ ÷ (√v̂ + ε) + d·w, scaled per parameter tensor: w ← w − α·(‖w‖/‖u‖)·u.
+ * The trust ratio is 1 if either norm is 0, and for tensors with a decay_mult of 0.
  *
  * @see You et al. 2019, 1904.00962
  */

@@ -1,42 +1,45 @@
-/** What of a model's layout an optimizer needs; offsets and sizes in floats of the flat arena, parameters do not overlap. */
+/** The part of a model's layout that an optimizer needs. Offsets and sizes count floats of the flat arena. Parameters do not overlap. */
 export interface OptimizerLayout {
   total: number
-  /** Names are asked for where groups of parameters have rules of their own. */
+  /** Names are needed only to match parameter groups. */
   parameters: { name?: string; offset: number; size: number; lrMult: number; decayMult: number }[]
 }
 
-/** One update, in place. */
+/** The arguments of one in-place update. */
 export interface Update {
-  /** Length `layout.total` (or more: a tail behind it is left alone), like the next. */
+  /** At least `layout.total` floats, like `gradients`. Any further floats are ignored. */
   parameters: Float32Array
-  /** Gradients of the sum of the samples' losses. */
+  /** The gradients of the summed loss. */
   gradients: Float32Array
-  /** `stateFloats` floats, zeros before the first update. */
+  /** `stateFloats` floats, which are zero before the first update. */
   state: Float32Array
-  /** Learning rate of this step. */
+  /** The learning rate of this step. */
   rate: number
-  /** What the gradients are multiplied by: 1 / Σ denominators; 0 where nothing was counted. */
+  /** The factor that turns the gradients into a mean: 1 / Σ denominators, or 0 if that sum is 0. */
   scale: number
 }
 
-/** Part of an optimizer's state. */
+/** One buffer of an optimizer's state. */
 export interface StatePart {
-  /** What it holds: `momentum`, `mean`, `square`, …; `step` counts the updates. Parts of one name are in one unit: a run may go on with another's. */
+  /**
+   * The contents, such as `momentum`, `mean`, `square`, or `step` for the update count. Buffers with the same name have the same unit, so
+   * a run can resume with another optimizer that has the same buffers.
+   */
   name: string
-  /** In floats of the state. */
+  /** The offset and the size count floats of the state. */
   offset: number
   size: number
 }
 
 /**
- * An optimizer on flat arenas, one pass over memory by the kernels of native/: only + − × ÷ √ in float32, in the order that the kernel
- * documents, with scalars computed once in float64. So the same bits on every machine, with and without the addon.
+ * An optimizer on flat arenas. The kernels in native/ use only float32 +, −, ×, ÷ and √ in a documented order, with scalars that are
+ * computed once in float64. The results are therefore bit-identical on every machine, with or without the native addon.
  */
 export interface Optimizer {
   readonly name: string
-  /** Floats of state, over all parameters. */
+  /** The total size of the state, in floats. */
   readonly stateFloats: number
-  /** What the state consists of, one behind the other. */
+  /** The buffers of the state, in storage order. */
   readonly stateParts: readonly StatePart[]
   apply(update: Update): void
 }

@@ -1,15 +1,15 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { power } from './frame.ts'
 
-/** Linear warm-up before any policy: the rate is multiplied by from + (1 − from)·i/steps while i < steps. */
+/** Linear warm-up, for any policy. While i < steps, the learning rate is multiplied by from + (1 − from)·i/steps. */
 export interface WarmUp {
   steps: number
-  /** Fraction of the rate at step 0. @default 0 */
+  /** The fraction of the learning rate at step 0. @default 0 */
   from?: number
 }
 
 /**
- * How the rate changes with the number i of applied steps, b the base rate; Caffe's names and formulas where Caffe has the policy.
+ * The learning rate after i applied steps, where b is the base rate. Policies that exist in Caffe use its names and formulas.
  *
  * - fixed: b
  * - step: b·γ^⌊i/stepSize⌋
@@ -55,29 +55,29 @@ const settings: Record<Schedule['policy'], Record<string, [check: Check, must: s
   cosine: { maxSteps: [count, 'a number of steps, at least 1'], min: [fraction, 'a fraction from 0 to 1', 'optional'] }
 }
 
-/** Every policy there is. */
+/** The names of all policies. */
 export const schedulePolicies = Object.keys(settings) as Schedule['policy'][]
 
-/** What a policy takes besides warmUp, and what of it must be given. */
+/** Returns the names of a policy's settings other than `warmUp`, and of those that are required. */
 export function scheduleSettings(policy: Schedule['policy']): { all: string[]; needed: string[] } {
   const all = Object.entries(settings[policy])
   return { all: all.map(([name]) => name), needed: all.filter(([, [, , optional]]) => optional === undefined).map(([name]) => name) }
 }
 
 /**
- * The schedule that `spec` (from a job's specification) describes; nothing is `fixed`.
+ * Validates the schedule of a job specification. An undefined schedule is `fixed`.
  *
- * @throws InvalidParametersError that names the wrong setting and says what it may be
+ * @throws InvalidParametersError naming the invalid setting and its allowed values
  */
 export function parseSchedule(spec: unknown): Schedule {
   if (spec === undefined) return { policy: 'fixed' }
   if (typeof spec !== 'object' || spec === null)
-    throw new InvalidParametersError(`a schedule is { policy: …, … }, not ${String(spec).slice(0, 100)}`)
+    throw new InvalidParametersError(`a schedule must be an object such as { policy: 'fixed' }, not ${String(spec).slice(0, 100)}`)
   const given = spec as Record<string, unknown>
   const policy = given['policy']
   if (typeof policy !== 'string' || !Object.hasOwn(settings, policy)) {
     throw new InvalidParametersError(
-      `no schedule policy is called '${String(policy).slice(0, 100)}'; choose one of ${schedulePolicies.join(', ')}`
+      `unknown schedule policy '${String(policy).slice(0, 100)}'; choose one of ${schedulePolicies.join(', ')}`
     )
   }
   const known = settings[policy as Schedule['policy']]
@@ -95,12 +95,12 @@ export function parseSchedule(spec: unknown): Schedule {
   }
   const { warmUp } = given as { warmUp?: WarmUp }
   if (warmUp !== undefined && !(count(warmUp?.steps) && (warmUp.from === undefined || fraction(warmUp.from)))) {
-    throw new InvalidParametersError('warmUp of a schedule is { steps: at least 1, from: a fraction from 0 to 1 }')
+    throw new InvalidParametersError('warmUp of a schedule must be { steps: at least 1, from: a fraction from 0 to 1 }')
   }
   return spec as Schedule
 }
 
-/** The rate of the step after `i` applied steps, in float64. */
+/** Returns the learning rate for the step after `i` applied steps, in float64. */
 export function rateAt(schedule: Schedule, base: number, i: number): number {
   const { warmUp } = schedule
   const rate = base * factor(schedule, i)
@@ -109,7 +109,7 @@ export function rateAt(schedule: Schedule, base: number, i: number): number {
   return rate * (from + ((1 - from) * i) / steps)
 }
 
-/** A power as every machine rounds it: `**` is the C library's own, while logarithms and exponentials are the engine's. */
+/** Computes a power that rounds identically on every machine. `**` depends on the C library, whereas V8 implements log and exp itself. */
 function raised(base: number, exponent: number): number {
   return exponent === 1 ? base : Math.exp(exponent * Math.log(base))
 }

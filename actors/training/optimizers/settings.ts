@@ -1,24 +1,24 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 
-/** Settings that every optimizer takes. */
+/** Settings that every optimizer accepts. */
 export interface Decay {
-  /** L2: added to the gradient, except by `adamw` and `lamb`, which take it from the parameters; times decay_mult. @default 0 */
+  /** L2 weight decay, scaled by decay_mult. It is added to the gradient, except in `adamw` and `lamb`, where it is decoupled. @default 0 */
   weightDecay?: number
-  /** L1: times the sign of the parameter, added to the gradient; times decay_mult. @default 0 */
+  /** L1 regularization. It is multiplied by decay_mult and the sign of the parameter, and added to the gradient. @default 0 */
   l1?: number
-  /** Largest L2 norm of the mean gradient over all parameters; a larger one is scaled down to it, before any decay. @default none */
+  /** The maximum global L2 norm of the mean gradient. Clipping happens before weight decay. @default none */
   clipNorm?: number
-  /** Parameters that follow another rule; the first group that matches counts. @default none */
+  /** Parameter groups with their own optimizers. The first matching group applies. @default none */
   groups?: OptimizerGroup[]
 }
 
-/** Parameters with a rule of their own. */
+/** A parameter group with its own optimizer. */
 export interface OptimizerGroup {
-  /** Their names, with * for any characters and ? for one. */
+  /** A pattern for the parameter names, in which * matches any characters and ? matches one. */
   parameters: string
-  /** What the job's rate is multiplied by. @default 1 */
+  /** A multiplier for the job's learning rate. @default 1 */
   rate?: number
-  /** `clipNorm` and `groups` are the job's alone. */
+  /** The group's optimizer. It cannot have `clipNorm` or `groups`, which apply to the whole job. */
   optimizer: OptimizerSpec
 }
 
@@ -26,8 +26,8 @@ export interface OptimizerGroup {
 export interface SgdSpec extends Decay {
   name: 'sgd'
   /**
-   * Where the rate stands. `caffe`: inside the momentum, so that a change of the rate takes effect gradually; `pytorch`: outside.
-   * With a constant rate and without Nesterov they give the same weights, up to rounding. @default 'pytorch'
+   * With `caffe`, the momentum buffer includes the learning rate, so a change of the rate takes effect gradually. With `pytorch`, it does
+   * not. With a constant rate and without Nesterov momentum, both give the same weights up to rounding. @default 'pytorch'
    */
   form?: Form
   /** In [0, 1). @default 0 */
@@ -45,7 +45,7 @@ export interface AdagradSpec extends Decay {
 /** AdaDelta. */
 export interface AdadeltaSpec extends Decay {
   name: 'adadelta'
-  /** Share of the old averages. @default 0.9 */
+  /** The decay factor of the running averages. @default 0.9 */
   rho?: number
   /** @default 1e-6 */
   epsilon?: number
@@ -54,7 +54,7 @@ export interface AdadeltaSpec extends Decay {
 /** RMSProp. */
 export interface RmspropSpec extends Decay {
   name: 'rmsprop'
-  /** Share of the old average. @default 0.99 */
+  /** The decay factor of the running average. @default 0.99 */
   rho?: number
   /** @default 1e-8 */
   epsilon?: number
@@ -62,7 +62,7 @@ export interface RmspropSpec extends Decay {
   momentum?: number
 }
 
-/** Adam, and with decoupled decay AdamW. */
+/** Adam, or AdamW with decoupled weight decay. */
 export interface AdamSpec extends Decay {
   name: 'adam' | 'adamw'
   /** @default 0.9 */
@@ -71,14 +71,14 @@ export interface AdamSpec extends Decay {
   beta2?: number
   /** @default 1e-8 */
   epsilon?: number
-  /** Where ε stands: beside the corrected root (`pytorch`) or beside the plain one (`caffe`). @default 'pytorch' */
+  /** Whether ε is added to √v after bias correction (`pytorch`) or before it (`caffe`). @default 'pytorch' */
   form?: Form
 }
 
-/** Layer-wise adaptive rates on SGD. */
+/** LARS: SGD with layer-wise adaptive learning rates. */
 export interface LarsSpec extends Decay {
   name: 'lars'
-  /** η. @default 0.001 */
+  /** The trust coefficient η. @default 0.001 */
   trust?: number
   /** In [0, 1). @default 0.9 */
   momentum?: number
@@ -87,7 +87,7 @@ export interface LarsSpec extends Decay {
   epsilon?: number
 }
 
-/** Layer-wise adaptive rates on AdamW. */
+/** LAMB: AdamW with layer-wise adaptive learning rates. */
 export interface LambSpec extends Decay {
   name: 'lamb'
   /** @default 0.9 */
@@ -98,67 +98,66 @@ export interface LambSpec extends Decay {
   epsilon?: number
 }
 
-/** What a job's specification says of its optimizer. */
+/** The optimizer of a job specification. */
 export type OptimizerSpec = SgdSpec | AdagradSpec | AdadeltaSpec | RmspropSpec | AdamSpec | LarsSpec | LambSpec
 
-/** Whose formula, where two are in use. */
+/** The framework whose formula is used, for optimizers on which Caffe and PyTorch differ. */
 export type Form = 'caffe' | 'pytorch'
 
 export const forms: readonly Form[] = ['caffe', 'pytorch']
 
-/** More parts than any model's layers would ask for. */
+/** A bound on the size of a specification, well above what real models need. */
 const MAX_GROUPS = 1000
 
-type Rule = [check: (value: unknown) => boolean, must: string]
+type Rule = [check: (value: unknown) => boolean, expected: string]
 
-const number = (from: number, below: number) => (x: unknown) => typeof x === 'number' && x >= from && x < below
-const share: Rule = [number(0, 1), 'at least 0 and below 1']
-const epsilon: Rule = [number(0, 1), 'at least 0 and below 1']
-const amount: Rule = [number(0, Infinity), 'a number of at least 0']
-const above: Rule = [x => typeof x === 'number' && x > 0 && x < Infinity, 'a number above 0']
-const yes: Rule = [x => typeof x === 'boolean', 'true or false']
+const inRange = (from: number, below: number) => (x: unknown) => typeof x === 'number' && x >= from && x < below
+const fraction: Rule = [inRange(0, 1), 'at least 0 and below 1']
+const epsilon = fraction
+const nonNegative: Rule = [inRange(0, Infinity), 'a number of at least 0']
+const positive: Rule = [x => typeof x === 'number' && x > 0 && x < Infinity, 'a number above 0']
+const flag: Rule = [x => typeof x === 'boolean', 'true or false']
 const form: Rule = [x => forms.includes(x as Form), forms.join(' or ')]
+const groupList: Rule = [x => Array.isArray(x) && x.length <= MAX_GROUPS, `a list of at most ${MAX_GROUPS} groups`]
 
-const list: Rule = [x => Array.isArray(x) && x.length <= MAX_GROUPS, `a list of at most ${MAX_GROUPS} groups`]
+const decay = { weightDecay: nonNegative, l1: nonNegative, clipNorm: positive, groups: groupList }
 
-const decay = { weightDecay: amount, l1: amount, clipNorm: above, groups: list }
-
-/** What each optimizer takes. */
+/** The settings that each optimizer accepts. */
 const settings: Record<OptimizerSpec['name'], Record<string, Rule>> = {
-  sgd: { form, momentum: share, nesterov: yes, ...decay },
+  sgd: { form, momentum: fraction, nesterov: flag, ...decay },
   adagrad: { epsilon, ...decay },
-  adadelta: { rho: share, epsilon, ...decay },
-  rmsprop: { rho: share, epsilon, momentum: share, ...decay },
-  adam: { beta1: share, beta2: share, epsilon, form, ...decay },
-  adamw: { beta1: share, beta2: share, epsilon, form, ...decay },
-  lars: { trust: above, momentum: share, nesterov: yes, epsilon, ...decay },
-  lamb: { beta1: share, beta2: share, epsilon, ...decay }
+  adadelta: { rho: fraction, epsilon, ...decay },
+  rmsprop: { rho: fraction, epsilon, momentum: fraction, ...decay },
+  adam: { beta1: fraction, beta2: fraction, epsilon, form, ...decay },
+  adamw: { beta1: fraction, beta2: fraction, epsilon, form, ...decay },
+  lars: { trust: positive, momentum: fraction, nesterov: flag, epsilon, ...decay },
+  lamb: { beta1: fraction, beta2: fraction, epsilon, ...decay }
 }
 
-/** Every optimizer there is. */
+/** The names of all optimizers. */
 export const optimizerNames = Object.keys(settings) as OptimizerSpec['name'][]
 
-/** What is usual where somebody names an optimizer and says no more. */
+/** Returns the default specification for a user who gives only the optimizer's name. */
 export function usual(name: OptimizerSpec['name']): OptimizerSpec {
   if (name === 'sgd') return { name, momentum: 0.9 }
   return name === 'adamw' ? { name, weightDecay: 0.01 } : ({ name } as OptimizerSpec)
 }
 
-/** Names of the settings that optimizer `name` takes. */
+/** Returns the names of the settings that an optimizer accepts. */
 export function settingsOf(name: OptimizerSpec['name']): string[] {
   return Object.keys(settings[name])
 }
 
 /**
- * `spec`, checked.
+ * Validates an optimizer specification and returns it.
  *
- * @throws InvalidParametersError for an unknown name, a setting the optimizer does not have, or a value it cannot have
+ * @throws InvalidParametersError for an unknown optimizer, an unknown setting or an invalid value
  */
 export function parseOptimizer(spec: unknown): OptimizerSpec {
   const given = (typeof spec === 'object' && spec !== null ? spec : {}) as Record<string, unknown>
   const { name } = given
   if (typeof name !== 'string' || !Object.hasOwn(settings, name)) {
-    throw new InvalidParametersError(`no optimizer is called '${String(name).slice(0, 100)}'; choose one of ${optimizerNames.join(', ')}`)
+    throw new InvalidParametersError(`unknown optimizer '${String(name).slice(0, 100)}'; choose one of ${optimizerNames.join(', ')}`)
   }
   const known = settings[name as OptimizerSpec['name']]
   for (const [key, value] of Object.entries(given)) {
@@ -184,15 +183,15 @@ function checkGroup(group: unknown): void {
   const { parameters, rate = 1, optimizer, ...more } = (typeof group === 'object' && group !== null ? group : {}) as Record<string, unknown>
   const unknown = Object.keys(more)[0]
   if (unknown !== undefined) {
-    throw new InvalidParametersError(`a group has no '${unknown.slice(0, 100)}'; it has parameters, rate and optimizer`)
+    throw new InvalidParametersError(`a group has no '${unknown.slice(0, 100)}' setting; it takes parameters, rate and optimizer`)
   }
   if (typeof parameters !== 'string' || parameters === '' || parameters.length > 200) {
     throw new InvalidParametersError(`'parameters' of a group must be a pattern of at most 200 characters`)
   }
-  if (!above[0](rate))
-    throw new InvalidParametersError(`'rate' of the group '${parameters}' must be ${above[1]}, not ${String(rate).slice(0, 100)}`)
+  if (!positive[0](rate))
+    throw new InvalidParametersError(`'rate' of the group '${parameters}' must be ${positive[1]}, not ${String(rate).slice(0, 100)}`)
   const { clipNorm, groups } = parseOptimizer(optimizer)
   if (clipNorm !== undefined || groups !== undefined) {
-    throw new InvalidParametersError(`'clipNorm' and 'groups' are of all parameters; take them out of the group '${parameters}'`)
+    throw new InvalidParametersError(`'clipNorm' and 'groups' apply to all parameters; remove them from the group '${parameters}'`)
   }
 }

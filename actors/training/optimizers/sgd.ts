@@ -4,7 +4,7 @@ import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import type { SgdSpec } from './settings.ts'
 
 /**
- * Stochastic gradient descent, in the forms of the kernel `sgd` ({@link SGD_FORMS}).
+ * Stochastic gradient descent, in any of the forms that the `sgd` kernel implements ({@link SGD_FORMS}).
  *
  * @see Caffe, `src/caffe/solvers/sgd_solver.cpp` and `nesterov_solver.cpp`; Sutskever et al. 2013 for the PyTorch form
  */

@@ -106,7 +106,7 @@ t.test('a mean file that is not there is the mean of the data', async t => {
   )
   t.match(await modelNotes(join(path, 'net.prototxt')), [
     /source/,
-    /mean_file 'mean.binaryproto' is not there: the mean of the training data/
+    /mean_file 'mean.binaryproto' was not found; the mean of the training data/
   ])
 })
 
@@ -164,7 +164,7 @@ t.test('lists of images that a net names are its data', async t => {
   })
   await t.rejects(modelData(join(path, 'net.prototxt')), {
     exitCode: 2,
-    message: /the source 'lists\/all\.txt' is not there; say with --data/
+    message: /the source 'lists\/all\.txt' was not found; pass --data/
   })
   await mkdir(join(path, 'lists'))
   const list = join(path, 'lists', 'all.txt')
@@ -177,7 +177,7 @@ t.test('lists of images that a net names are its data', async t => {
 t.test('labels from a source of their own are refused, unless --data takes its place', async t => {
   const labels = 'layer { name: "l" type: "Data" top: "label" include { phase: TEST } data_param { source: "labels" } }'
   const path = join(await folder(t, { 'net.prototxt': net().replaceAll('top: "label"\n', '') + labels }), 'net.prototxt')
-  await t.rejects(modelData(path), { exitCode: 2, message: /in phase TEST a second data layer reads 'labels'.*; say with --data/ })
+  await t.rejects(modelData(path), { exitCode: 2, message: /in phase TEST a second data layer reads 'labels'.*; pass --data/ })
   t.same(await modelNotes(path, { data: 'mnist' }), ["source 'some/lmdb': the data of --data takes its place"])
 })
 
@@ -199,7 +199,7 @@ t.test('what is wrong is named by file, line and column', async t => {
     'n.prototxt',
     /n\.prototxt:4:20: 'phase' takes one of TRAIN, TEST/
   )
-  await refused({ 's.prototxt': solver }, 's.prototxt', /s\.prototxt:1:1: the net 'examples\/small\/net\.prototxt' is not there/)
+  await refused({ 's.prototxt': solver }, 's.prototxt', /s\.prototxt:1:1: the net 'examples\/small\/net\.prototxt' was not found/)
   await refused(
     { 's.prototxt': solver, 'net.prototxt': 'layer { nam: "x" }' },
     's.prototxt',
@@ -213,7 +213,7 @@ t.test('what is wrong is named by file, line and column', async t => {
   await refused(
     { 'n.prototxt': net().replace('num_output: 3', 'num_output: 2') },
     'n.prototxt',
-    /'ip' tells 2 classes apart and the data has 3/
+    /'ip' predicts 2 classes, but the data has 3/
   )
 })
 
@@ -264,7 +264,7 @@ t.test('weights travel with their net, fill it, and come out of a checkpoint aga
   t.same(Buffer.concat(kept!.parts), Buffer.concat(caffemodel!.parts), 'what is frozen keeps its values')
   await t.rejects(checkModel({ model: 'lenet', weights: 'x' }), {
     name: 'InvalidParametersError',
-    message: /--weights goes with a net of Caffe's/
+    message: /--weights requires a Caffe net/
   })
 })
 
@@ -285,10 +285,10 @@ t.test('a snapshot of Caffe becomes a checkpoint, and one of another optimizer i
   t.match(JSON.parse(await readFile(join(path, 'made', 'manifest.json'), 'utf8')), { step: 25, epoch: 6, position: 32 })
   const refused = (optimizer: OptimizerSpec, message: RegExp) =>
     t.rejects(writeRestored({ ...request, optimizer }, opened), { exitCode: 2, message })
-  await refused({ name: 'adam' }, /another optimizer than adam: 1 tensors a parameter, not 2/)
-  await refused({ name: 'sgd', momentum: 0.9 }, /take --optimizer-form caffe/)
+  await refused({ name: 'adam' }, /does not match adam: it has 1 tensors per parameter, not 2/)
+  await refused({ name: 'sgd', momentum: 0.9 }, /pass --optimizer-form caffe/)
   await rm(join(path, 'net_iter_25.caffemodel'))
-  await refused({ name: 'sgd', form: 'caffe', momentum: 0.9 }, /the weights 'net_iter_25\.caffemodel' that it names are not there/)
+  await refused({ name: 'sgd', form: 'caffe', momentum: 0.9 }, /its weights file 'net_iter_25\.caffemodel' was not found/)
 })
 
 t.test('another loss and frozen parameters', async t => {

@@ -44,6 +44,6 @@ t.test('what a run has trained is not frozen at the values that it had before', 
   await t.resolves(checkCheckpoint({ folder, optimizer }, opened))
   await t.rejects(checkCheckpoint({ folder, optimizer }, await open(['conv.*'])), {
     name: 'InvalidParametersError',
-    message: /'conv\.w' was trained there and is frozen here at its first values/
+    message: /'conv\.w' was trained in this run, and freezing it would reset it/
   })
 })

@@ -90,7 +90,7 @@ t.test('rows that do not fit, and inputs without a size, are refused by name', a
   const context = (size: number) => ({ spec: { model: 'x.onnx' }, data: { shape: [size], classes } })
   t.throws(() => trainable(loadOnnx(sentences()), context(11), 'x.onnx'), {
     name: 'InvalidParametersError',
-    message: /\[12\] \(the numbers of its inputs, tokens, mask, extra, one after the other; .*output:NAME\)/
+    message: /\[12\] \(the concatenation of its inputs tokens, mask, extra; .*output:NAME\)/
   })
   const open = loadOnnx(sentences())
   open.types.set('mask', { type: 'float32', shape: ['N', 'words'] })

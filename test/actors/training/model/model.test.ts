@@ -80,7 +80,7 @@ t.test('a model that does not fit its data, its loss or what is frozen is refuse
     await t.rejects(prepareModel({ ...from, data: given }, join(await folder(t), 'model')), { ...wrong, message })
   }
   await refused(file(), {}, /takes samples of \[1, 8, 8\] and the data has \[3, 8, 8\]/, { ...data, shape: [3, 8, 8] })
-  await refused(file(3), {}, /tells 3 classes apart and the data has 4/)
+  await refused(file(3), {}, /predicts 3 classes, but the data has 4/)
   await refused(file(3), { loss: 'mse' }, /labels are float32 \[N, 3\]/)
   await refused(file(), { loss: 'hinge' }, /unknown loss 'hinge'/)
   await refused(file(), { loss: 'output:nothing' }, /no output 'nothing'; its outputs are y/)

@@ -172,7 +172,7 @@ t.test('groups of parameters follow their own rule, bit for bit, and are clipped
     ],
     /'fc\.\*' matches no parameter that has no updater/
   )
-  refused([{ parameters: '*', optimizer: { ...adam, clipNorm: 1 } }], /'clipNorm' and 'groups' are of all parameters/)
+  refused([{ parameters: '*', optimizer: { ...adam, clipNorm: 1 } }], /'clipNorm' and 'groups' apply to all parameters/)
   refused([{ parameters: '*', rate: 0, optimizer: adam }], /'rate' of the group '\*' must be/)
   refused([{ parameters: '*', optimiser: adam }], /a group has no 'optimiser'/)
   refused({}, /'groups' of optimizer 'sgd' must be a list/)

@@ -73,7 +73,9 @@ t.test('a regression learns the numbers of its data', async t => {
   for (let epoch = 0; epoch < 150; epoch++) await step([run], 0, 64, epoch)
   const after = await run.evaluate()
   t.ok(before.loss > 0.3 && after.loss < 0.05, `${before.loss} to ${after.loss}`)
-  await t.rejects(open(t, new Uint8Array(0), { ...spec, loss: 'softmax-ce' }), { message: /2 numbers a sample; choose a loss of numbers/ })
+  await t.rejects(open(t, new Uint8Array(0), { ...spec, loss: 'softmax-ce' }), {
+    message: /2 regression targets per sample; choose a loss with float targets/
+  })
 })
 
 t.test('strategies with rules of their own are handed gradients with the decay of the optimizer', async t => {
