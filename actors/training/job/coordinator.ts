@@ -1,20 +1,14 @@
 import { type Clock, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
 import type { Agreement } from '../../../mesh/index.ts'
 import type { JobEvent as PublicEvent } from '../service-types.ts'
-import {
-  type CoordinatorEffect,
-  type CoordinatorEvent,
-  type CoordinatorState,
-  coordinatorStep,
-  createCoordinator,
-  type Share
-} from './coordinator-core.ts'
+import { coordinatorStep, createCoordinator } from './coordinator-core.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Share } from './coordinator-state.ts'
 import type { Complaint, CoordinatorStatus, CoordinatorUsage, HeartbeatReply } from './definition.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
 import { holders, training } from './members.ts'
-import { Figures } from './metrics.ts'
+import { JobMetrics } from './metrics.ts'
 import {
   type GroupMember,
   type GroupRecord,
@@ -30,16 +24,15 @@ import {
 import { Roster } from './roster.ts'
 import { catchUp, hasStarted, nextRegister } from './voter-change.ts'
 
-/** Between two looks at the job, ms. */
-const TICK = 100
-/** A job this young has no trainers yet that an activation could have missed, ms. */
-const FRESH = 3000
-/** A proposal that finds no majority by then is given up for now, ms. */
-const PROPOSAL_DEADLINE = 3000
-/** So long may trainers start in each turn before their devices' time counts, ms. */
-const FREE_START = 60_000
+const TICK_INTERVAL_MS = 100
+/** A job this young cannot have trainers that a new coordinator has not heard from. */
+const FRESH_JOB_MS = 3000
+/** A proposal that has found no quorum by then is abandoned and retried later. */
+const PROPOSAL_TIMEOUT_MS = 3000
+/** In each time slice, trainers may take this long to start before their device time counts. */
+const FREE_STARTUP_MS = 60_000
 
-/** What the node gives to a job's actor. */
+/** What the coordinator needs from the node that hosts it. */
 export interface CoordinatorPorts {
   /** This node. */
   self: string
@@ -52,36 +45,36 @@ export interface CoordinatorPorts {
   staying(): string[]
   /** Names a node for messages. */
   hostName(peer: string): string
-  /** Peers that left the mesh by their own signed word: they vote no more. */
+  /** The nodes that have announced that they left the mesh. They do not vote. */
   left(): string[]
-  /** Another node has watched over the job before: trainers of it may run. */
+  /** Whether another node has coordinated the job before, so that trainers may be running. */
   inherited: boolean
-  /** What the plan gives to the job. */
+  /** The job's current allocation. */
   share(): Share
   /** The latest group record this node knows. */
   group(job: string): GroupRecord | undefined
   start(request: { node: string; slot: string; device: string }): Promise<void>
-  /** @param request.leaves - the job goes on without it: it first hands on what it alone holds */
+  /** @param request.leaves - whether the job continues without the trainer, which then first hands over what only it holds */
   dismiss(request: { node: string; slot: string; leaves: boolean }): Promise<void>
-  /** Ends all trainers, if they have a state with a checkpoint. */
+  /** Stops all trainers, after a checkpoint if they have a state. */
   requeue(trainers: GroupMember[], initialised: boolean): Promise<void>
-  /** Tell the members of a new group, and this node. */
+  /** Notifies this node, and its trainers in the group, of a decided generation. */
   decided(group: GroupRecord): void
   emit(event: PublicEvent): void
   fail(message: string): void
-  /** Where the run begins when no trainer holds a state of it. @throws while that cannot be said */
-  start0(): Promise<Start>
+  /** Returns where the run starts if no trainer holds its state. @throws while that is not known */
+  resumePoint(): Promise<Start>
 }
 
-/** Drives the core of one job: reads the register on activation, then carries out what the core asks for. */
+/** Coordinates one job: it feeds heartbeats and membership changes to the state machine in coordinator-core.ts and executes its effects. */
 export class JobCoordinator {
   readonly #state: CoordinatorState
   readonly #ports: CoordinatorPorts
   readonly #ended = new AbortController()
-  readonly #figures = new Figures()
+  readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
   #cancelTick: (() => void) | undefined
-  /** Nodes that are about to end: they are no voters of what comes. */
+  /** Nodes that are about to stop, and must not become voters. */
   readonly #leaving = new Set<string>()
   #paused = false
   #reading = false
@@ -89,28 +82,28 @@ export class JobCoordinator {
   /** The live nodes when the register was last read. */
   #readAmong = ''
   #founders: { of: string[]; start?: Start } | undefined
-  /** Why it could not begin when that was last tried. */
+  /** Why the last attempt to start the job failed. */
   #waits = ''
   #encoded: { of: GroupRecord; group: Uint8Array } | undefined
   #view = ''
   #counted = 0
-  /** How long this turn has been starting, ms. */
+  /** How long the trainers of this time slice have been starting, in milliseconds. */
   #starting = 0
-  /** How far it had come when it last gave its devices back. */
+  /** The job's progress when it last released its devices. */
   #stopped: Progress = { step: 0, epoch: 0, position: 0 }
   #countedAt: number
 
   constructor(record: JobRecord, synchronous: boolean, ports: CoordinatorPorts) {
     this.#ports = ports
     this.#countedAt = ports.clock.now()
-    // Only saves a second and a half at the start; wrong clocks do no harm, since owners of slots admit or refuse.
-    const fresh = !ports.inherited && Math.abs(Date.now() - record.submitted) < FRESH
+    // This only speeds up the start. A wrong clock does no harm, because each node grants a slot only once.
+    const fresh = !ports.inherited && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
     this.#state = createCoordinator(record, synchronous, fresh, this.#env())
     const known = ports.group(record.job)
     this.#state.group = known !== undefined && hasStarted(known) ? known : undefined
   }
 
-  /** Reads what was decided before this activation, then begins to watch. */
+  /** Reads the generations that were decided before this coordinator existed, then starts coordinating. */
   async begin(): Promise<void> {
     this.#readAmong = this.#ports.alive().join()
     if (this.#state.synchronous) await this.#readRegister()
@@ -126,17 +119,17 @@ export class JobCoordinator {
     this.#leaving.delete(request.member.node)
     this.#step({ type: 'enrolled', ...request })
     const s = this.#state
-    this.#figures.hear(request, s.trainers)
+    this.#metrics.record(request, s.trainers)
     const probe = probeTargets(s, request.member.slot)
     if (probe !== undefined) return { probe }
-    // A trainer that is further than the record known here was told of a decision: the register says which.
+    // A trainer in a later generation knows of a decision that this node has missed.
     if (s.synchronous && request.generation > (s.group?.generation ?? 0)) void this.#readRegister()
     if (s.synchronous) {
       if (s.group === undefined || s.group.generation <= request.generation) return {}
       if (this.#encoded?.of !== s.group) this.#encoded = { of: s.group, group: groupRecord.encode(s.group) }
       return { group: this.#encoded.group }
     }
-    // Who is not ready yet is told nothing: by the time it reads the answer it may be, and the founders named here may be long gone.
+    // A trainer that is not ready gets no list. It might act on the reply later, when the initial trainers are long gone.
     if (s.initial === undefined || !request.ready) return {}
     if (this.#founders?.of !== s.initial) {
       this.#begin(s.initial)
@@ -144,7 +137,7 @@ export class JobCoordinator {
     }
     if (this.#founders.start === undefined) return {}
     const live = [...s.trainers.values()]
-    // One that still opens its data can be told nothing, and would hold up what is its own.
+    // A trainer that is still opening its data cannot receive messages, and the samples assigned to it would wait.
     const members = live.filter(e => e.ready).map(e => e.member)
     return {
       ...this.#roster.tell(s.initial, this.#founders.start, members, request.version),
@@ -152,11 +145,11 @@ export class JobCoordinator {
     }
   }
 
-  /** Finds out where founders begin before they are told to. */
+  /** Determines where the initial trainers start, before they are told to. */
   #begin(founders: string[]): void {
     const begun: { of: string[]; start?: Start } = { of: founders }
     this.#founders = begun
-    this.#ports.start0().then(
+    this.#ports.resumePoint().then(
       start => {
         begun.start = start
       },
@@ -169,7 +162,7 @@ export class JobCoordinator {
     )
   }
 
-  /** The node that supervises a trainer, if the trainer has enrolled. */
+  /** Returns the node that runs a trainer, if the trainer has sent a heartbeat. */
   nodeOf(trainer: string): string | undefined {
     return this.#state.trainers.get(trainer)?.member.node
   }
@@ -196,7 +189,7 @@ export class JobCoordinator {
       generation: s.group?.generation ?? (s.initial === undefined ? 0 : 1),
       members: members.map(m => ({ trainer: m.trainer, peer: m.node })),
       progress,
-      ...this.#figures.of(s.trainers.keys(), samplesOf(progress, s.record.fingerprint.count))
+      ...this.#metrics.of(s.trainers.keys(), samplesOf(progress, s.record.fingerprint.count))
     }
   }
 
@@ -212,7 +205,7 @@ export class JobCoordinator {
     }
   }
 
-  /** The live trainers, for whoever has to choose one that has the job's state; undefined while such a one may have yet to enrol here. */
+  /** The live trainers, or undefined while one that holds the model state may not have sent a heartbeat yet. */
   get trainers(): GroupMember[] | undefined {
     return awaitsState(this.#state, this.#ports.clock.now()) ? undefined : [...this.#state.trainers.values()].map(e => e.member)
   }
@@ -241,15 +234,15 @@ export class JobCoordinator {
       this.#view = view
       this.#step({ type: 'view', alive, left, share })
     } else this.#step({ type: 'tick' })
-    this.#cancelTick = this.#ports.clock.setTimer(TICK, () => this.#tick())
+    this.#cancelTick = this.#ports.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
   }
 
-  /** Counts what the job uses. A turn begins when its trainers do: else one that takes long to start would never come to train. */
+  /** Counts device time. Startup is free, because a job that starts slowly would otherwise use up its time slice before it trains. */
   #count(slots: number, elapsed: number): void {
     const { phase } = this.#state
     const trains = phase === 'running' || phase === 'paused'
     this.#starting = slots === 0 ? 0 : this.#starting + (trains ? 0 : elapsed)
-    if (trains || this.#starting > FREE_START) this.#counted += slots * elapsed
+    if (trains || this.#starting > FREE_STARTUP_MS) this.#counted += slots * elapsed
   }
 
   #step(event: CoordinatorEvent): void {
@@ -304,7 +297,7 @@ export class JobCoordinator {
     }
   }
 
-  /** Others have come before the job: its trainers end by a checkpoint and begin again when it has a share. */
+  /** Preempts the job. Its trainers write a checkpoint and stop, and they restart when the job gets devices again. */
   async #requeue(waits: string): Promise<void> {
     const { trainers, record } = this.#state
     const members = [...trainers.values()].map(e => e.member)
@@ -314,7 +307,7 @@ export class JobCoordinator {
     try {
       await this.#ports.requeue(members, begun)
     } catch (error) {
-      this.#ports.logger.warn(`job ${record.job} goes on from an earlier checkpoint: ${(error as Error).message}`)
+      this.#ports.logger.warn(`job ${record.job} will resume from an earlier checkpoint: ${(error as Error).message}`)
     }
     const stayed = new Set<string>()
     const dismiss = (slot: string) => this.#ports.dismiss({ node: slot.slice(0, slot.indexOf('/')), slot, leaves: false })
@@ -323,7 +316,7 @@ export class JobCoordinator {
     for (const member of members) if (stayed.has(member.slot)) this.#step({ type: 'stayed', trainer: member.trainer })
   }
 
-  /** A node found that it cannot serve the job. */
+  /** Records that a slot cannot run the job. */
   unfit(slot: string, reason: string): void {
     this.#step({ type: 'refused', slot, reason, unfit: true })
   }
@@ -339,10 +332,10 @@ export class JobCoordinator {
     const staying = (): string[] => ports.staying().filter(peer => !this.#leaving.has(peer))
     const reachable = () => voters.filter(v => ports.alive().includes(v))
     const forced = record.spec.onSplit === 'continue' && reachable().length < needed
-    // As the members were named: whoever enrols meanwhile is none of them.
+    // This is computed before the vote, because a trainer that appears during the vote is not among the proposed members.
     const lost = before?.members.filter(m => !trainers.has(m.trainer)) ?? []
     try {
-      const start = await ports.start0().catch((error: Error) => error)
+      const start = await ports.resumePoint().catch((error: Error) => error)
       const result = await ports.agreement.propose(generationKey(record.job, generation), {
         voters,
         outsider: true,
@@ -363,7 +356,7 @@ export class JobCoordinator {
               start
             })
           ),
-        deadline: PROPOSAL_DEADLINE,
+        deadline: PROPOSAL_TIMEOUT_MS,
         signal: this.#ended.signal
       })
       const group = groupRecord.decode(result.value)

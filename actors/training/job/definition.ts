@@ -3,99 +3,97 @@ import type { Account } from '../queue/types.ts'
 import type { JobState as PublicState } from '../service-types.ts'
 import type { Heartbeat, JobResult, Progress } from './records.ts'
 
-/** What is kept of a job besides its record. */
+/** The part of a job's durable state that changes. */
 export interface Standing {
-  /** Rises with each change. */
+  /** A sequence number that increases with each change. */
   n: number
   account: Account
-  /** How it ended, if it has. */
+  /** The result, once the job has ended. */
   result?: JobResult
 }
 
-/**
- * Calls of a job: a fenced actor whose state a majority of nodes keeps, so that the job outlives any host. It keeps what the job is, what
- * it has used, and how it ended; those are decided once.
- */
+/** The methods of the job actor. It is a fenced actor that replicates a job's record, usage and result, so the job outlives any host. */
 export type JobCalls = {
-  /** Takes the job up. The first record stays. */
+  /** Stores the job's record. A second record is ignored. */
   submit(record: Uint8Array): Standing
-  /** Books what the crew has used. */
+  /** Adds the device time that the coordinator has counted. */
   report(usage: Usage): Standing
-  /** The job is over. The first word stays and is the answer. */
+  /** Ends the job. The first result is kept and returned. */
   end(result: JobResult): JobResult
   status(argument: null): Standing
-  /** Its own timer: makes the job known again where a whole mesh was restarted. */
+  /** The actor's own timer. It announces the job again after a restart of the whole mesh. */
   look(argument: null): void
 }
 
-/** What a crew answers. */
+/** The coordinator's reply to a heartbeat. */
 export interface HeartbeatReply {
-  /** The latest record it knows, encoded, when it is newer than the trainer's. */
+  /** The latest group record, encoded, if it is newer than the trainer's. */
   group?: Uint8Array
-  /** Asynchronous jobs: the trainers that began together, once the job has begun. */
+  /** For an asynchronous job that has started: its initial trainers. */
   founders?: string[]
-  /** Asynchronous jobs: the checkpoint that founders begin from, when it is not where the job began. */
+  /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */
   checkpoint?: string
-  /** Asynchronous jobs: every live trainer. */
+  /** For an asynchronous job: every live trainer. */
   peers?: { trainer: string; node?: string; endpoints: string[] }[]
   /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
   probe?: { trainer: string; endpoints: string[] }[]
-  /** Asynchronous jobs: the version of all this, which is left out where it is what the trainer has named. */
+  /** For an asynchronous job: the version of `founders`, `checkpoint` and `peers`. They are omitted if the trainer has this version. */
   version?: string
-  /** Asynchronous jobs: steps of the live trainer that is furthest. */
+  /** For an asynchronous job: the highest step of any live trainer. */
   step?: number
 }
 
-/** How a job's trainers stand, as its crew knows. */
+/** The state of a job as its coordinator sees it. */
 export interface CoordinatorStatus {
   state: PublicState
   message: string
   generation: number
   members: { trainer: string; peer: string }[]
   progress: Progress
-  /** Committed so far, over all epochs. */
+  /** The samples committed so far, over all epochs. */
   samples: number
-  /** Mean over the trainers, each of which told that of its last step. */
+  /** The mean of the trainers' last training losses. */
   loss?: number
-  /** Of the last evaluation. */
+  /** The accuracy of the last evaluation. */
   accuracy?: number
-  /** Of all trainers together. */
+  /** The sum over all trainers. */
   samplesPerSecond?: number
 }
 
-/** What a crew has used, for its job's account. */
+/** The devices that a coordinator uses, for usage accounting. */
 export interface CoordinatorUsage {
-  /** Slots of its trainers, those that are being started among them. */
+  /** The slots of its trainers, including those that are starting. */
   slots: string[]
   /** Device-milliseconds since this activation began. */
   counted: number
-  /** Whether the job has a state of its own by now. */
+  /** Whether the job has started training. */
   begun: boolean
   unfit: string[]
-  /** Slots that were refused a moment ago, those among them. */
+  /** The slots that were refused recently, including those in `unfit`. */
   refused: string[]
 }
 
-/** A channel inside this generation broke, or `trainer` gets none to those it names. */
+/** A report that a channel of this generation broke, or that `trainer` cannot connect to the trainers in `unreachable`. */
 export interface Complaint {
   generation: number
   trainer: string
   unreachable: string[]
   /** The trainers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
   reachable?: string[] | undefined
-  /** What its last attempt ended with. */
+  /** The error of the last attempt. */
   reason: string
 }
 
 /**
- * Calls of a job's crew: a soft actor near its job, to which trainers enrol themselves; one activation a mesh, rebuilt elsewhere from
- * enrolments and the register when its node dies. It goes on in a part of the mesh that has no majority.
+ * The methods of a job's coordinator. It is a soft actor that runs next to the job actor and receives the trainers' heartbeats. If its node
+ * dies, another node rebuilds it from heartbeats and the generation register. It also runs in a partition that has no quorum.
  */
 export type CoordinatorCalls = {
+  /** A trainer's heartbeat. */
   enrol(request: Heartbeat): HeartbeatReply
-  /** A supervisor saw this trainer's process end; by itself, where there is a reason. `leaves`: its node ends, too. */
+  /** A node reports that a trainer has exited. `reason` is set if it exited by itself, and `leaves` if the node is stopping too. */
   gone(request: { trainer: string; reason?: string; leaves?: boolean }): void
-  /** The data or device behind this slot is not what the job needs. */
+  /** A node reports that the data or device of this slot cannot run the job. */
   unfit(request: { slot: string; reason: string }): void
   complain(complaint: Complaint): void
   status(argument: null): CoordinatorStatus

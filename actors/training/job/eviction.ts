@@ -1,10 +1,9 @@
 import type { Env } from '../../../common/index.ts'
-import type { CoordinatorEffect, CoordinatorState } from './coordinator-core.ts'
-import type { Enrolment } from './heartbeats.ts'
-import { holders, type Parted, training } from './members.ts'
+import type { CoordinatorEffect, CoordinatorState, TrainerRecord } from './coordinator-state.ts'
+import { type EvictionCandidates, holders, training } from './members.ts'
 import type { GroupMember } from './records.ts'
 
-/** Ended trainers that are remembered. */
+/** The coordinator remembers at most this many stopped trainers. */
 const MAX_ENDED = 4096
 /** An evicted device gets a new trainer after this delay. That trainer stays out of the job until its probes pass. */
 const RESTART_DELAY_MS = 2000
@@ -16,18 +15,6 @@ const MAX_RESTART_DELAY_MS = 600_000
 /** The delay starts from the beginning when the last eviction is this old. */
 const FORGET_AFTER_MS = 2 * MAX_RESTART_DELAY_MS
 const MAX_PROBE_TARGETS = 3
-
-/** The last eviction of a slot. */
-export interface Eviction {
-  node: string
-  at: number
-  /** The number of earlier evictions in a row. */
-  repeats: number
-  /** The nodes with which it could not exchange data. They are probed first. */
-  partners: string[]
-  /** Whether its trainer still has to pass its probes. */
-  probation: boolean
-}
 
 /** A trainer's report that data does not get through to other trainers. */
 export interface Report {
@@ -44,7 +31,7 @@ export interface Report {
  *
  * @returns never all members
  */
-export function severed({ members, resume }: Parted, { trainer, unreachable, reachable = [] }: Report): GroupMember[] {
+export function chooseEvicted({ members, resume }: EvictionCandidates, { trainer, unreachable, reachable = [] }: Report): GroupMember[] {
   const reporter = members.find(m => m.trainer === trainer)
   const missed = members.filter(m => m !== reporter && unreachable.includes(m.trainer))
   if (reporter === undefined || missed.length === 0) return []
@@ -63,8 +50,8 @@ export function severed({ members, resume }: Parted, { trainer, unreachable, rea
 }
 
 /** Evicts one side of a broken connection, because the job would otherwise wait for it forever. */
-export function sever(s: CoordinatorState, group: Parted, report: Report, reason: string, env: Env): CoordinatorEffect[] {
-  const evicted = severed(group, report)
+export function evict(s: CoordinatorState, group: EvictionCandidates, report: Report, reason: string, env: Env): CoordinatorEffect[] {
+  const evicted = chooseEvicted(group, report)
   if (evicted.length === 0) return []
   const involved = group.members.filter(m => m.trainer === report.trainer || report.unreachable.includes(m.trainer))
   const partners = nodesOf(involved.filter(m => !evicted.includes(m)))
@@ -113,8 +100,8 @@ function nodesOf(members: readonly GroupMember[]): string[] {
   return [...new Set(members.map(m => m.node))]
 }
 
-/** Ends a trainer that the job goes on without. Where it has something to hand on, the others have to know it until it is gone. */
-export function dismiss(s: CoordinatorState, e: Enrolment): CoordinatorEffect {
+/** Stops a trainer while the job continues. An asynchronous one stays listed until it has handed over its state. */
+export function dismiss(s: CoordinatorState, e: TrainerRecord): CoordinatorEffect {
   const { node, slot, trainer } = e.member
   e.leaves = true
   if (s.synchronous) {
@@ -124,14 +111,14 @@ export function dismiss(s: CoordinatorState, e: Enrolment): CoordinatorEffect {
   return { type: 'dismiss', node, slot, trainer }
 }
 
-/** One that was to be dismissed is still there. */
+/** Records that a trainer could not be stopped and is still running. */
 export function stays(s: CoordinatorState, trainer: string): void {
   s.ended.delete(trainer)
   const known = s.trainers.get(trainer)
   if (known !== undefined) known.leaves = false
 }
 
-/** What this trainer still says counts no more. */
+/** Ignores all further heartbeats of a trainer. */
 export function end(s: CoordinatorState, trainer: string): void {
   if (s.ended.size >= MAX_ENDED) s.ended.delete(s.ended.values().next().value!)
   s.ended.add(trainer)

@@ -1,15 +1,15 @@
-/** Ends of a trainer's process that count as one failure of its device; after as many within a minute its node gives it up by itself. */
-const ENDS = 6
-/** So often may each device fail a job that does not come forward. Its node waits a minute after each: what fills a disk may be gone by then. */
-const FAILURES = 3
-/** The same of a job that has trained, as far as is known, but not for whoever watches over it now: who can serve it may be away. */
-const FAILURES_AWAY = 30
+/** This many exits of a trainer process count as one failure of its device. A node gives up a device after as many within a minute. */
+const EXITS_PER_FAILURE = 6
+/** How often each device may fail a job that makes no progress. A minute passes between failures, in which a full disk may be cleared. */
+const MAX_FAILURES = 3
+/** The limit for a job that has trained under an earlier coordinator, because the nodes that can run it may only be away. */
+const MAX_FAILURES_AWAY = 30
 
-/** How devices have failed a job since it last came forward. */
+/** The failures of a job's devices since the job last made progress. */
 export interface Failures {
-  /** The step that the job has reached. */
+  /** The highest step that the job has reached. */
   furthest: number
-  /** Ends of trainers since then, by slot; 0 for who brought it there and has not failed. */
+  /** The exits of trainers since then, by slot. It is 0 for a slot that reached that step and has not failed. */
   ends: Map<string, number>
 }
 
@@ -17,8 +17,8 @@ export function createFailures(): Failures {
   return { furthest: 0, ends: new Map() }
 }
 
-/** A trainer says how far it is. Steps that are made again after a checkpoint are no progress. */
-export function advanced(f: Failures, slot: string, step: number): void {
+/** Records a trainer's step. Steps that are repeated after a checkpoint do not count as progress. */
+export function recordProgress(f: Failures, slot: string, step: number): void {
   if (step > f.furthest) {
     f.furthest = step
     f.ends.clear()
@@ -26,27 +26,27 @@ export function advanced(f: Failures, slot: string, step: number): void {
   if (step > 0 && step === f.furthest && !f.ends.has(slot)) f.ends.set(slot, 0)
 }
 
-/** A trainer's process ended by itself. @returns whether its device is to be given up for now */
-export function endedIn(f: Failures, slot: string): boolean {
+/** Records that a trainer process exited by itself. Returns whether its device should be given up for now. */
+export function recordExit(f: Failures, slot: string): boolean {
   const ends = (f.ends.get(slot) ?? 0) + 1
   f.ends.set(slot, ends)
-  return ends >= ENDS * FAILURES
+  return ends >= EXITS_PER_FAILURE * MAX_FAILURES
 }
 
-/** A device was given up for now. */
-export function givenUp(f: Failures, slot: string): void {
-  f.ends.set(slot, (Math.floor((f.ends.get(slot) ?? 0) / ENDS) + 1) * ENDS)
+/** Records that a device was given up for now, which counts as one whole failure. */
+export function recordGivenUp(f: Failures, slot: string): void {
+  f.ends.set(slot, (Math.floor((f.ends.get(slot) ?? 0) / EXITS_PER_FAILURE) + 1) * EXITS_PER_FAILURE)
 }
 
 /**
- * Whether there is no device left to hope for: all that could serve the job have failed it, and so has who brought it furthest, which may
- * be away for now.
+ * Whether the job should fail. That is so if every suitable device has failed it too often, and no slot that reached its highest step is
+ * still without a failure. Such a slot may only be away.
  *
- * @param fit - slots of the mesh that could serve the job
- * @param away - the job has trained elsewhere
+ * @param fit - the slots of the mesh that could run the job
+ * @param away - whether the job has trained under an earlier coordinator
  */
-export function hopeless(f: Failures, fit: readonly string[], away: boolean): boolean {
-  const most = ENDS * (away && f.furthest === 0 ? FAILURES_AWAY : FAILURES)
+export function allDevicesFailed(f: Failures, fit: readonly string[], away: boolean): boolean {
+  const most = EXITS_PER_FAILURE * (away && f.furthest === 0 ? MAX_FAILURES_AWAY : MAX_FAILURES)
   const carried = [...f.ends.values()].includes(0)
   return fit.length > 0 && !carried && fit.every(slot => (f.ends.get(slot) ?? 0) >= most)
 }

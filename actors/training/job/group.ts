@@ -1,14 +1,14 @@
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
 import type { GroupMember, GroupRecord, JobRecord, Start, VoterReport } from './records.ts'
 
-/** Votes needed of `voters`: a majority of all of them, silent ones counted. */
+/** Returns the size of a majority of this many voters, including unreachable ones. */
 export function majority(voters: number): number {
   return Math.floor(voters / 2) + 1
 }
 
 /**
- * How many of these voters must agree: a majority; where too few of them live, one of those that have not left by their own word. They are
- * asked as the same list all the same: a vote that was cast counts for that list alone.
+ * Returns how many of these voters must agree. That is a majority of all of them or, if too few are alive, a majority of those that have not
+ * left the mesh. The list of voters stays the same either way, because a vote is valid only for the list that it was cast for.
  */
 export function votesNeeded(voters: readonly string[], alive: readonly string[], left: readonly string[]): number {
   const all = majority(voters.length)
@@ -26,7 +26,7 @@ export function quorumOf(
   return { voters, needed: votesNeeded(voters, alive, left) }
 }
 
-/** Whether voters have left while enough others live to name new ones: who left is forgotten some day, and would be missed for ever. */
+/** Whether voters that left can and should be replaced. Membership eventually forgets that they left, and they would then count as missing. */
 export function renewsVoters(voters: readonly string[], alive: readonly string[], left: readonly string[]): boolean {
   return voters.some(v => left.includes(v) && !alive.includes(v)) && living(voters, alive) >= votesNeeded(voters, alive, left)
 }
@@ -35,7 +35,7 @@ function living(voters: readonly string[], alive: readonly string[]): number {
   return voters.filter(v => alive.includes(v)).length
 }
 
-/** Who votes on the generation after one with these members: the nodes that host them, topped up to three with other live members. */
+/** Returns the voters of the next generation: the nodes that host these members, topped up to three with other live nodes. */
 export function votersOf(job: string, members: readonly { node: string }[], alive: readonly string[]): string[] {
   const voters = [...new Set(members.map(m => m.node))]
   for (const peer of rendezvousOrder(`${job}/voters`, alive)) {
@@ -50,35 +50,35 @@ export function oneLossPauses(voters: number): boolean {
   return voters - 1 < majority(voters)
 }
 
-/** Who evaluates: the first trainer in rendezvous order. */
+/** Returns the trainer that evaluates the model, which is the first in rendezvous order. */
 export function evaluatorOf(job: string, trainers: readonly string[]): string | undefined {
   return evaluatorsOf(job, trainers)[0]
 }
 
-/** The evaluator, and behind it those that take its place, in order. */
+/** Returns the evaluator, followed by its replacements in order. */
 export function evaluatorsOf(job: string, trainers: readonly string[]): string[] {
   return rendezvousOrder(`${job}/evaluation`, trainers)
 }
 
 type State = VoterReport['trainers'][number]
 
-/** A state of a later generation holds what was committed in it; one of an earlier may have gone on alone, whatever its step. */
+/** A state from a later generation wins at any step, because a trainer of an earlier one may have continued alone. */
 function later(a: State, b: State): boolean {
   return a.generation !== b.generation ? a.generation > b.generation : a.progress.step > b.progress.step
 }
 
-/** Whether a trainer has what a generation began with, or more: one that was left out of it, or is yet to copy, names it all the same. */
+/** Whether a trainer has at least the state that a generation began with. Its generation number alone does not prove that. */
 function holds({ initialised, progress, trainer, generation }: State, group: GroupRecord): boolean {
   if (!initialised || generation < group.generation) return false
   return progress.step >= group.resume.step && group.members.some(m => m.trainer === trainer)
 }
 
 /**
- * The record of the next generation from what the voters report: it resumes from the highest step that a member of it applied.
- * A step that was committed had been applied by every member of the old generation, so it is never lost while one of them is left.
+ * Builds the record of the next generation from the voters' reports. It resumes from the highest step that one of its members has applied.
+ * Every member of the old generation has applied each committed step, so no such step is lost while one of them remains.
  *
- * @throws UnreachableError when only voters that are silent can know the state of the generation before
- * @throws `start` where it is an error and no member has a state
+ * @throws UnreachableError if only voters that did not answer can know the state of the previous generation
+ * @throws `start` if that is an error and no member has a state
  */
 export function composeGroup(init: {
   job: JobRecord
@@ -88,15 +88,15 @@ export function composeGroup(init: {
   reports: readonly VoterReport[]
   forced: boolean
   reason: string
-  /** The generation before; absent when this is the first. */
+  /** The previous generation, unless this is the first. */
   before?: GroupRecord
-  /** Those of its trainers that had not been heard of when the members were named: after a split they are on their way. */
+  /** Its trainers that had sent no heartbeat when the members were chosen. After a partition they may be about to return. */
   lost?: readonly GroupMember[]
-  /** Where to begin from when no member has a state, or why that cannot be said yet. */
+  /** Where to start if no member has a state, or why that is not known yet. */
   start: Start | Error
 }): GroupRecord {
   const { before, start, lost = [] } = init
-  // Where a later checkpoint is yet to come, what was left behind is too old.
+  // If a later checkpoint may still arrive, no state that was left behind counts as recent enough.
   const reached = !(start instanceof Error) ? start.step : before === undefined ? 0 : Number.POSITIVE_INFINITY
   const members = [...init.members].sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
   const joins = ({ trainer }: { trainer: string }) => members.some(m => m.trainer === trainer)
@@ -118,7 +118,7 @@ export function composeGroup(init: {
       throw new UnreachableError(`${ahead.map(m => m.trainer).join(', ')}, who hold the job's state, have yet to enrol: asks again`)
     }
   }
-  // What was left behind may be older than the last checkpoint.
+  // A state that was left behind may be older than the last checkpoint.
   const usable = current.length > 0 ? current : states.filter(s => s.progress.step >= reached)
   let best: State | undefined
   for (const state of usable) if (best === undefined || later(state, best)) best = state

@@ -6,11 +6,10 @@ import { accountSchema, freshAccount } from '../queue/types.ts'
 import type { JobCalls, Standing } from './definition.ts'
 import { check, jobRecord, jobResultSchema, RECORD_TTL } from './records.ts'
 
-/** Between two looks at whether the mesh still knows the job, ms. */
-const LOOK = 60_000
-/** The same for one that has ended, ms. */
-const LOOK_ENDED = 3_600_000
-/** A record is at most as large as a replicated one. */
+/** How often the actor checks that the mesh still has the job's record. */
+const CHECK_INTERVAL_MS = 60_000
+const ENDED_CHECK_INTERVAL_MS = 3_600_000
+/** The same limit as for a replicated record. */
 const MAX_RECORD = 64 * 1024
 
 const bytes = z.custom<Uint8Array>(
@@ -28,19 +27,19 @@ const stateSchema = z.object({
 
 type State = z.infer<typeof stateSchema>
 
-/** What the node that hosts a job actor gives to it. */
+/** What the job actor needs from the node that hosts it. */
 export interface JobPorts {
   /** The job's record as this node knows it, encoded. */
   record(job: string): Uint8Array | undefined
-  /** Makes a job known to all nodes again. */
+  /** Publishes the job's record to all nodes again. */
   announce(job: string, record: Uint8Array): void
-  /** Whether a node hosts the crew of a job, as this one sees it. @throws FencedError when not */
+  /** @throws FencedError unless that node hosts the job's coordinator, as this node sees it */
   speaksFor(node: string, job: string): void
 }
 
-/** The job actor: its calls say what it is. */
+/** Defines the job actor. {@link JobCalls} describes its methods. */
 export function jobActor(ports: JobPorts): ActorType<JobCalls> {
-  /** The state with the job in it. @throws NotFoundError */
+  /** Returns the state, initialized from the job's record if it is empty. @throws NotFoundError */
   const opened = (context: TurnContext<State>, given?: Uint8Array): State & { account: Standing['account'] } => {
     const { state, key } = context
     if (state.record === undefined) {
@@ -51,7 +50,7 @@ export function jobActor(ports: JobPorts): ActorType<JobCalls> {
       state.account = freshAccount(submitted)
       // After a forced recovery without a replica, the sequence must continue above the numbers that nodes have already seen.
       state.n = Math.max(state.n + 1, Date.now())
-      context.schedule('look', { after: LOOK, call: 'look' })
+      context.schedule('look', { after: CHECK_INTERVAL_MS, call: 'look' })
     }
     return state as State & { account: Standing['account'] }
   }
@@ -74,7 +73,7 @@ export function jobActor(ports: JobPorts): ActorType<JobCalls> {
         if (state.result === undefined) {
           state.result = check('result', jobResultSchema, word)
           state.n++
-          context.schedule('look', { after: LOOK_ENDED, call: 'look' })
+          context.schedule('look', { after: ENDED_CHECK_INTERVAL_MS, call: 'look' })
         }
         return state.result
       },
@@ -82,11 +81,11 @@ export function jobActor(ports: JobPorts): ActorType<JobCalls> {
       look: context => {
         const { key, state } = context
         const known = ports.record(key) !== undefined
-        // As long as a node that was away may tell of the job as if it were new, somebody has to know that it has ended.
+        // The result is kept as long as a returning node could still announce the job as if it were new.
         const old = state.result !== undefined && Date.now() - state.result.finished > RECORD_TTL
         if (state.record === undefined || (old && !known)) return context.erase()
         if (!known && state.result === undefined) ports.announce(key, state.record)
-        context.schedule('look', { after: state.result === undefined ? LOOK : LOOK_ENDED, call: 'look' })
+        context.schedule('look', { after: state.result === undefined ? CHECK_INTERVAL_MS : ENDED_CHECK_INTERVAL_MS, call: 'look' })
       }
     }
   })

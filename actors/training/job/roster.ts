@@ -2,20 +2,20 @@ import { createHash } from 'node:crypto'
 import type { HeartbeatReply } from './definition.ts'
 import type { GroupMember, Start } from './records.ts'
 
-/** What all trainers of an asynchronous job are told of one another. Of a thousand trainers it is too much to be said with each sign of life. */
+/** The list of an asynchronous job's trainers. It is versioned, because with a thousand trainers it is too large for every heartbeat reply. */
 export class Roster {
   #founders: readonly string[] = []
   #members: readonly GroupMember[] = []
   #told: HeartbeatReply & { version: string } = { version: '' }
 
-  /** @param version - of what the trainer knows: that is not said again */
+  /** @param version - the version that the trainer has; if it is current, only the version is returned */
   tell(founders: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): HeartbeatReply {
     if (this.#founders !== founders || !sameMembers(this.#members, members)) {
       const peers = members
         .map(({ trainer, node, endpoints }) => ({ trainer, node, endpoints }))
         .sort((a, b) => (a.trainer < b.trainer ? -1 : a.trainer > b.trainer ? 1 : 0))
       const said = { founders, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
-      // By content: whoever takes the job over has the same.
+      // The version is a hash of the content, so it stays the same when another coordinator takes over.
       this.#told = { ...said, version: createHash('sha256').update(JSON.stringify(said)).digest('base64') }
     }
     this.#founders = founders
@@ -24,7 +24,7 @@ export class Roster {
   }
 }
 
-/** Those that have enrolled again are other objects. */
+/** Compares by value, because each heartbeat brings a new object. */
 function sameMembers(some: readonly GroupMember[], others: readonly GroupMember[]): boolean {
   return some.length === others.length && some.every((member, i) => member === others[i] || sameAddresses(member, others[i]!))
 }

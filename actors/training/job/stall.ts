@@ -1,4 +1,4 @@
-import type { Enrolment } from './heartbeats.ts'
+import type { Pace, TrainerRecord } from './coordinator-state.ts'
 import type { GroupMember } from './records.ts'
 
 /** A job has stalled when none of its trainers has computed or received anything for this long. */
@@ -6,17 +6,16 @@ const STALLED_AFTER_MS = 5000
 /** A step, an evaluation or a checkpoint may take long, so a trainer that is still busy is only mentioned after this long. */
 const SLOW_AFTER_MS = 300_000
 
-/** The last step that a job was seen to make, and when. It spans generations, which may follow one another without any step. */
-export interface Pace {
-  step: number
-  since: number
-}
-
 /**
  * Returns the status message of a running job that makes no steps although its trainers send heartbeats, or '' if it makes progress. The
  * message stays the same while the stall lasts, so that it is printed once.
  */
-export function standstill(pace: Pace, members: readonly GroupMember[], trainers: ReadonlyMap<string, Enrolment>, now: number): string {
+export function stallMessage(
+  pace: Pace,
+  members: readonly GroupMember[],
+  trainers: ReadonlyMap<string, TrainerRecord>,
+  now: number
+): string {
   const enrolled = members.flatMap(member => trainers.get(member.trainer) ?? [])
   const step = Math.max(0, ...enrolled.map(e => e.progress.step))
   if (step !== pace.step) Object.assign(pace, { step, since: now })

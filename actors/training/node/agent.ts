@@ -318,7 +318,7 @@ export class NodeAgent {
       decided: group => this.#learnGroup(group),
       emit: event => job.add(event),
       fail: message => this.#endings.fail(job, message),
-      start0: async () => {
+      resumePoint: async () => {
         await this.voters.checkMayResume(job)
         return await this.files.beginning(job)
       }

@@ -1,9 +1,5 @@
-import {
-  type CoordinatorEvent,
-  type CoordinatorState,
-  coordinatorStep,
-  createCoordinator
-} from '../../../actors/training/job/coordinator-core.ts'
+import { coordinatorStep, createCoordinator } from '../../../actors/training/job/coordinator-core.ts'
+import type { CoordinatorEvent, CoordinatorState } from '../../../actors/training/job/coordinator-state.ts'
 import { composeGroup } from '../../../actors/training/job/group.ts'
 import { slotName } from '../../../actors/training/job/members.ts'
 import type { GroupMember, GroupRecord, JobRecord } from '../../../actors/training/job/records.ts'

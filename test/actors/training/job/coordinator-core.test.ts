@@ -1,6 +1,6 @@
 import t from 'tap'
-import type { CoordinatorEffect } from '../../../../actors/training/job/coordinator-core.ts'
-import { ENROLMENT_TTL } from '../../../../actors/training/job/heartbeats.ts'
+import type { CoordinatorEffect } from '../../../../actors/training/job/coordinator-state.ts'
+import { HEARTBEAT_TIMEOUT_MS } from '../../../../actors/training/job/heartbeats.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
 
@@ -51,7 +51,7 @@ t.test('a node that is declared dead, and a trainer that falls silent, are lost 
   dead.nodes = ['a', 'b']
   t.match(proposals(dead.view(() => false)), [{ generation: 2, reason: 'lost 1' }])
   const silent = running(['a', 'b', 'c'])
-  t.match(proposals(silent.pass(ENROLMENT_TTL + 500, ['a', 'b'])), [{ generation: 2, reason: 'lost 1' }])
+  t.match(proposals(silent.pass(HEARTBEAT_TIMEOUT_MS + 500, ['a', 'b'])), [{ generation: 2, reason: 'lost 1' }])
 })
 
 t.test('newcomers are gathered into one generation', async t => {

@@ -1,11 +1,5 @@
-import {
-  type CoordinatorEffect,
-  type CoordinatorEvent,
-  type CoordinatorState,
-  coordinatorStep,
-  createCoordinator,
-  type Slot
-} from '../../../../actors/training/job/coordinator-core.ts'
+import { coordinatorStep, createCoordinator } from '../../../../actors/training/job/coordinator-core.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Slot } from '../../../../actors/training/job/coordinator-state.ts'
 import { slotName } from '../../../../actors/training/job/members.ts'
 import type { GroupRecord } from '../../../../actors/training/job/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'

@@ -44,7 +44,7 @@ function world(trainers: number, own: Partial<CoordinatorPorts> = {}) {
     decided: () => {},
     emit: event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type)),
     fail: () => told.push('failed'),
-    start0: async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' }),
+    resumePoint: async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' }),
     ...own
   }
   const synchronous = own.group !== undefined
@@ -288,11 +288,11 @@ t.test('where all voters have left, others take their place', async t => {
 
 t.test('while it cannot be said where a job begins its trainers wait, and that is told once', async t => {
   let tries = 0
-  const start0 = async () => {
+  const resumePoint = async () => {
     if (++tries < 4) throw new Error('waits for node b')
     return { step: 20, epoch: 1, position: 0, checkpoint: '00000020' }
   }
-  const { actor, pass, enrol, logged } = world(1, { start0 })
+  const { actor, pass, enrol, logged } = world(1, { resumePoint })
   await actor.begin()
   await pass(2000)
   for (; tries < 4; await pass(100)) t.same(enrol('a', '', { ready: true, generation: 0 }), {})

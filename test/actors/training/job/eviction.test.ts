@@ -1,6 +1,6 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { probeTargets, severed } from '../../../../actors/training/job/eviction.ts'
+import { chooseEvicted, probeTargets } from '../../../../actors/training/job/eviction.ts'
 import type { GroupRecord } from '../../../../actors/training/job/records.ts'
 import { proposals, running, type World } from './coordinator-world.ts'
 
@@ -11,7 +11,7 @@ function group(trainers: string[], from: string[] = []): GroupRecord {
 }
 
 const without = (record: GroupRecord, trainer: string, unreachable: string[], reachable: string[] = []) =>
-  severed(record, { trainer, unreachable, reachable }).map(m => m.trainer)
+  chooseEvicted(record, { trainer, unreachable, reachable }).map(m => m.trainer)
 
 t.test('whoever holds the state stays, whoever complains', async t => {
   const record = group(['a1', 'a2', 'b1', 'c1', 'c2'], ['a1', 'a2', 'b1'])
