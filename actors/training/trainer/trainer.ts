@@ -419,6 +419,8 @@ export class Trainer {
     signal?.throwIfAborted()
     const saved = this.#resume
     if (saved === undefined) return run.fromSeed()
+    // The divergence limit derives from the first loss, which resuming on the same data must not raise.
+    if (saved.data === this.#record.fingerprint.digest) run.initialLoss = saved.initialLoss ?? run.initialLoss
     await run
       .restore(saved.state, saved.progress, saved.strategy.name === this.#record.spec.strategy, signal)
       .catch(error => this.#unfounded(error))
