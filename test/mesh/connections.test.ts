@@ -13,7 +13,7 @@ t.test('a node whose disk is full goes on, and says that it cannot keep addresse
     throw new Error('database or disk is full')
   }
   const remembered = { get: () => new Uint8Array(1), put: full, delete: full }
-  const connections = new Connections({ logger, remembered } as unknown as ConnectionsInit)
+  const connections = new Connections({ logger, remembered, lost: new Map() } as unknown as ConnectionsInit)
   connections.remember('a', ['/ip4/127.0.0.1/tcp/1'])
   connections.forget('a')
   t.match(logger.lines, [/^warn .*disk is full$/, /^warn .*disk is full$/])

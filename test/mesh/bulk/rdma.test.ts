@@ -36,7 +36,7 @@ t.test('details that are none are refused', { skip: 'problem' in report && `no U
 const confined = ['setpriv', 'prlimit'].every(tool => spawnSync(tool, ['--version']).status === 0)
 
 t.test("what 'ulimit -l' leaves is read from the system, and the setting to change is named", { skip: !confined && 'no util-linux' }, t => {
-  const script = "import('./mesh/bulk/locked-memory.ts').then(m => console.log(m.shortOfLockedMemory(4194304) ?? 'enough'))"
+  const script = "import('./mesh/bulk/transports/rdma/locked-memory.ts').then(m => console.log(m.shortOfLockedMemory(4194304) ?? 'enough'))"
   const told = (bytes: number) => {
     const command = ['--bounding-set=-ipc_lock', 'prlimit', `--memlock=${bytes}:${bytes}`, process.execPath, '-e', script]
     // whoever is not root has no such capability to give up
