@@ -2,46 +2,46 @@ import { join } from 'node:path'
 import { stringify } from 'yaml'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { type Outcome, runOnThreads } from './pool.ts'
-import { reading } from './report/conclusions.ts'
+import { conclusions } from './report/conclusions.ts'
 import { figuresOf } from './report/figures.ts'
 import { renderPng, renderSvg } from './report/render.ts'
 import { html } from './report/report.ts'
 import { csv, parquet } from './report/tables.ts'
 import { reportedRuns } from './runs.ts'
 import { Store } from './store.ts'
-import { type Cell, shown, summarise } from './summary.ts'
+import { type Cell, primaryCells, summarise } from './summary.ts'
 import { tune, tunedRates } from './tuning.ts'
 import type { Churn, Experiment, RunFailure, RunResult, RunSpec, Runs } from './types.ts'
-import { type BesideRow, besides, realPart, simulatedPart } from './validation.ts'
+import { realPart, simulatedPart, type ValidationRow, validationRows } from './validation.ts'
 
-/** How far a comparison is. */
+/** The progress of one phase of a comparison. */
 export interface Progress {
   phase: 'tuning' | 'running' | 'reporting'
-  /** Runs that are done, those found from before included. */
+  /** The number of completed runs, including those that an earlier invocation stored. */
   done: number
   failed: number
   running: number
   total: number
-  /** ms, as the runs so far let one guess. */
+  /** The remaining time in ms, estimated from the runs completed so far. */
   left?: number
 }
 
 export interface CompareInit {
   experiment: Experiment
-  /** Folder of the report; runs that are in it already are not run again. */
+  /** The output folder. Runs that are already stored in it are not repeated. */
   out: string
-  /** Simulated runs at a time. */
+  /** The number of simulated runs to execute in parallel. */
   threads: number
   versions: RunResult['versions']
-  /** What kind of machine this is, for the report; real runs of another one are done anew. */
+  /** A description of this machine for the report. Real runs that were timed on another machine are repeated. */
   machine: string
-  /** Carries out one real run. */
+  /** Executes one real run. */
   real(spec: RunSpec, signal: AbortSignal): Promise<Outcome>
-  /** Also run a small part of it on processes of this machine, and hold the simulation against that. */
+  /** Whether to validate the simulation by also running a small part of the experiment in real processes. */
   besideReal?: boolean
   commands: readonly string[]
   notes: readonly string[]
-  /** Monotonic ms. */
+  /** Returns a monotonic time in ms. */
   now(): number
   onProgress?(progress: Progress): void
   onRun?(outcome: { spec: RunSpec; result?: RunResult; error?: string }): void
@@ -51,12 +51,13 @@ export interface CompareInit {
 export interface Comparison {
   cells: Cell[]
   failures: RunFailure[]
+  /** The report's conclusions, as one paragraph. */
   reading: string
-  /** Absolute. */
+  /** The absolute path of `report.html`. */
   report: string
 }
 
-/** Runs a comparison, or what is left of it, and writes its report. @throws AbortedError; what is done stays */
+/** Runs or resumes a comparison and writes its report. @throws AbortedError if interrupted; completed runs stay stored */
 export async function compare(init: CompareInit): Promise<Comparison> {
   const { experiment } = init
   const store = new Store(init.out, init.versions, init.machine)
@@ -65,8 +66,8 @@ export async function compare(init: CompareInit): Promise<Comparison> {
   const { results, failures } = await execute(init, store, reportedRuns(experiment, tunedRates(experiment, tuned)), 'running')
   const allFailures = [...tuned.failures, ...failures]
   const all = [...tuned.results, ...results]
-  const beside = init.besideReal ? await runBeside(init, store) : undefined
-  allFailures.push(...(beside?.failures ?? []))
+  const validation = init.besideReal ? await runValidation(init, store) : undefined
+  allFailures.push(...(validation?.failures ?? []))
   init.onProgress?.({
     phase: 'reporting',
     done: all.length,
@@ -76,10 +77,10 @@ export async function compare(init: CompareInit): Promise<Comparison> {
   })
 
   const cells = summarise(experiment, results, failures)
-  const text = reading(experiment, cells, allFailures, tuned)
+  const text = conclusions(experiment, cells, allFailures, tuned)
   makeFolder(join(store.path, 'figures'))
   const figures: { figure: ReturnType<typeof figuresOf>[number]; svg: string }[] = []
-  for (const figure of figuresOf(experiment, shown(cells))) {
+  for (const figure of figuresOf(experiment, primaryCells(cells))) {
     init.signal.throwIfAborted()
     const svg = await renderSvg(figure.spec)
     figures.push({ figure, svg })
@@ -96,9 +97,9 @@ export async function compare(init: CompareInit): Promise<Comparison> {
     experiment,
     cells,
     figures,
-    reading: text,
+    conclusions: text,
     failures: allFailures,
-    ...(beside === undefined ? {} : { beside: beside.rows }),
+    ...(validation === undefined ? {} : { validation: validation.rows }),
     commands,
     versions: {
       gradmesh: `${init.versions.gradmesh} (code ${init.versions.code})`,
@@ -114,15 +115,15 @@ export async function compare(init: CompareInit): Promise<Comparison> {
   return { cells, failures: allFailures, reading: text, report: join(store.path, 'report.html') }
 }
 
-/** The real part of a simulated experiment, and its simulation. */
-async function runBeside(init: CompareInit, store: Store): Promise<{ rows: BesideRow[]; failures: RunFailure[] }> {
+/** Runs a small part of a simulated experiment in real processes, and then simulates the same runs. */
+async function runValidation(init: CompareInit, store: Store): Promise<{ rows: ValidationRow[]; failures: RunFailure[] }> {
   const experiment = await realPart(init.experiment, init.signal)
   const real = await execute(init, store, reportedRuns(experiment, new Map()), 'running')
   const simulated = await execute(init, store, simulatedPart(experiment, real.results), 'running')
-  return { rows: besides(real.results, simulated.results), failures: [...real.failures, ...simulated.failures] }
+  return { rows: validationRows(real.results, simulated.results), failures: [...real.failures, ...simulated.failures] }
 }
 
-/** Runs what has no result yet. */
+/** Returns the outcome of every run, executing those that have no stored result. */
 async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[], phase: Progress['phase']): Promise<Runs> {
   const { signal, now } = init
   const found = new Map<string, RunResult>()
@@ -134,17 +135,17 @@ async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[
     if (result === undefined) missing.push(spec)
     else found.set(spec.id, result)
   }
-  const begun = now()
+  const startedAt = now()
   let running = 0
   let ended = 0
-  const tell = () => {
-    const left = ended === 0 ? undefined : ((now() - begun) / ended) * (missing.length - ended)
+  const reportProgress = () => {
+    const left = ended === 0 ? undefined : ((now() - startedAt) / ended) * (missing.length - ended)
     const done = found.size
     init.onProgress?.({ phase, done, failed: failed.size, running, total: unique.length, ...(left === undefined ? {} : { left }) })
   }
   const onStart = () => {
     running++
-    tell()
+    reportProgress()
   }
   const onEnd = (spec: RunSpec, outcome: Outcome) => {
     running--
@@ -157,13 +158,13 @@ async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[
       found.set(spec.id, outcome.result)
       init.onRun?.({ spec, result: outcome.result })
     }
-    tell()
+    reportProgress()
   }
-  if (missing.length > 0) tell()
+  if (missing.length > 0) reportProgress()
   const simulated = missing.filter(spec => spec.mode === 'simulated')
   const metricsOf = (spec: RunSpec) => store.metricsOf(spec)
   await runOnThreads({ specs: simulated, threads: init.threads, versions: init.versions, metricsOf, onStart, onEnd, signal })
-  // real runs have the machine to themselves
+  // Real runs execute one at a time, so that they do not distort each other's timing.
   for (const spec of missing) {
     if (spec.mode !== 'real') continue
     onStart()
@@ -174,7 +175,7 @@ async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[
   for (const spec of specs) {
     const result = found.get(spec.id)
     if (result !== undefined) results.push({ ...result, spec })
-    else failures.push({ spec, error: failed.get(spec.id) ?? 'it did not run' })
+    else failures.push({ spec, error: failed.get(spec.id) ?? 'the run was never started' })
   }
   return { results, failures }
 }
@@ -182,24 +183,24 @@ async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[
 function assumptions({ mode, computeMs, delays, network, links, churn, arithmetic, batch }: Experiment): string[] {
   if (mode === 'real') {
     return [
-      'All trainers share one machine: they compete for its cores, caches and memory.',
-      'A straggler is a trainer process that is stopped and continued in turns of 100 ms.',
-      'Synchronous groups stand still while the test data is scored, and that time counts; asynchronous trainers go on, and until the end one of them is scored, not their mean.',
-      'Trainers of one machine sum gradients in shared memory: what allreduce sends there is not among its bytes.'
+      'All trainers share one machine and compete for its cores, caches and memory.',
+      'A straggler is a trainer process that is paused for part of every 100 ms.',
+      'Synchronous trainers pause during evaluation, and that time is included. Asynchronous trainers continue, and every evaluation but the last uses the model of one trainer instead of the average.',
+      'Trainers on one machine run allreduce in shared memory, and that traffic is not counted as bytes sent.'
     ]
   }
   return [
-    `A step of ${batch} samples takes ${computeMs} ms times what the delay model says, on every trainer alike; gradients themselves are real.`,
+    `A step of ${batch} samples takes ${computeMs} ms on every trainer, multiplied by the delay model's factor. The gradients are real.`,
     ...(delays.some(delay => delay.startsWith('trace:'))
-      ? [`Under a delay trace it takes what that says; more or fewer samples take as much more or less time.`]
+      ? ['With a delay trace, a step takes the traced time, scaled in proportion to its number of samples.']
       : []),
-    `Network ${network}${links === undefined ? '' : `, but for the links in ${links}`}: each trainer's card sends and receives one transfer at a time, first come, first served; messages take latency and bytes over rate.`,
+    `The network is ${network}${links === undefined ? '' : `, except for the links in ${links}`}. Each trainer's network card sends one transfer and receives one transfer at a time, in arrival order. A message takes the latency plus its size divided by the bandwidth.`,
     ...(churn === undefined ? [] : [churnText(churn)]),
     arithmetic === undefined
-      ? 'Adding up arrays and applying updates takes no virtual time.'
-      : `Adding up arrays takes virtual time, ${arithmetic} GB/s; applying updates takes none.`,
-    'Asynchronous trainers take their samples from one order without delay, as if news of the sample ledger took no time.',
-    'Every trainer has a node of its own: hierarchical sums are a ring.',
+      ? 'Summing arrays and applying updates take no virtual time.'
+      : `Arrays are summed at ${arithmetic} GB/s. Applying updates takes no virtual time.`,
+    'Asynchronous trainers take their samples from one shared queue, as if the sample ledger were synchronized instantly.',
+    'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.',
     'Evaluations take no virtual time.'
   ]
 }
@@ -207,7 +208,7 @@ function assumptions({ mode, computeMs, delays, network, links, churn, arithmeti
 function churnText(churn: Churn): string {
   const when =
     'trace' in churn
-      ? `die and come as ${churn.trace} says`
-      : `die ${churn.mtbf} ms after they came, and fresh ones come ${churn.repair} ms later, in the mean`
-  return `Trainers ${when}; a newcomer's start takes no time.`
+      ? `fail, leave and join as listed in ${churn.trace}`
+      : `fail after ${churn.mtbf} ms and are replaced ${churn.repair} ms later, on average`
+  return `Trainers ${when}. A joining trainer takes no time to start.`
 }

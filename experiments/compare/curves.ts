@@ -1,13 +1,13 @@
 import { interval } from './statistics.ts'
-import { type Cell, isSound } from './summary.ts'
+import { type Cell, isComparable } from './summary.ts'
 import type { Point } from './types.ts'
 
-/** Points of a curve over the longest run of its cell. */
-const GRID = 60
+/** The number of intervals at which a curve is sampled. */
+const CURVE_INTERVALS = 60
 
 export type Axis = 'samples' | 'updates' | 'time' | 'bytes'
 
-/** A curve's mean over seeds, with its 95 % interval where there is one. */
+/** One point of a curve: the mean over seeds and its 95 % confidence interval, which has zero width for a single run. */
 export interface CurvePoint {
   x: number
   mean: number
@@ -16,12 +16,12 @@ export interface CurvePoint {
 }
 
 /**
- * The mean of a figure over the seeds of a cell, against an axis: runs are read between their evaluations on straight lines, and the
- * mean ends where the first run ends.
+ * Returns the mean of a metric over the seeds of a cell, plotted against `axis`. Each run is interpolated linearly between its
+ * evaluations, and the curve covers only the range that all runs share.
  */
 export function curve(cell: Cell, axis: Axis, value: (point: Point) => number | undefined): CurvePoint[] {
   const runs = [...cell.runs.values()]
-    .filter(isSound)
+    .filter(isComparable)
     .map(run =>
       run.points.map(point => ({ x: point[axis], y: value(point) })).filter((p): p is { x: number; y: number } => p.y !== undefined)
     )
@@ -31,15 +31,15 @@ export function curve(cell: Cell, axis: Axis, value: (point: Point) => number | 
   const to = Math.min(...runs.map(points => points.at(-1)!.x))
   if (!(to > from)) return []
   const result: CurvePoint[] = []
-  for (let i = 0; i <= GRID; i++) {
-    const x = from + ((to - from) * i) / GRID
-    const { mean, half = 0 } = interval(runs.map(points => at(points, x)))
+  for (let i = 0; i <= CURVE_INTERVALS; i++) {
+    const x = from + ((to - from) * i) / CURVE_INTERVALS
+    const { mean, half = 0 } = interval(runs.map(points => interpolate(points, x)))
     result.push({ x, mean, low: mean - half, high: mean + half })
   }
   return result
 }
 
-function at(points: readonly { x: number; y: number }[], x: number): number {
+function interpolate(points: readonly { x: number; y: number }[], x: number): number {
   const after = points.findIndex(p => p.x >= x)
   if (after <= 0) return points[after === 0 ? 0 : points.length - 1]!.y
   const a = points[after - 1]!

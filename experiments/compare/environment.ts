@@ -1,19 +1,19 @@
 import { parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks, type SimulationInit } from '../simulator/index.ts'
 import type { RunSpec } from './types.ts'
 
-/** What of a simulated run is a text, or the name of a file. */
-type Named = Pick<RunSpec, 'delay' | 'network' | 'links' | 'churn'>
+/** The settings that describe the simulated environment, as strings or file names. */
+type EnvironmentSpec = Pick<RunSpec, 'delay' | 'network' | 'links' | 'churn'>
 
-/** The files that a run reads besides its data. */
-export function filesOf({ delay, links, churn }: Named): string[] {
+/** Returns the files that a run reads in addition to its dataset. */
+export function filesOf({ delay, links, churn }: EnvironmentSpec): string[] {
   const spec = parseDelay(delay)
   const files = [spec.model === 'trace' ? spec.file : undefined, links, churn !== undefined && 'trace' in churn ? churn.trace : undefined]
   return files.filter(file => file !== undefined)
 }
 
-/** What the trainers of a simulated run meet with, its files read. @throws InvalidParametersError, MalformedError */
-export async function surroundingsOf(
-  { delay: text, network, links, churn }: Named,
+/** Parses a run's delay model, network and churn, and reads the files that they name. @throws InvalidParametersError, MalformedError */
+export async function loadEnvironment(
+  { delay: text, network, links, churn }: EnvironmentSpec,
   signal?: AbortSignal
 ): Promise<Pick<SimulationInit, 'delay' | 'delayTrace' | 'network' | 'churn'>> {
   const options = { signal }

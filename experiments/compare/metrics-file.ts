@@ -3,41 +3,41 @@ import { dirname } from 'node:path'
 import { makeFolder } from '../../mesh/state/index.ts'
 import type { Point } from './types.ts'
 
-/** A line of a run's metrics. */
+/** One line of `metrics.jsonl`. */
 export type MetricLine =
   | { type: 'step'; time: number; trainer: string; step: number; samples: number; loss: number }
   | ({ type: 'evaluation'; worstAccuracy?: number } & Point)
 
-/** Letters that wait until they are written together. */
-const PIECE = 1024 * 1024
+/** The number of characters to buffer before writing. */
+const BUFFER_CHARS = 1024 * 1024
 
-/** The metrics of a run, written while it goes on: a long one has more lines than memory should hold. */
+/** Writes the metrics of a run incrementally, because a long run produces too many lines to keep in memory. */
 export class MetricsFile {
   readonly #path: string
   #text = ''
-  #begun = false
+  #created = false
 
-  /** @param path - what stands there is of an earlier run, and goes */
+  /** @param path - the file to write; a file left by an earlier run is overwritten */
   constructor(path: string) {
     this.#path = path
   }
 
   add(line: MetricLine): void {
     this.#text += `${JSON.stringify(line)}\n`
-    if (this.#text.length >= PIECE) this.#write()
+    if (this.#text.length >= BUFFER_CHARS) this.#write()
   }
 
   end(): void {
-    if (this.#text !== '' || !this.#begun) this.#write()
+    if (this.#text !== '' || !this.#created) this.#write()
   }
 
   #write(): void {
-    if (this.#begun) appendFileSync(this.#path, this.#text)
+    if (this.#created) appendFileSync(this.#path, this.#text)
     else {
       makeFolder(dirname(this.#path))
       writeFileSync(this.#path, this.#text)
     }
-    this.#begun = true
+    this.#created = true
     this.#text = ''
   }
 }

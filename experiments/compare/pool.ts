@@ -6,20 +6,20 @@ import type { MetricLine } from './metrics-file.ts'
 import type { RunResult, RunSpec } from './types.ts'
 import type { WorkerReply, WorkerRequest } from './worker.ts'
 
-/** How one run ended; `metrics` where they are not in their file yet. */
+/** The outcome of one run. `metrics` is present if they have not been written to their file yet. */
 export type Outcome = { result: RunResult; metrics?: MetricLine[] } | { error: string }
 
 /**
- * Carries out simulated runs on threads, `threads` at a time. A run that fails, or takes its thread down, is told as failed and the
- * others go on.
+ * Executes simulated runs on up to `threads` worker threads. A run that fails or crashes its thread is reported as failed, and the other
+ * runs continue.
  *
- * @throws AbortedError when `signal` is aborted; what runs then is lost
+ * @throws AbortedError when `signal` is aborted; runs in progress are discarded
  */
 export async function runOnThreads(init: {
   specs: readonly RunSpec[]
   threads: number
   versions: RunResult['versions']
-  /** The file that a run's metrics go to. */
+  /** Returns the path of a run's metrics file. */
   metricsOf(spec: RunSpec): string
   onStart(spec: RunSpec): void
   onEnd(spec: RunSpec, outcome: Outcome): void
@@ -27,14 +27,14 @@ export async function runOnThreads(init: {
 }): Promise<void> {
   const { specs, threads, versions, signal } = init
   let next = 0
-  const lane = async () => {
+  const runQueue = async () => {
     let worker: Worker | undefined
     try {
       while (next < specs.length && !signal.aborted) {
         const spec = specs[next++]!
         worker ??= new Worker(startOf(new URL(`./worker${extname(import.meta.url)}`, import.meta.url)))
         init.onStart(spec)
-        const outcome = await ask(worker, { spec, versions, metrics: init.metricsOf(spec) }, signal)
+        const outcome = await runOnWorker(worker, { spec, versions, metrics: init.metricsOf(spec) }, signal)
         if ('crashed' in outcome) {
           await worker.terminate()
           worker = undefined
@@ -47,13 +47,13 @@ export async function runOnThreads(init: {
       await worker?.terminate()
     }
   }
-  // All must have ended: a process that ends while a thread is inside ONNX Runtime crashes.
-  const ends = await Promise.allSettled(Array.from({ length: Math.max(1, Math.min(threads, specs.length)) }, lane))
+  // Wait for every thread, because the process crashes if it exits while a thread is inside ONNX Runtime.
+  const ends = await Promise.allSettled(Array.from({ length: Math.max(1, Math.min(threads, specs.length)) }, runQueue))
   if (signal.aborted) throw new AbortedError('the comparison was interrupted')
   for (const end of ends) if (end.status === 'rejected') throw end.reason
 }
 
-function ask(worker: Worker, request: WorkerRequest, signal: AbortSignal): Promise<Outcome | { crashed: string }> {
+function runOnWorker(worker: Worker, request: WorkerRequest, signal: AbortSignal): Promise<Outcome | { crashed: string }> {
   return new Promise((resolve, reject) => {
     const settle = (act: () => void) => {
       worker.off('message', onMessage)
@@ -68,8 +68,8 @@ function ask(worker: Worker, request: WorkerRequest, signal: AbortSignal): Promi
       else settle(() => resolve(reply.type === 'done' ? { result: reply.result } : { error: reply.error }))
     }
     const onError = (error: unknown) => settle(() => resolve({ crashed: error instanceof Error ? error.message : String(error) }))
-    const onExit = (code: number) => settle(() => resolve({ crashed: `the run's thread ended with code ${code}` }))
-    // a thread that is ended in the middle of ONNX Runtime's work takes the process with it: the run itself gives up, and says so
+    const onExit = (code: number) => settle(() => resolve({ crashed: `the run's worker thread exited with code ${code}` }))
+    // Terminating a thread inside ONNX Runtime crashes the process, so ask the run to stop and wait for its reply.
     const onAbort = () => worker.postMessage('abort')
     worker.on('message', onMessage)
     worker.on('error', onError)

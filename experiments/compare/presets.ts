@@ -1,20 +1,20 @@
-/** An experiment that comes with the command: settings as an experiment file has them. */
+/** A built-in experiment. `settings` has the same form as an experiment file. */
 export interface Preset {
   about: string
-  /** Whether a small part of it also runs on processes of this machine. @default false */
+  /** Whether to validate the simulation against a few real runs. @default false */
   besideReal?: true
   settings: Record<string, unknown>
 }
 
 export const presets: Readonly<Record<string, Preset>> = {
   straggler: {
-    about: 'synchronous and asynchronous training with and without one trainer that is five times as slow',
+    about: 'synchronous and asynchronous training, with and without one trainer that is five times slower',
     besideReal: true,
     settings: {
       name: 'straggler',
       title: 'One straggler: synchronous and asynchronous training',
       question:
-        'How long does each strategy take to the same test loss when all 8 trainers are equally fast, and when one of them is five times as slow? What does not waiting cost in accuracy?',
+        'How long does each strategy take to reach the same test loss when all 8 trainers are equally fast, and when one of them is five times slower? How much accuracy is lost by not waiting for the straggler?',
       model: 'mlp?hidden=64',
       data: 'digits?train=4000&test=1000',
       trainers: 8,
@@ -46,12 +46,12 @@ export const presets: Readonly<Record<string, Preset>> = {
     }
   },
   softsync: {
-    about: 'staleness-aware against fixed-rate softsync, 30 trainers, n = 1, 15, 30',
+    about: 'softsync with a staleness-aware or a fixed learning rate, 30 trainers, n = 1, 15, 30',
     settings: {
       name: 'softsync',
-      title: 'n-softsync with 30 trainers: rates by staleness against a fixed rate',
+      title: 'n-softsync with 30 trainers: staleness-aware and fixed learning rates',
       question:
-        'Zhang et al. 2015 (arXiv 1511.05950) found with 30 trainers that 15- and 30-softsync stay at chance with a fixed rate, and that dividing the rate by the staleness brings every n to the accuracy of synchronous training. Does the same show here, at a rate that suits the synchronous baseline? Nobody has momentum, which on gradients that are an update old would ask for a tenth of the rate.',
+        'Zhang et al. 2015 (arXiv 1511.05950) found that with 30 trainers, 15-softsync and 30-softsync stay at chance accuracy with a fixed learning rate, and that dividing the learning rate by the staleness lets every n match the accuracy of synchronous training. Does this hold here, at a learning rate that suits the synchronous baseline? No variant uses momentum, because momentum on gradients that are one update old would require a tenth of the learning rate.',
       model: 'mlp?hidden=64',
       data: 'digits?train=4000&test=1000',
       trainers: 30,
@@ -76,12 +76,12 @@ export const presets: Readonly<Record<string, Preset>> = {
     }
   },
   scaling: {
-    about: 'throughput of allreduce with 1 to 32 simulated trainers, at a fixed total batch and at a fixed batch of each',
+    about: 'allreduce throughput on 1 to 32 simulated trainers, with a fixed total batch size or a fixed batch size per trainer',
     settings: {
       name: 'scaling',
       title: 'Strong and weak scaling of allreduce, simulated',
       question:
-        'How does throughput grow from 1 to 32 trainers when the total batch stays 256 (strong scaling), and when each trainer keeps a batch of 32 (weak scaling)? What does the larger total batch cost in loss after the same samples?',
+        'How does throughput grow from 1 to 32 trainers when the total batch size stays at 256 (strong scaling), and when each trainer keeps a batch size of 32 (weak scaling)? How much does the larger total batch raise the loss after the same number of samples?',
       model: 'mlp?hidden=64',
       data: 'digits?train=4000&test=1000',
       trainers: 1,
@@ -102,12 +102,12 @@ export const presets: Readonly<Record<string, Preset>> = {
     }
   },
   bitfusion: {
-    about: "Bitfusion's table: one process, two synchronous trainers, two trainers with asynchronous shards of the parameters",
+    about: "Bitfusion's benchmark: one process, two synchronous trainers, and two asynchronous trainers with sharded parameters",
     settings: {
       name: 'bitfusion',
       title: 'One process, two synchronous trainers, two asynchronous ones',
       question:
-        'Bitfusion set a single process, synchronous and asynchronous training side by side: images a second, and the time to a fixed accuracy, averaged over ten runs. What do two trainers gain over one here, with each kind, on drawn shapes of 32 × 32 pixels in colour? Nobody has momentum, so that late gradients are all that sets them apart.',
+        'Bitfusion compared single-process, synchronous and asynchronous training by images per second and by the time to a fixed accuracy, averaged over ten runs. How much do two synchronous or asynchronous trainers gain over one trainer here, on synthetic 32 × 32 colour images of shapes? No variant uses momentum, so stale gradients are the only difference between the two kinds.',
       model: 'lenet',
       data: 'shapes32?train=2400&test=200',
       trainers: 2,
@@ -116,13 +116,13 @@ export const presets: Readonly<Record<string, Preset>> = {
       strategies: [
         { strategy: 'allreduce', label: 'one process', trainers: 1 },
         { strategy: 'allreduce', label: 'two, synchronous' },
-        // every gradient is applied at once, most of them one update late
+        // Every gradient is applied immediately, and most are one update stale.
         { strategy: 'softsync', label: 'two, asynchronous shards', options: { n: 0, momentum: 0 } }
       ],
       delays: ['constant'],
       seeds: 10,
       lr: 0.05,
-      // Without it some seeds stand no rate that the others learn by.
+      // Without clipping, some seeds fail at every learning rate at which the other seeds learn.
       optimizer: { name: 'sgd', clipNorm: 2 },
       tune: true,
       grid: [0.02, 0.05, 0.1, 0.2],
@@ -133,12 +133,12 @@ export const presets: Readonly<Record<string, Preset>> = {
     }
   },
   compression: {
-    about: 'codecs of allreduce over a gigabit network: accuracy, bytes and time',
+    about: 'allreduce with gradient compression on a gigabit network: accuracy, traffic and time',
     settings: {
       name: 'compression',
-      title: 'Codecs of allreduce over 1 Gbit/s',
+      title: 'Allreduce with gradient compression at 1 Gbit/s',
       question:
-        'What do the codecs cost in accuracy after the same samples, and what do they save in bytes and in time, with four trainers on a network of one gigabit a second? What does error feedback do for the sparse ones?',
+        'With four trainers on a 1 Gbit/s network, how much accuracy does each codec lose after the same number of samples, and how much traffic and time does it save? How much does error feedback help the sparse codecs?',
       model: 'mlp?hidden=64',
       data: 'digits?train=4000&test=1000',
       trainers: 4,

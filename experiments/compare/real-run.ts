@@ -10,14 +10,14 @@ import type { RunResult, RunSpec } from './types.ts'
 export interface RealRunInit {
   spec: RunSpec
   versions: RunResult['versions']
-  /** What the run is timed on. */
+  /** The description of the machine on which the run is timed. */
   machine: string
-  /** A fresh mesh of so many trainers, each a process of its own. */
+  /** Starts a new mesh with one process per trainer. */
   start(options: { trainers: number; signal: AbortSignal }): Promise<NodeService>
   signal: AbortSignal
 }
 
-/** One run on processes of this machine, through the same service as `mesh train`. A run that fails says so, and does not throw. */
+/** Executes one run in local processes, through the same service as `mesh train`. Failures are returned; only an abort throws. */
 export async function realRun(init: RealRunInit): Promise<Outcome> {
   const { spec, signal } = init
   try {
@@ -35,9 +35,10 @@ export async function realRun(init: RealRunInit): Promise<Outcome> {
 }
 
 /**
- * What all real runs of a comparison train on, so that no contestant has GPUs and another CPUs: what a mesh of its largest one is given.
+ * Chooses the device type for all real runs of a comparison, so that one variant does not get GPUs while another gets CPUs. It is the
+ * type that a mesh for the largest variant receives.
  *
- * @param trainers - of that one
+ * @param trainers - the number of trainers of the largest variant
  */
 export async function deviceFor(trainers: number, start: RealRunInit['start'], signal: AbortSignal): Promise<'gpu' | 'cpu'> {
   const node = await start({ trainers, signal })
@@ -48,15 +49,15 @@ export async function deviceFor(trainers: number, start: RealRunInit['start'], s
   }
 }
 
-/** The job that `mesh train` would submit. @throws InvalidParametersError for what only a simulation can do */
+/** Returns the job that `mesh train` would submit for this run. @throws InvalidParametersError if a setting requires simulation */
 export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec> {
-  if (spec.churn !== undefined) throw new InvalidParametersError('churn is simulated only; leave it away in real runs')
-  if (spec.links !== undefined) throw new InvalidParametersError('links are simulated only; leave them away in real runs')
+  if (spec.churn !== undefined) throw new InvalidParametersError("'churn' applies only to simulated runs; remove it for real runs")
+  if (spec.links !== undefined) throw new InvalidParametersError("'links' applies only to simulated runs; remove it for real runs")
   const { count } = (await openDataset(spec.data, { signal })).train
-  // What is held out for tuning makes its epochs shorter.
+  // Tuning runs are exempt, because their held-out samples make each epoch shorter.
   if (spec.samples % count !== 0 && spec.purpose === 'run') {
     throw new InvalidParametersError(
-      `real runs go over whole epochs: samples must be a multiple of the data's ${count}, not ${spec.samples}`
+      `real runs train for whole epochs, so samples must be a multiple of the training set's size (${count}), not ${spec.samples}`
     )
   }
   return {
@@ -66,7 +67,7 @@ export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec
     strategyOptions: spec.options,
     trainers: spec.trainers,
     epochs: Math.max(1, Math.round(spec.samples / count)),
-    // steps are those of one trainer; the end of the run is scored anyway
+    // The interval counts the steps of one trainer. The job always evaluates at the end as well.
     evaluateEvery: Math.max(1, Math.round(spec.samples / (spec.batch * spec.trainers * spec.evaluations))),
     ...(spec.testSamples === undefined ? {} : { evaluateSamples: spec.testSamples }),
     batch: spec.batch,
@@ -89,7 +90,7 @@ async function follow(node: NodeService, job: JobSpec, { spec, versions, machine
   let ended: Extract<JobEvent, { type: 'state' }> | undefined
   try {
     for await (const event of node.follow(id, { signal })) {
-      if (event.type === 'metrics' && !tally.begun) release = await slowDown(node, spec)
+      if (event.type === 'metrics' && !tally.started) release = await slowDown(node, spec)
       tally.add(event)
       if (event.type === 'state') ended = event
       if (event.type === 'state' && isFinal(event.state)) break
@@ -99,14 +100,16 @@ async function follow(node: NodeService, job: JobSpec, { spec, versions, machine
   }
   // A job fails when it diverges, but for a comparison that is a result.
   if (ended?.state !== 'done' && !isDivergence(ended?.message))
-    throw new GradmeshError(`the job ended as ${ended?.state ?? 'unknown'}${ended?.message === undefined ? '' : `: ${ended.message}`}`)
+    throw new GradmeshError(
+      `the job ended in state ${ended?.state ?? 'unknown'}${ended?.message === undefined ? '' : `: ${ended.message}`}`
+    )
   return {
     metrics: tally.metrics(),
-    result: { spec, ...tally.figures(), wall: (performance.now() - wall) / 1000, versions, machine }
+    result: { spec, ...tally.result(), wall: (performance.now() - wall) / 1000, versions, machine }
   }
 }
 
-/** Slows down the first trainer's process, where the delay model has a straggler. @returns what ends it */
+/** Throttles the first trainers' processes if the delay model is `straggler`. @returns a function that ends the throttling */
 async function slowDown(node: NodeService, spec: RunSpec): Promise<(() => void) | undefined> {
   const delay = parseDelay(spec.delay)
   if (delay.model !== 'straggler') return undefined

@@ -1,36 +1,37 @@
 import { createHash } from 'node:crypto'
 import { parseDelay } from '../simulator/index.ts'
-import type { TunedRate } from './tuning.ts'
-import type { Contestant, Experiment, RunSpec } from './types.ts'
+import type { Experiment, RunSpec, TunedRate, Variant } from './types.ts'
 
 /**
- * The runs that are reported: contestants × delays × seeds, all of a seed with the same initialisation and sample order.
+ * Returns the runs that appear in the report: variants × delay models × seeds. Runs with the same seed share their initial weights and
+ * sample order.
  *
- * @param tuned - rates by contestant; then there are also the runs with the given rate where that is another
+ * @param tuned - the tuned learning rate by label. A tuned variant also runs with its configured rate; if the two rates are equal, both
+ *   runs have the same id and execute once.
  */
 export function reportedRuns(experiment: Experiment, tuned: ReadonlyMap<string, TunedRate>): RunSpec[] {
   const runs: RunSpec[] = []
   for (const delay of experiment.delays) {
     for (const seed of experiment.seeds) {
-      for (const contestant of experiment.strategies) {
-        const given = contestant.lr ?? experiment.lr
-        const lr = tuned.get(contestant.label)?.lr
-        runs.push(runOf(experiment, contestant, { purpose: 'run', rate: 'given', delay, seed, lr: given }))
-        if (lr !== undefined) runs.push(runOf(experiment, contestant, { purpose: 'run', rate: 'tuned', delay, seed, lr }))
+      for (const variant of experiment.strategies) {
+        const given = variant.lr ?? experiment.lr
+        const lr = tuned.get(variant.label)?.lr
+        runs.push(runOf(experiment, variant, { purpose: 'run', rate: 'given', delay, seed, lr: given }))
+        if (lr !== undefined) runs.push(runOf(experiment, variant, { purpose: 'run', rate: 'tuned', delay, seed, lr }))
       }
     }
   }
   return runs
 }
 
-/** One run, with an id that says all it depends on. */
+/** Returns the specification of one run. Its id contains a hash of every setting that affects the result. */
 export function runOf(
   experiment: Experiment,
-  contestant: Contestant,
+  variant: Variant,
   { purpose, rate, delay, seed, lr }: Pick<RunSpec, 'purpose' | 'rate' | 'delay' | 'seed' | 'lr'>
 ): RunSpec {
   const { mode, model, data, samples, network, links, arithmetic, churn, target, evaluations, testSamples } = experiment
-  const { label, strategy, options, batch = experiment.batch } = contestant
+  const { label, strategy, options, batch = experiment.batch } = variant
   const computeMs = Number(((experiment.computeMs * batch) / experiment.batch).toPrecision(6))
   const parts = {
     mode,
@@ -38,13 +39,13 @@ export function runOf(
     options,
     model,
     data,
-    trainers: contestant.trainers ?? experiment.trainers,
+    trainers: variant.trainers ?? experiment.trainers,
     batch,
     samples,
     delay,
     seed,
     lr,
-    optimizer: contestant.optimizer ?? experiment.optimizer,
+    optimizer: variant.optimizer ?? experiment.optimizer,
     network,
     ...(links === undefined ? {} : { links }),
     computeMs,

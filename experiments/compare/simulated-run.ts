@@ -1,11 +1,11 @@
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { type Evaluation, realWorkload, rememberSamples, simulate, strategyNamed } from '../simulator/index.ts'
-import { surroundingsOf } from './environment.ts'
+import { loadEnvironment } from './environment.ts'
 import type { MetricLine } from './metrics-file.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'
 
-/** Data sets that were opened, so that runs of one process draw or read their samples once. */
+/** Open datasets by URI, so that the runs on one thread generate or read each sample only once. */
 const opened = new Map<string, Promise<Dataset>>()
 
 function dataset(uri: string): Promise<Dataset> {
@@ -13,19 +13,20 @@ function dataset(uri: string): Promise<Dataset> {
   if (found === undefined) {
     found = openDataset(uri).then(rememberSamples)
     opened.set(uri, found)
+    // The caller receives the error through `found`. Dropping the entry lets the next run try again.
     found.catch(() => opened.delete(uri))
   }
   return found
 }
 
-/** Runs one simulated run to its end. */
+/** Executes one simulated run. */
 export async function simulatedRun(
   spec: RunSpec,
   options: { versions: RunResult['versions']; onMetric(line: MetricLine): void; signal?: AbortSignal }
 ): Promise<RunResult> {
   const start = performance.now()
-  const surroundings = await surroundingsOf(spec, options.signal)
-  const { delayTrace } = surroundings
+  const environment = await loadEnvironment(spec, options.signal)
+  const { delayTrace } = environment
   const workload = await realWorkload({
     model: spec.model,
     data: spec.data,
@@ -47,10 +48,10 @@ export async function simulatedRun(
       budget: spec.samples,
       computeMs: delayTrace === undefined ? spec.computeMs : (delayTrace.mean * spec.batch) / spec.tracedBatch!,
       seed: spec.seed,
-      ...surroundings,
+      ...environment,
       ...(spec.arithmetic === undefined ? {} : { arithmetic: spec.arithmetic }),
       evaluateEvery: Math.max(1, Math.ceil(spec.samples / spec.evaluations)),
-      onStep: figures => options.onMetric({ type: 'step', ...figures }),
+      onStep: metrics => options.onMetric({ type: 'step', ...metrics }),
       onEvaluation: evaluation => {
         const point = pointOf(evaluation)
         points.push(point)

@@ -2,11 +2,11 @@
 export interface Interval {
   n: number
   mean: number
-  /** Undefined with fewer than two values: there is no interval then. */
+  /** Undefined with fewer than two values. */
   half?: number
 }
 
-/** Mean and 95 % interval of independent values, by Student's t. */
+/** Returns the mean and 95 % confidence interval of independent values, using Student's t-distribution. */
 export function interval(values: readonly number[]): Interval {
   const n = values.length
   if (n === 0) return { n, mean: Number.NaN }
@@ -16,7 +16,7 @@ export function interval(values: readonly number[]): Interval {
   return { n, mean, half: studentQuantile(n - 1) * Math.sqrt(variance / n) }
 }
 
-/** The differences b − a of paired values, as an interval; pairs with a missing side are left out. */
+/** Returns the interval of the paired differences b − a. Seeds that are missing from either map are skipped. */
 export function paired(a: ReadonlyMap<number, number>, b: ReadonlyMap<number, number>): Interval {
   const differences: number[] = []
   for (const [seed, x] of a) {
@@ -26,7 +26,7 @@ export function paired(a: ReadonlyMap<number, number>, b: ReadonlyMap<number, nu
   return interval(differences)
 }
 
-/** The ratios b / a of paired values: the geometric mean and its 95 % interval. */
+/** Returns the geometric mean of the paired ratios b / a and its 95 % confidence interval. */
 export function pairedRatio(
   a: ReadonlyMap<number, number>,
   b: ReadonlyMap<number, number>
@@ -49,7 +49,7 @@ export function studentQuantile(degrees: number): number {
   return (low + high) / 2
 }
 
-/** P(|T| ≤ t) for whole degrees of freedom. @see Abramowitz & Stegun 26.7.3 and 26.7.4 */
+/** Returns P(|T| ≤ t) for integer degrees of freedom. @see Abramowitz & Stegun 26.7.3 and 26.7.4 */
 function within(t: number, degrees: number): number {
   const angle = Math.atan(t / Math.sqrt(degrees))
   const cos2 = Math.cos(angle) ** 2

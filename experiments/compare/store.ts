@@ -12,19 +12,19 @@ const RESULT = 'result.json'
 const FORMAT_VERSION = 1
 
 /**
- * The folder of a comparison: `runs/ID/` with `result.json` and `metrics.jsonl` for each run that is done. A run is done when its
- * result is there, which appears whole or not at all; so a comparison begun again goes on where it was interrupted.
+ * Stores the runs and the report of a comparison. Each completed run has a folder `runs/ID/` with `metrics.jsonl` and `result.json`. The
+ * result is written last and atomically, and marks the run as complete, so an interrupted comparison can resume.
  */
 export class Store {
-  /** Absolute. */
+  /** The absolute path of the output folder. */
   readonly path: string
   readonly #versions: Versions
   readonly #machine: string
   readonly #digests = new Map<string, string>()
 
   /**
-   * @param machine - what real runs are timed on
-   * @throws InvalidParametersError when the folder cannot be made or written
+   * @param machine - the description of the machine on which real runs are timed
+   * @throws InvalidParametersError if the folder cannot be created
    */
   constructor(path: string, versions: Versions, machine: string) {
     this.path = path
@@ -33,12 +33,12 @@ export class Store {
     try {
       makeFolder(join(path, 'runs'))
     } catch (error) {
-      throw new InvalidParametersError(`the folder ${path} cannot be written: ${(error as Error).message}`)
+      throw new InvalidParametersError(`cannot write to the output folder ${path}: ${(error as Error).message}`)
     }
   }
 
   /**
-   * The result of a run that was done before. It is undefined if the stored one is unreadable, belongs to another run, was made with other
+   * Returns the stored result of a run. It is undefined if the result is missing or unreadable, belongs to another run, was made with other
    * versions or files, or was timed on another machine.
    *
    * @throws MalformedError if a newer release stored it, since running it again would overwrite it
@@ -55,12 +55,12 @@ export class Store {
     return same ? { ...(result as RunResult), spec } : undefined
   }
 
-  /** The file of a run's metrics. */
+  /** Returns the path of a run's metrics file. */
   metricsOf({ id }: RunSpec): string {
     return join(this.path, 'runs', id, 'metrics.jsonl')
   }
 
-  /** @param metrics - absent where they were written while the run went on */
+  /** @param metrics - omitted if they were written during the run */
   write(result: RunResult, metrics?: readonly MetricLine[]): void {
     if (metrics !== undefined) {
       const file = new MetricsFile(this.metricsOf(result.spec))
@@ -71,24 +71,24 @@ export class Store {
     this.file(join('runs', result.spec.id, RESULT), `${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result, files })}\n`)
   }
 
-  /** Digests of the files that a run reads besides its data. */
+  /** Returns the digests of the files that a run reads in addition to its dataset. */
   #filesOf(spec: RunSpec): string | undefined {
     const digests = filesOf(spec).map(file => this.#digestOf(file))
     return digests.length === 0 ? undefined : digests.join(' ')
   }
 
-  /** A comparison reads each file once. */
+  /** Hashes each file only once per comparison. */
   #digestOf(file: string): string {
     let digest = this.#digests.get(file)
     if (digest === undefined) {
-      // one that is missing fails the run, with its name
+      // The run itself reports a missing file.
       digest = existsSync(file) ? createHash('sha256').update(readFileSync(file)).digest('hex') : 'missing'
       this.#digests.set(file, digest)
     }
     return digest
   }
 
-  /** Writes a file below the folder, whole or not at all. */
+  /** Atomically writes a file in the output folder. */
   file(name: string, content: string | Uint8Array): void {
     const path = join(this.path, name)
     const temporary = `${path}.${process.pid}.tmp`

@@ -1,26 +1,26 @@
 import { type Interval, interval } from './statistics.ts'
 import type { Experiment, RunFailure, RunResult } from './types.ts'
 
-/** What the seeds of one contestant under one delay model came to. */
+/** The results of one variant with one delay model and learning rate, aggregated over seeds. */
 export interface Cell {
   label: string
   delay: string
   rate: 'given' | 'tuned'
   lr: number
-  /** By seed. */
+  /** The runs by seed. */
   runs: Map<number, RunResult>
   diverged: number
-  /** Ended before their samples did, without having diverged. */
+  /** The number of runs that ended early without diverging. */
   unfinished: number
   failed: number
-  /** Runs that reached the target. */
+  /** The number of runs that reached the target. */
   reached: number
-  /** ms, over the runs that reached it. */
+  /** In ms, over the runs that reached the target. */
   timeToTarget: Interval
   accuracy: Interval
   worstAccuracy: Interval
   loss: Interval
-  /** ms. */
+  /** The training time in ms. */
   time: Interval
   bytes: Interval
   updates: Interval
@@ -28,10 +28,10 @@ export interface Cell {
   throughput: Interval
 }
 
-/** Whether a run's figures may be set beside others': it has trained all its samples. */
-export const isSound = ({ diverged, incomplete }: Pick<RunResult, 'diverged' | 'incomplete'>): boolean => !diverged && !incomplete
+/** Returns whether a run trained on all its samples without diverging, which makes its metrics comparable. */
+export const isComparable = ({ diverged, incomplete }: Pick<RunResult, 'diverged' | 'incomplete'>): boolean => !diverged && !incomplete
 
-/** One cell for each contestant, delay model and rate, in the experiment's order. */
+/** Returns one cell per delay model, variant and learning rate, in the experiment's order. */
 export function summarise(experiment: Experiment, results: readonly RunResult[], failures: readonly RunFailure[]): Cell[] {
   const cells: Cell[] = []
   for (const delay of experiment.delays) {
@@ -42,8 +42,8 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
         const failed = failures.filter(f => of(f.spec)).length
         const lr = runs[0]?.spec.lr ?? failures.find(f => of(f.spec))?.spec.lr
         if (lr === undefined) continue
-        const sound = runs.filter(isSound)
-        const figures = (value: (r: RunResult) => number | undefined) => interval(sound.map(value).filter(x => x !== undefined))
+        const completed = runs.filter(isComparable)
+        const aggregate = (value: (r: RunResult) => number | undefined) => interval(completed.map(value).filter(x => x !== undefined))
         cells.push({
           label,
           delay,
@@ -53,15 +53,15 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
           diverged: runs.filter(r => r.diverged).length,
           unfinished: runs.filter(r => r.incomplete && !r.diverged).length,
           failed,
-          reached: sound.filter(r => r.timeToTarget !== undefined).length,
-          timeToTarget: figures(r => r.timeToTarget),
-          accuracy: figures(r => r.accuracy),
-          worstAccuracy: figures(r => r.worstAccuracy),
-          loss: figures(r => r.loss),
-          time: figures(r => r.time),
-          bytes: figures(r => r.bytes),
-          updates: figures(r => r.updates),
-          throughput: figures(r => (r.time > 0 ? (r.samples / r.time) * 1000 : undefined))
+          reached: completed.filter(r => r.timeToTarget !== undefined).length,
+          timeToTarget: aggregate(r => r.timeToTarget),
+          accuracy: aggregate(r => r.accuracy),
+          worstAccuracy: aggregate(r => r.worstAccuracy),
+          loss: aggregate(r => r.loss),
+          time: aggregate(r => r.time),
+          bytes: aggregate(r => r.bytes),
+          updates: aggregate(r => r.updates),
+          throughput: aggregate(r => (r.time > 0 ? (r.samples / r.time) * 1000 : undefined))
         })
       }
     }
@@ -69,18 +69,18 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
   return cells
 }
 
-/** The cells that figures and the reading are about: tuned rates where there are such. */
-export function shown(cells: readonly Cell[]): Cell[] {
+/** Returns the cells that the figures and conclusions use, preferring the tuned learning rate to the configured one. */
+export function primaryCells(cells: readonly Cell[]): Cell[] {
   return cells.filter(
     cell => cell.rate === 'tuned' || !cells.some(c => c.rate === 'tuned' && c.label === cell.label && c.delay === cell.delay)
   )
 }
 
-/** The values of a cell's sound runs by seed. */
+/** Returns a metric of each of a cell's comparable runs, by seed. */
 export function bySeed(cell: Cell, value: (r: RunResult) => number | undefined): Map<number, number> {
   const values = new Map<number, number>()
   for (const [seed, run] of cell.runs) {
-    const x = isSound(run) ? value(run) : undefined
+    const x = isComparable(run) ? value(run) : undefined
     if (x !== undefined && Number.isFinite(x)) values.set(seed, x)
   }
   return values

@@ -7,23 +7,23 @@ import type { Point, RunResult, RunSpec } from './types.ts'
 
 type Step = Extract<JobEvent, { type: 'metrics' }>
 
-/** What the events of a real run come to. */
+/** Computes the result and metrics of a real run from its job's events. */
 export class Tally {
   readonly #job: string
   readonly #spec: RunSpec
   readonly #synchronous: boolean
-  /** Gradients that an update is made of. */
-  readonly #gathered: number
+  /** The number of gradients in one model update. */
+  readonly #gradientsPerUpdate: number
   #members: string | undefined
-  /** Who scores: an evaluation tells the step of this trainer, and no time. */
+  /** The trainer that evaluates. An evaluation event carries this trainer's step, but no time. */
   #evaluator: string | undefined
-  #begun: number | undefined
+  #startedAt: number | undefined
   #last = 0
-  /** As they were heard, which for a slow trainer is later than others' next ones. */
+  /** Step events in arrival order, which is not time order when a trainer is slow. */
   readonly #steps: Step[] = []
-  /** When each step was over: of the group, or of the one that scores. */
+  /** The time at which each step ended: for the whole group if it is synchronous, and otherwise for the evaluator. */
   readonly #ends = new Map<number, number>()
-  readonly #scores: { step: number; heard: number; loss: number; accuracy: number }[] = []
+  readonly #evaluations: { step: number; receivedAt: number; loss: number; accuracy: number }[] = []
   #computeMs = 0
   #exchangeMs = 0
   readonly #staleness: number[] = []
@@ -40,21 +40,21 @@ export class Tally {
     this.#job = job
     this.#spec = spec
     this.#synchronous = strategy.synchronous
-    this.#gathered = strategy.gathers?.(strategy.create(spec.options), spec.trainers) ?? 1
+    this.#gradientsPerUpdate = strategy.gathers?.(strategy.create(spec.options), spec.trainers) ?? 1
   }
 
-  /** Whether a step has been heard of. */
-  get begun(): boolean {
-    return this.#begun !== undefined
+  /** Whether any step has been reported. */
+  get started(): boolean {
+    return this.#startedAt !== undefined
   }
 
-  /** @throws GradmeshError when other trainers go on than began: the times are then of no use */
+  /** @throws GradmeshError if the set of trainers changes during the run, which invalidates its timing */
   add(event: JobEvent): void {
     switch (event.type) {
       case 'generation': {
         const members = event.members.toSorted().join(' ')
-        if (this.begun && this.#members !== undefined && members !== this.#members)
-          throw new GradmeshError(`its trainers changed while it ran (${event.reason}); the same command runs it again`)
+        if (this.started && this.#members !== undefined && members !== this.#members)
+          throw new GradmeshError(`the set of trainers changed during the run (${event.reason}); repeat the command to retry it`)
         this.#members = members
         this.#evaluator = evaluatorOf(this.#job, event.members)
         break
@@ -69,7 +69,7 @@ export class Tally {
         if (event.state === 'failed' && isDivergence(event.message)) this.#diverged = this.#cutShort = true
         break
       case 'evaluation':
-        this.#scores.push({ step: event.step, heard: this.#last, loss: event.loss, accuracy: event.accuracy ?? 0 })
+        this.#evaluations.push({ step: event.step, receivedAt: this.#last, loss: event.loss, accuracy: event.accuracy ?? 0 })
         if (!Number.isFinite(event.loss)) this.#diverged = true
         if (event.worstLocalAccuracy !== undefined) this.#worst = event.worstLocalAccuracy
     }
@@ -78,8 +78,8 @@ export class Tally {
   #step(event: Step): void {
     const { trainer, step, loss, time, computeMs, exchangeMs, staleness } = event
     this.#steps.push(event)
-    // its own step is over by then: the run began before it
-    this.#begun ??= time - computeMs - exchangeMs
+    // `time` is the end of the step, so the run started one step earlier.
+    this.#startedAt ??= time - computeMs - exchangeMs
     this.#last = Math.max(this.#last, time)
     this.#computeMs += computeMs
     this.#exchangeMs += exchangeMs
@@ -92,8 +92,8 @@ export class Tally {
     if (this.#synchronous || trainer === this.#evaluator) this.#ends.set(step, Math.max(time, this.#ends.get(step) ?? 0))
   }
 
-  /** What the run came to, once it is done. */
-  figures(): Omit<RunResult, 'spec' | 'wall' | 'versions'> {
+  /** Returns the result. Call it after the job has ended. */
+  result(): Omit<RunResult, 'spec' | 'wall' | 'versions'> {
     const end = this.#at(this.#last)
     const points = this.#points()
     const last = points.at(-1)
@@ -117,40 +117,40 @@ export class Tally {
     }
   }
 
-  /** Steps and evaluations, by time. */
+  /** Returns all steps and evaluations in time order. */
   metrics(): MetricLine[] {
     const steps = this.#steps.map(({ time, trainer, step, samples, loss }) => {
       return { type: 'step' as const, time: this.#since(time), trainer, step, samples, loss }
     })
-    const scores = this.#points().map(point => ({ type: 'evaluation' as const, ...point }))
-    return [...steps, ...scores].sort((a, b) => a.time - b.time)
+    const evaluations = this.#points().map(point => ({ type: 'evaluation' as const, ...point }))
+    return [...steps, ...evaluations].sort((a, b) => a.time - b.time)
   }
 
-  /** A score is of the step after which it was begun, whatever others trained meanwhile; the last one is of what all have come to. */
+  /** Dates each evaluation to the step after which it started, even if others kept training. The final one gets the run's end time. */
   #points(): Point[] {
-    return this.#scores.map(({ step, heard, loss, accuracy }, i) => {
-      const time = i === this.#scores.length - 1 && !this.#cutShort ? this.#last : (this.#ends.get(step) ?? heard)
+    return this.#evaluations.map(({ step, receivedAt, loss, accuracy }, i) => {
+      const time = i === this.#evaluations.length - 1 && !this.#cutShort ? this.#last : (this.#ends.get(step) ?? receivedAt)
       return { ...this.#at(time), loss, accuracy }
     })
   }
 
-  /** How far the run was at a time by the trainers' clock. */
+  /** Returns the run's progress at a time on the trainers' clock. */
   #at(time: number): Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'> {
     const latest = new Map<string, Step>()
     for (const step of this.#steps) if (step.time <= time) latest.set(step.trainer, step)
-    const of = (figure: (step: Step) => number) => [...latest.values()].map(figure)
+    const of = (metric: (step: Step) => number) => [...latest.values()].map(metric)
     const steps = of(({ step }) => step)
     return {
       time: this.#since(time),
       samples: Math.max(0, ...of(({ samples }) => samples)),
-      updates: this.#synchronous ? Math.max(0, ...steps) : Math.round(sum(steps) / this.#gathered),
+      updates: this.#synchronous ? Math.max(0, ...steps) : Math.round(sum(steps) / this.#gradientsPerUpdate),
       bytes: sum(of(({ bytesSent }) => bytesSent))
     }
   }
 
-  /** ms since the run began. */
+  /** Converts a time on the trainers' clock to ms since the start of the run. */
   #since(time: number): number {
-    return time - (this.#begun ?? time)
+    return time - (this.#startedAt ?? time)
   }
 }
 

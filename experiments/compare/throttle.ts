@@ -1,10 +1,10 @@
-/** One turn of running and standing still, ms. */
-const TURN = 100
+/** The length of one cycle of running and pausing. */
+const CYCLE_MS = 100
 
 /**
- * Makes a process of this user `factor` times as slow: it is stopped and continued in turns, and runs a `factor`th of each.
+ * Slows a process down by `factor`, using SIGSTOP and SIGCONT to let it run for only `1 / factor` of each cycle.
  *
- * @returns what lets it run freely again
+ * @returns a function that ends the throttling
  */
 export function throttle(pid: number, factor: number): () => void {
   let ended = false
@@ -14,17 +14,17 @@ export function throttle(pid: number, factor: number): () => void {
       process.kill(pid, name)
       return true
     } catch {
-      // it has ended, and needs no more of this
+      // The process has exited, so there is nothing left to throttle.
       return false
     }
   }
   const run = () => {
     if (ended || !signal('SIGCONT')) return
-    timer = setTimeout(stop, TURN / factor)
+    timer = setTimeout(stop, CYCLE_MS / factor)
   }
   const stop = () => {
     if (ended || !signal('SIGSTOP')) return
-    timer = setTimeout(run, TURN - TURN / factor)
+    timer = setTimeout(run, CYCLE_MS - CYCLE_MS / factor)
   }
   run()
   return () => {

@@ -1,77 +1,84 @@
 import type { OptimizerSpec } from '../../actors/training/service-types.ts'
 import type { Versions } from './versions.ts'
 
-/** How a value is told from 'no limit': the loss or the accuracy on the test split that a run should reach. */
+/** The test loss or test accuracy that a run should reach. */
 export type Target = { loss: number } | { accuracy: number }
 
-/** Mean ms between the failures of a trainer, and until a fresh one comes; or the file that lists both: see `readChurnTrace`. */
+/** A trainer's mean time between failures and mean time until it is replaced, in ms, or a file of events (see `readChurnTrace`). */
 export type Churn = { mtbf: number; repair: number } | { trace: string }
 
-/** One of the things compared: a strategy with its options, under a name for people. */
-export interface Contestant {
+/** One configuration under comparison: a strategy with its options and a display label. */
+export interface Variant {
   label: string
   strategy: string
   options: Record<string, string | number | boolean>
-  /** Instead of the experiment's. */
+  /** Overrides the experiment's number of trainers. */
   trainers?: number
-  /** Instead of the experiment's; a step then takes its share of the time. */
+  /** Overrides the experiment's batch size. The time per step scales in proportion. */
   batch?: number
   lr?: number
   optimizer?: OptimizerSpec
 }
 
-/** A whole comparison, every setting spelled out. */
+/** The learning rate that tuning selected for a variant. */
+export interface TunedRate {
+  lr: number
+  /** The rate to try next. It is present if `lr` is the lowest or the highest rate tried. */
+  beyond?: number
+}
+
+/** A comparison with every setting filled in. */
 export interface Experiment {
   name: string
   title: string
-  /** What is asked, for the report. */
+  /** The question that the experiment answers, which the report shows. */
   question: string
   mode: 'simulated' | 'real'
   model: string
   data: string
   trainers: number
-  /** Samples a step of each trainer. */
+  /** Samples per step on each trainer. */
   batch: number
-  /** Samples of a run, over all epochs. */
+  /** Samples per run, over all epochs. */
   samples: number
-  strategies: Contestant[]
-  /** As `parseDelay` reads them. */
+  strategies: Variant[]
+  /** Delay models, in the syntax of `parseDelay`. */
   delays: string[]
   seeds: number[]
   lr: number
   optimizer: OptimizerSpec
-  /** Whether rates of the grid are tried with each strategy first. */
+  /** Whether to tune each variant's learning rate first. */
   tune: boolean
-  /** Those rates. */
+  /** The learning rates that tuning starts with. */
   grid: number[]
-  /** Seeds of the tuning runs, which no reported run has. */
+  /** The seeds of the tuning runs. They must not overlap with `seeds`. */
   tuneSeeds: number[]
   network: string
-  /** File of the links that are other than the network's: see `readLinks`. */
+  /** A file of links that differ from the rest of the network (see `readLinks`). */
   links?: string
-  /** Virtual ms of a step at the nominal speed. */
+  /** The virtual time per step at nominal speed. */
   computeMs: number
-  /** GB/s that a trainer's main thread adds up. */
+  /** The speed at which a trainer's main thread sums arrays, in GB/s. */
   arithmetic?: number
   churn?: Churn
   target: Target
-  /** Evaluations of a run, evenly over its samples. */
+  /** The number of evaluations per run, evenly spaced over its samples. */
   evaluations: number
-  /** Test samples of an evaluation; all without it. */
+  /** Test samples per evaluation. @default all */
   testSamples?: number
 }
 
-/** One run: a contestant under one delay model with one seed and one rate. */
+/** One run: a variant with one delay model, one seed and one learning rate. It is stored in `result.json`. */
 export interface RunSpec {
-  /** Names the run's folder; says all that the run depends on, through a hash. */
+  /** The name of the run's folder. It contains a hash of every setting that affects the result. */
   id: string
   purpose: 'tune' | 'run'
-  /** Whether the rate is the experiment's or the tuned one. */
+  /** Whether `lr` is the configured or the tuned learning rate. */
   rate: 'given' | 'tuned'
   mode: 'simulated' | 'real'
   label: string
   strategy: string
-  options: Contestant['options']
+  options: Variant['options']
   model: string
   data: string
   trainers: number
@@ -84,7 +91,7 @@ export interface RunSpec {
   network: string
   links?: string
   computeMs: number
-  /** Samples of the steps that a delay trace has the times of: the experiment's batch. */
+  /** The batch size to which the times of a delay trace refer, which is the experiment's. */
   tracedBatch?: number
   arithmetic?: number
   churn?: Churn
@@ -93,9 +100,9 @@ export interface RunSpec {
   testSamples?: number
 }
 
-/** The model of a run at one moment. */
+/** One evaluation of a run. */
 export interface Point {
-  /** ms: virtual in a simulated run. */
+  /** The time in ms since the start, which is virtual in a simulated run. */
   time: number
   samples: number
   updates: number
@@ -103,14 +110,14 @@ export interface Point {
   bytes: number
   loss: number
   accuracy: number
-  /** Absent in real runs, where nobody sees all replicas. */
+  /** The consensus distance. It is absent in real runs, where no process sees all replicas. */
   consensus?: number
 }
 
-/** What a run came to. */
+/** The result of a run, as stored in `result.json`. */
 export interface RunResult {
   spec: RunSpec
-  /** ms that training took, virtual in a simulated run. */
+  /** The training time in ms, which is virtual in a simulated run. */
   time: number
   samples: number
   updates: number
@@ -120,23 +127,23 @@ export interface RunResult {
   accuracy?: number
   worstAccuracy?: number
   diverged: boolean
-  /** Ended before its samples did. */
+  /** Whether the run ended before it had trained on all its samples. */
   incomplete: boolean
-  /** ms until the target was reached; absent when it was not. */
+  /** The time in ms until the target was reached, if it was. */
   timeToTarget?: number
   points: Point[]
-  /** How often each staleness was reported, from 0 on; empty where the strategy reports none. */
+  /** A histogram whose entry i counts the reports of staleness i. It is empty if the strategy does not report staleness. */
   staleness: number[]
-  /** Shares of the trainers' time. */
+  /** Fractions of the trainers' time. */
   utilisation?: { compute: number; exchange: number; idle: number }
   churned: number
-  /** Digest of the files that its spec names. */
+  /** The digests of the files that `spec` names. */
   files?: string
-  /** What a real run was timed on, what its trainers trained on included. */
+  /** The machine and device type on which a real run was timed. */
   machine?: string
-  /** Of the simulation's events; equal for equal runs. */
+  /** A hash of the simulation's events. Identical runs have the same hash. */
   hash?: string
-  /** Seconds this machine took. */
+  /** The wall-clock duration in seconds. */
   wall: number
   versions: Versions
 }
@@ -147,7 +154,7 @@ export interface RunFailure {
   error: string
 }
 
-/** How several runs ended. */
+/** The outcomes of several runs. */
 export interface Runs {
   results: RunResult[]
   failures: RunFailure[]

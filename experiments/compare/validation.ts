@@ -2,25 +2,23 @@ import { openDataset } from '../../datasets/index.ts'
 import { reportedRuns } from './runs.ts'
 import type { Experiment, RunResult, RunSpec } from './types.ts'
 
-/** Trainers of the real runs that a simulated comparison is checked against, and passes over the data. */
+/** The size of the real runs against which a simulated comparison is validated. */
 const TRAINERS = 2
 const EPOCHS = 2
-/** A real run, and what the simulation says of the same. */
-export interface BesideRow {
+/** A real run and the simulation's prediction for it. */
+export interface ValidationRow {
   label: string
   delay: string
-  /** ms. */
-  real: number
-  /** ms. */
-  predicted: number
-  /** The simulation was told how long this very run took. */
-  told: boolean
+  realMs: number
+  predictedMs: number
+  /** Whether the simulation was calibrated on this run, in which case its time is not a prediction. */
+  calibration: boolean
   accuracy: { real?: number; predicted?: number }
 }
 
 /**
- * The experiment in small on processes of this machine: the first and the last strategy, the first seed, two trainers; always with equally fast
- * trainers, which is what the simulation is told of them, and with the experiment's stragglers.
+ * Returns a small version of an experiment for real processes: the first and the last variant, the first seed and two trainers. It uses
+ * the `constant` delay model, which calibrates the simulation, and the experiment's `straggler` models.
  */
 export async function realPart(experiment: Experiment, signal: AbortSignal): Promise<Experiment> {
   const { count } = (await openDataset(experiment.data, { signal })).train
@@ -30,48 +28,49 @@ export async function realPart(experiment: Experiment, signal: AbortSignal): Pro
     ...rest,
     mode: 'real',
     delays: ['constant', ...experiment.delays.filter(delay => /^straggler\b/.test(delay))],
-    strategies: [...new Set(ends)].map(contestant => ({ ...contestant, trainers: TRAINERS })),
+    strategies: [...new Set(ends)].map(variant => ({ ...variant, trainers: TRAINERS })),
     seeds: experiment.seeds.slice(0, 1),
     samples: count * EPOCHS,
-    // the simulation takes no time for them, and trainers wait while one scores
+    // Evaluate rarely, because real trainers wait for an evaluation and simulated ones do not.
     evaluations: EPOCHS,
     tune: false
   }
 }
 
 /**
- * The same runs simulated, each strategy with the time that a step took in its real run without a straggler. What a process does for the exchange is
- * work like the gradients, and a straggler is as slow at it, so the network is given nothing to do.
+ * Returns the simulated counterparts of the real runs. Each variant gets the step time of its real run without a straggler. The network is
+ * ideal, because on one machine the exchange is CPU work, which a straggler does as slowly as it computes gradients.
  */
 export function simulatedPart(real: Experiment, results: readonly RunResult[]): RunSpec[] {
-  return real.strategies.flatMap(contestant => {
-    const calm = results.find(r => r.spec.label === contestant.label && r.spec.delay === 'constant')
-    if (calm === undefined || calm.diverged) return []
-    const { trainers, samples } = calm.spec
+  return real.strategies.flatMap(variant => {
+    const baseline = results.find(r => r.spec.label === variant.label && r.spec.delay === 'constant')
+    if (baseline === undefined || baseline.diverged) return []
+    const { trainers, samples } = baseline.spec
     const alone: Experiment = {
       ...real,
       mode: 'simulated',
-      strategies: [contestant],
+      strategies: [variant],
       network: 'ideal',
-      computeMs: Number(((calm.time * trainers * real.batch) / samples).toPrecision(6))
+      computeMs: Number(((baseline.time * trainers * real.batch) / samples).toPrecision(6))
     }
     return reportedRuns(alone, new Map())
   })
 }
 
-/** Real and simulated runs side by side. */
-export function besides(real: readonly RunResult[], simulated: readonly RunResult[]): BesideRow[] {
+/** Pairs each real run with its simulation. */
+export function validationRows(real: readonly RunResult[], simulated: readonly RunResult[]): ValidationRow[] {
   return real.flatMap(r => {
-    const twin = simulated.find(s => s.spec.label === r.spec.label && s.spec.delay === r.spec.delay)
-    // A run that diverged ended early, so its time says nothing.
-    if (twin === undefined || r.diverged) return []
+    const simulation = simulated.find(s => s.spec.label === r.spec.label && s.spec.delay === r.spec.delay)
+    // A run that diverged ended early, so its time is meaningless.
+    if (simulation === undefined || r.diverged) return []
     const accuracy = {
       ...(r.accuracy === undefined ? {} : { real: r.accuracy }),
-      ...(twin.accuracy === undefined ? {} : { predicted: twin.accuracy })
+      ...(simulation.accuracy === undefined ? {} : { predicted: simulation.accuracy })
     }
-    return [{ label: r.spec.label, delay: r.spec.delay, real: r.time, predicted: twin.time, told: r.spec.delay === 'constant', accuracy }]
+    const { label, delay } = r.spec
+    return [{ label, delay, realMs: r.time, predictedMs: simulation.time, calibration: delay === 'constant', accuracy }]
   })
 }
 
-/** What the section says above its table. */
-export const besideText = `The first and the last strategy also ran in real processes on one machine: ${TRAINERS} trainers, ${EPOCHS} passes over the data, one seed; the straggler is a process that is stopped and continued in turns. Beside each stands the simulation of the same run, which is told one figure: how long a step took in the real run without a straggler, exchange and all. What one makes of that for the run with a straggler is the prediction. Trainers that share a machine's cores are not independent, which the simulation does not know.`
+/** The introduction to the report's validation table. */
+export const validationText = `The first and the last strategy also ran in real processes on one machine, with ${TRAINERS} trainers, ${EPOCHS} epochs and one seed. The straggler is a process that is paused periodically. Each real run is shown next to its simulation, which is calibrated with a single measurement: the time per step, including the exchange, of the real run without a straggler. From that it predicts the time of the run with a straggler. The simulation does not model contention between trainers that share a machine's cores.`

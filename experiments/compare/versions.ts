@@ -4,14 +4,14 @@ import { arch, availableParallelism, cpus, hostname, platform } from 'node:os'
 import { codeHash } from '../../actors/runtime/index.ts'
 import { version } from '../../actors/training/node/version.ts'
 
-/** What a run was made with: a result stands for the same run only where all of it is equal. */
+/** The software and data that produced a run. A stored result is reused only if all of these match. */
 export interface Versions {
   gradmesh: string
-  /** Fingerprint of the modules that run, which change where versions do not. */
+  /** A hash of the source modules, which can change while the version stays the same. */
   code: string
   onnxruntime: string
   node: string
-  /** Digest of the data, which may be a user's own. */
+  /** The digest of the dataset, which the user may have edited. */
   data?: string
 }
 
@@ -21,9 +21,9 @@ export function versionsHere(): Versions {
 }
 
 /**
- * What kind of machine this is.
+ * Describes this machine for the report.
  *
- * @param device - what the trainers of real runs train on, whose times are of this machine alone: it is then told from others of its kind
+ * @param device - the device type of real runs. Their times are valid only on this host, so the description then includes a host name hash.
  */
 export function machineHere(device?: 'gpu' | 'cpu'): string {
   const kind = `${availableParallelism()} cores of ${cpus()[0]?.model.trim() ?? 'an unknown processor'}, ${platform()} ${arch()}`

@@ -3,12 +3,12 @@ import { MetricsFile } from './metrics-file.ts'
 import { simulatedRun } from './simulated-run.ts'
 import type { RunResult, RunSpec } from './types.ts'
 
-/** A thread that carries out simulated runs, one after the other; told 'abort' it gives up the one that it is at. */
+// This worker thread executes simulated runs one at a time. The message 'abort' stops the current run.
 
 export interface WorkerRequest {
   spec: RunSpec
   versions: RunResult['versions']
-  /** Where its metrics go. */
+  /** The path of the run's metrics file. */
   metrics: string
 }
 

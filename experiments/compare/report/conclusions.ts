@@ -1,63 +1,63 @@
 import { paired, pairedRatio } from '../statistics.ts'
-import { bySeed, type Cell, shown } from '../summary.ts'
+import { bySeed, type Cell, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
 import { tunedRates } from '../tuning.ts'
 import type { Experiment, RunFailure, Runs } from '../types.ts'
 
 /**
- * A paragraph that says what the comparison shows. The first strategy is what the others are held against, over paired seeds; a
- * difference is claimed only where its 95 % interval leaves out none at all, and every seed has its pair. The intervals are one by one: with many comparisons one in
- * twenty misses, which the paragraph says.
+ * Writes a paragraph that states what the comparison shows. Each variant is compared with the first one over paired seeds. A difference is
+ * reported only if every seed has a pair and the 95 % confidence interval of the difference excludes zero. The intervals are not corrected
+ * for multiple comparisons, and the paragraph says so when there are many.
  *
- * @param all - tuned and untuned; the tuned ones are compared
- * @param tuned - the runs that rates were chosen by
+ * @param all - the cells for both configured and tuned learning rates; the tuned ones are compared
+ * @param tuned - the tuning runs
  */
-export function reading(
+export function conclusions(
   experiment: Experiment,
   all: readonly Cell[],
   failures: readonly RunFailure[],
   tuned: Runs = { results: [], failures: [] }
 ): string {
-  const cells = shown(all)
+  const cells = primaryCells(all)
   const { strategies, delays, seeds, mode, target } = experiment
   const sentences: string[] = []
-  const clock = mode === 'simulated' ? 'virtual time (simulated, not measured)' : 'time on this machine'
+  const clock = mode === 'simulated' ? 'virtual (simulated, not measured)' : 'measured on this machine'
   const first = strategies[0]!.label
   sentences.push(
-    `${seeds.length} paired seed${seeds.length === 1 ? '' : 's'}, ${clock}; every strategy trained the same ${experiment.samples} samples from the same initialisation${mode === 'simulated' ? ' and order' : ''} of a seed.`
+    `The comparison uses ${seeds.length} paired seed${seeds.length === 1 ? '' : 's'}, and times are ${clock}. For each seed, every strategy trained on ${experiment.samples} samples from the same initial weights${mode === 'simulated' ? ' and in the same order' : ''}.`
   )
-  if (experiment.tune) sentences.push(untuned(experiment, tuned))
+  if (experiment.tune) sentences.push(tuningCaveats(experiment, tuned))
   else if (strategies.length > 1)
-    sentences.push('Rates were given, not tuned: another rate may suit a strategy better, and change what follows.')
+    sentences.push('Learning rates were not tuned. A different learning rate may suit a strategy better and change these results.')
   if (seeds.length < 2) {
-    sentences.push('With one seed there is no interval, so nothing is claimed; the figures show single runs.')
-    return [...sentences, troubles(all, failures, tuned)].filter(s => s !== '').join(' ')
+    sentences.push('One seed gives no confidence intervals, so no conclusions are drawn. The figures show single runs.')
+    return [...sentences, excludedRuns(all, failures, tuned)].filter(s => s !== '').join(' ')
   }
   for (const delay of delays) {
     const here = cells.filter(cell => cell.delay === delay)
     const base = here.find(cell => cell.label === first)
     if (base === undefined) continue
-    sentences.push(`Under ${delay}:`, times(base, here, targetText(target), seeds.length), accuracies(base, here, seeds.length))
+    sentences.push(`Delay model ${delay}:`, times(base, here, targetText(target), seeds.length), accuracies(base, here, seeds.length))
   }
   if (delays.length > 1) sentences.push(slowdowns(experiment, cells))
-  sentences.push(troubles(all, failures, tuned))
+  sentences.push(excludedRuns(all, failures, tuned))
   if (strategies.length * delays.length > 4) {
-    sentences.push('The intervals are one by one, not joint: of twenty such comparisons one is expected to miss.')
+    sentences.push('The intervals are not corrected for multiple comparisons, so about one in twenty will miss the true value.')
   }
   return sentences.filter(s => s !== '').join(' ')
 }
 
-/** Whose rate tuning has left open. */
-function untuned(experiment: Experiment, tuned: Runs): string {
+/** Names the variants for which tuning found no clear optimum. */
+function tuningCaveats(experiment: Experiment, tuned: Runs): string {
   const rates = tunedRates(experiment, tuned)
   const labels = experiment.strategies.map(({ label }) => label)
   const open = labels.filter(label => rates.get(label)?.beyond !== undefined)
   const none = labels.filter(label => !rates.has(label))
   const parts = [
     open.length > 0
-      ? `The best rate of ${list(open)} lies at an end of those that were tried: another may suit better, and change what follows.`
+      ? `The best learning rate for ${list(open)} is at the edge of the search range, so a better one may exist and change these results.`
       : '',
-    none.length > 0 ? `No rate that was tried suited ${list(none)} on every tuning seed, so the given one stands.` : ''
+    none.length > 0 ? `No learning rate worked for ${list(none)} on every tuning seed, so the configured one was used.` : ''
   ]
   return parts.filter(p => p !== '').join(' ')
 }
@@ -74,17 +74,17 @@ function times(base: Cell, cells: readonly Cell[], target: string, seeds: number
       own,
       bySeed(cell, r => r.timeToTarget)
     )
-    // Those that got there are the better ones of their seeds.
+    // Comparing only the seeds that reached the target would introduce survivorship bias.
     if (n < seeds || low === undefined || high === undefined) continue
-    const range = `${figure(ratio)} times as long as ${base.label} (95 % interval ${figure(low)} to ${figure(high)})`
+    const range = `${formatRatio(ratio)} times as long as ${base.label} (95 % interval ${formatRatio(low)} to ${formatRatio(high)})`
     if (high < 1 || low > 1) claims.push(`${cell.label} took ${range}`)
     else open.push(cell.label)
   }
   const parts = [
-    claims.length > 0 ? `to ${target}, ${claims.join('; ')}.` : '',
-    open.length > 0 ? `The time to ${target} of ${list(open)} is not told apart from that of ${base.label}.` : '',
+    claims.length > 0 ? `To reach ${target}, ${claims.join('; ')}.` : '',
+    open.length > 0 ? `The time to reach ${target} does not differ significantly from ${base.label} for ${list(open)}.` : '',
     never.length > 0 ? `${list(never)} never reached ${target}.` : '',
-    partly.length > 0 ? `Not every run reached it: ${list(partly)}; their times are not compared.` : ''
+    partly.length > 0 ? `Only some runs of ${list(partly)} reached the target, so their times are not compared.` : ''
   ]
   return parts.filter(p => p !== '').join(' ')
 }
@@ -101,38 +101,39 @@ function accuracies(base: Cell, cells: readonly Cell[], seeds: number): string {
     )
     if (n < seeds || half === undefined) continue
     if (Math.abs(mean) > half) claims.push(`${cell.label} ${signed(mean)} (${signed(mean - half)} to ${signed(mean + half)})`)
-    else open.push(`${cell.label} (within ${((Math.abs(mean) + half) * 100).toFixed(1)})`)
+    else open.push(`${cell.label} (within ${((Math.abs(mean) + half) * 100).toFixed(1)} points)`)
   }
   const parts = [
-    claims.length > 0 ? `Final accuracy against ${base.label}, in points: ${claims.join(', ')}.` : '',
-    open.length > 0 ? `Not told apart from ${base.label} in final accuracy: ${list(open)} points.` : ''
+    claims.length > 0 ? `Final accuracy relative to ${base.label}, in percentage points: ${claims.join(', ')}.` : '',
+    open.length > 0 ? `Final accuracy does not differ significantly from ${base.label} for ${list(open)}.` : ''
   ]
   return parts.filter(p => p !== '').join(' ')
 }
 
-/** How much longer each strategy takes to the target under the other delay models than under the first. */
+/** States how much longer each variant takes to reach the target with each delay model than with the first one. */
 function slowdowns({ delays, strategies, seeds }: Experiment, cells: readonly Cell[]): string {
   const sentences: string[] = []
   for (const delay of delays.slice(1)) {
     const factors: string[] = []
     for (const { label } of strategies) {
-      const [calm, hard] = [delays[0], delay].map(d => cells.find(c => c.label === label && c.delay === d))
-      if (calm === undefined || hard === undefined) continue
+      const [baseline, delayed] = [delays[0], delay].map(d => cells.find(c => c.label === label && c.delay === d))
+      if (baseline === undefined || delayed === undefined) continue
       const { n, ratio, low, high } = pairedRatio(
-        bySeed(calm, r => r.timeToTarget),
-        bySeed(hard, r => r.timeToTarget)
+        bySeed(baseline, r => r.timeToTarget),
+        bySeed(delayed, r => r.timeToTarget)
       )
       if (n === seeds.length && low !== undefined && high !== undefined)
-        factors.push(`${label} ${figure(ratio)} (${figure(low)} to ${figure(high)})`)
+        factors.push(`${label} ${formatRatio(ratio)} (${formatRatio(low)} to ${formatRatio(high)})`)
     }
-    if (factors.length > 0) sentences.push(`Time to the target under ${delay} over that under ${delays[0]}: ${factors.join(', ')}.`)
+    if (factors.length > 0)
+      sentences.push(`Time to the target with ${delay}, as a multiple of that with ${delays[0]}: ${factors.join(', ')}.`)
   }
   return sentences.join(' ')
 }
 
-function troubles(all: readonly Cell[], failures: readonly RunFailure[], tuned: Runs): string {
-  const compared = shown(all)
-  // a given rate that is the tuned one too has the same runs
+function excludedRuns(all: readonly Cell[], failures: readonly RunFailure[], tuned: Runs): string {
+  const compared = primaryCells(all)
+  // If the configured learning rate equals the tuned one, both cells hold the same runs.
   const others = all.filter(
     cell => !compared.includes(cell) && !compared.some(c => c.label === cell.label && c.delay === cell.delay && c.lr === cell.lr)
   )
@@ -140,27 +141,27 @@ function troubles(all: readonly Cell[], failures: readonly RunFailure[], tuned: 
     [...compared, ...others]
       .filter(cell => cell[of] > 0)
       .map(cell => {
-        const rate = others.includes(cell) ? ` at the given rate ${cell.lr}` : ''
-        return `${cell.label} under ${cell.delay}${rate} (${cell[of]} of ${cell.runs.size})`
+        const rate = others.includes(cell) ? ` at the configured learning rate ${cell.lr}` : ''
+        return `${cell.label} with delay model ${cell.delay}${rate} (${cell[of]} of ${cell.runs.size})`
       })
   const tuning = tuned.results.filter(r => r.diverged).length
   const [diverged, unfinished] = [those('diverged'), those('unfinished')]
   const parts = [
-    diverged.length > 0 ? `Diverged: ${list(diverged)}.` : `No ${tuning > 0 ? 'reported ' : ''}run diverged.`,
-    unfinished.length > 0 ? `Did not finish, and are left out: ${list(unfinished)}.` : '',
-    diverged.length + unfinished.length > 0 ? 'Where runs are left out, accuracies are not compared.' : '',
-    tuning > 0 ? `Of ${tuned.results.length} tuning runs ${tuning} diverged, whose rates are out.` : '',
-    failures.length > 0 ? `${failures.length} run${failures.length === 1 ? '' : 's'} failed and are left out.` : ''
+    diverged.length > 0 ? `Runs diverged for ${list(diverged)}.` : `No ${tuning > 0 ? 'reported ' : ''}run diverged.`,
+    unfinished.length > 0 ? `Unfinished runs are excluded for ${list(unfinished)}.` : '',
+    diverged.length + unfinished.length > 0 ? 'Accuracy is not compared for strategies with excluded runs.' : '',
+    tuning > 0 ? `${tuning} of ${tuned.results.length} tuning runs diverged, and their learning rates were ruled out.` : '',
+    failures.length > 0 ? `${failures.length} ${failures.length === 1 ? 'run failed and is' : 'runs failed and are'} excluded.` : ''
   ]
   return parts.filter(p => p !== '').join(' ')
 }
 
-function figure(x: number): string {
+function formatRatio(x: number): string {
   return x >= 100 ? x.toFixed(0) : x >= 10 ? x.toFixed(1) : x.toFixed(2)
 }
 
-function signed(share: number): string {
-  const points = share * 100
+function signed(fraction: number): string {
+  const points = fraction * 100
   return `${points < 0 ? '−' : '+'}${Math.abs(points).toFixed(1)}`
 }
 

@@ -1,8 +1,23 @@
 import type { Experiment } from '../types.ts'
 
-/** Okabe and Ito's colours, which people with any common colour blindness tell apart; yellow is too pale for lines. */
+/** The metric that a learning curve shows. The report has a switch between the two. */
+export type Measure = 'error' | 'loss'
+
+/** A figure of the report: a Vega-Lite specification with inline data. */
+export interface Figure {
+  /** The base name of the figure's files. */
+  name: string
+  /** Present for learning curves, which are drawn once per measure. */
+  measure?: Measure
+  title: string
+  /** The caption, which is also the alternative text for screen readers. */
+  caption: string
+  spec: Record<string, unknown>
+}
+
+/** The colour-blind-safe Okabe-Ito palette, with grey in place of yellow, which is too pale for lines. */
 export const COLOURS = ['#0072B2', '#D55E00', '#009E73', '#CC79A7', '#56B4E9', '#E69F00', '#000000', '#999999']
-/** Lines differ in dashes too, so that colour is not all; one fewer than colours, so that no pair of both comes again soon. */
+/** Dash patterns distinguish lines without colour. There is one fewer than there are colours, so that combinations rarely repeat. */
 export const DASHES = [
   [1, 0],
   [6, 3],
@@ -15,16 +30,16 @@ export const DASHES = [
 const SHAPES = ['circle', 'square', 'triangle-up', 'diamond', 'cross', 'triangle-down', 'triangle-right', 'triangle-left']
 
 const HEIGHT = 210
-/** Between panels that stand side by side: the numbers at the ends of their axes must not touch. */
+/** The gap between adjacent panels, which keeps their axis labels apart. */
 const SPACING = 40
 
-/** Of a panel: one alone has more room. */
+/** Returns the width of a panel. A single panel is wider. */
 export const widthOf = ({ delays }: Experiment): number => (delays.length === 1 ? 460 : 300)
 
-/** 1, 2 and 5 of each decade between two numbers; undefined where those are fewer than two, and the axis finds its own. */
+/** Returns ticks at 1, 2 and 5 times each power of ten in a range. With fewer than two it returns undefined, and Vega chooses. */
 function roundTicks(least: number, greatest: number): number[] | undefined {
   const ticks: number[] = []
-  // A loss of exactly 0 has no place on a logarithmic axis.
+  // A loss of exactly 0 cannot be shown on a logarithmic axis.
   if (!(least > 0 && greatest < Number.POSITIVE_INFINITY)) return undefined
   for (let decade = Math.floor(Math.log10(least)); decade <= Math.log10(greatest); decade++) {
     for (const digit of [1, 2, 5]) ticks.push(Number(`${digit}e${decade}`))
@@ -67,20 +82,20 @@ export function lines(
         x: xField,
         y: { field: 'mean', type: 'quantitative', scale: yScale, title: y, ...yAxis },
         color: colour(experiment),
-        // one legend for both: it shows colour and dash
+        // Colour and dash pattern share one legend.
         strokeDash: { field: 'strategy', type: 'nominal', title: null, scale: { domain: who, range: cycle(DASHES, experiment) } }
       }
     }
   ])
 }
 
-/** What the seeds of a strategy under a delay model came to, for a dot with its interval. */
+/** The mean over seeds for one variant and delay model, drawn as a dot with an error bar. */
 export interface Mean {
   strategy: string
   delay: string
-  /** Absent where no run came to anything. */
+  /** Absent if no run produced a value. */
   mean?: number
-  /** Absent where a single run did. */
+  /** Absent if fewer than two runs produced a value. */
   low?: number
   high?: number
   note: string

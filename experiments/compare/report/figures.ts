@@ -1,32 +1,20 @@
 import { histogramFigures } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
 import type { Interval } from '../statistics.ts'
-import { type Cell, isSound } from '../summary.ts'
+import { type Cell, isComparable } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, Point } from '../types.ts'
-import { bars, base, colour, labels, lines, type Mean, widthOf } from './drawing.ts'
+import { bars, base, colour, type Figure, labels, lines, type Mean, widthOf } from './drawing.ts'
 import { speedup } from './speedup.ts'
 
-/** A figure: a Vega-Lite specification with its data in it. */
-export interface Figure {
-  /** Of its files. */
-  name: string
-  /** Of a curve of scores, of which there is one for each measure. */
-  measure?: Measure
-  title: string
-  /** What one sees, for those who do not. */
-  caption: string
-  spec: Record<string, unknown>
-}
-
-/** Every figure for which there are data. */
+/** Returns every figure for which there is data. */
 export function figuresOf(experiment: Experiment, cells: readonly Cell[]): Figure[] {
   const clock = experiment.mode === 'simulated' ? 'virtual time' : 'time'
   return [
-    ...scoreFigures(experiment, cells, 'samples', 'samples'),
-    ...scoreFigures(experiment, cells, 'updates', 'updates of the model', { log: true }),
-    ...scoreFigures(experiment, cells, 'time', `${clock} (s)`),
-    ...scoreFigures(experiment, cells, 'bytes', 'sent by all trainers (MB)', { log: true }),
+    ...learningCurves(experiment, cells, 'samples', 'samples'),
+    ...learningCurves(experiment, cells, 'updates', 'model updates', { log: true }),
+    ...learningCurves(experiment, cells, 'time', `${clock} (s)`),
+    ...learningCurves(experiment, cells, 'bytes', 'data sent by all trainers (MB)', { log: true }),
     timeToTarget(experiment, cells, clock),
     accuracy(experiment, cells),
     consensus(experiment, cells),
@@ -37,16 +25,13 @@ export function figuresOf(experiment: Experiment, cells: readonly Cell[]): Figur
   ].filter(figure => figure !== undefined)
 }
 
-/** Whose scores are shown. */
-const scored = ({ mode }: Experiment) =>
-  mode === 'real' ? 'the model (of asynchronous trainers, one of them until the end, then their mean)' : "the trainers' mean model"
+/** Describes the model that is evaluated. */
+const evaluatedModel = ({ mode }: Experiment) =>
+  mode === 'real' ? "the model (in asynchronous runs, one trainer's model, and the average at the end)" : "the trainers' averaged model"
 
 const scaleOf: Record<Axis, number> = { samples: 1, updates: 1, time: 1e-3, bytes: 1e-6 }
 
-/** What curves show of a model's scores; a report has a switch between them. */
-export type Measure = 'error' | 'loss'
-
-function scoreFigures(
+function learningCurves(
   experiment: Experiment,
   cells: readonly Cell[],
   axis: Axis,
@@ -58,14 +43,14 @@ function scoreFigures(
 
 function errorFigure(experiment: Experiment, cells: readonly Cell[], axis: Axis, title: string, log: boolean): Figure | undefined {
   const values = curves(cells, axis, log, p => 100 * (1 - p.accuracy))
-  // a loss that counts no hits
+  // Some loss functions do not count correct predictions.
   if (values.every(v => v.mean === 100)) return undefined
   for (const value of values) Object.assign(value, { low: Math.max(0, value.low), high: Math.min(100, value.high) })
   return {
     name: `error-by-${axis}`,
     measure: 'error',
     title: `Test error against ${title}`,
-    caption: `Share of the test samples that ${scored(experiment)} takes for another class, against ${title}${log ? ', logarithmic' : ''}: mean over seeds, shaded the 95 % interval.`,
+    caption: `Percentage of test samples misclassified by ${evaluatedModel(experiment)}, against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval.`,
     spec: lines(experiment, values, title, 'test error (%)', { logX: log })
   }
 }
@@ -73,19 +58,19 @@ function errorFigure(experiment: Experiment, cells: readonly Cell[], axis: Axis,
 function lossFigure(experiment: Experiment, cells: readonly Cell[], axis: Axis, title: string, log: boolean): Figure | undefined {
   const values = curves(cells, axis, log, p => p.loss)
   if (values.length === 0) return undefined
-  // an interval may reach below 0, where a logarithmic axis has no end
+  // A confidence interval can extend below 0, which a logarithmic axis cannot show.
   const floor = Math.min(...values.map(v => v.mean)) / 2
   for (const value of values) value.low = Math.max(value.low, floor)
   return {
     name: `loss-by-${axis}`,
     measure: 'loss',
     title: `Test loss against ${title}`,
-    caption: `Test loss of ${scored(experiment)} against ${title}${log ? ', logarithmic' : ''}: mean over seeds, shaded the 95 % interval, down to half of the lowest mean.`,
+    caption: `Test loss of ${evaluatedModel(experiment)} against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval, clipped at half the lowest mean.`,
     spec: lines(experiment, values, title, 'test loss', { logX: log, logY: true })
   }
 }
 
-/** @param log - what lies at 0 has no place on the axis */
+/** @param log - whether the x axis is logarithmic, in which case points at 0 are dropped */
 function curves(cells: readonly Cell[], axis: Axis, log: boolean, value: (point: Point) => number) {
   return cells.flatMap(cell =>
     curve(cell, axis, value)
@@ -109,12 +94,12 @@ function consensus(experiment: Experiment, cells: readonly Cell[]): Figure | und
   return {
     name: 'consensus',
     title: 'Consensus distance',
-    caption: 'How far the replicas lie from their mean (root of the mean squared distance) against samples; 0 where all are equal.',
+    caption: 'Root mean square distance of the replicas from their average, against samples. It is 0 when all replicas are equal.',
     spec: lines(experiment, values, 'samples', 'consensus distance', {})
   }
 }
 
-/** @param scale - of the figure's unit */
+/** @param scale - the factor that converts a value to the figure's unit */
 function meanOf({ label, delay }: Cell, { n, mean, half }: Interval, scale: number, { seeds }: Experiment): Mean {
   return {
     strategy: label,
@@ -131,7 +116,7 @@ function timeToTarget(experiment: Experiment, cells: readonly Cell[], clock: str
   return {
     name: 'time-to-target',
     title: `Time to ${target}`,
-    caption: `${clock[0]!.toUpperCase()}${clock.slice(1)} until ${scored(experiment)} has ${target}: mean and 95 % interval over the runs that reached it; "k of n" where not all did.`,
+    caption: `${clock[0]!.toUpperCase()}${clock.slice(1)} until ${evaluatedModel(experiment)} reaches ${target}: mean and 95 % confidence interval over the runs that reached it. "k of n" means that only k runs did.`,
     spec: bars(
       experiment,
       cells.map(cell => meanOf(cell, cell.timeToTarget, 1e-3, experiment)),
@@ -146,9 +131,9 @@ function accuracy(experiment: Experiment, cells: readonly Cell[]): Figure | unde
   if (values.length === 0) return undefined
   return {
     name: 'accuracy',
-    title: 'Test accuracy at the end',
+    title: 'Final test accuracy',
     caption:
-      'Test accuracy of the mean model after the last sample: mean and 95 % interval over the runs that ended in order; "k of n" where not all did.',
+      'Test accuracy of the averaged model after the last sample: mean and 95 % confidence interval over the runs that completed. "k of n" means that only k runs did.',
     spec: bars(experiment, values, 'test accuracy (%)', false)
   }
 }
@@ -159,18 +144,18 @@ function throughput(experiment: Experiment, cells: readonly Cell[]): Figure | un
   return {
     name: 'throughput',
     title: 'Throughput',
-    caption: 'Samples that all trainers together train in a second: mean and 95 % interval over seeds.',
-    spec: bars(experiment, values, `samples a second${experiment.mode === 'simulated' ? ', virtual time' : ''}`, true)
+    caption: 'Samples per second, summed over all trainers: mean and 95 % confidence interval over seeds.',
+    spec: bars(experiment, values, `samples per second${experiment.mode === 'simulated' ? ' of virtual time' : ''}`, true)
   }
 }
 
 function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | undefined {
   const values = cells.flatMap(cell => {
-    const counts = total(cell)
+    const counts = stalenessHistogram(cell)
     const { count, p99 } = histogramFigures(counts)
     if (count === 0) return []
-    const shares = Array.from({ length: Math.max(8, p99 + 1) }, (_, i) => counts[i] ?? 0)
-    return shares.map((n, staleness) => ({ strategy: cell.label, delay: cell.delay, staleness, share: (100 * n) / count }))
+    const bins = Array.from({ length: Math.max(8, p99 + 1) }, (_, i) => counts[i] ?? 0)
+    return bins.map((n, staleness) => ({ strategy: cell.label, delay: cell.delay, staleness, share: (100 * n) / count }))
   })
   if (values.length === 0) return undefined
   const who = labels(experiment).filter(label => values.some(v => v.strategy === label))
@@ -178,7 +163,7 @@ function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | und
     name: 'staleness',
     title: 'Staleness',
     caption:
-      'How often an exchange or a gradient was so stale, up to the 99th percentile, over all trainers and seeds. Each strategy counts in its own way: steps, updates, shares or averages that were missed.',
+      'Distribution of the staleness of exchanges or gradients over all trainers and seeds, up to the 99th percentile. The unit depends on the strategy: missed steps, updates, push-sum messages or averaging rounds.',
     spec: base({
       data: { values },
       facet: {
@@ -197,7 +182,7 @@ function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | und
         mark: { type: 'bar' },
         encoding: {
           x: { field: 'staleness', type: 'ordinal', title: 'staleness', axis: { labelAngle: 0, labelOverlap: true } },
-          y: { field: 'share', type: 'quantitative', title: 'share (%)' },
+          y: { field: 'share', type: 'quantitative', title: 'frequency (%)' },
           color: colour(experiment, false)
         }
       },
@@ -206,24 +191,24 @@ function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | und
   }
 }
 
-/** Staleness of all runs of a cell but those that diverged. */
-export function total(cell: Cell): number[] {
+/** Sums the staleness histograms of a cell's comparable runs. */
+export function stalenessHistogram(cell: Cell): number[] {
   const counts: number[] = []
-  for (const { staleness } of [...cell.runs.values()].filter(isSound)) {
+  for (const { staleness } of [...cell.runs.values()].filter(isComparable)) {
     for (const [i, n] of staleness.entries()) counts[i] = (counts[i] ?? 0) + n
   }
   return Array.from(counts, n => n ?? 0)
 }
 
 function utilisation(experiment: Experiment, cells: readonly Cell[]): Figure | undefined {
-  // real trainers do not tell waiting for a transfer from the transfer itself
+  // Real trainers cannot distinguish waiting for a transfer from the transfer itself.
   const real = experiment.mode === 'real'
   const names: Partial<Record<'compute' | 'exchange' | 'idle', string>> = real
     ? { compute: 'computing', exchange: 'exchanging or waiting' }
     : { compute: 'computing', exchange: 'exchanging', idle: 'waiting' }
   const parts = Object.keys(names) as (keyof typeof names)[]
   const values = cells.flatMap(cell => {
-    const runs = [...cell.runs.values()].filter(r => r.utilisation !== undefined && isSound(r))
+    const runs = [...cell.runs.values()].filter(r => r.utilisation !== undefined && isComparable(r))
     if (runs.length === 0) return []
     return parts.map((key, order) => ({
       strategy: cell.label,
@@ -237,7 +222,7 @@ function utilisation(experiment: Experiment, cells: readonly Cell[]): Figure | u
   return {
     name: 'utilisation',
     title: "Where the trainers' time goes",
-    caption: `Computing gradients; ${real ? 'exchanging them, waiting for others included' : 'not computing while a transfer is under way; waiting for others'}. Mean over trainers and seeds.`,
+    caption: `Time spent computing gradients${real ? ' and exchanging them, which includes waiting for other trainers' : ', exchanging (blocked on a transfer in progress) and waiting for other trainers'}, averaged over trainers and seeds.`,
     spec: base({
       data: { values },
       facet: { column: { field: 'delay', type: 'nominal', sort: experiment.delays, title: null } },

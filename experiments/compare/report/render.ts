@@ -2,13 +2,13 @@ import sharp from 'sharp'
 import { type Loader, loader, parse, View } from 'vega'
 import { compile, type TopLevelSpec } from 'vega-lite'
 
-/** Pixels a point of a figure, in its PNG. */
+/** PNG pixels per SVG unit. */
 const SCALE = 2
 
-/** Draws a Vega-Lite specification, in this process and without fetching anything. @returns the SVG's text */
+/** Renders a Vega-Lite specification to an SVG string, in this process and without fetching anything. */
 export async function renderSvg(spec: Record<string, unknown>): Promise<string> {
   const { spec: vega } = compile(spec as unknown as TopLevelSpec)
-  const view = new View(parse(vega), { renderer: 'none', loader: closed() })
+  const view = new View(parse(vega), { renderer: 'none', loader: offlineLoader() })
   try {
     return await view.toSVG()
   } finally {
@@ -16,17 +16,17 @@ export async function renderSvg(spec: Record<string, unknown>): Promise<string> 
   }
 }
 
-/** An SVG as a PNG, with the fonts of this machine. */
+/** Converts an SVG to a PNG, using this machine's fonts. */
 export async function renderPng(svg: string): Promise<Buffer> {
   return sharp(Buffer.from(svg), { density: 72 * SCALE })
     .png({ compressionLevel: 9, palette: true })
     .toBuffer()
 }
 
-/** Specifications hold their data: nothing is loaded from anywhere. */
-function closed(): Loader {
+/** Returns a loader that rejects every request, since all specifications have inline data. */
+function offlineLoader(): Loader {
   const refuse = async (uri: string): Promise<never> => {
-    throw new Error(`a figure asked for ${uri}`)
+    throw new Error(`a figure tried to load ${uri}, but figures must use inline data`)
   }
   return { ...loader(), load: refuse, http: refuse, file: refuse }
 }

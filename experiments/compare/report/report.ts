@@ -5,40 +5,41 @@ import type { Interval } from '../statistics.ts'
 import type { Cell } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, RunFailure } from '../types.ts'
-import { type BesideRow, besideText } from '../validation.ts'
-import { type Figure, type Measure, total } from './figures.ts'
+import { type ValidationRow, validationText } from '../validation.ts'
+import type { Figure, Measure } from './drawing.ts'
+import { stalenessHistogram } from './figures.ts'
 
 export interface ReportInit {
   experiment: Experiment
-  /** All of them, tuned and untuned. */
+  /** The cells for both configured and tuned learning rates. */
   cells: readonly Cell[]
   figures: readonly { figure: Figure; svg: string }[]
-  reading: string
+  conclusions: string
   failures: readonly RunFailure[]
-  /** Real runs beside simulated ones. */
-  beside?: readonly BesideRow[]
-  /** What runs the same again. */
+  /** Real runs paired with their simulations. */
+  validation?: readonly ValidationRow[]
+  /** The commands that reproduce the comparison. */
   commands: readonly string[]
   versions: Readonly<Record<string, string>>
-  /** Notes of whoever ran it: what machine, what else ran. */
+  /** The user's notes, for example about the machine and its other load. */
   notes: readonly string[]
-  /** What of the experiment a simulation takes for granted. */
+  /** The assumptions behind the results, one per list item. */
   assumptions: readonly string[]
   wall: number
 }
 
-/** The whole report as one HTML file that needs nothing else. */
+/** Renders the report as one self-contained HTML page. */
 export function html(init: ReportInit): string {
-  const { experiment, figures, reading, failures } = init
+  const { experiment, figures, conclusions, failures } = init
   const sections = [
     `<h1>${escaped(experiment.title)}</h1>`,
     experiment.question === '' ? '' : `<p class="question">${escaped(experiment.question)}</p>`,
     `<p class="mode">${experiment.mode === 'simulated' ? 'Simulated: time is virtual, gradients are real.' : 'Real processes on one machine.'} ${escaped(setting(experiment))}</p>`,
     ...init.notes.map(note => `<p class="note">${escaped(note)}</p>`),
-    '<h2>Reading</h2>',
-    `<p>${escaped(reading)}</p>`,
+    '<h2>Conclusions</h2>',
+    `<p>${escaped(conclusions)}</p>`,
     '<h2>Results</h2>',
-    `<p>Mean ± half the 95 % interval (Student's t) over seeds; runs that diverged or did not finish are counted and left out of the means. Target: ${escaped(targetText(experiment.target))}.</p>`,
+    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Runs that diverged or did not finish are counted but excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
     table(init.cells, experiment),
     measureSwitch(experiment, figures),
     ...figures.map(
@@ -48,16 +49,16 @@ export function html(init: ReportInit): string {
     failures.length === 0
       ? ''
       : `<h2>Failed runs</h2><ul>${failures.map(f => `<li>${escaped(f.spec.id)}: ${escaped(f.error)}</li>`).join('')}</ul>`,
-    init.beside === undefined ? '' : besideSection(init.beside),
+    init.validation === undefined ? '' : validationSection(init.validation),
     init.assumptions.length === 0 ? '' : `<h2>Assumptions</h2><ul>${init.assumptions.map(a => `<li>${escaped(a)}</li>`).join('')}</ul>`,
-    '<h2>To run it again</h2>',
+    '<h2>Reproducing this report</h2>',
     `<pre>${escaped(init.commands.join('\n'))}</pre>`,
-    `<details><summary>The experiment</summary><pre>${escaped(stringify(experiment))}</pre></details>`,
+    `<details><summary>Experiment file</summary><pre>${escaped(stringify(experiment))}</pre></details>`,
     `<p>${Object.entries(init.versions)
       .map(([name, version]) => `${escaped(name)} ${escaped(version)}`)
       .join(
         ' · '
-      )} · seeds ${experiment.seeds.join(', ')}${experiment.tune ? ` · tuned on ${experiment.tuneSeeds.join(', ')}` : ''} · ${init.wall.toFixed(0)} s of running</p>`
+      )} · seeds ${experiment.seeds.join(', ')}${experiment.tune ? ` · tuning seeds ${experiment.tuneSeeds.join(', ')}` : ''} · total run time ${init.wall.toFixed(0)} s</p>`
   ]
   return `<!doctype html>
 <html lang="en">
@@ -83,7 +84,7 @@ ${sections.filter(s => s !== '').join('\n')}
 `
 }
 
-/** Which curves are shown, at first those of what the target is of; beside the figures, since the style finds these from it. */
+/** Renders the switch between error and loss curves, preset to the target's measure. The CSS requires it to be a sibling of the figures. */
 function measureSwitch({ target }: Experiment, figures: ReportInit['figures']): string {
   const measures = (['error', 'loss'] as Measure[]).filter(measure => figures.some(({ figure }) => figure.measure === measure))
   if (measures.length < 2) return ''
@@ -94,15 +95,15 @@ function measureSwitch({ target }: Experiment, figures: ReportInit['figures']): 
 }
 
 function setting({ model, data, trainers, batch, samples, network, computeMs, mode }: Experiment): string {
-  const where = mode === 'simulated' ? `, network ${network}, ${computeMs} ms a step` : ''
-  return `${trainers} trainers, model ${model}, data ${data}, batch ${batch} a trainer, ${count(samples)} samples${where}.`
+  const where = mode === 'simulated' ? `, network ${network}, ${computeMs} ms per step` : ''
+  return `${trainers} trainers, model ${model}, data ${data}, batch size ${batch} per trainer, ${count(samples)} samples${where}.`
 }
 
 function table(cells: readonly Cell[], { delays }: Experiment): string {
   const head = [
     'strategy',
     'delay',
-    'rate',
+    'learning rate',
     'time to target (s)',
     'accuracy (%)',
     'worst replica (%)',
@@ -121,21 +122,21 @@ function table(cells: readonly Cell[], { delays }: Experiment): string {
     cells
       .filter(cell => cell.delay === delay)
       .map(cell => {
-        const staleness = histogramFigures(total(cell))
+        const staleness = histogramFigures(stalenessHistogram(cell))
         return [
           cell.label,
           delay,
-          `${cell.lr}${tuning ? ` ${cell.rate}` : ''}`,
+          `${cell.lr}${tuning ? ` ${cell.rate === 'tuned' ? 'tuned' : 'configured'}` : ''}`,
           cell.time.n === 0
             ? ''
             : cell.reached === 0
               ? 'never'
-              : `${around(cell.timeToTarget, 1e-3)}${cell.reached < cell.runs.size ? ` (${cell.reached} of ${cell.runs.size})` : ''}`,
-          around(cell.accuracy, 100),
-          around(cell.worstAccuracy, 100),
-          around(cell.loss, 1, 3),
-          around(cell.time, 1e-3),
-          around(cell.throughput, 1, 0),
+              : `${formatInterval(cell.timeToTarget, 1e-3)}${cell.reached < cell.runs.size ? ` (${cell.reached} of ${cell.runs.size})` : ''}`,
+          formatInterval(cell.accuracy, 100),
+          formatInterval(cell.worstAccuracy, 100),
+          formatInterval(cell.loss, 1, 3),
+          formatInterval(cell.time, 1e-3),
+          formatInterval(cell.throughput, 1, 0),
           Number.isNaN(cell.bytes.mean) ? '' : bytes(cell.bytes.mean),
           Number.isNaN(cell.updates.mean) ? '' : count(cell.updates.mean),
           staleness.count === 0 ? '' : `${staleness.mean.toFixed(2)} / ${staleness.p95} / ${staleness.max}`,
@@ -148,19 +149,19 @@ function table(cells: readonly Cell[], { delays }: Experiment): string {
   return htmlTable(head, body)
 }
 
-function besideSection(rows: readonly BesideRow[]): string {
+function validationSection(rows: readonly ValidationRow[]): string {
   const head = ['strategy', 'delay', 'real (s)', 'simulated (s)', 'error (%)', 'accuracy, real (%)', 'accuracy, simulated (%)']
-  const points = (share: number | undefined) => (share === undefined ? '' : (share * 100).toFixed(1))
-  const body = rows.map(({ label, delay, real, predicted, told, accuracy }) => [
+  const points = (fraction: number | undefined) => (fraction === undefined ? '' : (fraction * 100).toFixed(1))
+  const body = rows.map(({ label, delay, realMs, predictedMs, calibration, accuracy }) => [
     label,
     delay,
-    (real / 1000).toFixed(2),
-    (predicted / 1000).toFixed(2),
-    told ? 'told' : `${predicted < real ? '−' : '+'}${Math.abs((100 * (predicted - real)) / real).toFixed(0)}`,
+    (realMs / 1000).toFixed(2),
+    (predictedMs / 1000).toFixed(2),
+    calibration ? 'calibration' : `${predictedMs < realMs ? '−' : '+'}${Math.abs((100 * (predictedMs - realMs)) / realMs).toFixed(0)}`,
     points(accuracy.real),
     points(accuracy.predicted)
   ])
-  return `<h2>Beside real runs</h2><p>${escaped(besideText)}</p>${htmlTable(head, body)}`
+  return `<h2>Validation against real runs</h2><p>${escaped(validationText)}</p>${htmlTable(head, body)}`
 }
 
 function htmlTable(head: string[], body: string[][]): string {
@@ -168,8 +169,8 @@ function htmlTable(head: string[], body: string[][]): string {
   return `<table><thead>${row(head, 'th')}</thead><tbody>${body.map(cellsOf => row(cellsOf, 'td')).join('\n')}</tbody></table>`
 }
 
-/** `12.3 ± 0.4`, digits by the size of the interval. */
-export function around({ n, mean, half }: Interval, scale: number, digits?: number): string {
+/** Formats an interval as `12.3 ± 0.4`. Unless `digits` is given, the precision follows the width of the interval. */
+function formatInterval({ n, mean, half }: Interval, scale: number, digits?: number): string {
   if (n === 0) return ''
   const value = mean * scale
   const width = (half ?? 0) * scale
@@ -177,7 +178,7 @@ export function around({ n, mean, half }: Interval, scale: number, digits?: numb
   return half === undefined ? value.toFixed(places) : `${value.toFixed(places)} ± ${width.toFixed(places)}`
 }
 
-/** A figure that says what it is to those who cannot see it. */
+/** Adds alternative text for screen readers to an SVG. */
 function labelled(svg: string, { title, caption }: Figure): string {
   // A replacement string would expand `$&` and `$'` in a user's label.
   return svg.replace('<svg ', () => `<svg role="img" aria-label="${escaped(`${title}. ${caption}`)}" `)

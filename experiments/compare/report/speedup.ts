@@ -1,16 +1,15 @@
 import type { Cell } from '../summary.ts'
 import type { Experiment } from '../types.ts'
-import { base, COLOURS, DASHES, widthOf } from './drawing.ts'
-import type { Figure } from './figures.ts'
+import { base, COLOURS, DASHES, type Figure, widthOf } from './drawing.ts'
 
-/** Sizes of group that make a curve. */
-const LEAST = 3
-/** As many times as there are trainers. */
+/** The minimum number of different trainer counts in a curve. */
+const MIN_CURVE_POINTS = 3
+/** The name of the series that shows linear speedup. */
 const IDEAL = 'ideal'
 
 /**
- * How throughput grows with trainers, for comparisons that run one thing with several numbers of them: contestants whose labels are alike but for
- * that number, such as `weak, 1` to `weak, 32`, are a curve.
+ * Plots speedup against the number of trainers. Variants whose labels differ only in that number, such as `weak, 1` to `weak, 32`, form
+ * one curve.
  */
 export function speedup(experiment: Experiment, cells: readonly Cell[]): Figure | undefined {
   const curveOf = curveNames(experiment)
@@ -25,7 +24,7 @@ export function speedup(experiment: Experiment, cells: readonly Cell[]): Figure 
     }))
   const curves = Map.groupBy(all, ({ series, delay }) => `${series}\n${delay}`)
   const values = [...curves.values()]
-    .filter(points => new Set(points.map(p => p.trainers)).size >= LEAST)
+    .filter(points => new Set(points.map(p => p.trainers)).size >= MIN_CURVE_POINTS)
     .flatMap(points => {
       const least = points.reduce((a, b) => (b.trainers < a.trainers ? b : a))
       return points.map(({ series, delay, trainers, throughput }) => {
@@ -45,9 +44,9 @@ export function speedup(experiment: Experiment, cells: readonly Cell[]): Figure 
   const range = (values: readonly unknown[], last: unknown) => [...series.map((_, i) => values[i % values.length]), last]
   return {
     name: 'speedup',
-    title: `Speedup over trainers${experiment.mode === 'simulated' ? ', simulated' : ''}`,
+    title: `Speedup by number of trainers${experiment.mode === 'simulated' ? ', simulated' : ''}`,
     caption:
-      'How many times as many samples a second as one trainer, against the number of trainers, both logarithmic. The dotted line, on which each curve begins, is as many times as there are trainers.',
+      'Throughput relative to one trainer, against the number of trainers, on log scales. The dotted line shows linear speedup, and each curve is scaled to start on it.',
     spec: base({
       data: { values: [...values, ...ideal] },
       facet: { column: { field: 'delay', type: 'nominal', sort: experiment.delays, title: null } },
@@ -75,8 +74,8 @@ export function speedup(experiment: Experiment, cells: readonly Cell[]): Figure 
 }
 
 /**
- * Labels without their number of trainers, by label; one that does not say it has none. Where the number stands in a label twice (`H = 8, 8`), the
- * name that most others have too is the curve's.
+ * Maps each label to its curve name, which is the label without the number of trainers. Labels that lack the number have no entry. If the
+ * number occurs twice (`H = 8, 8`), the name that the most variants share is used.
  */
 function curveNames({ strategies, trainers: all }: Experiment): Map<string, string> {
   const possible = strategies.map(({ label, strategy, trainers = all }) => {

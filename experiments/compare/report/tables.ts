@@ -4,8 +4,8 @@ import type { RunResult } from '../types.ts'
 
 type Value = string | number | boolean | null
 
-/** A row a run, the same columns in every row. */
-export function rows(results: readonly RunResult[]): Record<string, Value>[] {
+/** Returns one row per run. The column names are part of the released file format. */
+function rows(results: readonly RunResult[]): Record<string, Value>[] {
   return results.map(r => {
     const staleness = histogramFigures(r.staleness)
     const stale = staleness.count > 0
@@ -59,7 +59,7 @@ export function rows(results: readonly RunResult[]): Record<string, Value>[] {
  * Puts an apostrophe before whatever a spreadsheet would evaluate as a formula. That is the start of the text, and also what follows a
  * semicolon, a tab or a line break, because spreadsheets in many locales split cells there whatever the quotes say.
  */
-function inert(text: string): string {
+function escapeFormulas(text: string): string {
   return text.replace(/(?<=^|[;\t\r\n])(?=[^\S\t\r\n]*"*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r\n])/g, "'")
 }
 
@@ -68,13 +68,13 @@ export function csv(results: readonly RunResult[]): string {
   const table = rows(results)
   const columns = Object.keys(table[0] ?? {})
   const cell = (value: Value) => {
-    const text = typeof value === 'string' ? inert(value) : String(value ?? '')
+    const text = typeof value === 'string' ? escapeFormulas(value) : String(value ?? '')
     return /[",\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text
   }
   return [columns, ...table.map(row => columns.map(column => row[column] ?? null))].map(row => `${row.map(cell).join(',')}\r\n`).join('')
 }
 
-/** The same as Parquet. */
+/** The results as Parquet, with the same rows and columns as the CSV. */
 export function parquet(results: readonly RunResult[]): Uint8Array {
   const table = rows(results)
   const columnData = Object.keys(table[0] ?? {}).map(name => {

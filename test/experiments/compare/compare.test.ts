@@ -163,7 +163,7 @@ t.test('beside real runs stands a prediction, whatever the delay models; a real 
     ['the trainer broke']
   )
   const html = readFileSync(report, 'utf8')
-  const [, section = ''] = html.split('<h2>Beside real runs</h2>')
+  const [, section = ''] = html.split('<h2>Validation against real runs</h2>')
   t.same(
     [...section.matchAll(/<tr><td>(.*?)<\/td><td>(.*?)<\/td><td>0.20<\/td>/g)].map(([, ...row]) => row),
     [
@@ -172,7 +172,7 @@ t.test('beside real runs stands a prediction, whatever the delay models; a real 
       ['allreduce', 'straggler:5']
     ]
   )
-  t.match(section, /<td>allreduce<\/td><td>constant<\/td><td>0.20<\/td><td>0.20<\/td><td>told/)
+  t.match(section, /<td>allreduce<\/td><td>constant<\/td><td>0.20<\/td><td>0.20<\/td><td>calibration/)
   t.match(section, /<td>allreduce<\/td><td>straggler:5<\/td><td>0.20<\/td><td>1.00<\/td><td>\+400/)
   t.match(html, /Failed runs.*the trainer broke/s)
 })

@@ -1,7 +1,6 @@
 import t from 'tap'
 import { stringify } from 'yaml'
 import { experimentOf, parseExperimentFile } from '../../../experiments/compare/experiment.ts'
-import { nearest } from '../../../experiments/compare/nearest.ts'
 import { presets } from '../../../experiments/compare/presets.ts'
 import { tuningRuns } from '../../../experiments/compare/tuning.ts'
 import { experiment } from './fixtures.ts'
@@ -10,17 +9,15 @@ t.test('an experiment file with an unknown key names it and the nearest known on
   const read = (text: string) => parseExperimentFile(text, 'x.yaml')
   t.throws(() => read('strategys: [gossip]\n'), {
     name: 'InvalidParametersError',
-    message: "x.yaml: there is no key 'strategys'; did you mean 'strategies'?"
+    message: "x.yaml: unknown key 'strategys'; did you mean 'strategies'?"
   })
-  t.throws(() => read('delay: [constant]\n'), { message: "x.yaml: there is no key 'delay'; did you mean 'delays'?" })
-  t.throws(() => read('zzzzzzzzzzzz: 1\n'), { message: /there is no key 'zzzzzzzzzzzz'; known are name, / })
-  t.throws(() => read('- a\n'), { message: /must hold keys/ })
-  t.throws(() => read('a: [\n'), { message: /^x\.yaml is no YAML/ })
+  t.throws(() => read('delay: [constant]\n'), { message: "x.yaml: unknown key 'delay'; did you mean 'delays'?" })
+  t.throws(() => read('zzzzzzzzzzzz: 1\n'), { message: /unknown key 'zzzzzzzzzzzz'; valid keys are name, / })
+  t.throws(() => read('- a\n'), { message: /must be a mapping with keys/ })
+  t.throws(() => read('a: [\n'), { message: /^x\.yaml is not valid YAML/ })
   t.throws(() => experimentOf({ strategies: [{ strategy: 'gossip', option: { slots: 2 } }] }, 'x.yaml'), {
-    message: "x.yaml, strategies: there is no key 'option'; did you mean 'options'?"
+    message: "x.yaml, strategies: unknown key 'option'; did you mean 'options'?"
   })
-  t.equal(nearest('allreduce', ['gossip', 'all-reduce']), 'all-reduce')
-  t.equal(nearest('qqq', ['gossip']), undefined)
 })
 
 t.test('wrong settings are named', async t => {
@@ -29,23 +26,23 @@ t.test('wrong settings are named', async t => {
     [{ strategies: [{ strategy: 'gossip', options: { slot: 1 } }] }, /strategy 'gossip' has no option 'slot'/],
     [{ strategies: [{ strategy: 'allreduce', options: { 'backup-workers': 2 }, trainers: 2 }] }, /leaves none of 2 trainers to wait for/],
     [{ strategies: [] }, /'strategies' must be a list/],
-    [{ strategies: ['gossip', 'gossip'] }, /two strategies are called 'gossip'; give each a label/],
+    [{ strategies: ['gossip', 'gossip'] }, /two strategies are called 'gossip'; give each a unique label/],
     [{ delays: ['sometimes'] }, /there is no delay model 'sometimes'/],
     [{ seeds: 0 }, /'seeds' must be a whole number/],
-    [{ seeds: [1, 1001] }, /seed 1001 is in seeds and in tuneSeeds/],
+    [{ seeds: [1, 1001] }, /seed 1001 is in both seeds and tuneSeeds/],
     [{ tune: true, tuneSeeds: [] }, /'tuneSeeds' must be a list of at least one seed/],
     [{ lr: -1 }, /'lr' must be a number above 0/],
     [{ target: { loss: 1, accuracy: 1 } }, /'target' must be/],
     [{ target: { accuracy: 90 } }, /'target' must be/],
     [{ mode: 'imagined' }, /'mode' must be simulated or real/],
-    [{ mode: 'real', delays: ['exponential'] }, /real runs take the delays constant and straggler/],
+    [{ mode: 'real', delays: ['exponential'] }, /real runs support only the delay models constant and straggler/],
     [{ network: 'token-ring' }, /there is no network 'token-ring'/],
-    [{ churn: { mtfb: 5 } }, /no key 'mtfb'; did you mean 'mtbf'/],
+    [{ churn: { mtfb: 5 } }, /unknown key 'mtfb'; did you mean 'mtbf'/],
     [{ churn: { trace: 'churn.csv', mtbf: 5 } }, /'churn' must be { mtbf: MS, repair: MS } or { trace: FILE }/],
-    [{ links: 5 }, /'links' must be a text/],
+    [{ links: 5 }, /'links' must be a string/],
     [{ tune: 'yes' }, /'tune' must be true or false/],
-    [{ tune: true, grid: [] }, /'grid' must be a list of at least one rate/],
-    [{ tune: true, data: 'digits?train=90&validation=3' }, /'data' has validation=, .* leave it away/],
+    [{ tune: true, grid: [] }, /'grid' must be a list of at least one learning rate/],
+    [{ tune: true, data: 'digits?train=90&validation=3' }, /'data' has validation=, .* remove it/],
     [{ name: '../x' }, /'name' must be/]
   ]
   for (const [settings, message] of wrong) {

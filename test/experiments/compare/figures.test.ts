@@ -34,7 +34,7 @@ t.test('curves show the error too, where answers are right or wrong', async t =>
   t.same(figures(0), [])
 })
 
-t.test('contestants that differ in their number of trainers make a curve of speedup', async t => {
+t.test('variants that differ in their number of trainers make a curve of speedup', async t => {
   const sizes = [1, 2, 8]
   const names = ['strong', 'H = 8']
   const strategies = names.flatMap(name => sizes.map(n => ({ strategy: 'allreduce', label: `${name}, ${n}`, trainers: n })))

@@ -68,7 +68,7 @@ t.test('a score counts for the step after which it was begun, whatever others tr
 t.test('a run whose trainers change after its first step has failed', async t => {
   const begin = [group('t0'), group(...members), step('t0', 1, 10)]
   t.match(await run('gossip', ...begin, group('t1'), step('t1', 1, 20), scored(1, 1), done), {
-    error: /its trainers changed while it ran \(lost 1\)/
+    error: /the set of trainers changed during the run \(lost 1\)/
   })
   t.notOk('error' in (await run('gossip', ...begin, group('t1', 't0'), scored(1, 1), done)), 'the same ones are told of again')
 })
@@ -90,7 +90,7 @@ t.test('a job that fails by diverging is a diverged run, and one that fails othe
   t.match(await failing('the disk is full'), { error: /failed: the disk is full/ })
 })
 
-t.test('all contestants of a real comparison train on what the largest one has', async t => {
+t.test('all variants of a real comparison train on what the largest one has', async t => {
   const world = new TestWorld()
   t.teardown(() => world.close())
   const { started, startEmbedded } = embedder(world.folder, { events: goodRun() })

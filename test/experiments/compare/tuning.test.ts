@@ -1,5 +1,5 @@
 import t from 'tap'
-import { reading } from '../../../experiments/compare/report/conclusions.ts'
+import { conclusions } from '../../../experiments/compare/report/conclusions.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { summarise } from '../../../experiments/compare/summary.ts'
 import { tune, tunedRates, tuningRuns } from '../../../experiments/compare/tuning.ts'
@@ -28,7 +28,7 @@ t.test('all strategies get equal runs, and each the rate that did best on tuning
   t.equal(new Set(runs.map(r => r.id)).size, 2 * 3 * 3)
 })
 
-/** Tunes contestants whose loss is least at their own rate, and that diverge at rates of 3 and more. */
+/** Tunes variants whose loss is least at their own rate, and that diverge at rates of 3 and more. */
 async function tuned(best: Record<string, number>) {
   const e = experiment({ strategies: Object.keys(best), tune: true, grid: [0.05, 0.1, 0.2], lr: 0.1 })
   const tried: RunSpec[] = []
@@ -45,7 +45,7 @@ async function tuned(best: Record<string, number>) {
   return {
     tried: (label: string) => tried.filter(spec => spec.label === label).map(spec => spec.lr),
     chosen: (label: string) => rates.get(label)?.lr,
-    text: reading(e, summarise(e, results, []), [], runs)
+    text: conclusions(e, summarise(e, results, []), [], runs)
   }
 }
 
@@ -55,22 +55,22 @@ t.test('where the best rate lies at an end of the grid, more are tried until it 
   t.same(tried('gossip'), [0.05, 0.1, 0.2])
   t.same(tried('sgp'), [0.05, 0.1, 0.2, 0.025, 0.0125])
   t.same(['allreduce', 'gossip', 'sgp'].map(chosen), [0.4, 0.1, 0.025])
-  t.notMatch(text, /at an end|not tuned|tuning runs/)
+  t.notMatch(text, /at the edge|not tuned|tuning runs/)
 })
 
-t.test('a contestant whose best rate is at an end after six more is named, and tuning runs that diverged are counted', async t => {
+t.test('a variant whose best rate is at an end after six more is named, and tuning runs that diverged are counted', async t => {
   const { tried, text } = await tuned({ allreduce: 0.1, gossip: 1e-6, sgp: 100 })
   t.same(tried('gossip').slice(3), [0.025, 0.0125, 0.00625, 0.003125, 0.0015625, 0.00078125])
   t.same(tried('sgp').slice(3), [0.4, 0.8, 1.6, 3.2], 'one that diverged is an end, too')
-  t.match(text, /The best rate of gossip lies at an end of those that were tried: another may suit better/)
-  t.match(text, /No reported run diverged\. Of 19 tuning runs 1 diverged/)
+  t.match(text, /The best learning rate for gossip is at the edge of the search range/)
+  t.match(text, /No reported run diverged\. 1 of 19 tuning runs diverged/)
 })
 
-t.test('a contestant that no rate suits keeps the given one, which is said', async t => {
+t.test('a variant that no rate suits keeps the given one, which is said', async t => {
   const e = experiment({ tune: true })
   const specs = tuningRuns(e)
   const results = specs.map(spec => ({ ...result({ losses: [2, 1], spec }), diverged: spec.label === 'gossip' }))
   const done = { results, failures: [] }
   t.ok(tuningRuns(e, done).every(spec => spec.label === 'allreduce'))
-  t.match(reading(e, [], [], done), /No rate that was tried suited gossip on every tuning seed, so the given one stands/)
+  t.match(conclusions(e, [], [], done), /No learning rate worked for gossip on every tuning seed, so the configured one was used/)
 })

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { reading } from '../../../experiments/compare/report/conclusions.ts'
+import { conclusions } from '../../../experiments/compare/report/conclusions.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { summarise } from '../../../experiments/compare/summary.ts'
 import type { RunSpec } from '../../../experiments/compare/types.ts'
@@ -8,17 +8,17 @@ import { experiment, result } from './fixtures.ts'
 function read(seeds: number, losses: (spec: RunSpec) => number[], accuracy: (spec: RunSpec) => number = () => 0.9): string {
   const e = experiment({ seeds })
   const results = reportedRuns(e, new Map()).map(spec => result({ losses: losses(spec), accuracy: accuracy(spec), spec }))
-  return reading(e, summarise(e, results, []), [])
+  return conclusions(e, summarise(e, results, []), [])
 }
 
-t.test('a difference is claimed where its interval leaves out none', async t => {
+t.test('a difference is reported if its confidence interval excludes zero', async t => {
   const text = read(
     4,
     spec => (spec.strategy === 'gossip' ? [2, 1 - spec.seed / 100] : [2, 1.6, 1.2, 1 - spec.seed / 100]),
     spec => (spec.strategy === 'gossip' ? 0.88 : 0.9) + spec.seed / 1000
   )
   t.match(text, /gossip took 0\.\d\d times as long as allreduce \(95 % interval/)
-  t.match(text, /Final accuracy against allreduce, in points: gossip −2\.0/)
+  t.match(text, /Final accuracy relative to allreduce, in percentage points: gossip −2\.0/)
   t.match(text, /simulated, not measured/)
 })
 
@@ -29,12 +29,12 @@ t.test('nothing is claimed where the intervals overlap, or with one seed, or whe
     spec => [2, 1.3, 0.8 + (spec.strategy === 'gossip' ? noise[spec.seed - 1]! / 2 : 0)],
     spec => 0.9 + (spec.strategy === 'gossip' ? noise[spec.seed - 1]! / 50 : 0)
   )
-  t.match(text, /gossip is not told apart from that of allreduce|time to test loss 1 of gossip is not told apart/)
+  t.match(text, /time to reach test loss 1 does not differ significantly from allreduce for gossip/)
   t.notMatch(text, /times as long/)
-  t.notMatch(text, /Final accuracy against/)
+  t.notMatch(text, /Final accuracy relative to/)
   t.match(
     read(1, () => [2, 0.5]),
-    /With one seed there is no interval, so nothing is claimed/
+    /One seed gives no confidence intervals, so no conclusions are drawn/
   )
   t.match(
     read(2, () => [2, 1.5]),
@@ -50,9 +50,9 @@ t.test('of a strategy without a valid run it is not said that it never reached t
   const failures = reportedRuns(e, new Map())
     .filter(spec => spec.strategy === 'gossip')
     .map(spec => ({ spec, error: 'no memory' }))
-  const text = reading(e, summarise(e, results, failures), failures)
+  const text = conclusions(e, summarise(e, results, failures), failures)
   t.match(text, /: allreduce never reached test loss 1\./)
-  t.match(text, /2 runs failed and are left out/)
+  t.match(text, /2 runs failed and are excluded/)
 })
 
 t.test('those that survived are not compared as if they were all', async t => {
@@ -61,10 +61,10 @@ t.test('those that survived are not compared as if they were all', async t => {
     const lost = spec.strategy === 'gossip' && spec.seed > 3
     return { ...result({ losses: spec.strategy === 'gossip' ? [2, 0.5] : [2, 1.6, 0.9], accuracy: 0.9, spec }), diverged: lost }
   })
-  const text = reading(e, summarise(e, results, []), [])
-  t.match(text, /Not every run reached it: gossip \(3 of 5\); their times are not compared\./)
+  const text = conclusions(e, summarise(e, results, []), [])
+  t.match(text, /Only some runs of gossip \(3 of 5\) reached the target, so their times are not compared\./)
   t.notMatch(text, /times as long|points/)
-  t.match(text, /Diverged: gossip under constant \(2 of 5\)/)
+  t.match(text, /Runs diverged for gossip with delay model constant \(2 of 5\)/)
 })
 
 t.test('a run that did not finish is told, and is in no mean', async t => {
@@ -77,7 +77,7 @@ t.test('a run that did not finish is told, and is in no mean', async t => {
   const gossip = cells.find(cell => cell.label === 'gossip')!
   t.same([gossip.unfinished, gossip.diverged, gossip.accuracy.n], [1, 0, 2])
   t.ok(Math.abs(gossip.accuracy.mean - 0.9) < 1e-12)
-  t.match(reading(e, cells, []), /Did not finish, and are left out: gossip under constant \(1 of 3\)/)
+  t.match(conclusions(e, cells, []), /Unfinished runs are excluded for gossip with delay model constant \(1 of 3\)/)
 })
 
 t.test('runs that diverged with the given rate are told beside the tuned ones', async t => {
@@ -86,5 +86,8 @@ t.test('runs that diverged with the given rate are told beside the tuned ones', 
     ...result({ losses: [2, 0.5], spec }),
     diverged: spec.label === 'gossip' && spec.rate === 'given' && spec.seed === 2
   }))
-  t.match(reading(e, summarise(e, results, []), []), /Diverged: gossip under constant at the given rate 0\.02 \(1 of 2\)\./)
+  t.match(
+    conclusions(e, summarise(e, results, []), []),
+    /Runs diverged for gossip with delay model constant at the configured learning rate 0\.02 \(1 of 2\)\./
+  )
 })
