@@ -1,6 +1,6 @@
 import { isDivergence, type JobEvent } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
-import { evaluatorOf, explodes, MAX_STALENESS, strategyNamed } from '../simulator/index.ts'
+import { evaluatorOf, hasDiverged, MAX_STALENESS, strategyNamed } from '../simulator/index.ts'
 import type { MetricLine } from './metrics-file.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'
@@ -88,7 +88,7 @@ export class Tally {
       this.#staleness[steps] = (this.#staleness[steps] ?? 0) + 1
     }
     this.#firstLoss ??= loss
-    if (explodes(loss, this.#firstLoss)) this.#diverged = true
+    if (hasDiverged(loss, this.#firstLoss)) this.#diverged = true
     if (this.#synchronous || trainer === this.#evaluator) this.#ends.set(step, Math.max(time, this.#ends.get(step) ?? 0))
   }
 

@@ -1,7 +1,7 @@
 import { count } from '../../common/text/index.ts'
 import type { PlanInit } from './plan.ts'
 
-/** What a plan takes for granted, one sentence each. */
+/** Returns the assumptions behind a plan, one per list item. */
 export function planAssumptions(
   {
     model,
@@ -14,20 +14,20 @@ export function planAssumptions(
   delayName: string
 ): string[] {
   return [
-    `${model.name}: ${model.parameters.toLocaleString('en')} float32 parameters, ${model.batch} samples a step of each trainer in ${Number(model.stepMs.toPrecision(6))} ms (${model.source}).`,
+    `${model.name}: ${model.parameters.toLocaleString('en')} float32 parameters, ${model.batch} samples per step on each trainer in ${Number(model.stepMs.toPrecision(6))} ms (${model.source}).`,
     ...networks.map(
       ({ name, latency: [least, greatest], gbps, framing, links }) =>
-        `Network ${name}: one-way latency ${least === greatest ? least : `${least} to ${greatest}`} ms, ${gbps} Gbit/s in and out of each trainer, ${framing ? 'headers of encryption, TCP and Ethernet counted' : 'no framing counted'}; no switch is oversubscribed${links === undefined ? '' : `; ${count(links.length)} links are other than that`}.`
+        `Network ${name}: one-way latency ${least === greatest ? least : `${least} to ${greatest}`} ms, ${gbps} Gbit/s per trainer in each direction, ${framing ? 'including encryption, TCP and Ethernet overhead' : 'without protocol overhead'}. No switch is oversubscribed.${links === undefined ? '' : ` Links with their own settings: ${count(links.length)}.`}`
     ),
     ...(churn === undefined
       ? []
       : [
-          `Churn: ${'events' in churn ? `${count(churn.events.length)} deaths, leaves and newcomers of a list` : `a trainer dies after ${churn.mtbf} ms in the mean, and a fresh one comes ${churn.repair} ms later`}; a newcomer's start takes no time. Channels to the dead break at once, which is all that asynchronous trainers wait for; a synchronous group goes on 1.5 s after a death. Where all have died, the next ones begin anew from the last checkpoint; there is one every ${count(checkpointEvery)} steps.`
+          `Churn: ${'events' in churn ? `${count(churn.events.length)} failures, departures and joins from a trace` : `a trainer fails after ${churn.mtbf} ms and is replaced ${churn.repair} ms later, on average`}. A joining trainer takes no time to start. Channels to a failed trainer break immediately, so asynchronous trainers continue without delay; a synchronous group recovers after 1.5 s. If all trainers fail, their replacements restart from the last checkpoint, which is saved every ${count(checkpointEvery)} steps.`
         ]),
-    `Computing times: ${delayName}${delay.model === 'constant' ? ', all trainers equally fast' : ''}. Adding up arrays: ${arithmetic} GB/s; applying updates takes no time.`,
-    'Every trainer has a node of its own: hierarchical sums are a ring.',
-    'Exchange does not overlap with the backward pass; reading data and evaluating take no time.',
-    'This is throughput of training, not of learning: it says nothing of how many samples a strategy needs.',
-    'Rows marked "formula" are the cost model of an allreduce (halving-doubling; a ring where trainers are no power of two) with mean latencies, moved by what it misses of a simulation of 8 trainers; or, where each trainer sends all its own to every other, the line through simulations of 8 and 16. All others simulate every message.'
+    `Delay model: ${delayName}${delay.model === 'constant' ? ' (all trainers are equally fast)' : ''}. Arrays are summed at ${arithmetic} GB/s, and applying updates takes no time.`,
+    'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.',
+    'Communication does not overlap with the backward pass. Reading data and evaluating take no time.',
+    'The results show throughput, not convergence: they do not predict how many samples a strategy needs.',
+    'Rows marked "formula" use the allreduce cost model (halving-doubling, or a ring if the number of trainers is not a power of two) with mean latencies, calibrated against a simulation of 8 trainers. For an all-gather, they are extrapolated linearly from simulations of 8 and 16 trainers. All other rows simulate every message.'
   ]
 }

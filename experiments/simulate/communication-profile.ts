@@ -2,34 +2,34 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { isPower, modelledWorkload, networkPresets, segmentOf, simulate, strategyNamed } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 
-/** A strategy with the options it is planned with. */
+/** A strategy to plan, with its options and display label. */
 export interface PlannedStrategy {
   name: string
   options: Record<string, string | number | boolean>
   label: string
 }
 
-/** How a strategy exchanges a model. */
-export interface Nature {
-  /** All sum the same floats; each sends all its own to every other; or neither, which no formula stands for. */
+/** How a strategy communicates when it trains a given model. */
+export interface CommunicationProfile {
+  /** `gather` is an all-gather, in which each trainer sends its whole payload to every other. There is no cost model for `other`. */
   kind: 'allreduce' | 'gather' | 'other'
-  /** Steps from one exchange to the next. */
+  /** The number of steps between exchanges. */
   period: number
-  /** Floats that an exchange sums, or that each sends to every other. */
+  /** The number of floats that an exchange reduces, or that each trainer sends to every other in an all-gather. */
   floats: number
-  /** Sums of an exchange, one after the other. */
+  /** The number of consecutive allreduce operations per exchange. */
   sums: number
-  /** Each sends each other its slice at once, as what is encoded goes, and no algorithm says how. */
+  /** Whether each trainer sends every other its slice directly, as a compressed allreduce does regardless of `algorithm`. */
   direct: boolean
-  /** Messages of so many trainers together in a step, in the mean. */
+  /** Returns the mean number of messages per step, summed over all trainers. */
   messages(trainers: number): number
 }
 
-/** Virtual ms of the run that looks for exchanges, with a step a ms: rounds of more steps are not found. */
-const LONGEST = 20_000
+/** The duration of the run that detects the exchange period. Each step takes 1 ms, so this is also the longest detectable period. */
+const PROBE_DURATION_MS = 20_000
 
-/** Finds out how a strategy exchanges, by small runs of it. @throws InvalidParametersError, AbortedError */
-export async function natureOf(strategy: PlannedStrategy, model: PlannedModel, signal: AbortSignal): Promise<Nature> {
+/** Measures how a strategy communicates by running a few small simulations. @throws InvalidParametersError, AbortedError */
+export async function profileOf(strategy: PlannedStrategy, model: PlannedModel, signal: AbortSignal): Promise<CommunicationProfile> {
   const { synchronous, backups, create } = strategyNamed(strategy.name)
   const { options } = strategy
   const period = await periodOf(strategy, signal)
@@ -55,24 +55,24 @@ export async function natureOf(strategy: PlannedStrategy, model: PlannedModel, s
     Math.abs(four.floats / two.floats - by4) < 0.01 * by4 && Math.abs(eight.floats / two.floats - by8) < 0.01 * by8
   const { floats } = two
   const sums = isPower(options['codec']) ? 2 : 1
-  // who does not wait for all takes less time than any formula of sums
+  // With backup workers a step does not wait for every rank, so the cost models would overestimate its time.
   const waits = synchronous && (backups?.(create(options)) ?? 0) === 0
   if (waits && grows(2 * (3 / 4), 2 * (7 / 8))) {
     const segment = Number(options['segment'] ?? segmentOf(floats / sums))
     const direct = options['codec'] !== undefined && !isPower(options['codec'])
     const pieces = (p: number) => (direct ? 1 : Math.ceil(floats / sums / p / segment))
-    // as on a ring, whatever the algorithm
+    // Count the messages of a ring, regardless of the algorithm.
     const messages = (p: number) => (2 * p * (p - 1) * pieces(p) * sums) / period
     return { kind: 'allreduce', period, floats, sums, direct, messages }
   }
   if (waits && grows(3, 7)) return { kind: 'gather', period, floats, sums: 1, direct: false, messages: p => (p * (p - 1)) / period }
-  // some send to every other, others to a few, or to one more with each doubling
+  // Other strategies send either to all peers, or to a number of peers that is constant or grows logarithmically.
   const all = (synchronous && !waits) || eight.messages > 1.8 * four.messages
   const messages = (p: number) => (p * eight.messages * (all ? (p - 1) / 7 : Math.max(1, Math.log2(p) / 3))) / period
   return { kind: 'other', period, floats, sums, direct: false, messages }
 }
 
-/** Steps between exchanges: over links of a second, the first pause tells. */
+/** Returns the number of steps between exchanges. The links have a latency of one second, so the first exchange shows as a pause. */
 async function periodOf({ name, options, label }: PlannedStrategy, signal: AbortSignal): Promise<number> {
   let before = 0
   let steps = 0
@@ -83,11 +83,11 @@ async function periodOf({ name, options, label }: PlannedStrategy, signal: Abort
     trainers: 2,
     workload: modelledWorkload({ size: 10_000, samples: 1e9 }),
     batch: 1,
-    budget: 4 * LONGEST,
+    budget: 4 * PROBE_DURATION_MS,
     computeMs: 1,
     seed: 1,
     network: { name: 'far', latency: [1000, 1000], gbps: Number.POSITIVE_INFINITY, framing: false },
-    maxTime: LONGEST,
+    maxTime: PROBE_DURATION_MS,
     onStep: ({ trainer, time }) => {
       if (trainer !== 't0' || period !== undefined) return
       if (time - before > 500) period = Math.max(1, steps)
@@ -96,9 +96,9 @@ async function periodOf({ name, options, label }: PlannedStrategy, signal: Abort
     },
     signal
   })
-  // those that never pause exchange at each step
+  // An asynchronous strategy that never pauses exchanges on every step.
   if (period !== undefined || !strategyNamed(name).synchronous) return period ?? 1
   throw new InvalidParametersError(
-    `${label} exchanges less than once in ${LONGEST} steps, which costs nothing worth planning; give a shorter round`
+    `${label} exchanges less than once in ${PROBE_DURATION_MS} steps, so its communication cost is negligible; use a shorter averaging round`
   )
 }

@@ -1,24 +1,24 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Matrix } from '../simulator/index.ts'
 
-/** What planning needs to know of a model. */
+/** The properties of a model that planning needs. */
 export interface PlannedModel {
   name: string
   parameters: number
-  /** Samples of a step of one trainer. */
+  /** Samples per step on one trainer. */
   batch: number
-  /** ms of a step of one trainer, forward and backward, without exchange. */
+  /** The time of one trainer's forward and backward pass, without communication. */
   stepMs: number
-  /** Where the time comes from; it is an assumption of every figure. */
+  /** The origin of `stepMs`, which is listed among the plan's assumptions. */
   source: string
-  /** Those among its parameters, for codecs that look at them. @default none */
+  /** The matrices among the parameters, for codecs such as PowerSGD. @default none */
   matrices?: readonly Matrix[]
 }
 
-const gpu = 'assumed, of the order of one GPU of the V100 class in float32'
+const gpu = 'an estimate for one V100-class GPU in float32'
 const measured = 'measured on one CPU core'
 
-/** Parameters are counted; times are assumptions that `--step-ms` replaces. */
+/** The parameter counts are exact. The step times are assumptions, which `--step-ms` overrides. */
 export const plannedModels: readonly PlannedModel[] = [
   { name: 'resnet50', parameters: 25_557_032, batch: 64, stepMs: 180, source: gpu },
   { name: 'resnet18', parameters: 11_689_512, batch: 64, stepMs: 65, source: gpu },

@@ -13,40 +13,40 @@ import {
   simulate,
   strategyNamed
 } from '../simulator/index.ts'
-import { type Nature, natureOf, type PlannedStrategy } from './communication-profile.ts'
+import { type CommunicationProfile, type PlannedStrategy, profileOf } from './communication-profile.ts'
 import type { PlannedModel } from './models.ts'
 
-/** One line of a plan. */
+/** One row of a plan. Its keys appear in `--json` output. */
 export interface PlanRow {
   strategy: string
   network: string
   trainers: number
-  /** Of all trainers together. */
+  /** The total over all trainers. */
   samplesPerSecond: number
-  /** Throughput over that of as many trainers that exchange nothing, and are never slow or as slow as a trace says. */
+  /** Throughput relative to the same trainers without communication, running at nominal speed or at the speed of a delay trace. */
   efficiency: number
-  /** Time a step takes in the mean, ms. */
+  /** The mean time per step. */
   stepMs: number
-  /** Bytes a trainer sends in a step, in the mean, framing included. */
+  /** The mean number of bytes that one trainer sends per step, including protocol overhead. */
   bytesPerStep: number
-  /** `events`: every message was simulated; `formula`: the cost model of an allreduce, or the line that gathering grows along. */
+  /** `events` if every message was simulated; `formula` for the allreduce cost model or the linear extrapolation of an all-gather. */
   method: 'events' | 'formula'
-  /** Trainers that died, left or came meanwhile. */
+  /** The number of failures, departures and joins. */
   churned?: number
-  /** Churn left nobody to train, or nobody the time to get further: figures are of what was done until then. */
+  /** Present if churn stopped all progress. The row then covers only the work done until that point. */
   unfinished?: true
 }
 
-/** Messages of one row that are simulated; a row of more is computed where a formula is known. Those of gathering cost more each. */
+/** The message budget of one row. Larger rows use a formula if there is one. All-gather messages are more expensive to simulate. */
 const MAX_MESSAGES = { allreduce: 60_000, gather: 15_000, other: 120_000 }
-/** Messages of a row that no formula can stand for: about a minute of simulation. */
-const MAX_SIMULATED = 2_000_000
-/** Failures that a run under a mean time between them should see. */
-const FAILURES = 10
-/** Trainers of the run that a formula is held against. */
-const CALIBRATION = 8
-/** Steps of the computing times that a formula's mean is taken over. */
-const DRAWS = 64
+/** The message limit for a row without a formula, which is about one minute of simulation. */
+const MAX_SIMULATED_MESSAGES = 2_000_000
+/** The number of failures that a run with random churn should include. */
+const TARGET_FAILURES = 10
+/** The size of the simulation against which a formula is calibrated. */
+const CALIBRATION_TRAINERS = 8
+/** The number of step times that a formula samples per trainer. */
+const SAMPLED_STEPS = 64
 
 export interface PlanInit {
   model: PlannedModel
@@ -56,9 +56,9 @@ export interface PlanInit {
   delay: DelaySpec
   delayTrace?: DelayTrace
   churn?: ChurnSpec
-  /** Steps of all trainers between two checkpoints, which matter where all of them die. */
+  /** The number of steps between checkpoints, which matters only if all trainers fail. */
   checkpointEvery: number
-  /** GB/s that a trainer's main thread adds up. */
+  /** The speed at which a trainer's main thread sums arrays, in GB/s. */
   arithmetic: number
   seed: number
   signal: AbortSignal
@@ -66,30 +66,30 @@ export interface PlanInit {
 }
 
 /**
- * Throughput, efficiency and bytes for each strategy, network and number of trainers.
+ * Predicts throughput, efficiency and traffic for each strategy, network and number of trainers.
  *
- * @throws InvalidParametersError before anything was simulated, where a row would take too long; AbortedError
+ * @throws InvalidParametersError, before any row is computed, if a row would take too long to simulate; AbortedError
  */
 export async function plan(init: PlanInit): Promise<PlanRow[]> {
   const { networks, trainers, model, signal } = init
-  const natures: Nature[] = []
+  const profiles: CommunicationProfile[] = []
   for (const strategy of init.strategies) {
-    const nature = await natureOf(strategy, model, signal)
+    const profile = await profileOf(strategy, model, signal)
     for (const network of networks)
-      for (const p of trainers) if (!byFormula(init, nature, network, p)) checkLength(init, strategy, nature, p)
-    natures.push(nature)
+      for (const p of trainers) if (!byFormula(init, profile, network, p)) checkLength(init, strategy, profile, p)
+    profiles.push(profile)
   }
   const rows: PlanRow[] = []
   for (const [i, strategy] of init.strategies.entries()) {
-    const nature = natures[i]!
+    const profile = profiles[i]!
     for (const network of networks) {
       let exchange: ((trainers: number) => number) | undefined
       for (const p of trainers) {
         let row: PlanRow
-        if (byFormula(init, nature, network, p)) {
-          exchange ??= await exchangeOf(init, strategy, nature, network)
-          row = formulaRow(init, strategy, nature, network, p, exchange(p))
-        } else row = await eventRow(init, strategy, nature, network, p)
+        if (byFormula(init, profile, network, p)) {
+          exchange ??= await exchangeOf(init, strategy, profile, network)
+          row = formulaRow(init, strategy, profile, network, p, exchange(p))
+        } else row = await eventRow(init, strategy, profile, network, p)
         rows.push(row)
         init.onRow?.(row)
       }
@@ -98,56 +98,56 @@ export async function plan(init: PlanInit): Promise<PlanRow[]> {
   return rows
 }
 
-/** Whether a formula stands for a row that has too many messages. */
-function byFormula({ churn }: PlanInit, { kind, period, messages }: Nature, network: NetworkSpec, trainers: number): boolean {
+/** Returns whether a row has too many messages to simulate and a formula can replace the simulation. */
+function byFormula({ churn }: PlanInit, { kind, period, messages }: CommunicationProfile, network: NetworkSpec, trainers: number): boolean {
   return kind !== 'other' && churn === undefined && network.links === undefined && 2 * period * messages(trainers) > MAX_MESSAGES[kind]
 }
 
-/** What a step costs to simulate, in messages: each trainer's own takes as long as one. */
-const weight = (messages: Nature['messages'], trainers: number) => Math.max(messages(trainers), trainers)
+/** Returns the cost of simulating one step, in messages. A trainer's step costs about as much as one message. */
+const weight = (messages: CommunicationProfile['messages'], trainers: number) => Math.max(messages(trainers), trainers)
 
-/** Steps of each trainer that a row is simulated for. */
-function stepsOf({ churn, model }: PlanInit, { kind, period, messages }: Nature, trainers: number): number {
+/** Returns the number of steps per trainer to simulate for a row. */
+function stepsOf({ churn, model }: PlanInit, { kind, period, messages }: CommunicationProfile, trainers: number): number {
   const most = Math.floor(MAX_MESSAGES[kind] / messages(trainers))
-  // an exchange that is still under way at the end does not count: of few it would be much
-  const calm = period > 1 ? (kind === 'other' ? 10 : 2) * period : Math.max(2, Math.min(50, most, Math.ceil(20_000 / trainers)))
-  if (churn === undefined) return calm
+  // An exchange still in progress at the end is not counted, so simulate enough rounds to keep that error small.
+  const baseSteps = period > 1 ? (kind === 'other' ? 10 : 2) * period : Math.max(2, Math.min(50, most, Math.ceil(20_000 / trainers)))
+  if (churn === undefined) return baseSteps
   const span = Math.ceil(spanOf(churn, trainers) / model.stepMs)
-  if ('events' in churn) return Math.max(calm, span)
-  // Failures at random may be fewer where they are far apart, but two at least.
-  const few = Math.max(Math.ceil((span * 2) / FAILURES), Math.floor(MAX_SIMULATED / weight(messages, trainers)))
-  return Math.max(calm, Math.min(span, few))
+  if ('events' in churn) return Math.max(baseSteps, span)
+  // If random failures are far apart, settle for fewer of them, but for at least two.
+  const few = Math.max(Math.ceil((span * 2) / TARGET_FAILURES), Math.floor(MAX_SIMULATED_MESSAGES / weight(messages, trainers)))
+  return Math.max(baseSteps, Math.min(span, few))
 }
 
-/** @throws InvalidParametersError where a row would have too many messages */
-function checkLength(init: PlanInit, { label }: PlannedStrategy, nature: Nature, trainers: number): void {
-  const messages = stepsOf(init, nature, trainers) * weight(nature.messages, trainers)
-  if (messages <= MAX_SIMULATED) return
-  const why = nature.kind === 'other' ? '' : ' where there is churn or links differ'
+/** @throws InvalidParametersError if a row would have too many messages */
+function checkLength(init: PlanInit, { label }: PlannedStrategy, profile: CommunicationProfile, trainers: number): void {
+  const messages = stepsOf(init, profile, trainers) * weight(profile.messages, trainers)
+  if (messages <= MAX_SIMULATED_MESSAGES) return
+  const why = profile.kind === 'other' ? '' : ' because of --churn or --links'
   throw new InvalidParametersError(
-    `${label} on ${count(trainers)} trainers would take ${count(messages)} messages, which are all simulated${why}; give fewer trainers${init.churn === undefined ? '' : ' or shorter times'}`
+    `${label} on ${count(trainers)} trainers would take ${count(messages)} messages, which must all be simulated${why}; use fewer trainers${init.churn === undefined ? '' : ' or shorter churn times'}`
   )
 }
 
 async function eventRow(
   init: PlanInit,
   strategy: PlannedStrategy,
-  nature: Nature,
+  profile: CommunicationProfile,
   network: NetworkSpec,
   trainers: number
 ): Promise<PlanRow> {
   const { model, delay, delayTrace, churn, checkpointEvery, arithmetic, seed, signal } = init
   const exchange = strategyNamed(strategy.name)
-  // asynchronous strategies apply before they exchange: the first steps have no exchange before them
-  const begun = { time: 0, samples: 0 }
-  const turn = exchange.synchronous || churn !== undefined ? 0 : model.batch * trainers * nature.period
+  // Asynchronous strategies apply an update before they exchange it, so the first round has no exchange and is excluded.
+  const warmUp = { time: 0, samples: 0 }
+  const warmUpSamples = exchange.synchronous || churn !== undefined ? 0 : model.batch * trainers * profile.period
   const simulation: SimulationInit = {
     strategy: exchange,
     options: strategy.options,
     trainers,
     workload: modelledWorkload({ size: model.parameters, samples: 1e12, matrices: model.matrices }),
     batch: model.batch,
-    budget: model.batch * trainers * stepsOf(init, nature, trainers),
+    budget: model.batch * trainers * stepsOf(init, profile, trainers),
     checkpointEvery: model.batch * trainers * checkpointEvery,
     computeMs: model.stepMs,
     seed,
@@ -158,7 +158,7 @@ async function eventRow(
     arithmetic,
     signal,
     onStep({ time, samples }) {
-      if (begun.samples < turn && samples >= turn) Object.assign(begun, { time, samples })
+      if (warmUp.samples < warmUpSamples && samples >= warmUpSamples) Object.assign(warmUp, { time, samples })
     }
   }
   const { samples, time, wire, churned, incomplete } = await simulate(simulation)
@@ -167,38 +167,45 @@ async function eventRow(
     strategy,
     network,
     trainers,
-    ((samples - begun.samples) / (time - begun.time)) * 1000,
+    ((samples - warmUp.samples) / (time - warmUp.time)) * 1000,
     samples === 0 ? 0 : (wire * model.batch) / samples,
     'events'
   )
   return { ...row, ...(churn === undefined ? {} : { churned }), ...(incomplete ? { unfinished: true } : {}) }
 }
 
-/** Virtual ms that a run must last to see what churn does. */
+/** Returns the virtual time in ms that a run needs in order to show the effect of churn. */
 function spanOf(churn: ChurnSpec, trainers: number): number {
-  return 'events' in churn ? (churn.events.at(-1)?.time ?? 0) : (FAILURES * churn.mtbf) / trainers
+  return 'events' in churn ? (churn.events.at(-1)?.time ?? 0) : (TARGET_FAILURES * churn.mtbf) / trainers
 }
 
 /**
- * ms that an exchange takes, by trainers: the cost model, moved by what it misses where every message is simulated (the strategy's own arithmetic,
- * segments that overtake). Where each sends all to every other, what takes time grows by as much with each trainer: a line through two simulations.
+ * Returns a function from the number of trainers to the time of an exchange in ms. For an allreduce it is the cost model plus a constant,
+ * calibrated against a full simulation, for what the model omits: the strategy's own arithmetic and segments that overtake each other. The
+ * time of an all-gather grows linearly with the number of trainers, so it is extrapolated from two simulations.
  */
-async function exchangeOf(init: PlanInit, strategy: PlannedStrategy, nature: Nature, network: NetworkSpec): Promise<(p: number) => number> {
-  // equally fast trainers, so that nothing but the exchange differs
-  const calm: PlanInit = { ...init, delay: { model: 'constant' } }
-  const simulated = async (p: number) => ((await eventRow(calm, strategy, nature, network, p)).stepMs - init.model.stepMs) * nature.period
-  const at = await simulated(CALIBRATION)
-  if (nature.kind === 'gather') {
-    const slope = ((await simulated(2 * CALIBRATION)) - at) / CALIBRATION
-    return p => at + slope * (p - CALIBRATION)
+async function exchangeOf(
+  init: PlanInit,
+  strategy: PlannedStrategy,
+  profile: CommunicationProfile,
+  network: NetworkSpec
+): Promise<(p: number) => number> {
+  // Use equally fast trainers, so that only the exchange adds to the step time.
+  const uniform: PlanInit = { ...init, delay: { model: 'constant' } }
+  const simulated = async (p: number) =>
+    ((await eventRow(uniform, strategy, profile, network, p)).stepMs - init.model.stepMs) * profile.period
+  const at = await simulated(CALIBRATION_TRAINERS)
+  if (profile.kind === 'gather') {
+    const slope = ((await simulated(2 * CALIBRATION_TRAINERS)) - at) / CALIBRATION_TRAINERS
+    return p => at + slope * (p - CALIBRATION_TRAINERS)
   }
-  const formula = (p: number) => allreduceMs(init, strategy, nature, network, p)
-  const missed = at - formula(CALIBRATION)
+  const formula = (p: number) => allreduceMs(init, strategy, profile, network, p)
+  const missed = at - formula(CALIBRATION_TRAINERS)
   return p => Math.max(0, formula(p) + missed)
 }
 
-/** Latencies that the sum of a large array takes, one after the other: halving-doubling where the strategy may and can use it, else a ring. */
-function latencies({ options: { algorithm = 'auto' } }: PlannedStrategy, { direct }: Nature, trainers: number): number {
+/** Returns the number of sequential network hops in a large allreduce: halving-doubling if allowed and possible, and otherwise a ring. */
+function latencies({ options: { algorithm = 'auto' } }: PlannedStrategy, { direct }: CommunicationProfile, trainers: number): number {
   if (direct) return 2
   const levels = Math.log2(trainers)
   const halving = algorithm === 'auto' || algorithm === 'halving-doubling'
@@ -206,24 +213,30 @@ function latencies({ options: { algorithm = 'auto' } }: PlannedStrategy, { direc
 }
 
 /**
- * An allreduce of n bytes over p ranks takes s·a + 2(p−1)/p·n·b + (p−1)/p·n·c, s the {@link latencies}, a one in the mean, b and c the times of a
- * byte on the wire and in the addition; with a receipt after it.
+ * An allreduce of n bytes over p ranks takes s·a + 2(p−1)/p·n·b + (p−1)/p·n·c. Here s is the number of {@link latencies}, a is the mean
+ * latency, and b and c are the times to send and to add one byte. The final acknowledgement adds one more latency.
  */
-function allreduceMs({ arithmetic }: PlanInit, strategy: PlannedStrategy, nature: Nature, network: NetworkSpec, p: number): number {
-  const { floats, sums } = nature
+function allreduceMs(
+  { arithmetic }: PlanInit,
+  strategy: PlannedStrategy,
+  profile: CommunicationProfile,
+  network: NetworkSpec,
+  p: number
+): number {
+  const { floats, sums } = profile
   const slice = (4 * floats) / p
   const a = (network.latency[0] + network.latency[1]) / 2
   const bytes = 2 * (p - 1) * wireOf(slice, network) * byteTime(network.gbps) + ((p - 1) * slice) / (arithmetic * 1e6)
-  return sums * latencies(strategy, nature, p) * a + bytes + a
+  return sums * latencies(strategy, profile, p) * a + bytes + a
 }
 
 const wireOf = (payload: number, { framing }: NetworkSpec) => payload + (framing ? framingOf(payload) : 0)
 
-/** The step's slowest computation, and the exchange after it. */
+/** Computes a row in which each round takes the slowest trainer's compute time plus the exchange. */
 function formulaRow(
   init: PlanInit,
   strategy: PlannedStrategy,
-  { kind, floats, period }: Nature,
+  { kind, floats, period }: CommunicationProfile,
   network: NetworkSpec,
   trainers: number,
   exchangeMs: number
@@ -234,9 +247,9 @@ function formulaRow(
   return rowOf(init, strategy, network, trainers, (trainers * period * batch * 1000) / round, sent / period, 'formula')
 }
 
-/** The mean over rounds of the longest time that a trainer computes for `period` steps, ms. */
+/** Returns the time in ms that the slowest trainer needs for `period` steps, averaged over several rounds. */
 function slowest({ model, delay, delayTrace, seed }: PlanInit, trainers: number, period: number): number {
-  const rounds = Math.max(2, Math.ceil(DRAWS / period))
+  const rounds = Math.max(2, Math.ceil(SAMPLED_STEPS / period))
   const longest = new Float64Array(rounds)
   for (let slot = 0; slot < trainers; slot++) {
     const delays = createDelays(delay, slot, createRng(`${seed}/plan/${slot}`), delayTrace)
@@ -276,7 +289,7 @@ function rowOf(
   }
 }
 
-/** ms that a step takes trainers that exchange nothing: under a trace each goes at its own speed, and their speeds add up. */
+/** Returns the step time in ms without communication. With a delay trace each trainer has its own speed, and the speeds add up. */
 function aloneMs({ model, delayTrace }: PlanInit, trainers: number): number {
   if (delayTrace === undefined) return model.stepMs
   const speeds = delayTrace.times.map(own => own.length / own.reduce((sum, ms) => sum + ms, 0))

@@ -1,19 +1,17 @@
+import { COLOURS } from '../compare/report/drawing.ts'
 import type { PlanRow } from './plan.ts'
 
-/** Colours that people with any common colour blindness tell apart (Okabe and Ito). */
-const COLOURS = ['#0072B2', '#D55E00', '#009E73', '#CC79A7', '#56B4E9', '#E69F00', '#000000', '#999999']
-
-/** Throughput, efficiency and bytes against trainers, as a Vega-Lite specification with its data in it. */
+/** Plots throughput, efficiency and traffic against the number of trainers, as a Vega-Lite specification with inline data. */
 export function planFigure(title: string, rows: readonly PlanRow[]): Record<string, unknown> {
   const strategies = [...new Set(rows.map(row => row.strategy))]
   const networks = [...new Set(rows.map(row => row.network))]
-  // a logarithmic axis has no place for nothing
-  const some = (x: number) => (x > 0 ? x : null)
+  // A logarithmic axis cannot show zero.
+  const positive = (x: number) => (x > 0 ? x : null)
   const values = rows.map(row => ({
     ...row,
-    samplesPerSecond: some(row.samplesPerSecond),
+    samplesPerSecond: positive(row.samplesPerSecond),
     percent: row.efficiency * 100,
-    megabytes: some(row.bytesPerStep / 1e6)
+    megabytes: positive(row.bytesPerStep / 1e6)
   }))
   const trainers = [...new Set(rows.map(row => row.trainers))].sort((a, b) => a - b)
   const panel = (field: string, name: string, scale: object) => ({
@@ -54,7 +52,7 @@ export function planFigure(title: string, rows: readonly PlanRow[]): Record<stri
     hconcat: [
       panel('samplesPerSecond', 'throughput (samples/s)', { type: 'log', nice: false }),
       panel('percent', 'efficiency (%)', { domain: [0, 100] }),
-      panel('megabytes', 'sent by a trainer in a step (MB)', { type: 'log', nice: false })
+      panel('megabytes', 'sent per trainer per step (MB)', { type: 'log', nice: false })
     ]
   }
 }

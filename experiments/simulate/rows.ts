@@ -1,23 +1,23 @@
 import { bytes, count, figure, percent, table, width } from '../../common/text/index.ts'
 import type { PlanRow } from './plan.ts'
 
-/** The lines of a plan, with a bar for each figure; where `columns` have no room for them, in a table of their own below. */
+/** Formats a plan as a table with a bar for each metric. If the bars do not fit in `columns`, they get a second table. */
 export function planLines(rows: readonly PlanRow[], columns: number): string[] {
   const most = (of: (row: PlanRow) => number) => Math.max(...rows.map(of), Number.MIN_VALUE)
   const [fastest, largest] = [most(row => row.samplesPerSecond), most(row => row.bytesPerStep)]
   const lines = (wide: boolean) => {
-    const besides = (text: string) => (wide ? [text] : [])
+    const ifWide = (text: string) => (wide ? [text] : [])
     const head = [
       'strategy',
       'network',
       'trainers',
       'samples/s',
-      ...besides(''),
+      ...ifWide(''),
       'efficiency',
-      ...besides(''),
+      ...ifWide(''),
       'step',
       'sent/step',
-      ...besides(''),
+      ...ifWide(''),
       'by'
     ]
     const cells = rows.map(row => [
@@ -25,15 +25,15 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
       row.network,
       count(row.trainers),
       row.samplesPerSecond >= 1000 ? count(row.samplesPerSecond) : figure(row.samplesPerSecond),
-      ...besides(bar(row.samplesPerSecond / fastest)),
+      ...ifWide(bar(row.samplesPerSecond / fastest)),
       percent(row.efficiency, 1),
-      ...besides(bar(row.efficiency)),
+      ...ifWide(bar(row.efficiency)),
       Number.isFinite(row.stepMs) ? `${figure(row.stepMs)} ms` : 'none',
       bytes(row.bytesPerStep),
-      ...besides(bar(row.bytesPerStep / largest)),
+      ...ifWide(bar(row.bytesPerStep / largest)),
       [
         row.method,
-        ...(row.churned === undefined ? [] : [`${count(row.churned)} died or came`]),
+        ...(row.churned === undefined ? [] : [`${count(row.churned)} left or joined`]),
         ...(row.unfinished ? ['unfinished'] : [])
       ].join(', ')
     ])
@@ -55,13 +55,13 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
     )
   ]
   const wide = lines(true)
-  const unfinished = 'unfinished: churn left nobody to train, or nobody the time to get further; figures are of what was done until then'
+  const unfinished = 'unfinished: churn stopped all progress, so the row covers only the work done until then'
   const fits = wide.every(line => width(line) <= columns)
   return [...(fits ? wide : lines(false)), ...(rows.some(row => row.unfinished) ? [unfinished] : []), ...(fits ? [] : below())]
 }
 
-/** A share as a bar of 12 columns. */
-function bar(share: number): string {
-  const eighths = Math.round(Math.max(0, Math.min(1, share)) * 96)
+/** Draws a fraction as a bar of up to 12 columns. */
+function bar(fraction: number): string {
+  const eighths = Math.round(Math.max(0, Math.min(1, fraction)) * 96)
   return '█'.repeat(eighths >> 3) + (['', '▏', '▎', '▍', '▌', '▋', '▊', '▉'][eighths & 7] ?? '')
 }

@@ -1,7 +1,7 @@
 import { buildNamedModel, type ModelName, modelNames, parameterLayout } from '../../models/index.ts'
 import { type Matrix, matricesOf } from '../simulator/index.ts'
 
-/** Rows, columns and number of the matrices of those planned models that the zoo does not build. */
+/** The weight matrices, as [rows, columns, count], of the planned models that are not in the model zoo. */
 const listed: Readonly<Record<string, readonly (readonly [number, number, number])[]>> = {
   vgg16: [
     [64, 27, 1],
@@ -34,7 +34,7 @@ const listed: Readonly<Record<string, readonly (readonly [number, number, number
   ]
 }
 
-/** The matrices among a planned model's parameters, which is what PowerSGD makes smaller. */
+/** Returns the matrices among a planned model's parameters, which are what PowerSGD compresses. */
 export function plannedMatrices(name: string): Matrix[] {
   if (modelNames.includes(name as ModelName)) {
     const digits = name === 'lenet' || name === 'mlp'

@@ -1,22 +1,22 @@
-/** Staleness that is told apart; what is staler counts as this. */
+/** The last bucket of a staleness histogram. Greater values are counted in it. */
 export const MAX_STALENESS = 65_535
 
-/** Where one trainer's virtual time went, and what it sent. */
+/** Records how one trainer spends its virtual time and how much it sends. */
 export class Accounts {
-  /** ms with a gradient being computed. */
+  /** The ms spent computing gradients. */
   compute = 0
-  /** ms without, while a transfer from or to this trainer was under way. */
+  /** The ms spent not computing while one of this trainer's transfers was in flight. */
   exchange = 0
-  /** ms with neither: it waits for others. */
+  /** The remaining ms, spent waiting for other trainers. */
   idle = 0
-  /** Bytes of transfers and messages as strategies mean them. */
+  /** The payload bytes of the transfers and messages sent. */
   payload = 0
-  /** The same with framing and encryption. */
+  /** The bytes sent, including framing and encryption. */
   wire = 0
-  /** Transfers and messages sent. */
+  /** The number of transfers and messages sent. */
   messages = 0
   steps = 0
-  /** How often each staleness was reported; nothing where it never was. */
+  /** A sparse histogram whose entry i counts the reports of staleness i. */
   readonly staleness: number[] = []
   #since: number
   #computing = false
@@ -27,7 +27,7 @@ export class Accounts {
     this.#since = now
   }
 
-  /** Adds what passed since the last change. */
+  /** Adds the time since the last change to the current activity. */
   settle(now: number): void {
     const passed = now - this.#since
     this.#since = now
@@ -37,7 +37,7 @@ export class Accounts {
     else this.idle += passed
   }
 
-  /** What comes after the run's last sample is nobody's time. */
+  /** Stops counting time. Call it when the run has trained on its last sample. */
   close(now: number): void {
     this.settle(now)
     this.#closed = true
@@ -53,7 +53,7 @@ export class Accounts {
     this.#transfers = Math.max(0, this.#transfers + (begins ? 1 : -1))
   }
 
-  /** Its transfers are void. */
+  /** Records that the trainer's transfers and computation were cancelled. */
   clear(now: number): void {
     this.settle(now)
     this.#transfers = 0
@@ -61,8 +61,8 @@ export class Accounts {
   }
 }
 
-/** Mean and percentiles of a histogram whose bucket i counts the value i. */
-export function histogramFigures(counts: ArrayLike<number>): { count: number; mean: number; p95: number; p99: number; max: number } {
+/** Returns the mean and percentiles of a histogram whose bucket i counts the value i. */
+export function summariseHistogram(counts: ArrayLike<number>): { count: number; mean: number; p95: number; p99: number; max: number } {
   let count = 0
   let sum = 0
   let max = 0
@@ -71,11 +71,11 @@ export function histogramFigures(counts: ArrayLike<number>): { count: number; me
     sum += i * counts[i]!
     if (counts[i]! > 0) max = i
   }
-  const percentile = (share: number) => {
+  const percentile = (fraction: number) => {
     let seen = 0
     for (let i = 0; i < counts.length; i++) {
       seen += counts[i]!
-      if (seen >= share * count) return i
+      if (seen >= fraction * count) return i
     }
     return max
   }

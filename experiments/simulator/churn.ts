@@ -1,24 +1,24 @@
 import { InvalidParametersError, MalformedError, type Rng } from '../../common/index.ts'
 import { numberIn, readTable, rowsOf } from './table.ts'
 
-/** Something that happens to the trainer of a slot: killed, leaving in good order, or a fresh one taking the slot. */
+/** A change to one slot: its trainer is killed or leaves gracefully, or a new trainer joins in it. */
 export interface ChurnEvent {
-  /** Virtual ms. */
+  /** The virtual time in ms. */
   time: number
   event: 'kill' | 'leave' | 'join'
   slot: number
 }
 
-/** Deaths and newcomers: from a list, or drawn with exponential times between failures and until repair. */
+/** Either a list of events, or the means of exponentially distributed times to failure and to repair, in ms. */
 export type ChurnSpec = { events: ChurnEvent[] } | { mtbf: number; repair: number }
 
-/** What `--churn` may say. */
+/** The valid forms of `--churn`. */
 export const churnForms = ['mtbf:MS,REPAIR_MS', 'trace:FILE']
 
 /**
- * The churn that `text` names: `mtbf:600000,30000` (ms between the failures of one trainer, and until a fresh one comes, in the mean), `trace:churn.csv`.
+ * Parses `trace:churn.csv` or `mtbf:600000,30000`. The numbers are a trainer's mean time between failures and mean time to repair, in ms.
  *
- * @throws InvalidParametersError that lists the forms
+ * @throws InvalidParametersError that lists the valid forms
  */
 export function parseChurn(text: string): { mtbf: number; repair: number } | { file: string } {
   const [, name, rest = ''] = /^([a-z]+):(.+)$/s.exec(text) ?? []
@@ -33,13 +33,13 @@ export function parseChurn(text: string): { mtbf: number; repair: number } | { f
 /**
  * Reads a churn trace: CSV with the header `ms,event,slot`, events `kill`, `leave` and `join`, times ascending.
  *
- * @throws MalformedError naming file and line
+ * @throws MalformedError that names the file and line
  */
 export async function readChurnTrace(path: string, options: { signal?: AbortSignal } = {}): Promise<ChurnSpec> {
   return { events: parseChurnTrace(await readTable(path, 'the churn trace', options), path) }
 }
 
-/** @param name - what messages call it */
+/** @param name - the file's name in error messages */
 export function parseChurnTrace(text: string, name: string): ChurnEvent[] {
   const events: ChurnEvent[] = []
   for (const { cells, text: line, where } of rowsOf(text, name, 'ms,event,slot')) {
@@ -47,16 +47,16 @@ export function parseChurnTrace(text: string, name: string): ChurnEvent[] {
     const time = numberIn(ms)
     const known = event === 'kill' || event === 'leave' || event === 'join'
     if (more.length > 0 || !known || !/^\d{1,6}$/.test(slot) || !Number.isFinite(time)) {
-      throw new MalformedError(`${where}: '${line}' is not ms,event,slot with event kill, leave or join`)
+      throw new MalformedError(`${where}: expected ms,event,slot with the event kill, leave or join, but got '${line}'`)
     }
     const before = events.at(-1)?.time ?? 0
-    if (time < before) throw new MalformedError(`${where}: ${time} ms lies before ${before} ms; times ascend from 0`)
+    if (time < before) throw new MalformedError(`${where}: ${time} ms is earlier than ${before} ms; times must ascend from 0`)
     events.push({ time, event, slot: Number(slot) })
   }
   return events
 }
 
-/** The next event of a slot whose trainer just began or ended, by mean times; from the slot's own generator. */
+/** Draws the next event of a slot whose trainer has just started or failed. `rng` is the slot's own generator. */
 export function nextChurn(
   { mtbf, repair }: { mtbf: number; repair: number },
   slot: number,

@@ -2,13 +2,13 @@ import { InvalidParametersError, type Rng } from '../../common/index.ts'
 import type { DelayTrace } from './delay-trace.ts'
 
 /**
- * How long trainers compute, as a factor on the time of a step. The mean of `constant`, `lognormal` and `exponential` is 1, so that
- * they differ in spread alone.
+ * A delay model gives the factor by which each step's nominal compute time is multiplied. `constant`, `lognormal` and `exponential` all
+ * have mean 1 and differ only in variance.
  *
- * - `straggler`: the first `count` trainers are `factor` times as slow, always
- * - `bursts`: every trainer is now and then `factor` times as slow: calm for `every` ms in the mean, slow for `length` ms in the mean,
- *   both exponential; a step takes the speed of its beginning
- * - `trace`: the times of a file over their mean, step by step; see {@link DelayTrace}
+ * - `straggler`: the first `count` trainers are always `factor` times slower.
+ * - `bursts`: each trainer alternates between normal periods and periods in which it is `factor` times slower. Their lengths are
+ *   exponentially distributed with means of `every` and `length` ms. A step keeps the speed at which it started.
+ * - `trace`: each step's factor is its time in a file divided by the file's mean time; see {@link DelayTrace}.
  */
 export type DelaySpec =
   | { model: 'constant' }
@@ -18,7 +18,7 @@ export type DelaySpec =
   | { model: 'bursts'; factor: number; every: number; length: number }
   | { model: 'trace'; file: string }
 
-/** What `--delay` and an experiment file may say. */
+/** The valid forms of a delay model in `--delay` and in experiment files. */
 export const delayForms = [
   'constant',
   'lognormal[:SIGMA]',
@@ -29,28 +29,28 @@ export const delayForms = [
 ]
 
 /**
- * The delay model that `text` names, with its figures after a colon: `straggler:5`, `bursts:5,2000,400`, `trace:delays.csv`.
+ * Parses a delay model with optional arguments after a colon: `straggler:5`, `bursts:5,2000,400`, `trace:delays.csv`.
  *
- * @throws InvalidParametersError that lists the forms
+ * @throws InvalidParametersError that lists the valid forms
  */
 export function parseDelay(text: string): DelaySpec {
   const [, name = '', rest] = /^([a-z]+)(?::(.*))?$/s.exec(text) ?? []
   if (name === 'trace' && rest) return { model: 'trace', file: rest }
-  const figures = rest === undefined ? [] : rest.split(',').map(figure => (/^\d+(\.\d+)?$/.test(figure) ? Number(figure) : Number.NaN))
-  const takes = (most: number, positive = true) => figures.length <= most && figures.every(x => Number.isFinite(x) && (!positive || x > 0))
+  const args = rest === undefined ? [] : rest.split(',').map(arg => (/^\d+(\.\d+)?$/.test(arg) ? Number(arg) : Number.NaN))
+  const takes = (most: number, positive = true) => args.length <= most && args.every(x => Number.isFinite(x) && (!positive || x > 0))
   if (name === 'constant' && takes(0)) return { model: 'constant' }
   if (name === 'exponential' && takes(0)) return { model: 'exponential' }
-  if (name === 'lognormal' && takes(1)) return { model: 'lognormal', sigma: figures[0] ?? 0.5 }
-  if (name === 'straggler' && takes(2) && Number.isInteger(figures[1] ?? 1)) {
-    return { model: 'straggler', factor: figures[0] ?? 5, count: figures[1] ?? 1 }
+  if (name === 'lognormal' && takes(1)) return { model: 'lognormal', sigma: args[0] ?? 0.5 }
+  if (name === 'straggler' && takes(2) && Number.isInteger(args[1] ?? 1)) {
+    return { model: 'straggler', factor: args[0] ?? 5, count: args[1] ?? 1 }
   }
   if (name === 'bursts' && takes(3)) {
-    return { model: 'bursts', factor: figures[0] ?? 5, every: figures[1] ?? 2000, length: figures[2] ?? 400 }
+    return { model: 'bursts', factor: args[0] ?? 5, every: args[1] ?? 2000, length: args[2] ?? 400 }
   }
   throw new InvalidParametersError(`there is no delay model '${text.slice(0, 100)}'; choose one of ${delayForms.join(', ')}`)
 }
 
-/** The short text of a delay model, which {@link parseDelay} reads. */
+/** Formats a delay model in the syntax of {@link parseDelay}. */
 export function delayText(spec: DelaySpec): string {
   switch (spec.model) {
     case 'lognormal':
@@ -66,13 +66,13 @@ export function delayText(spec: DelaySpec): string {
   }
 }
 
-/** The computing times of one trainer, each draw from a generator of its own. */
+/** The source of one trainer's compute times. Each trainer has its own random generator. */
 export interface Delays {
-  /** @param now - virtual ms  @param mean - ms the computation takes at the nominal speed */
+  /** Returns the duration in ms of a computation that starts at virtual time `now` and takes `mean` ms at nominal speed. */
   next(now: number, mean: number): number
 }
 
-/** @param index - of the trainer's slot, from 0  @param trace - of a `trace` model, read by `readDelayTrace` */
+/** @param index - the trainer's slot number, from 0  @param trace - the result of `readDelayTrace`, required for the `trace` model */
 export function createDelays(spec: DelaySpec, index: number, rng: Rng, trace?: DelayTrace): Delays {
   switch (spec.model) {
     case 'constant':
@@ -90,7 +90,7 @@ export function createDelays(spec: DelaySpec, index: number, rng: Rng, trace?: D
     case 'bursts':
       return bursts(spec, rng)
     case 'trace': {
-      if (trace === undefined) throw new InvalidParametersError(`the delay trace ${spec.file} was not read`)
+      if (trace === undefined) throw new InvalidParametersError(`the delay trace ${spec.file} is not loaded; read it with readDelayTrace()`)
       const times = trace.times[index % trace.times.length]!
       let step = 0
       return { next: (_, mean) => (mean * times[step++ % times.length]!) / trace.mean }

@@ -1,24 +1,24 @@
 import type { Workload } from './workload.ts'
 
-/** How good the model of a run is at a moment: that is the weighted mean of the live replicas. */
+/** One evaluation of a run's model, which is the weighted average of the live replicas. */
 export interface Evaluation {
-  /** Virtual ms. */
+  /** The virtual time in ms. */
   time: number
   /** Committed samples. */
   samples: number
   updates: number
   /** Bytes on the wire so far. */
   wire: number
-  /** Of the mean model on the test split. */
+  /** The averaged model's loss on the test split. */
   loss: number
   accuracy: number
-  /** Root of the mean squared distance of the replicas from their mean. */
+  /** The consensus distance: the root mean square distance of the replicas from their average. */
   consensus: number
-  /** Of the worst replica; at the end only. */
+  /** The accuracy of the worst replica. Only the final evaluation has it. */
   worstAccuracy?: number
 }
 
-/** Scores the weighted mean of replicas, how far their weights are from it, and with `worst` each of them. */
+/** Evaluates the weighted average of the replicas and their consensus distance. With `worst`, it also evaluates each replica. */
 export async function evaluateAll(
   replicas: { weight: number; parameters: Float32Array }[],
   workload: Workload,
@@ -39,11 +39,11 @@ export async function evaluateAll(
     }
   }
   const score = await workload.evaluate!(Float32Array.from(mean))
-  const figures = { ...score, consensus: Math.sqrt(squares / replicas.length) }
-  if (!worst) return figures
+  const metrics = { ...score, consensus: Math.sqrt(squares / replicas.length) }
+  if (!worst) return metrics
   let worstAccuracy = score.accuracy
-  if (figures.consensus > 0) {
+  if (metrics.consensus > 0) {
     for (const { parameters } of replicas) worstAccuracy = Math.min(worstAccuracy, (await workload.evaluate!(parameters)).accuracy)
   }
-  return { ...figures, worstAccuracy }
+  return { ...metrics, worstAccuracy }
 }

@@ -11,29 +11,29 @@ import type { SimulatedNetwork } from './network.ts'
 import type { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Transfer } from './trainer.ts'
 
-/** Kinds of what the trace holds. */
+/** The codes of the event kinds in the timeline's hash. */
 export const traced = { event: 1, landed: 2, message: 3, apply: 4, compute: 5, churn: 6, group: 7 } as const
 const eventKinds = ['group', 'gradients', 'landed', 'sent', 'failed', 'message', 'peers', 'freeze', 'leave', 'drain', 'timer', 'idle']
 
-/** What the exchange asks of the simulation around it. */
+/** The parts of the simulation that the exchange uses. */
 export interface ExchangePorts {
   readonly timeline: Timeline
   readonly network: SimulatedNetwork
   readonly strategy: ExchangeStrategy<any>
   trainer(name: string): SimulatedTrainer | undefined
-  /** Computes the gradients of a step from `time` on. */
+  /** Starts computing the gradients of a step at `time`. */
   compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void>
   apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void>
-  /** What a freeze goes back to is the state as it now is. */
+  /** Makes the trainer's current state the one to which a freeze rolls back. */
   commit(trainer: SimulatedTrainer, time: number): void
   report(trainer: SimulatedTrainer, name: string, value: number): void
-  /** ms of a trainer's main thread for a byte that arithmetic reads into another. */
+  /** The ms that a trainer's main thread spends per byte of an arithmetic effect. */
   readonly byteCost: number
-  /** Framing and encryption of so many bytes of payload. */
+  /** Returns the framing and encryption bytes that a payload adds. */
   overhead(bytes: number): number
 }
 
-/** Carries out, in virtual time, what the strategies' cores of all trainers ask for: the counterpart of a trainer's exchange driver. */
+/** Executes the effects of every trainer's strategy in virtual time. It is the counterpart of a real trainer's exchange executor. */
 export class SimulatedExchange {
   readonly #ports: ExchangePorts
 
@@ -41,8 +41,8 @@ export class SimulatedExchange {
     this.#ports = ports
   }
 
-  /** Tells a trainer's strategy something, as soon as its main thread is free. */
-  give(trainer: SimulatedTrainer, event: StrategyEvent): void | Promise<void> {
+  /** Delivers an event to a trainer's strategy as soon as the trainer's main thread is free. */
+  deliver(trainer: SimulatedTrainer, event: StrategyEvent): void | Promise<void> {
     if (!trainer.alive) return
     const { timeline } = this.#ports
     if (trainer.draining || timeline.now < trainer.busyUntil) {
@@ -53,8 +53,8 @@ export class SimulatedExchange {
     return this.#step(trainer, event)
   }
 
-  /** What a peer's death does to transfers: they break on the side that lives. */
-  breakWith(trainer: SimulatedTrainer, dead: string): void {
+  /** Fails every transfer between `trainer` and a peer that has died. */
+  failTransfersWith(trainer: SimulatedTrainer, dead: string): void {
     const { timeline } = this.#ports
     const broken: string[] = []
     for (const [id, transfer] of trainer.sends) if (transfer.to === dead) broken.push(id)
@@ -64,7 +64,7 @@ export class SimulatedExchange {
       trainer.receives.delete(id)
       broken.push(id)
     }
-    for (const id of broken) timeline.at(timeline.now, () => this.give(trainer, { type: 'failed', id }))
+    for (const id of broken) timeline.at(timeline.now, () => this.deliver(trainer, { type: 'failed', id }))
   }
 
   #drainAt(trainer: SimulatedTrainer, time: number): void {
@@ -96,7 +96,7 @@ export class SimulatedExchange {
     return this.#carryOut(trainer, effects, 0, timeline.now)
   }
 
-  /** @param time - when the effects before these are complete */
+  /** @param time - the time at which the effects before index `from` are complete */
   #carryOut(trainer: SimulatedTrainer, effects: StrategyEffect[], from: number, time: number): void | Promise<void> {
     const { byteCost } = this.#ports
     for (let i = from; i < effects.length; i++) {
@@ -120,7 +120,7 @@ export class SimulatedExchange {
       case 'receive': {
         const sender = this.#ports.trainer(effect.from)
         if (sender === undefined || !sender.alive) {
-          this.#later(trainer, time, () => this.give(trainer, { type: 'failed', id: effect.id }))
+          this.#later(trainer, time, () => this.deliver(trainer, { type: 'failed', id: effect.id }))
           return
         }
         trainer.receives.set(effect.id, {
@@ -135,10 +135,10 @@ export class SimulatedExchange {
       case 'send': {
         const receiver = this.#ports.trainer(effect.to)
         if (receiver === undefined || !receiver.alive) {
-          this.#later(trainer, time, () => this.give(trainer, { type: 'failed', id: effect.id }))
+          this.#later(trainer, time, () => this.deliver(trainer, { type: 'failed', id: effect.id }))
           return
         }
-        const transfer: Transfer = { id: effect.id, from: trainer, to: effect.to, range: effect.range, ready: time, begun: false }
+        const transfer: Transfer = { id: effect.id, from: trainer, to: effect.to, range: effect.range, ready: time, matched: false }
         trainer.sends.set(effect.id, transfer)
         if (receiver.receives.get(effect.id)?.from === trainer.name) this.#match(transfer, receiver)
         return
@@ -166,7 +166,7 @@ export class SimulatedExchange {
         timeline.at(time + effect.delay, () => {
           if (trainer.timers.get(effect.id) !== token) return
           trainer.timers.delete(effect.id)
-          return this.give(trainer, { type: 'timer', id: effect.id })
+          return this.deliver(trainer, { type: 'timer', id: effect.id })
         })
         return
       }
@@ -175,7 +175,7 @@ export class SimulatedExchange {
     }
   }
 
-  /** Runs `run` at `time` unless the trainer's era ended. */
+  /** Runs `run` at `time`, unless the trainer has died or cancelled its pending work by then. */
   #later(trainer: SimulatedTrainer, time: number, run: () => void | Promise<void>): void {
     const { era } = trainer
     this.#ports.timeline.at(time, () => (trainer.era === era && trainer.alive ? run() : undefined))
@@ -184,7 +184,7 @@ export class SimulatedExchange {
   #apply(trainer: SimulatedTrainer, { step, scale = 1, from, ranks }: Extract<StrategyEffect, { type: 'apply' }>, time: number) {
     const { arenas } = trainer.work
     if (arenas === undefined || from === undefined) return this.#ports.apply(trainer, step, scale, time, ranks)
-    // the optimizer looks for gradients in their arena
+    // The optimizer reads from the gradients arena, so point that at `from` for this call.
     const { gradients } = arenas
     arenas.gradients = view(arenas, from)
     try {
@@ -207,14 +207,14 @@ export class SimulatedExchange {
     timeline.at(network.message(from.slot, to.slot, time, wire), () => {
       if (from.era !== fromEra || to.era !== toEra) return
       timeline.trace(traced.message, to.slot, body.length)
-      return this.give(to, { type: 'message', from: from.name, body })
+      return this.deliver(to, { type: 'message', from: from.name, body })
     })
   }
 
-  /** Both sides have named the transfer: it leaves when the sender knows of the landing and its card is free. */
+  /** Schedules a transfer that both sides have posted. It starts once the sender knows of the receive buffer and its card is free. */
   #match(transfer: Transfer, to: SimulatedTrainer): void {
-    if (transfer.begun) return
-    transfer.begun = true
+    if (transfer.matched) return
+    transfer.matched = true
     const start = Math.max(transfer.ready, to.receives.get(transfer.id)!.known)
     const eras: [number, number] = [transfer.from.era, to.era]
     this.#ports.timeline.at(start, () => this.#leave(transfer, to, eras))
@@ -223,7 +223,7 @@ export class SimulatedExchange {
   #leave(transfer: Transfer, to: SimulatedTrainer, eras: [number, number]): void {
     const { timeline, network } = this.#ports
     const { from, id, range } = transfer
-    if (!this.#stands(transfer, to, eras)) return
+    if (!this.#isCurrent(transfer, to, eras)) return
     const payload = range.length * 4
     const bytes = payload + this.#ports.overhead(payload)
     from.accounts.payload += payload
@@ -237,26 +237,26 @@ export class SimulatedExchange {
       if (to.era === eras[1]) to.accounts.transfer(timeline.now, false)
     }
     timeline.at(head, () => {
-      if (!this.#stands(transfer, to, eras)) return over()
+      if (!this.#isCurrent(transfer, to, eras)) return over()
       timeline.at(network.enter(from.slot, to.slot, timeline.now, bytes), () => {
         over()
-        if (!this.#stands(transfer, to, eras)) return
+        if (!this.#isCurrent(transfer, to, eras)) return
         const { into } = to.receives.get(id)!
         to.receives.delete(id)
         if (to.work.arenas !== undefined) view(to.work.arenas, into).set(view(from.work.arenas!, range))
         timeline.trace(traced.landed, to.slot, range.length)
-        // the receipt goes back
+        // The acknowledgement travels back to the sender.
         timeline.at(timeline.now + network.latency(to.slot, from.slot), () => {
           if (from.era !== eras[0] || from.sends.get(id) !== transfer) return
           from.sends.delete(id)
-          return this.give(from, { type: 'sent', id })
+          return this.deliver(from, { type: 'sent', id })
         })
-        return this.give(to, { type: 'landed', id })
+        return this.deliver(to, { type: 'landed', id })
       })
     })
   }
 
-  #stands(transfer: Transfer, to: SimulatedTrainer, [from, receiver]: [number, number]): boolean {
+  #isCurrent(transfer: Transfer, to: SimulatedTrainer, [from, receiver]: [number, number]): boolean {
     const { id } = transfer
     return (
       transfer.from.era === from &&

@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Training in virtual time: the strategies' own cores over simulated trainers and a simulated network, with real gradients (one engine
- * that all share) or with sizes alone. A run is a function of its seed.
+ * Simulates training in virtual time. The real strategy state machines run on simulated trainers and a simulated network, either with real
+ * gradients from one shared ONNX Runtime session or with sizes only. A run is deterministic for a given seed.
  *
  * @example
  * import { modelledWorkload, parseDelay, parseNetwork, simulate } from './experiments/simulator/index.ts'
@@ -31,7 +31,7 @@ export {
   strategies,
   strategyNamed
 } from '../../actors/training/strategies/index.ts'
-export { type Accounts, histogramFigures, MAX_STALENESS } from './accounts.ts'
+export { type Accounts, MAX_STALENESS, summariseHistogram } from './accounts.ts'
 export { type ChurnEvent, type ChurnSpec, churnForms, parseChurn, parseChurnTrace, readChurnTrace } from './churn.ts'
 export { type DelayTrace, parseDelayTrace, readDelayTrace } from './delay-trace.ts'
 export { createDelays, type DelaySpec, type Delays, delayForms, delayText, parseDelay } from './delays.ts'
@@ -40,6 +40,6 @@ export { parseLinks, readLinks } from './links.ts'
 export { byteTime, framingOf, type NetworkSpec, networkForms, networkPresets, parseNetwork } from './network.ts'
 export { type RealWorkloadInit, realWorkload, simulatedModel } from './real-workload.ts'
 export { rememberSamples } from './remember.ts'
-export { explodes, simulate } from './simulation.ts'
-export type { SimulationInit, SimulationResult, StepFigures } from './types.ts'
+export { hasDiverged, simulate } from './simulation.ts'
+export type { SimulationInit, SimulationResult, StepMetrics } from './types.ts'
 export { modelledWorkload, type SampleSlice, type Score, type TrainerWork, type Workload } from './workload.ts'

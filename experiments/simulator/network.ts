@@ -1,19 +1,19 @@
 import { hash32, InvalidParametersError, mix32 } from '../../common/index.ts'
 
-/** How the links and network cards of a simulated cluster are. */
+/** The links and network cards of a simulated cluster. */
 export interface NetworkSpec {
   name: string
-  /** Least and greatest one-way latency, ms; each message draws its own from its link's generator. */
+  /** The minimum and maximum one-way latency in ms. Each message draws its latency from its link's generator. */
   latency: [number, number]
-  /** Of each trainer's card, in each direction, Gbit/s; Infinity for none to speak of. */
+  /** The bandwidth of each trainer's card in each direction, in Gbit/s. Infinity means unlimited. */
   gbps: number
-  /** Bytes travel in encrypted messages over TCP and Ethernet, whose headers count; without, as RDMA does, there are none to speak of. */
+  /** Whether to count the overhead of encryption, TCP and Ethernet. It is false for RDMA, whose overhead is negligible. */
   framing: boolean
-  /** Links that are other than the rest, by the numbers of the trainers' slots. */
+  /** The links that differ from the rest, identified by slot numbers. */
   links?: { from: number; to: number; latency?: [number, number]; gbps?: number }[]
 }
 
-/** Named networks: figures of the usual kind, not of one product. */
+/** Named networks with typical values, which do not describe any particular product. */
 export const networkPresets: Readonly<Record<string, NetworkSpec>> = {
   ideal: { name: 'ideal', latency: [0, 0], gbps: Number.POSITIVE_INFINITY, framing: false },
   ib: { name: 'ib', latency: [0.001, 0.003], gbps: 100, framing: false },
@@ -22,10 +22,10 @@ export const networkPresets: Readonly<Record<string, NetworkSpec>> = {
   wan: { name: 'wan', latency: [20, 60], gbps: 0.1, framing: true }
 }
 
-/** What `--network` may say. */
+/** The valid forms of `--network`. */
 export const networkForms = [...Object.keys(networkPresets), 'LATENCYms/RATEgbps (for example 0.15ms/10gbps or 20-60ms/0.1gbps)']
 
-/** The network that `text` names. @throws InvalidParametersError that lists the forms */
+/** Parses a preset name, or a latency and bandwidth. @throws InvalidParametersError that lists the valid forms */
 export function parseNetwork(text: string): NetworkSpec {
   const preset = Object.hasOwn(networkPresets, text) ? networkPresets[text] : undefined
   if (preset !== undefined) return preset
@@ -35,17 +35,17 @@ export function parseNetwork(text: string): NetworkSpec {
   throw new InvalidParametersError(`there is no network '${text.slice(0, 100)}'; choose one of ${networkForms.join(', ')}`)
 }
 
-/** Milliseconds a byte takes at `gbps`. */
+/** Returns the time in ms to send one byte at `gbps`. */
 export function byteTime(gbps: number): number {
   return 8 / (gbps * 1e6)
 }
 
-/** Links whose numbers lie in arrays. */
-const MAX_DENSE = 4_194_304
+/** The maximum number of links whose state is kept in arrays instead of maps. */
+const MAX_DENSE_LINKS = 4_194_304
 
 /**
- * What `bytes` of payload grow by on a framed network: a frame's header (20), encryption (18 a message of 65,519), Ethernet, IP and TCP
- * (66 a segment of 1,448).
+ * Returns the overhead in bytes of sending a payload on a network with framing: a 20-byte frame header, 18 bytes per encrypted message of
+ * up to 65,519 bytes, and 66 bytes of Ethernet, IP and TCP headers per segment of 1,448 bytes.
  */
 export function framingOf(bytes: number): number {
   const messages = 20 + bytes + 18 * Math.ceil((bytes + 20) / 65519)
@@ -53,37 +53,37 @@ export function framingOf(bytes: number): number {
 }
 
 /**
- * Links between slots 0 … n−1, and a network card at each. A transfer leaves through its sender's card and enters through its
- * receiver's, one after the other at each and first come, first served; between them it is cut through, so that an idle path takes
- * latency + bytes/rate. What waits at a receiver waits in the switch and does not hold the sender up. Small messages take latency +
- * bytes/rate and do not queue behind bulk, as their connections are others.
+ * Models the links between slots 0 … n−1 and one network card per slot. A transfer passes through the sender's card and then the
+ * receiver's, and each card serves one transfer at a time in arrival order. Switching is cut-through, so a transfer on an idle path takes
+ * latency + bytes / bandwidth. A transfer that waits for the receiver's card is buffered in the switch and does not block the sender. Small
+ * messages use separate connections, so they never queue behind transfers.
  */
 export class SimulatedNetwork {
   readonly #spec: NetworkSpec
   readonly #seed: number
   readonly #slots: number
-  /** Draws of each link so far. */
+  /** The number of latencies drawn so far for each link. */
   readonly #counts: Table
-  /** When the last message of each link arrives: a pair's messages keep their order. */
+  /** The arrival time of each link's latest message, which keeps the messages on a link in order. */
   readonly #last: Table
-  /** `free`: when the link has taken all that was sent on it. */
+  /** The links with their own settings. `free` is the time at which a link has delivered everything sent on it. */
   readonly #links = new Map<number, { latency: [number, number]; byte: number; free: number }>()
   readonly #leaves: number[] = []
   readonly #enters: number[] = []
   readonly #byte: number
 
-  /** @param slots - trainers at the most that send at a time; more are served, at more memory a link */
+  /** @param slots - the expected number of slots; higher slot numbers also work, but use more memory per link */
   constructor(spec: NetworkSpec, slots: number, seed: string) {
     const [least, greatest] = spec.latency
     if (!(least >= 0 && greatest >= least && spec.gbps > 0)) {
       throw new InvalidParametersError(
-        `network '${spec.name}' needs latencies of at least 0 ms in ascending order and a rate above 0 Gbit/s`
+        `network '${spec.name}' needs a latency range in ascending order that starts at 0 ms or more, and a bandwidth above 0 Gbit/s`
       )
     }
     this.#spec = spec
     this.#seed = hash32(seed)
     this.#slots = slots
-    const dense = slots * slots <= MAX_DENSE ? slots * slots : 0
+    const dense = slots * slots <= MAX_DENSE_LINKS ? slots * slots : 0
     this.#counts = new Table(new Uint32Array(dense))
     this.#last = new Table(new Float64Array(dense))
     this.#byte = byteTime(spec.gbps)
@@ -92,11 +92,11 @@ export class SimulatedNetwork {
     }
   }
 
-  /** One-way latency of the next thing that goes from `from` to `to`, ms. */
+  /** Draws the one-way latency in ms of the next message from `from` to `to`. */
   latency(from: number, to: number): number {
     const [least, greatest] = (this.#links.size > 0 ? this.#links.get(linkKey(from, to)) : undefined)?.latency ?? this.#spec.latency
     if (least === greatest) return least
-    // a generator per link that takes two words instead of an object: there may be a million links
+    // Hash a per-link counter instead of keeping a generator object, because there may be a million links.
     const key = from < this.#slots && to < this.#slots ? from * this.#slots + to : -linkKey(from, to)
     const count = this.#counts.get(key)
     this.#counts.set(key, count + 1)
@@ -106,12 +106,12 @@ export class SimulatedNetwork {
     return least + (greatest - least) * (draw / 4294967296)
   }
 
-  /** Time a message of `bytes` needs on the link without queueing, latency left out, ms. */
+  /** Returns the time in ms to transmit `bytes` on a link, without latency or queueing. */
   wire(from: number, to: number, bytes: number): number {
     return bytes * (this.#links.size === 0 ? this.#byte : Math.max(this.#byte, this.#links.get(linkKey(from, to))?.byte ?? 0))
   }
 
-  /** When a message of `bytes` sent at `time` arrives. */
+  /** Returns the arrival time of a small message sent at `time`. */
   message(from: number, to: number, time: number, bytes: number): number {
     const key = from < this.#slots && to < this.#slots ? from * this.#slots + to : -linkKey(from, to)
     const at = Math.max(time + this.latency(from, to) + this.wire(from, to, bytes), this.#last.get(key))
@@ -119,14 +119,18 @@ export class SimulatedNetwork {
     return at
   }
 
-  /** Takes the sender's card for `bytes` from `now` on. @returns when the first byte leaves */
+  /** Reserves the sender's card for a transfer that is ready at `now`. @returns the time at which the first byte leaves */
   leave(from: number, now: number, bytes: number): number {
     const start = Math.max(now, this.#leaves[from] ?? 0)
     this.#leaves[from] = start + bytes * this.#byte
     return start
   }
 
-  /** Takes the receiver's card, and a link that is other than the rest, for `bytes` whose first one arrives at `now`. @returns when the last one is in */
+  /**
+   * Reserves the receiver's card, and the link if it has its own settings, for a transfer whose first byte arrives at `now`.
+   *
+   * @returns the time at which the last byte is received
+   */
   enter(from: number, to: number, now: number, bytes: number): number {
     const link = this.#links.size > 0 ? this.#links.get(linkKey(from, to)) : undefined
     const start = Math.max(now, this.#enters[to] ?? 0, link?.free ?? 0)
@@ -137,7 +141,7 @@ export class SimulatedNetwork {
   }
 }
 
-/** Numbers by key, 0 where none was set: in an array as far as it goes, else in a map. */
+/** A map from keys to numbers that defaults to 0. Keys within the array's range use the array, and the others use a `Map`. */
 class Table {
   readonly #dense: Uint32Array | Float64Array
   readonly #sparse = new Map<number, number>()
@@ -156,7 +160,7 @@ class Table {
   }
 }
 
-/** Slots are below 2²⁰. */
+/** Packs two slot numbers, each below 2²⁰, into one key. */
 function linkKey(from: number, to: number): number {
   return from * 1048576 + to
 }

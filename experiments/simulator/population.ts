@@ -8,9 +8,9 @@ import type { Timeline } from './timeline.ts'
 import { SimulatedTrainer, type Snapshot } from './trainer.ts'
 import type { SimulationInit } from './types.ts'
 
-/** A leaver may hand on what it holds for so long, virtual ms. */
-const LEAVE = 5000
-const DETECTION = 1500
+/** The virtual time that a leaving trainer has to hand over its state. */
+const LEAVE_TIMEOUT_MS = 5000
+const DEFAULT_DETECTION_MS = 1500
 
 export interface PopulationPorts {
   readonly init: SimulationInit
@@ -18,34 +18,34 @@ export interface PopulationPorts {
   readonly random: Rng
   readonly network: NetworkSpec
   readonly exchange: SimulatedExchange
-  /** Whether the run has trained its last sample. */
+  /** Returns whether the run has ended or trained on its last sample. */
   over(): boolean
-  /** A trainer is gone. */
+  /** Called when a trainer has died or left. */
   removed(trainer: SimulatedTrainer): void
-  /** Nobody is left and nobody will come. */
+  /** Called when no trainer is left and none will join. */
   extinct(): void
-  /** Everybody who had parameters of the run is gone: it goes back to the last checkpoint. @returns what that holds; undefined where there is none */
-  goBack(): Checkpoint | undefined
+  /** Rolls the run back after every trainer with the model state has died. @returns the last checkpoint, if there is one */
+  restoreCheckpoint(): Checkpoint | undefined
 }
 
-/** What trainers begin anew from. */
+/** The state from which trainers restart. */
 export interface Checkpoint extends Snapshot {
-  /** What the strategy keeps besides arenas. */
+  /** The strategy's state outside the arenas. */
   strategy: unknown
 }
 
-/** Who lives, and what groups they are told of: the part of the mesh and of the job's actor. */
+/** Tracks the live trainers, applies churn and forms groups. It stands in for mesh membership and the job coordinator. */
 export class Population {
   readonly trainers = new Map<string, SimulatedTrainer>()
   readonly gone: SimulatedTrainer[] = []
-  /** Deaths, leaves and newcomers. */
+  /** The number of failures, departures and joins. */
   churned = 0
   generation = 0
   readonly #ports: PopulationPorts
   readonly #slots = new Map<number, { lives: number; random: Rng }>()
-  #founders: string[] = []
-  /** Newcomers that a list of churn has yet to bring. */
-  #toCome = 0
+  #initialMembers: string[] = []
+  /** The number of join events in the churn trace that are still ahead. */
+  #pendingJoins = 0
   #alive: SimulatedTrainer[] = []
   #ranks: string[] = []
   #regrouping = false
@@ -57,11 +57,11 @@ export class Population {
   begin(): void {
     const { init, timeline } = this.#ports
     for (let slot = 0; slot < init.trainers; slot++) this.#open(slot)
-    this.#founders = this.alive.map(t => t.name)
+    this.#initialMembers = this.alive.map(t => t.name)
     timeline.at(0, () => this.#group(this.alive, 0))
     if (init.churn !== undefined && 'events' in init.churn) {
-      this.#toCome = init.churn.events.filter(e => e.event === 'join').length
-      for (const event of init.churn.events) timeline.at(event.time, () => this.#happen(event))
+      this.#pendingJoins = init.churn.events.filter(e => e.event === 'join').length
+      for (const event of init.churn.events) timeline.at(event.time, () => this.#applyChurn(event))
     }
   }
 
@@ -69,17 +69,17 @@ export class Population {
     return this.#alive
   }
 
-  /** All that ever were. */
+  /** Every trainer that ever existed, dead or alive. */
   get all(): SimulatedTrainer[] {
     return [...this.trainers.values(), ...this.gone]
   }
 
-  /** Names of the ranks of the present generation, in their order. */
+  /** The trainer names of the current generation, in rank order. */
   get ranks(): readonly string[] {
     return this.#ranks
   }
 
-  /** A trainer in a slot; its name is used once. */
+  /** Starts a trainer in a slot. Every trainer gets a new name, even if it reuses a slot. */
   #open(slot: number): SimulatedTrainer {
     const { init, random, timeline } = this.#ports
     const known = this.#slots.get(slot) ?? { lives: 0, random: random.fork(`churn/${slot}`) }
@@ -100,24 +100,24 @@ export class Population {
     this.#alive.push(trainer)
     if (init.churn !== undefined && 'mtbf' in init.churn) {
       const event = nextChurn(init.churn, slot, true, timeline.now, known.random)
-      timeline.at(event.time, () => this.#happen(event))
+      timeline.at(event.time, () => this.#applyChurn(event))
     }
     return trainer
   }
 
-  /** Tells trainers of a group: the founders of a run, or the ranks of the next generation. */
+  /** Starts a generation and sends the group to its members. */
   #group(members: readonly SimulatedTrainer[], step: number): void {
     const { init, timeline } = this.#ports
     const { synchronous } = init.strategy
     this.generation++
     timeline.trace(traced.group, members.length, this.generation)
-    const names = synchronous ? members.map(t => t.name).sort() : this.#founders
+    const names = synchronous ? members.map(t => t.name).sort() : this.#initialMembers
     this.#ranks = names
     for (const trainer of members) {
-      trainer.holding = true
+      trainer.hasModel = true
       this.#enter(trainer, names, step)
     }
-    if (!synchronous) for (const trainer of members) this.#tellPeers(trainer, [])
+    if (!synchronous) for (const trainer of members) this.#sendPeers(trainer, [])
   }
 
   #enter(trainer: SimulatedTrainer, names: string[], step: number): void {
@@ -133,20 +133,20 @@ export class Population {
     const sizes = { size, tail, optimizer, statistics, matrices }
     const group = { job: 'simulation', generation, self: trainer.name, members, rank, ...sizes }
     const { era } = trainer
-    timeline.at(timeline.now, () => (trainer.era === era ? exchange.give(trainer, { type: 'group', group, step }) : undefined))
+    timeline.at(timeline.now, () => (trainer.era === era ? exchange.deliver(trainer, { type: 'group', group, step }) : undefined))
   }
 
-  #tellPeers(trainer: SimulatedTrainer, dead: string[]): void {
+  #sendPeers(trainer: SimulatedTrainer, dead: string[]): void {
     const { timeline, exchange } = this.#ports
     const alive = this.#alive.map(t => t.name)
-    timeline.at(timeline.now, () => exchange.give(trainer, { type: 'peers', alive, dead }))
+    timeline.at(timeline.now, () => exchange.deliver(trainer, { type: 'peers', alive, dead }))
   }
 
-  #happen({ event, slot }: ChurnEvent): void {
+  #applyChurn({ event, slot }: ChurnEvent): void {
     const { init, timeline } = this.#ports
-    const { churn, detection = DETECTION, strategy } = init
+    const { churn, detection = DEFAULT_DETECTION_MS, strategy } = init
     const present = this.#alive.find(t => t.slot === slot)
-    if (event === 'join') this.#toCome--
+    if (event === 'join') this.#pendingJoins--
     if (this.#ports.over() || (event === 'join') === (present !== undefined)) return
     this.churned++
     timeline.trace(traced.churn, slot, event.length)
@@ -154,9 +154,9 @@ export class Population {
       const trainer = this.#open(slot)
       if (strategy.synchronous) this.#regroupAt(timeline.now + detection)
       else {
-        this.#enter(trainer, this.#founders, 0)
-        for (const other of this.#alive) this.#tellPeers(other, [])
-        this.#beginAnewAt(timeline.now + detection)
+        this.#enter(trainer, this.#initialMembers, 0)
+        for (const other of this.#alive) this.#sendPeers(other, [])
+        this.#restartAt(timeline.now + detection)
       }
     } else if (event === 'leave' && !strategy.synchronous) {
       this.#leave(present!)
@@ -164,68 +164,68 @@ export class Population {
       this.#remove(present!)
       if (churn === undefined || !('mtbf' in churn)) return
       const next = nextChurn(churn, slot, false, timeline.now, this.#slots.get(slot)!.random)
-      timeline.at(next.time, () => this.#happen(next))
+      timeline.at(next.time, () => this.#applyChurn(next))
     }
   }
 
-  /** Hands on what must not be lost, then goes. */
+  /** Lets a trainer hand over its state, and removes it once its strategy has settled or the timeout has passed. */
   #leave(trainer: SimulatedTrainer): void {
     const { init, timeline, exchange } = this.#ports
     trainer.leaving = true
-    const until = timeline.now + LEAVE
-    timeline.at(timeline.now, () => exchange.give(trainer, { type: 'leave' }))
-    const look = () => {
+    const until = timeline.now + LEAVE_TIMEOUT_MS
+    timeline.at(timeline.now, () => exchange.deliver(trainer, { type: 'leave' }))
+    const poll = () => {
       if (!trainer.alive) return
       if (init.strategy.settled(trainer.state) || timeline.now >= until) this.#remove(trainer)
-      else timeline.at(timeline.now + 10, look)
+      else timeline.at(timeline.now + 10, poll)
     }
-    timeline.at(timeline.now + 10, look)
+    timeline.at(timeline.now + 10, poll)
   }
 
   #remove(trainer: SimulatedTrainer): void {
     const { init, timeline, exchange } = this.#ports
-    const { detection = DETECTION, strategy, churn } = init
+    const { detection = DEFAULT_DETECTION_MS, strategy, churn } = init
     this.#ports.removed(trainer)
-    trainer.void(timeline.now)
+    trainer.cancelPending(timeline.now)
     trainer.alive = false
     this.trainers.delete(trainer.name)
     this.#alive = this.#alive.filter(t => t !== trainer)
     this.gone.push(trainer)
-    const drawn = churn !== undefined && 'mtbf' in churn
-    if (this.#alive.length === 0 && this.#toCome === 0 && !drawn) this.#ports.extinct()
+    const randomChurn = churn !== undefined && 'mtbf' in churn
+    if (this.#alive.length === 0 && this.#pendingJoins === 0 && !randomChurn) this.#ports.extinct()
     if (strategy.synchronous) {
       this.#regroupAt(timeline.now + detection)
       return
     }
     for (const other of this.#alive) {
-      exchange.breakWith(other, trainer.name)
-      this.#tellPeers(other, [])
+      exchange.failTransfersWith(other, trainer.name)
+      this.#sendPeers(other, [])
     }
     timeline.at(timeline.now + detection, () => {
-      for (const other of this.#alive) this.#tellPeers(other, [trainer.name])
+      for (const other of this.#alive) this.#sendPeers(other, [trainer.name])
     })
-    this.#beginAnewAt(timeline.now + detection)
+    this.#restartAt(timeline.now + detection)
   }
 
-  /** Newcomers wait for parameters from those that have some; where all of these are gone by `time`, they become founders themselves. */
-  #beginAnewAt(time: number): void {
+  /** Joining trainers wait for the model state. If no trainer has it at `time`, they restart from the checkpoint as the initial members. */
+  #restartAt(time: number): void {
     const { timeline, init } = this.#ports
     timeline.at(time, () => {
       const members = this.#alive
-      if (members.length === 0 || this.#ports.over() || members.some(t => t.holding)) return
-      const saved = this.#ports.goBack()
+      if (members.length === 0 || this.#ports.over() || members.some(t => t.hasModel)) return
+      const saved = this.#ports.restoreCheckpoint()
       const { strategy, options = {} } = init
       for (const trainer of members) {
-        trainer.void(timeline.now)
+        trainer.cancelPending(timeline.now)
         trainer.state = saved === undefined ? strategy.create(options) : strategy.restore(options, structuredClone(saved.strategy))
         if (saved !== undefined) trainer.restore(saved)
       }
-      this.#founders = members.map(t => t.name)
+      this.#initialMembers = members.map(t => t.name)
       this.#group(members, saved?.step ?? 0)
     })
   }
 
-  /** A synchronous group gives way to the trainers that live then; who lags copies the state of one that does not. */
+  /** Forms a new synchronous group from the trainers alive at `time`. Those that are behind copy the state of the most advanced one. */
   #regroupAt(time: number): void {
     const { timeline, init, network } = this.#ports
     if (this.#regrouping) return
@@ -236,12 +236,12 @@ export class Population {
       if (members.length === 0 || this.#ports.over()) return
       for (const trainer of members) trainer.rollBack()
       const ranks = members.filter(t => t.grouped)
-      const latest = ranks.length > 0 ? ranks.reduce((a, b) => (b.step > a.step ? b : a)).snapshot() : this.#ports.goBack()
+      const latest = ranks.length > 0 ? ranks.reduce((a, b) => (b.step > a.step ? b : a)).snapshot() : this.#ports.restoreCheckpoint()
       const step = latest?.step ?? 0
       let copying = 0
       for (const trainer of members) {
         if (trainer.grouped) init.strategy.step(trainer.state, { type: 'freeze' }, { now: timeline.now, random: trainer.random })
-        trainer.void(timeline.now)
+        trainer.cancelPending(timeline.now)
         if ((trainer.step === step && trainer.grouped) || latest === undefined) continue
         trainer.restore(latest)
         copying = network.latency[1] + 4 * (init.workload.size + init.workload.optimizer) * byteTime(network.gbps)
@@ -249,7 +249,7 @@ export class Population {
       this.#regrouping = copying > 0
       timeline.at(timeline.now + copying, () => {
         this.#regrouping = false
-        // who died meanwhile is not told; the rest regroup again
+        // Start the group without trainers that died during the copy, and regroup again if the membership has changed.
         const still = members.filter(t => t.alive)
         if (still.length > 0) this.#group(still, step)
         if (still.length < members.length || still.length < this.#alive.length) this.#regroupAt(timeline.now)

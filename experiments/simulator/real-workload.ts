@@ -16,37 +16,37 @@ import { type Dataset, openDataset, type Split, sampleOrder } from '../../datase
 import { buildNamedModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
 import type { SampleSlice, Score, TrainerWork, Workload } from './workload.ts'
 
-/** Samples of one evaluation request. */
+/** The batch size for evaluation. */
 const EVALUATION_BATCH = 256
 
 export interface RealWorkloadInit {
-  /** As `mesh train --model` takes it. */
+  /** A model in the syntax of `mesh train --model`. */
   model: string
-  /** `model`, already built. */
+  /** The graph of `model`, if the caller has already built it. */
   training?: TrainingGraph
-  /** As `mesh train --data` takes it. */
+  /** A dataset in the syntax of `mesh train --data`. */
   data: string
-  /** `data`, already opened. */
+  /** The dataset of `data`, if the caller has already opened it. */
   dataset?: Dataset
-  /** Of initialisation and sample order. */
+  /** The seed for the initial weights and the sample order. */
   seed: string | number
   optimizer: OptimizerSpec
   lr: number
   schedule?: Schedule
-  /** Training samples of an epoch. @default all */
+  /** Training samples per epoch. @default all */
   samples?: number
-  /** Test samples an evaluation uses. @default all */
+  /** Test samples per evaluation. @default all */
   testSamples?: number
   dataRoots?: string[]
-  /** Threads inside one operator. @default 1 */
+  /** The number of intra-op threads. @default 1 */
   threads?: number
   signal?: AbortSignal
 }
 
 /**
- * The training graph of a model that simulated trainers can have.
+ * Builds the training graph of a model and checks that simulated trainers support it.
  *
- * @param model - as `mesh train --model` takes it
+ * @param model - a model in the syntax of `mesh train --model`
  * @throws InvalidParametersError, MalformedError
  */
 export function simulatedModel(model: string, dataset: Dataset): TrainingGraph {
@@ -54,18 +54,18 @@ export function simulatedModel(model: string, dataset: Dataset): TrainingGraph {
   const { size } = labelsFor(training.inputs.labels, dataset)
   if (size > 1) {
     throw new InvalidParametersError(
-      `${dataset.uri} has ${size} labels a sample, which simulated trainers do not take; choose other data, or real runs`
+      `${dataset.uri} has ${size} labels a sample, which simulated trainers do not support; choose another dataset or use --real`
     )
   }
   return training
 }
 
 /**
- * Real gradients: one session of ONNX Runtime that all simulated trainers share, and arenas of each trainer's own, which the session
- * reads and writes in place; running statistics lie in them as in those of a real trainer. The session runs on the calling thread: a
- * simulation has nothing else to do meanwhile.
+ * Creates a workload with real gradients. All simulated trainers share one ONNX Runtime session, which reads and writes each trainer's own
+ * arenas in place. Running statistics are laid out as in a real trainer. The session runs on the calling thread, because the simulation
+ * has nothing else to do in the meantime.
  *
- * @throws InvalidParametersError, MalformedError for a model or data that cannot be had
+ * @throws InvalidParametersError, MalformedError if the model or dataset cannot be loaded
  */
 export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
   const { data, dataRoots, signal } = init
@@ -133,7 +133,7 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
       }
       const feeds = tensors(arenas.parameters, names)
       const fetches = { ...tensors(arenas.gradients, [...outputs.gradients, ...outputs.states]), ...scalarFetches }
-      const figures = () => ({ lossSum: arenas.gradients[size]!, denominator: arenas.gradients[size + 1]! })
+      const stepStatistics = () => ({ lossSum: arenas.gradients[size]!, denominator: arenas.gradients[size + 1]! })
       return {
         arenas,
         resize(sizes: ArenaSizes) {
@@ -150,24 +150,24 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
             scalars.forEach(({ value }, i) => {
               arenas.gradients[size + i] = value[0]!
             })
-            // as the engine of a trainer does: what the step changes in the statistics, so that a sum over trainers gives their mean
+            // Like a real engine, store the weighted change in the running statistics, so that an allreduce yields their mean.
             const { parameters, gradients } = arenas
-            const { denominator } = figures()
+            const { denominator } = stepStatistics()
             for (let i = layout.total; i < size; i++) gradients[i] = (gradients[i]! - parameters[i]!) * denominator
             if (ownRules) shape(parameters, gradients, denominator)
           })
         },
         rate: applied => rateAt(schedule, init.lr, applied),
         apply(applied, scale) {
-          const { denominator } = figures()
+          const { denominator } = stepStatistics()
           if (denominator === 0) return
           const rate = rateAt(schedule, init.lr, applied) * scale
           const { parameters, gradients, optimizer: state } = arenas
           if (scale !== 0) optimizer.apply({ parameters, gradients, state, rate, scale: 1 / denominator })
-          // they take the step also where the weights stay, because others apply the gradients
+          // Running statistics advance even with a scale of 0, which means that another trainer applies the gradients.
           for (let i = layout.total; i < size; i++) parameters[i]! += gradients[i]! / denominator
         },
-        figures
+        stepStatistics
       }
     },
     async evaluate(parameters): Promise<Score> {
@@ -190,12 +190,12 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
   }
 }
 
-/** Batches as tensors, in buffers that are used again: the session has read them when its run resolves. */
+/** Returns a function that reads a batch into tensors. The buffers are reused, so the previous session run must have finished. */
 function batchReader(dataset: Dataset, inputs: TrainingGraph['inputs'], seed: string | number) {
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   let data = new Float32Array(0)
   let labels = new Int32Array(0)
-  /** @param epoch - that the samples are trained in; undefined where they are only scored */
+  /** @param epoch - the training epoch, or undefined for evaluation */
   return (split: Split, ids: Uint32Array, epoch?: number): Record<string, ort.Tensor> => {
     const count = ids.length
     if (labels.length < count) {

@@ -1,11 +1,11 @@
 import type { Dataset, Split } from '../../datasets/index.ts'
 
-/** Most floats that are kept, 512 MiB. */
+/** The cache limit per split, which is 512 MiB. */
 const MAX_FLOATS = 2 ** 27
 
 /**
- * A data set that reads each sample once and keeps it, as far as memory is allowed: simulated runs go over the same samples again and
- * again, and drawing or decoding them would take longer than training on them.
+ * Wraps a dataset with an in-memory cache of its samples, up to a size limit. Simulated runs read the same samples many times, and
+ * generating or decoding them would take longer than training on them.
  */
 export function rememberSamples(dataset: Dataset): Dataset {
   const size = dataset.shape.reduce((a, b) => a * b, 1)

@@ -1,6 +1,6 @@
 import type { SampleSlice } from './workload.ts'
 
-/** What of the samples a checkpoint holds: those that somebody had in hand are still to be trained. */
+/** The sample pool's state in a checkpoint. Samples that were in progress count as returned, so they are trained after a restore. */
 export interface SavedSamples {
   next: number
   returned: SampleSlice[]
@@ -8,20 +8,20 @@ export interface SavedSamples {
 }
 
 /**
- * The samples of an asynchronous run: whoever asks gets the next ones of the order, and what a dead trainer had in hand goes back. It
- * stands for the sample ledger as it is when news of it take no time.
+ * Hands out the samples of an asynchronous run in order, and takes back those of a trainer that dies. It stands in for a sample ledger
+ * that is synchronized instantly.
  */
 export class SamplePool {
   readonly #samples: number
   readonly #budget: number
   #returned: SampleSlice[] = []
-  /** In somebody's hand. */
+  /** The slices that trainers are working on. */
   readonly #taken = new Set<SampleSlice>()
   #next = 0
-  /** Samples committed. */
+  /** The number of committed samples. */
   committed = 0
 
-  /** @param samples - of an epoch  @param budget - of the whole run */
+  /** @param samples - the samples per epoch  @param budget - the samples in the whole run */
   constructor(samples: number, budget: number) {
     this.#samples = samples
     this.#budget = budget

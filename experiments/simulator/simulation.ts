@@ -11,26 +11,28 @@ import { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Snapshot } from './trainer.ts'
 import type { SimulationInit, SimulationResult } from './types.ts'
 
-/** After the last sample, strategies may bring home what is on its way for so long, virtual ms. */
-const SETTLE = 5000
-/** A loss of so many times the first one counts as divergence. */
-const EXPLODED = 20
-/** Trainers that may die, one after the other, without the run getting further than it ever was; then it is given up. */
-const FUTILE = 1000
+/** The virtual time after the last sample in which strategies may complete the exchanges in flight. */
+const SETTLE_TIMEOUT_MS = 5000
+/** A loss above this multiple of the first loss (or of 1, if that is greater) counts as divergence. */
+const DIVERGENCE_FACTOR = 20
+/** A run is abandoned once more trainers than this have died since it last reached a new maximum of committed samples. */
+const MAX_DEATHS_WITHOUT_PROGRESS = 1000
 
-/** Whether the loss of a step says that a run has diverged. @param first - loss of the run's first step */
-export function explodes(loss: number, first: number): boolean {
-  return !(Number.isFinite(loss) && loss <= EXPLODED * Math.max(first, 1))
+/** Returns whether a step's loss shows that the run has diverged. @param first - the loss of the run's first step */
+export function hasDiverged(loss: number, first: number): boolean {
+  return !(Number.isFinite(loss) && loss <= DIVERGENCE_FACTOR * Math.max(first, 1))
 }
 
 /** Runs one simulated job from its first step to its last. @throws AbortedError, InvalidParametersError */
 export async function simulate(init: SimulationInit): Promise<SimulationResult> {
   const { trainers, batch, budget, computeMs } = init
   if (!(Number.isInteger(trainers) && trainers >= 1 && trainers <= MAX_TRAINERS)) {
-    throw new InvalidParametersError(`a simulation takes 1 to ${MAX_TRAINERS} trainers, not ${trainers}`)
+    throw new InvalidParametersError(`a simulation needs 1 to ${MAX_TRAINERS} trainers, not ${trainers}`)
   }
   if (!(Number.isInteger(batch) && batch >= 1 && Number.isInteger(budget) && budget >= 1 && computeMs >= 0)) {
-    throw new InvalidParametersError('a simulation needs a batch and a number of samples of at least 1, and a time a step of at least 0 ms')
+    throw new InvalidParametersError(
+      `a simulation needs positive integers for batch and budget, and a computeMs of at least 0; got ${batch}, ${budget} and ${computeMs}`
+    )
   }
   return new Simulation(init).run()
 }
@@ -38,7 +40,7 @@ export async function simulate(init: SimulationInit): Promise<SimulationResult> 
 class Simulation {
   readonly #init: SimulationInit
   readonly #synchronous: boolean
-  /** Ranks that a step does not wait for. */
+  /** The number of backup workers, which a step does not wait for. */
   readonly #backups: number
   readonly #timeline = new Timeline()
   readonly #exchange: SimulatedExchange
@@ -51,7 +53,7 @@ class Simulation {
   #ended = false
   #firstLoss: number | undefined
   #evaluated = 0
-  /** Most samples that were ever committed, and who has died since. */
+  /** The maximum number of committed samples so far, and the number of trainers that have died since it was reached. */
   #furthest = 0
   #diedSince = 0
   #saved: (Checkpoint & { samples: number; pool: SavedSamples }) | undefined
@@ -64,7 +66,7 @@ class Simulation {
     const state = init.strategy.create(init.options ?? {})
     this.#backups = init.strategy.backups?.(state) ?? 0
     if ((init.strategy.stages?.(state) ?? 1) > 1)
-      throw new InvalidParametersError("'stages' is for real runs: a simulated trainer has its gradients all at once")
+      throw new InvalidParametersError("'stages' applies only to real runs, because a simulated trainer computes all its gradients at once")
     this.#pool = new SamplePool(init.workload.samples, init.budget)
     const network = init.network ?? networkPresets['ideal']!
     const timeline = this.#timeline
@@ -80,7 +82,7 @@ class Simulation {
         this.#maybeSave(trainer)
         // The run ends with its last round, however long the slowest rank takes for its local steps.
         if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
-        else if (samplesUntil(trainer) >= init.budget) this.#over(time)
+        else if (samplesUntil(trainer) >= init.budget) this.#finish(time)
       },
       report: (trainer, name, value) => {
         if (name !== 'staleness') return
@@ -102,7 +104,7 @@ class Simulation {
       extinct: () => {
         this.#ended = true
       },
-      goBack: () => this.#goBack()
+      restoreCheckpoint: () => this.#restoreCheckpoint()
     })
   }
 
@@ -154,7 +156,7 @@ class Simulation {
   #compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void> {
     const { batch, computeMs } = this.#init
     if (this.#ended || trainer.leaving) return
-    trainer.holding = true
+    trainer.hasModel = true
     const share = this.#synchronous ? this.#shareOf(trainer) : undefined
     const slice = this.#synchronous ? share : this.#pool.take(batch)
     if (slice === undefined) {
@@ -167,7 +169,7 @@ class Simulation {
     trainer.slice = slice
     const part = (slice.end - slice.start) / batch
     if (part === 0 && this.#backups > 0) {
-      timeline.at(time, () => (trainer.era === era ? this.#exchange.give(trainer, { type: 'idle', generation, step }) : undefined))
+      timeline.at(time, () => (trainer.era === era ? this.#exchange.deliver(trainer, { type: 'idle', generation, step }) : undefined))
       return
     }
     const duration = part === 0 ? 0 : trainer.delays.next(time, computeMs * part)
@@ -181,7 +183,7 @@ class Simulation {
       const samples = slice.end - slice.start
       const rate = trainer.work.rate(trainer.step)
       const { sharers } = share ?? {}
-      return this.#exchange.give(trainer, {
+      return this.#exchange.deliver(trainer, {
         ...{ type: 'gradients', generation, step, samples, rate },
         ...(last ? { last } : {}),
         ...(sharers === undefined ? {} : { sharers })
@@ -190,13 +192,13 @@ class Simulation {
     return trainer.work.gradients(slice, this.#init.strategy.ownRules)
   }
 
-  /** The samples of a rank's next step; undefined when the run's are used up. */
+  /** Returns a rank's batch slice for its next step, or undefined if the run has no samples left. */
   #shareOf(trainer: SimulatedTrainer): Share | undefined {
     if (trainer.position >= this.#init.budget && trainer.returned === undefined) return undefined
     return this.#sharesOf(trainer).next(this.#progressOf(trainer))
   }
 
-  /** Where the step that a trainer is at leaves the run. @param ranks - that count, where not all do */
+  /** Returns the run's position after the trainer's current step. @param ranks - the ranks whose gradients count, if not all do */
   #after(trainer: SimulatedTrainer, ranks?: readonly number[]): Pick<SimulatedTrainer, 'position' | 'returned'> {
     const { epoch, position, returned } = this.#sharesOf(trainer).after(this.#progressOf(trainer), ranks)
     return { position: Math.min(this.#init.budget, epoch * this.#init.workload.samples + position), returned }
@@ -204,7 +206,7 @@ class Simulation {
 
   #progressOf({ step, position, returned }: SimulatedTrainer): Progress {
     const { samples } = this.#init.workload
-    // what came back is of the epoch before, where no more of that is to come
+    // At an epoch boundary, returned samples still belong to the previous epoch.
     const epoch = returned === undefined ? Math.floor(position / samples) : Math.ceil(position / samples) - 1
     return { step, epoch, position: position - epoch * samples, ...(returned && { returned }) }
   }
@@ -224,14 +226,14 @@ class Simulation {
 
   #apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void> {
     const { budget } = this.#init
-    const { lossSum, denominator } = trainer.work.figures()
+    const { lossSum, denominator } = trainer.work.stepStatistics()
     trainer.work.apply(trainer.step, scale)
     this.#commit(trainer, ranks)
     trainer.step = step
     trainer.accounts.steps++
     this.#timeline.trace(traced.apply, trainer.slot, step)
     const loss = denominator > 0 ? lossSum / denominator : 0
-    this.#watch(loss)
+    this.#checkDivergence(loss)
     this.#init.onStep?.({ time, trainer: trainer.name, step, samples: this.#committed, loss })
     if (this.#committed > this.#furthest) {
       this.#furthest = this.#committed
@@ -239,12 +241,12 @@ class Simulation {
     }
     if (this.#init.strategy.rounds !== true) {
       this.#maybeSave(trainer)
-      if (this.#committed >= budget && this.#endTime === undefined) this.#over(time)
+      if (this.#committed >= budget && this.#endTime === undefined) this.#finish(time)
     }
     return this.#maybeEvaluate(step, time)
   }
 
-  /** A step's samples count: of a synchronous one when the first rank has applied it. */
+  /** Counts a step's samples. A synchronous step counts when the first rank applies it. */
   #commit(trainer: SimulatedTrainer, ranks?: readonly number[]): void {
     if (this.#synchronous) {
       Object.assign(trainer, this.#after(trainer, ranks))
@@ -261,33 +263,33 @@ class Simulation {
     }
   }
 
-  #watch(loss: number): void {
+  #checkDivergence(loss: number): void {
     this.#firstLoss ??= loss
-    if (!explodes(loss, this.#firstLoss)) return
+    if (!hasDiverged(loss, this.#firstLoss)) return
     this.#diverged = true
     this.#ended = true
   }
 
-  /** All samples are trained: what is on its way comes home, then the run ends. */
-  #over(time: number): void {
+  /** Ends the run after its last sample, once the exchanges in flight have completed or timed out. */
+  #finish(time: number): void {
     const { strategy } = this.#init
     const timeline = this.#timeline
     this.#endTime = time
     for (const trainer of this.#population.alive) trainer.accounts.close(timeline.now)
-    const until = time + SETTLE
-    const home = (t: SimulatedTrainer) =>
+    const until = time + SETTLE_TIMEOUT_MS
+    const isSettled = (t: SimulatedTrainer) =>
       strategy.settled(t.state) && (!this.#synchronous || (t.position >= this.#init.budget && t.returned === undefined))
-    const look = () => {
-      if (this.#population.alive.every(home) || timeline.now >= until) this.#ended = true
-      else timeline.at(timeline.now + SETTLE / 100, look)
+    const poll = () => {
+      if (this.#population.alive.every(isSettled) || timeline.now >= until) this.#ended = true
+      else timeline.at(timeline.now + SETTLE_TIMEOUT_MS / 100, poll)
     }
     if (!this.#synchronous) {
-      for (const t of this.#population.alive) timeline.at(time, () => this.#exchange.give(t, { type: 'drain' }))
+      for (const t of this.#population.alive) timeline.at(time, () => this.#exchange.deliver(t, { type: 'drain' }))
     }
-    timeline.at(time, look)
+    timeline.at(time, poll)
   }
 
-  /** Where trainers may all die, there are checkpoints to begin anew from. */
+  /** Saves a checkpoint if one is due. Checkpoints are needed only with churn, which can kill every trainer. */
   #maybeSave(trainer: SimulatedTrainer): void {
     const { churn, checkpointEvery = this.#init.workload.samples, strategy } = this.#init
     if (churn === undefined || this.#committed < (this.#saved?.samples ?? 0) + checkpointEvery) return
@@ -295,19 +297,19 @@ class Simulation {
     this.#saved = { ...trainer.snapshot(), strategy: strategy.checkpoint(trainer.state), samples, pool: this.#pool.save() }
   }
 
-  #goBack(): Checkpoint | undefined {
+  #restoreCheckpoint(): Checkpoint | undefined {
     const saved = this.#saved
     this.#pool.restore(saved?.pool ?? { next: 0, returned: [], committed: 0 })
     this.#committed = saved === undefined ? 0 : this.#synchronous ? samplesUntil(saved) : this.#pool.committed
     return saved
   }
 
-  /** What a dead trainer had in hand goes back, to whoever waits for samples. */
+  /** Returns a removed trainer's samples to the pool and wakes a trainer that is waiting for samples. */
   #removed(trainer: SimulatedTrainer): void {
-    if (++this.#diedSince > FUTILE) this.#ended = true
+    if (++this.#diedSince > MAX_DEATHS_WITHOUT_PROGRESS) this.#ended = true
     if (this.#synchronous) return
     if (trainer.slice !== undefined) this.#pool.giveBack(trainer.slice)
-    // Also where it had none: it may have been woken for some a moment ago.
+    // Wake another trainer even if this one had no samples, because it may just have been woken to take some.
     const waiting = this.#population.alive.find(t => t !== trainer && !t.leaving && t.waiting !== undefined)
     if (waiting === undefined) return
     const { generation, step } = waiting.waiting!
@@ -329,7 +331,7 @@ class Simulation {
     }
     const due = this.#due
     if (due === undefined) return
-    // ranks of one group are compared after the same step
+    // Wait until every rank of the group has applied the step, so that the replicas are comparable.
     if (this.#synchronous && this.#population.alive.some(t => t.generation === this.#population.generation && t.step < due.step)) return
     this.#due = undefined
     return this.#evaluate(time, false, due.samples).then(() => {})
@@ -344,9 +346,9 @@ class Simulation {
         const { weight } = (strategy.checkpoint(t.state) ?? {}) as { weight?: number }
         return { weight: typeof weight === 'number' ? weight : 1, parameters: t.work.arenas!.parameters }
       })
-    const figures = await evaluateAll(replicas, workload, final)
+    const metrics = await evaluateAll(replicas, workload, final)
     const wire = this.#population.all.reduce((sum, t) => sum + t.accounts.wire, 0)
-    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire, ...figures }
+    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire, ...metrics }
     if (!Number.isFinite(evaluation.loss)) {
       this.#diverged = true
       this.#ended = true
@@ -356,7 +358,7 @@ class Simulation {
   }
 }
 
-/** Samples that a synchronous run has trained where a trainer is. */
+/** Returns the number of samples that a synchronous run has trained on at a trainer's position. */
 function samplesUntil({ step, position, returned }: Snapshot): number {
   return samplesOf({ step, epoch: 0, position, ...(returned && { returned }) }, 0)
 }

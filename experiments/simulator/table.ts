@@ -1,23 +1,23 @@
 import { readFile } from 'node:fs/promises'
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 
-/** Lines of a table: more than any measured run has, far less than memory. */
+/** The line limit, which is above the size of any measured trace and fits easily in memory. */
 const MAX_LINES = 2_000_000
 
-/** A line of a table. */
+/** One row of a CSV file. */
 export interface Row {
   cells: string[]
-  /** The line as it stands, cut to what a message may quote. */
+  /** The text of the line, truncated for error messages. */
   text: string
-  /** Names file and line. */
+  /** The file name and line number. */
   where: string
 }
 
 /**
- * Reads a file of comma-separated values that says how a simulated cluster behaves.
+ * Reads a CSV file that describes a simulated cluster.
  *
- * @param what - what messages call it, such as 'the delay trace'
- * @throws InvalidParametersError when it cannot be read
+ * @param what - the kind of file for error messages, such as 'the delay trace'
+ * @throws InvalidParametersError if the file cannot be read
  */
 export async function readTable(path: string, what: string, options: { signal?: AbortSignal } = {}): Promise<string> {
   try {
@@ -28,10 +28,10 @@ export async function readTable(path: string, what: string, options: { signal?: 
   }
 }
 
-/** The lines behind the header that are not empty. @throws MalformedError for another header, or too many lines */
+/** Yields the non-empty lines after the header. @throws MalformedError if the header is wrong or there are too many lines */
 export function* rowsOf(text: string, name: string, header: string): Generator<Row> {
   const lines = text.split(/\r?\n/)
-  if (lines.length > MAX_LINES) throw new MalformedError(`${name}: over ${MAX_LINES} lines`)
+  if (lines.length > MAX_LINES) throw new MalformedError(`${name}: the file has more than ${MAX_LINES} lines`)
   if (lines[0]?.replaceAll(' ', '') !== header) throw new MalformedError(`${name}, line 1: the header must be ${header}`)
   for (let i = 1; i < lines.length; i++) {
     const line = lines[i]!.trim()
@@ -40,7 +40,7 @@ export function* rowsOf(text: string, name: string, header: string): Generator<R
   }
 }
 
-/** A cell as a number, NaN where it is empty or none. */
+/** Parses a cell as a number. An empty or missing cell gives NaN. */
 export function numberIn(cell: string | undefined): number {
   return cell === undefined || cell === '' ? Number.NaN : Number(cell)
 }

@@ -1,32 +1,32 @@
 import { AbortedError } from '../../common/index.ts'
 import { Heap } from '../../mesh/simulation/index.ts'
 
-/** Moments between two looks at the signal. */
+/** The number of events between checks of the abort signal. */
 const ABORT_EVERY = 4096
 
 const words = new Uint32Array(2)
 const float = new Float64Array(words.buffer)
 
 /**
- * Virtual time: one heap of moments ordered by (time, sequence), and a hash over all that happened. A moment may hand back a promise
- * (the engine computes); nothing else happens before it is kept.
+ * The simulation's clock and event queue. Events run in order of (time, sequence number), and a hash summarizes the run. An event may
+ * return a promise, for example while the engine computes, and no other event runs until it resolves.
  */
 export class Timeline {
-  /** ms. */
+  /** The virtual time in ms. */
   now = 0
-  /** Moments run. */
+  /** The number of events run so far. */
   events = 0
   readonly #heap = new Heap()
   #sequence = 0
   #high = 0x811c9dc5
   #low = 0x9e3779b9
 
-  /** @param time - ms; one that has passed is now */
+  /** Schedules an event. A time in the past is treated as now. */
   at(time: number, run: () => void | Promise<void>): void {
     this.#heap.push({ time: Math.max(time, this.now), sequence: this.#sequence++, run: run as () => void })
   }
 
-  /** Adds to the hash that `kind` happened to `who` now. */
+  /** Adds an occurrence at the current time to the hash. */
   trace(kind: number, who: number, detail = 0): void {
     float[0] = this.now
     let h = this.#high
@@ -44,7 +44,7 @@ export class Timeline {
   }
 
   /**
-   * Runs moment after moment until `done`, or until nothing is left to happen.
+   * Runs events until `done` returns true or the queue is empty.
    *
    * @throws AbortedError when `signal` is aborted
    */
@@ -57,7 +57,7 @@ export class Timeline {
       const pending = next.run() as void | Promise<void>
       if (pending !== undefined) await pending
       if (this.events % ABORT_EVERY === 0) {
-        // other work of the process (a progress display, an interruption) gets its turn
+        // Yield to the event loop, so that progress output and signals are handled.
         await new Promise(resolve => setImmediate(resolve))
         if (signal?.aborted) throw new AbortedError('the simulation was interrupted')
       }

@@ -6,39 +6,39 @@ import type { Accounts } from './accounts.ts'
 import type { Delays } from './delays.ts'
 import type { SampleSlice, TrainerWork } from './workload.ts'
 
-/** A transfer that its sender has begun. */
+/** A transfer that its sender has posted. */
 export interface Transfer {
   id: string
   from: SimulatedTrainer
   to: string
   range: Range
-  /** Earliest time the sender can let it go, ms. */
+  /** The earliest time at which the sender can start it, in ms. */
   ready: number
-  /** It was matched with its landing. */
-  begun: boolean
+  /** Whether it has been matched with its receive buffer. */
+  matched: boolean
 }
 
-/** A landing that its receiver has named. */
-export interface Landing {
+/** A receive buffer that the receiver has posted. */
+export interface ReceiveBuffer {
   from: string
   into: Range
-  /** When the sender knows of it, ms. */
+  /** The time at which the sender learns of it, in ms. */
   known: number
 }
 
-/** A trainer's state at one moment: what a strategy with rounds goes back to, what a laggard copies, what a checkpoint holds. */
+/** A copy of a trainer's state, used to roll back an averaging round, to catch up a lagging trainer, and in checkpoints. */
 export interface Snapshot {
   step: number
   position: number
   returned: Progress['returned']
-  /** Absent where sizes alone are simulated. */
+  /** Absent if only sizes are simulated. */
   arenas?: { parameters: Float32Array; optimizer: Float32Array; state: Float32Array }
 }
 
 /** One simulated trainer: a strategy's state and the memory it works on. */
 export class SimulatedTrainer {
   readonly name: string
-  /** Number of its slot: what delays and links go by. A restarted process keeps the slot and has another name. */
+  /** The slot number, which selects the trainer's delays and links. A replacement trainer keeps the slot and gets a new name. */
   readonly slot: number
   state: unknown
   readonly random: Rng
@@ -47,33 +47,33 @@ export class SimulatedTrainer {
   readonly accounts: Accounts
   alive = true
   leaving = false
-  /** It was told of a group. */
+  /** Whether the trainer has been sent a group. */
   grouped = false
-  /** It has parameters of the run: a newcomer has none before another gave it some. */
-  holding = false
+  /** Whether the trainer has the run's model state. A joining trainer has none until it receives it from a peer. */
+  hasModel = false
   generation = 0
-  /** Raised whenever transfers, timers and computations become void. */
+  /** Incremented by `cancelPending`, so that scheduled events can detect that they are stale. */
   era = 0
-  /** Steps applied. */
+  /** The number of steps applied. */
   step = 0
-  /** Where the last applied step left the run, of a synchronous job: the next sample, over all epochs, and what came back of those before it. */
+  /** In a synchronous run, the next sample position over all epochs. `returned` holds earlier samples that still need training. */
   position = 0
   returned: Progress['returned']
-  /** Who trains what, in the present generation and epoch. */
+  /** The assignment of samples to ranks, cached for the current generation and epoch. */
   shares: { generation: number; epoch: number; of: Shares } | undefined
   committed: Snapshot | undefined
-  /** The samples of this trainer's own local steps since that commit. */
+  /** The number of samples in this trainer's local steps since the last commit. */
   uncommitted = 0
-  /** Until when its main thread does arithmetic, ms. */
+  /** The time in ms until which the main thread is busy with arithmetic. */
   busyUntil = 0
   readonly inbox: StrategyEvent[] = []
   draining = false
   readonly sends = new Map<string, Transfer>()
-  readonly receives = new Map<string, Landing>()
+  readonly receives = new Map<string, ReceiveBuffer>()
   readonly timers = new Map<string, object>()
   /** The samples whose gradients are being computed or exchanged. */
   slice: SampleSlice | undefined
-  /** The computation its strategy asked for while there were no samples. */
+  /** The computation that the strategy requested while no samples were available. */
   waiting: { generation: number; step: number } | undefined
 
   constructor(init: Pick<SimulatedTrainer, 'name' | 'slot' | 'state' | 'random' | 'delays' | 'work' | 'accounts'>) {
@@ -93,7 +93,7 @@ export class SimulatedTrainer {
     return { step, position, returned, arenas: { parameters: parameters.slice(), optimizer: optimizer.slice(), state: state.slice() } }
   }
 
-  /** Goes on from a state, this trainer's own or another's. */
+  /** Restores a snapshot of this or another trainer. */
   restore({ step, position, returned, arenas: saved }: Snapshot): void {
     Object.assign(this, { step, position, returned, uncommitted: 0 })
     const { arenas } = this.work
@@ -103,19 +103,19 @@ export class SimulatedTrainer {
     for (const name of ['parameters', 'optimizer', 'state'] as const) arenas[name].set(saved[name])
   }
 
-  /** The state as it now is is what all ranks have agreed on. */
+  /** Records the current state as the one that all ranks have agreed on. */
   commit(): void {
     this.committed = this.snapshot()
     this.uncommitted = 0
   }
 
-  /** Local steps since the last commit are nobody's: back to it. */
+  /** Discards the local steps since the last commit. */
   rollBack(): void {
     if (this.committed !== undefined) this.restore(this.committed)
   }
 
-  /** Everything under way is void. */
-  void(now: number): void {
+  /** Cancels every transfer, timer and computation in progress. */
+  cancelPending(now: number): void {
     this.era++
     this.sends.clear()
     this.receives.clear()

@@ -7,48 +7,48 @@ import type { Evaluation } from './evaluate.ts'
 import type { NetworkSpec } from './network.ts'
 import type { Workload } from './workload.ts'
 
-/** What a simulated run is made of. */
+/** The configuration of a simulated run. */
 export interface SimulationInit {
   strategy: ExchangeStrategy<any>
   options?: StrategyOptions
   trainers: number
   workload: Workload
-  /** Samples a step of each trainer. */
+  /** Samples per step on each trainer. */
   batch: number
-  /** Samples of the whole run. */
+  /** The number of samples in the whole run. */
   budget: number
-  /** Virtual ms that the gradients of `batch` samples take at the nominal speed; fewer take their share. */
+  /** The virtual time to compute the gradients of `batch` samples at nominal speed. A smaller batch takes proportionally less. */
   computeMs: number
   seed: string | number
   delay?: DelaySpec
-  /** Of a `trace` delay. */
+  /** Required for the `trace` delay model. */
   delayTrace?: DelayTrace
   /** @default networkPresets.ideal */
   network?: NetworkSpec
   churn?: ChurnSpec
-  /** ms from a death until the others know and, where they must, have agreed on a new group. @default 1500 */
+  /** The time in ms until the other trainers detect a failure and, if they are synchronous, agree on a new group. @default 1500 */
   detection?: number
-  /** What a trainer's main thread adds up in a second, GB. @default Infinity */
+  /** The speed at which a trainer's main thread sums arrays, in GB/s. @default Infinity */
   arithmetic?: number
-  /** Samples between two evaluations; without it there is one at the end. */
+  /** The number of samples between evaluations. There is always one at the end. */
   evaluateEvery?: number
-  /** Samples between two checkpoints, from which those that come begin anew when all trainers have died. @default an epoch */
+  /** The number of samples between checkpoints, from which joining trainers restart if all others have died. @default one epoch */
   checkpointEvery?: number
-  /** Virtual ms after which the run is given up. @default none */
+  /** The virtual time in ms after which the run is abandoned. @default none */
   maxTime?: number
-  onStep?(step: StepFigures): void
+  onStep?(step: StepMetrics): void
   onEvaluation?(evaluation: Evaluation): void
   signal?: AbortSignal
 }
 
 /** One applied step of one trainer. */
-export interface StepFigures {
+export interface StepMetrics {
   time: number
   trainer: string
   step: number
-  /** Committed samples of the whole run. */
+  /** The number of samples committed in the whole run. */
   samples: number
-  /** Mean over what the step was made of; of a modelled run 0. */
+  /** The mean loss over the step's samples. It is 0 if only sizes are simulated. */
   loss: number
 }
 
@@ -56,21 +56,21 @@ export interface SimulationResult {
   /** Virtual ms until the last sample was committed. */
   time: number
   samples: number
-  /** Updates of the model: steps of the group, or those of all trainers, over the gradients that an update is made of. */
+  /** The number of model updates: the group's steps if synchronous, or else all trainers' steps divided by the gradients per update. */
   updates: number
   payload: number
   wire: number
   messages: number
-  /** Moments of virtual time. */
+  /** The number of timeline events. */
   events: number
-  /** Equal for equal runs. */
+  /** A hash of the events. Identical runs have the same hash. */
   hash: string
-  /** The loss became no number, or exploded. */
+  /** Whether the loss became NaN or exploded. */
   diverged: boolean
-  /** The run ended before its samples did: `maxTime`, or nobody was left to train, or so many died that it got no further. */
+  /** Whether the run ended before its last sample, for example because `maxTime` passed or churn stopped all progress. */
   incomplete: boolean
   trainers: { name: string; slot: number; steps: number; accounts: Accounts }[]
   final?: Evaluation
-  /** Deaths, leaves and newcomers. */
+  /** The number of failures, departures and joins. */
   churned: number
 }

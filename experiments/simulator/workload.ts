@@ -1,13 +1,13 @@
 import type { ArenaSizes, Arenas, ExchangeStrategy, Group, Matrix } from '../../actors/training/strategies/index.ts'
 
-/** Positions [start, end) of an epoch's order. */
+/** The positions [start, end) in an epoch's sample order. */
 export interface SampleSlice {
   epoch: number
   start: number
   end: number
 }
 
-/** A model's score on the test split. */
+/** The result of evaluating a model on the test split. */
 export interface Score {
   /** Mean over the samples. */
   loss: number
@@ -15,50 +15,50 @@ export interface Score {
   accuracy: number
 }
 
-/** What the simulated trainers train: real memory and gradients, or sizes alone. */
+/** The model and data that simulated trainers train on, either with real memory and gradients or with sizes only. */
 export interface Workload {
-  /** Floats of the parameters, and of the running statistics behind them. */
+  /** The number of floats in the parameters and the running statistics that follow them. */
   readonly size: number
   /** Floats of `size` that are running statistics; see {@link Group.statistics}. @default 0 */
   readonly statistics?: number
-  /** Floats behind the gradients. */
+  /** The number of floats of step statistics after the gradients. */
   readonly tail: number
-  /** Floats of the optimizer's state. */
+  /** The number of floats in the optimizer state. */
   readonly optimizer: number
   /** Tensors of two dimensions or more among the parameters. */
   readonly matrices?: readonly Matrix[]
-  /** Training samples of an epoch. */
+  /** Training samples per epoch. */
   readonly samples: number
   /** Real ms spent inside the engine so far. */
   readonly engineMs: number
-  /** The work of one more trainer; real ones begin with the parameters of the seed. */
+  /** Creates the state of one more trainer. In a real workload, every trainer starts with the same initial weights. */
   open(): TrainerWork
-  /** Scores parameters, with the statistics behind them, on the test split; absent where nothing is computed. */
+  /** Evaluates parameters, followed by their running statistics, on the test split. It is absent if only sizes are simulated. */
   evaluate?(parameters: Float32Array): Promise<Score>
   close(): Promise<void>
 }
 
 /** One simulated trainer's memory and arithmetic. */
 export interface TrainerWork {
-  /** Undefined where sizes alone are simulated. */
+  /** Undefined if only sizes are simulated. */
   readonly arenas: Arenas | undefined
-  /** Gives the strategy its scratch; what `state` held is kept where its size stays. */
+  /** Sizes the strategy's scratch arenas. An arena whose size is unchanged keeps its contents. */
   resize(sizes: ArenaSizes): void
   /**
-   * The gradients of the summed loss over `slice` under the parameters as they are, and the tail behind them.
+   * Computes the gradients of the summed loss over `slice` with the current parameters, and the step statistics after them.
    *
    * @param ownRules - see {@link ExchangeStrategy.ownRules}
    */
   gradients(slice: SampleSlice, ownRules?: boolean): Promise<void> | undefined
-  /** The rate of the step after `applied` earlier ones. */
+  /** Returns the learning rate after `applied` steps. */
   rate(applied: number): number
-  /** One optimizer step after `applied` earlier ones, at `scale` times the rate; 0 for none. */
+  /** Takes one optimizer step after `applied` earlier ones, at `scale` times the learning rate. A scale of 0 skips the weight update. */
   apply(applied: number, scale: number): void
-  /** Sums behind the gradients. */
-  figures(): { lossSum: number; denominator: number }
+  /** Returns the step statistics that follow the gradients. */
+  stepStatistics(): { lossSum: number; denominator: number }
 }
 
-/** A workload of sizes: no memory, no arithmetic, losses of 0. */
+/** Creates a workload with sizes only. It allocates no memory, does no arithmetic and reports a loss of 0. */
 export function modelledWorkload(init: {
   size: number
   samples: number
@@ -72,7 +72,7 @@ export function modelledWorkload(init: {
     gradients: () => undefined,
     rate: () => 0,
     apply: () => {},
-    figures: () => ({ lossSum: 0, denominator: 0 })
+    stepStatistics: () => ({ lossSum: 0, denominator: 0 })
   }
   return {
     size: init.size,

@@ -1,4 +1,4 @@
-import { histogramFigures } from '../../simulator/index.ts'
+import { summariseHistogram } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
 import type { Interval } from '../statistics.ts'
 import { type Cell, isComparable } from '../summary.ts'
@@ -152,7 +152,7 @@ function throughput(experiment: Experiment, cells: readonly Cell[]): Figure | un
 function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | undefined {
   const values = cells.flatMap(cell => {
     const counts = stalenessHistogram(cell)
-    const { count, p99 } = histogramFigures(counts)
+    const { count, p99 } = summariseHistogram(counts)
     if (count === 0) return []
     const bins = Array.from({ length: Math.max(8, p99 + 1) }, (_, i) => counts[i] ?? 0)
     return bins.map((n, staleness) => ({ strategy: cell.label, delay: cell.delay, staleness, share: (100 * n) / count }))

@@ -1,6 +1,6 @@
 import { stringify } from 'yaml'
 import { bytes, count } from '../../../common/text/index.ts'
-import { histogramFigures } from '../../simulator/index.ts'
+import { summariseHistogram } from '../../simulator/index.ts'
 import type { Interval } from '../statistics.ts'
 import type { Cell } from '../summary.ts'
 import { targetText } from '../target.ts'
@@ -122,7 +122,7 @@ function table(cells: readonly Cell[], { delays }: Experiment): string {
     cells
       .filter(cell => cell.delay === delay)
       .map(cell => {
-        const staleness = histogramFigures(stalenessHistogram(cell))
+        const staleness = summariseHistogram(stalenessHistogram(cell))
         return [
           cell.label,
           delay,

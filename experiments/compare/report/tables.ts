@@ -1,5 +1,5 @@
 import { parquetWriteBuffer } from 'hyparquet-writer'
-import { histogramFigures } from '../../simulator/index.ts'
+import { summariseHistogram } from '../../simulator/index.ts'
 import type { RunResult } from '../types.ts'
 
 type Value = string | number | boolean | null
@@ -7,7 +7,7 @@ type Value = string | number | boolean | null
 /** Returns one row per run. The column names are part of the released file format. */
 function rows(results: readonly RunResult[]): Record<string, Value>[] {
   return results.map(r => {
-    const staleness = histogramFigures(r.staleness)
+    const staleness = summariseHistogram(r.staleness)
     const stale = staleness.count > 0
     return {
       run: r.spec.id,

@@ -121,7 +121,7 @@ t.test(
     t.ok(Math.abs(grown - 1) < 0.15, `time grows with the trainers: ${near!.stepMs}, ${far!.stepMs}`)
     await t.rejects(plan(init({ strategies: [named('sign')], trainers: [4096], churn: { mtbf: 1e9, repair: 1 } })), {
       name: 'InvalidParametersError',
-      message: /sign on 4,096 trainers would take [\d,]+ messages, which are all simulated where there is churn .* give fewer trainers/
+      message: /sign on 4,096 trainers would take [\d,]+ messages, which must all be simulated because of --churn .* use fewer trainers/
     })
   }
 )
@@ -131,7 +131,7 @@ t.test('a plan ends where all trainers die, and says so', async t => {
   const kill = [0, 1].map(slot => ({ time: 100, event: 'kill' as const, slot }))
   const [row] = await plan(init({ strategies: [gossip], trainers: [2], churn: { events: kill } }))
   t.ok(row!.unfinished && row!.samplesPerSecond > 0)
-  t.match(planLines([row!], 80).join('\n'), /2 died or came, unfinished\nunfinished: churn left nobody/)
+  t.match(planLines([row!], 80).join('\n'), /2 left or joined, unfinished\nunfinished: churn stopped all progress/)
   const again = { events: [...kill, { time: 200, event: 'join' as const, slot: 1 }] }
   const [back] = await plan(init({ strategies: [gossip], trainers: [2], churn: again }))
   t.notOk(back!.unfinished)
@@ -160,6 +160,6 @@ t.test('models of planning name their assumptions', async t => {
   t.throws(() => plannedModel('resnet51'), { name: 'InvalidParametersError', message: /no model 'resnet51'; choose one of resnet50/ })
   t.ok(plannedModels.filter(m => modelNames.includes(m.name)).length > 5)
   const text = planAssumptions(init(), 'constant').join('\n')
-  t.match(text, /400,000 float32 parameters, 32 samples a step of each trainer in 20 ms \(given\)/)
+  t.match(text, /400,000 float32 parameters, 32 samples per step on each trainer in 20 ms \(given\)/)
   t.match(text, /Network 10gbe: one-way latency 0\.1 to 0\.2 ms, 10 Gbit\/s/)
 })

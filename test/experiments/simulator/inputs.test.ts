@@ -24,15 +24,15 @@ t.test('a delay trace is refused by line or by what is missing', async t => {
     ]
   )
   const refused: [string, RegExp][] = [
-    ['trainer,step,ms\n0,0,5\n0,2,6\n', /^x\.csv: a gap: trainer 0 has no time for step 1$/],
+    ['trainer,step,ms\n0,0,5\n0,2,6\n', /^x\.csv: step 1 of trainer 0 is missing/],
     ['trainer,step,ms\n0,0,5\n2,0,6\n', /^x\.csv: trainer 1 is missing/],
     ['trainer,step,ms\n0,0,5\n0,1,-3\n', /^x\.csv, line 3: trainer 0 takes -3 ms for step 1; times cannot be negative$/],
-    ['trainer,step,ms\n0,0,5\n0,0,6\n', /^x\.csv, line 3: step 0 of trainer 0 stands there twice$/],
-    ['trainer,step,ms\n0,0,\n', /^x\.csv, line 2: .* is not trainer,step,ms$/],
+    ['trainer,step,ms\n0,0,5\n0,0,6\n', /^x\.csv, line 3: step 0 of trainer 0 is listed twice$/],
+    ['trainer,step,ms\n0,0,\n', /^x\.csv, line 2: expected trainer,step,ms, but got '0,0,'$/],
     ['trainer,step,ms\n0,0,fast\n', /^x\.csv, line 2/],
     ['a,b,c\n', /^x\.csv, line 1: the header/],
-    ['trainer,step,ms\n', /^x\.csv: there is no time in it$/],
-    ['trainer,step,ms\n0,0,0\n', /^x\.csv: all its times are 0$/]
+    ['trainer,step,ms\n', /^x\.csv: the trace has no rows$/],
+    ['trainer,step,ms\n0,0,0\n', /^x\.csv: every time in the trace is 0$/]
   ]
   for (const [text, message] of refused) t.throws(() => parseDelayTrace(text, 'x.csv'), { name: 'MalformedError', message })
   await t.rejects(readDelayTrace('no-such-file.csv'), { name: 'InvalidParametersError', message: /no-such-file\.csv cannot be read/ })
@@ -43,7 +43,9 @@ t.test('a churn trace is refused by line', async t => {
     { time: 10, event: 'kill', slot: 1 },
     { time: 20, event: 'join', slot: 1 }
   ])
-  t.throws(() => parseChurnTrace('ms,event,slot\n10,kill,1\n5,join,1\n', 'c.csv'), { message: /^c\.csv, line 3: 5 ms lies before 10 ms/ })
+  t.throws(() => parseChurnTrace('ms,event,slot\n10,kill,1\n5,join,1\n', 'c.csv'), {
+    message: /^c\.csv, line 3: 5 ms is earlier than 10 ms/
+  })
   t.throws(() => parseChurnTrace('ms,event,slot\n-1,kill,1\n', 'c.csv'), { message: /^c\.csv, line 2/ })
   t.throws(() => parseChurnTrace('ms,event,slot\n1,explode,1\n', 'c.csv'), { message: /^c\.csv, line 2/ })
   await t.rejects(readChurnTrace('no-such-file.csv'), { name: 'InvalidParametersError' })
@@ -67,7 +69,7 @@ t.test('churn by name; a table of links is refused by line', async t => {
     })
   }
   t.throws(() => parseLinks('from,to,ms,gbps\n0,1,5,\n0,1,6,\n', 'l.csv'), {
-    message: /^l\.csv, line 3: the link from 0 to 1 stands there twice/
+    message: /^l\.csv, line 3: the link from 0 to 1 is listed twice/
   })
 })
 
