@@ -1,17 +1,17 @@
 import { MalformedError } from '../../../common/index.ts'
-import type { CopyMessage } from './parcels.ts'
 import type { Position, ReplicaReply, ReplicaRequest } from './replica-core.ts'
+import type { ReplicationMessage } from './snapshot-transfer.ts'
 
-/** Checks all but the blocks. @throws MalformedError */
-export function checkMessage(from: string, message: unknown): asserts message is CopyMessage {
+/** Validates a replication message, except for its blocks. @throws MalformedError */
+export function checkMessage(from: string, message: unknown): asserts message is ReplicationMessage {
   const { request, reply } = (message ?? {}) as { request?: ReplicaRequest; reply?: ReplicaReply }
   const body = request ?? reply
   const numbered = typeof body?.name === 'string' && Number.isSafeInteger(body.epoch) && Number.isSafeInteger(body.round)
-  if (!numbered || (request === undefined ? reply?.kind === 'state' && !isCopy(reply) : !isWhole(request)))
+  if (!numbered || (request === undefined ? reply?.kind === 'state' && !isValidReplica(reply) : !isValidRequest(request)))
     throw new MalformedError(`malformed replication message from ${from}`)
 }
 
-function isWhole(request: ReplicaRequest): boolean {
+function isValidRequest(request: ReplicaRequest): boolean {
   switch (request.kind) {
     case 'read':
       return true
@@ -20,13 +20,13 @@ function isWhole(request: ReplicaRequest): boolean {
     case 'install':
       return 'base' in request && Number.isSafeInteger(request.seq) && isLog(request.log)
     case 'copy':
-      return isCopy(request)
+      return isValidReplica(request)
     default:
       return false
   }
 }
 
-function isCopy(copy: { base: unknown; held: Position; log: Uint8Array[] }): boolean {
+function isValidReplica(copy: { base: unknown; held: Position; log: Uint8Array[] }): boolean {
   return 'base' in copy && isPosition(copy.held) && isLog(copy.log)
 }
 

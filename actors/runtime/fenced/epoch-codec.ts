@@ -27,13 +27,13 @@ export function decodeRecord(bytes: Uint8Array): EpochRecord {
   checkFormatVersion('the epoch record', (value as { version?: unknown } | null)?.version, FORMAT_VERSION)
   const parsed = recordSchema.safeParse(value)
   if (!parsed.success)
-    throw new MalformedError(`an epoch record, ${parsed.error.issues[0]?.path.join('.')}: ${parsed.error.issues[0]?.message}`)
+    throw new MalformedError(`invalid epoch record, ${parsed.error.issues[0]?.path.join('.')}: ${parsed.error.issues[0]?.message}`)
   return parsed.data
 }
 
 /** @throws MalformedError */
 export function decodeReport({ peer, report }: { peer: string; report: Uint8Array }): VoterReport {
   const value = decodeValue(report, 'report')
-  if (!Array.isArray(value) || !value.every(Number.isSafeInteger)) throw new MalformedError('a voter reported what is no position')
+  if (!Array.isArray(value) || !value.every(Number.isSafeInteger)) throw new MalformedError('a voter reported an invalid log position')
   return { peer, held: { epoch: value[0], seq: value[1] } }
 }

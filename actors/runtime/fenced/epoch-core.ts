@@ -1,15 +1,15 @@
 import { rendezvousOrder } from '../../../common/index.ts'
 import { type EpochRecord, laterThan, type Position } from './replica-core.ts'
 
-/** What a voter says with its promise. */
+/** The position of a voter's replica, which it reports with its Paxos promise. */
 export interface VoterReport {
   peer: string
   held: Position
 }
 
 /**
- * Where all is that was safe before the epoch after `before`. An owner writes in its epoch only once a majority of its voters has what
- * came before: a single copy that belongs to the epoch says that they are the ones to ask.
+ * Returns the nodes from which the epoch after `before` must read the committed state. An owner writes only once a majority of its voters
+ * has the earlier state, so a single replica in the epoch `before` proves that its voters have it. Otherwise its sources still do.
  */
 export function sourcesOf(before: EpochRecord | undefined, reports: readonly VoterReport[]): string[] {
   if (before === undefined) return []
@@ -17,9 +17,9 @@ export function sourcesOf(before: EpochRecord | undefined, reports: readonly Vot
 }
 
 /**
- * What a forced recovery in `epoch` goes on with: the newest copy of those that are left.
+ * Chooses the replica from which a forced recovery in `epoch` continues: the newest one that survives.
  *
- * @returns `behind` when a copy belongs to that epoch or a later one, which was decided out of these nodes' sight: a later one is needed
+ * @returns `behind` if a replica is already in that epoch or a later one, in which case the recovery needs a higher epoch
  */
 export function newestOf(epoch: number, reports: readonly VoterReport[]): { behind: number } | { from: VoterReport | undefined } {
   let from: VoterReport | undefined
@@ -28,7 +28,7 @@ export function newestOf(epoch: number, reports: readonly VoterReport[]): { behi
   return from.held.epoch >= epoch ? { behind: from.held.epoch } : { from }
 }
 
-/** An epoch is decided, then its voters get the state, then its owner may give it up, or erase the actor. */
+/** Orders the records of one epoch: it is decided, then its voters get the state, and then its owner may give up or erase the actor. */
 export function stageOf(record: EpochRecord): number {
   if (record.erased === true) return 3
   if (record.owner === '') return 2
@@ -39,21 +39,21 @@ export function isSettled({ sources, voters }: EpochRecord): boolean {
   return sources.join() === voters.join()
 }
 
-/** Whether an epoch belongs to this life of a node. */
+/** Whether an epoch belongs to this run of a node's process. */
 export function isOwner(record: EpochRecord, peer: string, life: string): boolean {
   return record.owner === peer && record.life === life
 }
 
-/** Who there is to keep the state of an actor, as one node sees it. */
+/** The candidates for storing an actor's state, as one node sees them. */
 export interface MeshView {
   /** Alive and not about to leave. */
   staying: readonly string[]
   alive: readonly string[]
-  /** All that have not left, dead ones too. */
+  /** All members that have not left, including dead ones. */
   known: readonly string[]
 }
 
-/** The voters of the next epoch: the old ones, dead ones replaced where there is somebody to replace them. */
+/** Returns the voters of the next epoch. It keeps the old voters, and replaces dead ones if other nodes are available. */
 export function nextVoters(name: string, old: readonly string[], replicas: number, { staying, alive, known }: MeshView): string[] {
   const voters = old.filter(peer => staying.includes(peer)).slice(0, replicas)
   for (const peer of rendezvousOrder(`${name}/voters`, staying)) if (voters.length < replicas && !voters.includes(peer)) voters.push(peer)

@@ -7,7 +7,7 @@
  *
  * 1. A quorum is more than half of the electorate, or exactly half including its longest-running member. Any two quorums overlap.
  * 2. An unreachable elector counts towards the size of the electorate, because it may be running on the other side of a partition.
- * 3. A node that stops in order excludes itself. That cannot create a second quorum: the side that knows of the exclusion and a side that
+ * 3. A node that stops gracefully excludes itself. That cannot create a second quorum: the side that knows of the exclusion and a side that
  *    does not would together need more nodes than remain.
  * 4. Only a side that has a quorum excludes or readmits another node. Nodes that stopped earlier and restart on their own therefore cannot
  *    create an actor that the rest of the mesh may have created in the meantime.

@@ -15,58 +15,57 @@ import { isOwner, isSettled, newestOf, nextVoters, sourcesOf, stageOf, type Vote
 import { Electorate } from './epoch-electorate.ts'
 import type { EpochRecord, Position } from './replica-core.ts'
 
-/** Kind of the replicated records that say who owns fenced actors. */
+/** The kind of the replicated ownership records of fenced actors. */
 const KIND = 'actor-epoch'
 const PREFIX = 'actor/'
-/** A voter that lags promises no epoch further ahead than this: it could never take the promise back. */
-const MAX_AHEAD = 64
+/** A lagging voter promises at most this many epochs ahead, because a promise can never be withdrawn. */
+const MAX_EPOCHS_AHEAD = 64
 /**
  * A recovery without any surviving voter skips this many epochs. If the old voters return and decide a few epochs before they learn of the
  * recovery, the recovered actor still has the higher epoch and fences them.
  */
-const RECOVERY_SKIP = MAX_AHEAD / 2
+const RECOVERY_SKIP = MAX_EPOCHS_AHEAD / 2
 /** The agreement group of first epochs. Proposers list different live electors, and each must be able to finish another's proposal. */
 const ELECTORATE_GROUP = 'electorate'
-/** A register's key and a record's key hold at most this much of an address, bytes. */
-const MAX_NAME = 220
-/** How long the voters are waited for, ms. */
-const DECISION = 5000
-const TTL = 365 * 86_400_000
-/** Records are written anew after so long, ms: one is as good as its author's certificate, and that may have been revoked. */
-const RENEW = 30 * 86_400_000
-/** What the mesh knows of an erased actor goes after so long, ms: a node that was away for less does not bring it back. */
-const FAREWELL = 7 * 86_400_000
-/** Records that one node writes anew at a time. */
-const RENEW_AT_ONCE = 64
-/** Fenced actors of one mesh: the other replicated records are left for jobs, deployments and members. */
+/** The longest address that fits into the key of a register and of a record. */
+const MAX_ADDRESS_BYTES = 220
+const DECISION_TIMEOUT_MS = 5000
+const RECORD_TTL_MS = 365 * 86_400_000
+/** Records are rewritten after this long, because a record is valid only as long as its author's certificate, which may be revoked. */
+const RENEW_AFTER_MS = 30 * 86_400_000
+/** The lifetime of an erased actor's record. A node that was down for less than this cannot bring the actor back. */
+const TOMBSTONE_TTL_MS = 7 * 86_400_000
+/** The number of records that one node renews at a time. */
+const RENEW_BATCH_SIZE = 64
+/** The limit on fenced actors per mesh. The remaining replicated records are reserved for jobs, deployments and members. */
 export const MAX_FENCED = 0.8 * MAX_RECORDS
 
 export interface EpochsInit {
   mesh: RuntimeMesh
   logger: Logger
   life: string
-  /** Closes this node's copy to epochs before `epoch`. */
+  /** Fences all epochs before `epoch` on this node's replica, and returns its position. */
   promise(name: string, epoch: number): Promise<Position>
-  /** Members that stay: alive and not about to leave. */
+  /** Returns the live members that are not about to leave. */
   staying(): string[]
-  /** A newer record of an actor came to be known. */
+  /** Called when this node learns of a newer epoch of an actor. */
   learned(name: string, record: EpochRecord, before: EpochRecord | undefined): void
 }
 
-/** What a forced recovery found. */
+/** The result of a forced recovery. */
 export interface Recovery {
-  /** The epoch that it began. */
+  /** The epoch that the recovery started. */
   epoch: number
-  /** Voters that answered, and what each held. */
+  /** The voters that answered, and the position of each one's replica. */
   survivors: VoterReport[]
-  /** What the actor goes on with; undefined when the survivors hold nothing. */
+  /** The position from which the actor continues. Undefined if the survivors have no state. */
   from: Position | undefined
-  /** Voters that did not answer: what was acknowledged after `from` only they held, and it is lost. */
+  /** The voters that did not answer. Changes that were acknowledged after `from` existed only on them, and are lost. */
   missing: string[]
 }
 
 export interface RecoverOptions {
-  /** Go on though changes may be lost; without it the error names the voters that are missing. */
+  /** Recover even though changes may be lost. Without it, the call fails with an error that names the missing voters. */
   force: boolean
   /**
    * For an actor that can rebuild its own state, such as a job's actor. It restarts empty if no copy survives, and an actor that needs no
@@ -76,7 +75,7 @@ export interface RecoverOptions {
   signal?: AbortSignal
 }
 
-/** Who may write which fenced actor: decided by its voters, one register an epoch, and told to every node. */
+/** Decides and tracks which node owns each fenced actor. Each epoch is decided in its own Paxos register and announced to all nodes. */
 export class Epochs {
   readonly electorate: Electorate
   readonly #init: EpochsInit
@@ -90,11 +89,11 @@ export class Epochs {
     mesh.records.define(KIND, { owner: 'any', kept: true })
     this.#offs = [
       mesh.agreement.registerReporter(PREFIX, key => this.#report(key)),
-      // The record may come late, or never: that of a node whose clock is wrong is refused.
+      // The announcement may arrive late, or never if its author's clock is wrong, so also learn from the decision itself.
       mesh.agreement.onDecided((key, { value }) => key.startsWith(PREFIX) && this.#learn(nameOf(key), decodeRecord(value))),
-      mesh.records.on(KIND, record => this.#told(record.key, record.payload))
+      mesh.records.on(KIND, record => this.#onRecord(record.key, record.payload))
     ]
-    for (const record of mesh.records.list(KIND)) this.#told(record.key, record.payload)
+    for (const record of mesh.records.list(KIND)) this.#onRecord(record.key, record.payload)
   }
 
   get(name: string): EpochRecord | undefined {
@@ -106,20 +105,20 @@ export class Epochs {
   }
 
   /**
-   * Has this node made the owner of the actor's next epoch.
+   * Proposes this node as the owner of the actor's next epoch.
    *
-   * @throws Elsewhere when another was faster and lives
+   * @throws Elsewhere if another live node became the owner first
    * @throws NoQuorumError naming the voters that did not answer
-   * @throws OverloadedError when the mesh has as many fenced actors as it may
+   * @throws OverloadedError if the mesh has reached its limit on fenced actors
    */
   async claim(name: string, replicas: number, runs: boolean): Promise<EpochRecord> {
     const { mesh, life } = this.#init
     checkName(name)
     for (let attempt = 0; ; attempt++) {
       const before = this.#records.get(name)
-      // Where there was no room for the last epoch's record there may be none for the next: it is not begun in vain.
+      // If the last epoch's record could not be stored, the next may not fit either. Find that out before deciding a new epoch.
       if (before !== undefined && before.erased !== true && mesh.records.get(KIND, name) === undefined) this.#announce(name, before)
-      if (before === undefined) this.#checkRoom(name)
+      if (before === undefined) this.#checkCapacity(name)
       const epoch = (before?.epoch ?? 0) + 1
       const isNew = before === undefined || this.#isAbandoned(before)
       const deciders = isNew ? { ...this.electorate.firstVoters(name), group: ELECTORATE_GROUP } : { voters: before.voters }
@@ -129,7 +128,7 @@ export class Epochs {
         learners: next,
         outsider: true,
         alive: () => mesh.alive(),
-        deadline: DECISION,
+        deadline: DECISION_TIMEOUT_MS,
         choose: reports => {
           const sources = before?.erased === true ? [] : sourcesOf(before, reports.map(decodeReport))
           return encodeRecord({ epoch, owner: mesh.peer, life, voters: next, sources, runs })
@@ -142,25 +141,25 @@ export class Epochs {
         return record
       }
       if (mesh.alive().includes(record.owner) && record.owner !== mesh.peer) throw new Elsewhere(record.owner)
-      if (attempt >= 8) throw new NoQuorumError(`${name} changes its owner too often: try again`)
+      if (attempt >= 8) throw new NoQuorumError(`the owner of ${name} changes too often; try again`)
     }
   }
 
-  /** Writes records anew that would run out, or whose author is no member any more. The first living voter does it for all. */
+  /** Rewrites records that would expire or whose author is no longer a member. The first live voter of each actor does this. */
   renew(): void {
     const { mesh } = this.#init
     const alive = new Set(mesh.alive())
-    let left = RENEW_AT_ONCE
+    let left = RENEW_BATCH_SIZE
     for (const [name, record] of this.#records) {
       if (record.erased === true || record.voters.find(v => alive.has(v)) !== mesh.peer) continue
       const known = mesh.records.get(KIND, name)
-      if (known !== undefined && Date.now() - known.sequence < RENEW) continue
+      if (known !== undefined && Date.now() - known.sequence < RENEW_AFTER_MS) continue
       this.#announce(name, record)
       if (--left === 0) return
     }
   }
 
-  /** The voters of this node's epoch have all that was safe before: whoever had it is free to go. */
+  /** Announces that the voters of this node's epoch have the committed state, so the earlier sources may delete their replicas. */
   settle(name: string): void {
     const record = this.#records.get(name)
     if (record === undefined || !this.#isMine(record) || record.sources.length === 0 || isSettled(record)) return
@@ -169,7 +168,7 @@ export class Epochs {
     this.#announce(name, settled)
   }
 
-  /** Lets another node become the owner without waiting for this one to be gone. */
+  /** Lets another node become the owner while this one is still alive. */
   giveUp(name: string, last: Partial<EpochRecord> = {}): void {
     const record = this.#records.get(name)
     if (record === undefined || !this.#isMine(record)) return
@@ -178,12 +177,12 @@ export class Epochs {
     this.#announce(name, released)
   }
 
-  /** There is nothing left of an actor of this node. */
+  /** Replaces the record of an actor that this node owns with a tombstone. */
   erase(name: string): void {
     this.giveUp(name, { runs: false, erased: true })
   }
 
-  /** Forgets erased actors whose last record has run out. @returns them */
+  /** Forgets the erased actors whose tombstones have expired, and returns their addresses. */
   forget(): string[] {
     const { mesh } = this.#init
     const gone = [...this.#records].filter(([name, { erased }]) => erased === true && mesh.records.get(KIND, name) === undefined)
@@ -195,10 +194,10 @@ export class Epochs {
   }
 
   /**
-   * Goes on with fewer voters than a majority, when the others are lost for good: what only those held is lost, and if one of them
-   * still runs somewhere there are two actors of one name.
+   * Continues with a minority of the voters when the others are permanently lost. Changes that only they stored are lost. If one of them is
+   * still running somewhere, two actors have the same address.
    *
-   * @throws InvalidParametersError when it is not needed, or not forced, NotFoundError when there is nothing to go on from
+   * @throws InvalidParametersError if recovery is not needed or not forced, NotFoundError if there is no state to continue from
    */
   async recover(name: string, replicas: number, options: RecoverOptions): Promise<Recovery> {
     const { mesh, life } = this.#init
@@ -223,7 +222,7 @@ export class Epochs {
           ...deciders,
           outsider: true,
           alive: () => mesh.alive(),
-          deadline: DECISION,
+          deadline: DECISION_TIMEOUT_MS,
           ...(options.signal === undefined ? {} : { signal: options.signal }),
           choose: reports => {
             held = reports.map(decodeReport)
@@ -239,12 +238,12 @@ export class Epochs {
         this.#announce(name, record)
         this.electorate.declareLost(missing)
         if (mine || (options.rebuild === true && this.#lost(record).length === 0)) return { epoch, survivors: held, from, missing }
-        // Somebody who is gone had begun this epoch, with the voters that are gone.
+        // A node that is now gone had already proposed this epoch with the lost voters, so try the next one.
       } catch (error) {
         if (error !== behind) throw error
         epoch = behind.epoch + 1
       }
-      if (attempt >= 8) throw new NoQuorumError(`${name} changes its owner too often to be recovered: try again`)
+      if (attempt >= 8) throw new NoQuorumError(`${name} cannot be recovered because its owner changes too often; try again`)
     }
   }
 
@@ -259,9 +258,9 @@ export class Epochs {
     return []
   }
 
-  /** @throws InvalidParametersError, NotFoundError when there is no need or no way to recover by force */
+  /** @throws InvalidParametersError, NotFoundError if a forced recovery is unnecessary, impossible or not requested */
   #checkLost(name: string, record: EpochRecord | undefined, options: RecoverOptions): { survivors: string[]; missing: string[] } {
-    if (record === undefined) throw new NotFoundError(`${name} was never active as a fenced actor: there is nothing to recover`)
+    if (record === undefined) throw new NotFoundError(`${name} was never active as a fenced actor, so there is nothing to recover`)
     const { mesh } = this.#init
     const survivors = record.voters.filter(v => mesh.alive().includes(v))
     const missing = this.#lost(record)
@@ -272,21 +271,22 @@ export class Epochs {
     }
     const hosts = missing.map(peer => mesh.hostName(peer)).join(', ')
     if (survivors.length === 0 && options.rebuild !== true)
-      throw new NotFoundError(`no voter of ${name} is alive (${hosts}): its state is on none of the live nodes`)
+      throw new NotFoundError(`no voter of ${name} is alive (${hosts}), so no live node has its state`)
     if (options.force) return { survivors, missing }
     throw new InvalidParametersError(
-      `${name} lacks ${missing.length} of the ${record.voters.length} nodes that keep its state (${hosts}): bring them back, or force it and lose what only they held`
+      `${name} lacks ${missing.length} of the ${record.voters.length} nodes that keep its state (${hosts}); ` +
+        'bring them back, or force the recovery and lose the changes that only they stored'
     )
   }
 
-  /** The voters of the next epoch, as this node sees the mesh. */
+  /** Returns the voters of the next epoch, given this node's view of the mesh. */
   voters(name: string, old: readonly string[], replicas: number): string[] {
     const { mesh, staying } = this.#init
     const known = mesh.members().filter(m => m.state !== 'left')
     return nextVoters(name, old, replicas, { staying: staying(), alive: mesh.alive(), known: known.map(m => m.peer) })
   }
 
-  /** Names of the actors whose epochs this node has voted on. */
+  /** Returns the addresses of the actors on whose epochs this node has voted. */
   registers(): string[] {
     const keys = this.#init.mesh.agreement.keys().filter(key => key.startsWith(PREFIX))
     return keys.map(nameOf)
@@ -312,25 +312,26 @@ export class Epochs {
     return voters.filter(v => electors.includes(v)).length * 2 <= voters.length
   }
 
-  #checkRoom(name: string): void {
+  #checkCapacity(name: string): void {
     if (this.#records.size < MAX_FENCED) return
     throw new OverloadedError(
-      `${name} cannot begin: this mesh has ${this.#records.size} fenced actors and can have no more; keep more in each, or make them soft`,
+      `${name} cannot be created because this mesh has reached its limit of ${this.#records.size} fenced actors; ` +
+        'store more data in each actor, or use soft actors',
       { retryable: false }
     )
   }
 
-  /** What this node reports as a voter; with it, its copy is closed to older epochs. */
+  /** Fences the older epochs on this node's replica, and returns the position that it reports as a voter. */
   async #report(key: string): Promise<Uint8Array> {
     const name = nameOf(key)
     const epoch = Number(key.slice(key.lastIndexOf('/') + 1))
     const known = this.#records.get(name)
     if (!Number.isSafeInteger(epoch) || epoch < 1 || epoch <= (known?.epoch ?? 0)) {
-      // Whoever asks is behind: the record it lacks is sent on its way again.
+      // The proposer is behind, so announce the record that it lacks again.
       if (known !== undefined) this.#announce(name, known)
-      throw new MalformedError(`${name} is past epoch ${epoch}`)
+      throw new MalformedError(`${name} is already past epoch ${epoch}`)
     }
-    if (epoch > (known?.epoch ?? 0) + MAX_AHEAD) throw new MalformedError(`${name} is far from epoch ${epoch}, as this node knows it`)
+    if (epoch > (known?.epoch ?? 0) + MAX_EPOCHS_AHEAD) throw new MalformedError(`epoch ${epoch} of ${name} is too far ahead of this node's record`)
     // This throws unless the voter sees a quorum too: the proposer's view may be incomplete.
     if (known === undefined) this.electorate.firstVoters(name)
     const { epoch: at, seq } = await this.#init.promise(name, epoch)
@@ -338,15 +339,15 @@ export class Epochs {
   }
 
   #announce(name: string, record: EpochRecord): void {
-    this.#init.mesh.records.put(KIND, name, encodeRecord(record), { ttl: record.erased === true ? FAREWELL : TTL })
+    this.#init.mesh.records.put(KIND, name, encodeRecord(record), { ttl: record.erased === true ? TOMBSTONE_TTL_MS : RECORD_TTL_MS })
   }
 
-  #told(name: string, payload: Uint8Array): void {
+  #onRecord(name: string, payload: Uint8Array): void {
     try {
       const record = decodeRecord(payload)
       const known = this.#records.get(name)
       if (known !== undefined && known.epoch > record.epoch) {
-        // Somebody who was behind wrote over it.
+        // A node that was behind has overwritten the record.
         if (this.#isMine(known)) queueMicrotask(() => this.#announce(name, known))
         return
       }
@@ -372,7 +373,7 @@ function registerKey(name: string, epoch: number): string {
   return `${PREFIX}${name}/${epoch}`
 }
 
-/** The actor that a register is of. */
+/** Returns the address of the actor that a register belongs to. */
 function nameOf(key: string): string {
   return key.slice(PREFIX.length, key.lastIndexOf('/'))
 }
@@ -380,11 +381,11 @@ function nameOf(key: string): string {
 /** @throws InvalidParametersError */
 function checkName(name: string): void {
   const bytes = Buffer.byteLength(name)
-  if (bytes > MAX_NAME)
-    throw new InvalidParametersError(`${name.slice(0, 60)}…: the address of a fenced actor has at most ${MAX_NAME} bytes, not ${bytes}`)
+  if (bytes > MAX_ADDRESS_BYTES)
+    throw new InvalidParametersError(`${name.slice(0, 60)}…: the address of a fenced actor may have at most ${MAX_ADDRESS_BYTES} bytes, not ${bytes}`)
 }
 
-/** A survivor's copy belongs to an epoch that was decided where this node could not see it. */
+/** Aborts a recovery proposal because a survivor's replica is in an epoch that this node did not know of. */
 class Behind extends Error {
   epoch = 0
 }

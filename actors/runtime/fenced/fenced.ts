@@ -6,29 +6,30 @@ import type { RuntimeMesh } from '../runtime-types.ts'
 import type { KeptState, Patch } from '../state/index.ts'
 import { decodeValue } from '../values.ts'
 import { checkMessage } from './checks.ts'
-import { Early } from './early.ts'
+import { EarlyMessages } from './early-messages.ts'
 import { Epochs, type RecoverOptions, type Recovery } from './epochs.ts'
 import { Owner } from './owner.ts'
-import { type CopyMessage, Parcels } from './parcels.ts'
 import type { EpochRecord } from './replica-core.ts'
 import { Replicas } from './replicas.ts'
+import { type ReplicationMessage, SnapshotTransfer } from './snapshot-transfer.ts'
 
 const REPLICA_PROTOCOL = '/gradmesh/actor-replica/1.0.0'
-/** Nodes that keep the state of a fenced actor unless its definition says another number. */
+/** The default number of nodes that store the state of a fenced actor. */
 export const REPLICAS = 3
-/** Between two looks at timers that are due, and at owners that are gone, ms. */
-const LOOK = 500
-/** Between two looks at records that would run out, ms. */
-const RENEW_LOOK = 60_000
-/** Copies without a record go when there was none at two sweeps, so far apart, ms. */
-const SWEEP = 3_600_000
-/** A dead voter is replaced after so many looks. */
-const PATIENT_LOOKS = 20
-/** The copies of an actor wake it one after the other, so that one call does, ms. */
-const WAKE_STEP = 1500
-/** A node that leaves has so many actors find other voters at a time, and waits so long for the next that does, ms. */
-const WAKE_AT_ONCE = 64
-const RELEASE_PATIENCE = 10_000
+/** How often the node checks for due timers and for dead owners and voters. */
+const TICK_INTERVAL_MS = 500
+/** How often it checks for ownership records that need renewing. */
+const RENEW_INTERVAL_MS = 60_000
+/** A replica is deleted if its actor has no ownership record at two consecutive sweeps. */
+const SWEEP_INTERVAL_MS = 3_600_000
+/** A dead voter is replaced after this many ticks. */
+const REPLACE_VOTER_TICKS = 20
+/** The voters of an actor try to wake it one after another at this interval, so that usually only one of them has to. */
+const WAKE_STAGGER_MS = 1500
+/** A leaving node asks this many actors at a time to replace it as a voter. */
+const WAKE_BATCH_SIZE = 64
+/** It gives up if none of them has done so for this long. */
+const RELEASE_TIMEOUT_MS = 10_000
 
 export interface FencedInit {
   mesh: RuntimeMesh
@@ -36,41 +37,48 @@ export interface FencedInit {
   store: KeyValue
   life: string
   clock: Clock
-  /** Has the actor activated wherever it belongs. */
+  /** Activates the actor on whichever node it belongs to. */
   wake(name: string): void
-  /** Ends the activation here in order, if there is one. */
+  /** Gracefully ends the actor's activation on this node, if there is one. */
   passivate(name: string): Promise<void>
-  /** An actor that this node owned lives on another one. */
+  /** Called when another node has taken over an actor that this node owned. */
   moved(name: string): void
   staying(): string[]
-  /** Whether a living member has the code of the actors of that name. */
+  /** Whether a live member has the code for this actor name. */
   runnable(actor: string): boolean
 }
 
-/** Fenced actors of one node: those it owns, and the copies that it keeps for others. */
+/**
+ * Manages the fenced actors of one node: those that it owns, and the replicas that it stores as a voter.
+ *
+ * Ownership is divided into numbered terms called epochs. An epoch has one owner, which writes the state, and a set of voters, which store
+ * the state and decide the next epoch.
+ */
 export class Fenced {
   readonly #init: FencedInit
   readonly #epochs: Epochs
   readonly #replicas: Replicas
   readonly #owners = new Map<string, Owner>()
-  /** Epochs of this node whose activation ended in order, and its last question: the next one may go on in it. */
+  /** The last replication round of each owned actor whose activation ended cleanly. Its next activation may continue in the same epoch. */
   readonly #resting = new Map<string, number>()
-  readonly #parcels: Parcels
-  readonly #early: Early
+  readonly #snapshots: SnapshotTransfer
+  readonly #early: EarlyMessages
   readonly #off: () => void
-  /** Looks since which a voter has been unfit. */
-  readonly #unfit = new Map<string, number>()
-  /** When this node had an actor woken last, and which living node owned it then. */
+  /** For how many ticks each actor has needed other voters. */
+  readonly #repairTicks = new Map<string, number>()
+  /** When this node last woke each actor, and which live node owned it then. */
   readonly #woken = new Map<string, { at: number; owner: string }>()
+  /** The configured number of replicas, by actor name. */
+  readonly #replicasOf = new Map<string, number>()
   #cancel: (() => void) | undefined
   /** Actors whose last activation here ended with an error. */
   readonly #failed = new Set<string>()
-  /** Names of actors whose code some living node has, or none, as far as this look has asked. */
+  /** Caches `runnable()` for the current tick. */
   readonly #runnable = new Map<string, boolean>()
   #renewed = 0
   #swept = 0
-  /** Actors of which there was no record at the last sweep. */
-  #strays = new Set<string>()
+  /** Actors that had a replica or register here but no ownership record at the last sweep. */
+  #orphans = new Set<string>()
   #closed = false
 
   constructor(init: FencedInit) {
@@ -85,22 +93,25 @@ export class Fenced {
       staying: init.staying,
       learned: (name, record, before) => this.#learned(name, record, before)
     })
-    this.#parcels = new Parcels({
+    this.#snapshots = new SnapshotTransfer({
       mesh,
       logger,
       known: name => [...this.#replicas.base(name), ...(this.#owners.get(name)?.base ?? [])],
-      take: (from, message) => this.#take(from, message),
-      waits: (from, message) => this.#waits(from, message)
+      deliver: (from, message) => this.#dispatch(from, message),
+      onProgress: (from, message) => this.#extendTimeout(from, message)
     })
-    this.#early = new Early({ compare: peer => mesh.records.compare(peer), hear: (from, message) => this.#hear(from, message) })
+    this.#early = new EarlyMessages({
+      compare: peer => mesh.records.compare(peer),
+      deliver: (from, message) => this.#accept(from, message)
+    })
     const off: unknown = mesh.onNotify(REPLICA_PROTOCOL, (from, bytes) => this.#receive(from, bytes))
     this.#off = typeof off === 'function' ? (off as () => void) : () => {}
     this.#renewed = this.#swept = init.clock.now()
-    // Not at once: it wakes actors of the runtime that is just being made.
-    this.#cancel = init.clock.setTimer(LOOK, () => this.#look())
+    // The first tick is delayed because it may wake actors, and the runtime is still being constructed.
+    this.#cancel = init.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
   }
 
-  /** Who owns the actor, if that node lives. */
+  /** Returns the actor's owner if that node is alive. */
   ownerOf(name: string): string | undefined {
     const owner = this.#epochs.get(name)?.owner
     return owner !== undefined && owner !== '' && this.#init.mesh.alive().includes(owner) ? owner : undefined
@@ -110,10 +121,10 @@ export class Fenced {
     return this.#epochs.get(name)
   }
 
-  /** What an actor is told that speaks in the name of an older epoch; undefined of the current one and of soft actors. */
+  /** Returns the error for a caller whose epoch has been superseded. Returns undefined for the current epoch and for soft actors. */
   stale(name: string, epoch: number): FencedError | undefined {
     if (epoch === 0 || (this.#epochs.get(name)?.epoch ?? 0) <= epoch) return undefined
-    return new FencedError(`${name} of epoch ${epoch} is not the current one`)
+    return new FencedError(`epoch ${epoch} of ${name} has been superseded by a newer one`)
   }
 
   durable(target: Address, kind: Kind): Durable {
@@ -122,12 +133,12 @@ export class Fenced {
     return this.#own(formatAddress(target), replicas, kind.traits.runs)
   }
 
-  /** No node has the code of the actor at the moment: a later deployment is to find its state, on other voters where those go, and its loop. */
+  /** Maintains an actor whose code no node has: moves its state off departing voters, so that a later deployment can resume it. */
   async carry(name: string): Promise<void> {
     const record = this.#epochs.get(name)
     const replicas = Math.max(REPLICAS, record?.voters.length ?? 0)
     if (record === undefined || record.erased || this.#owners.has(name)) return
-    if (!this.#fit(name, record, replicas, false)) {
+    if (!this.#hasWantedVoters(name, record, replicas, false)) {
       const owner = this.#own(name, replicas, record.runs)
       try {
         await owner.open()
@@ -135,7 +146,7 @@ export class Fenced {
         owner.close(false)
       }
     } else if (!record.runs) return
-    // This node cannot run it: where its code comes back its loop is woken, since it has no owner.
+    // This node cannot run the actor. Without an owner, its run loop is woken as soon as some node has the code again.
     this.#epochs.giveUp(name)
   }
 
@@ -189,13 +200,11 @@ export class Fenced {
     return owner
   }
 
-  readonly #replicasOf = new Map<string, number>()
-
   recover(target: Address, replicas: number, options: RecoverOptions): Promise<Recovery> {
     return this.#epochs.recover(formatAddress(target), replicas, options)
   }
 
-  /** Gives up what this node owns: the next call finds another owner. */
+  /** Gives up ownership of all actors, so that the next call to each finds another owner. */
   async drain(options: { signal?: AbortSignal }): Promise<void> {
     this.#epochs.electorate.retire()
     for (const [name, record] of this.#epochs.entries()) {
@@ -205,7 +214,7 @@ export class Fenced {
     }
   }
 
-  /** Waits until others keep what this node kept, as long as that comes on. */
+  /** Waits until other voters have taken over this node's replicas, for as long as that makes progress. */
   async release(options: { signal?: AbortSignal }): Promise<void> {
     const { mesh, clock, wake } = this.#init
     const woken = new Map<string, number>()
@@ -215,15 +224,15 @@ export class Fenced {
       const mine = this.#epochs.entries().filter(([, r]) => !r.erased && (r.voters.includes(mesh.peer) || r.sources.includes(mesh.peer)))
       const now = clock.now()
       if (mine.length === 0) return
-      if (mine.length < left) end = now + RELEASE_PATIENCE
+      if (mine.length < left) end = now + RELEASE_TIMEOUT_MS
       else if (now > end)
         return this.#init.logger.warn(
           `${left} actors still have a voter on this node; they may have no quorum until it is started again or you run mesh recover`
         )
       left = mine.length
-      // Whoever owns it then sees that its voters are not those that it should have.
-      const asleep = mine.filter(([name]) => now - (woken.get(name) ?? Number.NEGATIVE_INFINITY) > WAKE_STEP)
-      for (const [name] of asleep.slice(0, WAKE_AT_ONCE)) {
+      // When an actor wakes, its owner notices that it needs other voters.
+      const asleep = mine.filter(([name]) => now - (woken.get(name) ?? Number.NEGATIVE_INFINITY) > WAKE_STAGGER_MS)
+      for (const [name] of asleep.slice(0, WAKE_BATCH_SIZE)) {
         woken.set(name, now)
         wake(name)
       }
@@ -235,7 +244,7 @@ export class Fenced {
     this.#closed = true
     this.#cancel?.()
     this.#off()
-    this.#parcels.close()
+    this.#snapshots.close()
     this.#epochs.close()
     this.#replicas.close()
   }
@@ -246,14 +255,14 @@ export class Fenced {
     const round = this.#resting.get(name)
     this.#resting.delete(name)
     this.#failed.delete(name)
-    if (round !== undefined && record?.owner === mesh.peer && record.life === life && this.#fit(name, record, replicas, true)) {
+    if (round !== undefined && record?.owner === mesh.peer && record.life === life && this.#hasWantedVoters(name, record, replicas, true)) {
       return { record: { ...record, sources: record.voters }, round }
     }
     return { record: await this.#epochs.claim(name, replicas, runs) }
   }
 
-  /** Whether its voters are those that it should have. @param strict - members that are merely dead count as unfit, too */
-  #fit(name: string, record: EpochRecord, replicas: number, strict: boolean): boolean {
+  /** Whether the actor's voters can stay as they are. @param strict - also reject a dead voter that no other node can replace */
+  #hasWantedVoters(name: string, record: EpochRecord, replicas: number, strict: boolean): boolean {
     const wanted = this.#epochs.voters(name, record.voters, replicas)
     if (wanted.join() === [...record.voters].sort().join()) return true
     const alive = this.#init.mesh.alive()
@@ -268,43 +277,43 @@ export class Fenced {
     }
     if (before?.owner === this.#init.mesh.peer && !['', before.owner].includes(record.owner)) this.#init.moved(name)
     if (before !== undefined) this.#epochs.forgetRegister(name, before.epoch)
-    this.#unfit.delete(name)
+    this.#repairTicks.delete(name)
     this.#woken.delete(name)
     const owner = this.#owners.get(name)
     if (owner !== undefined && owner.epoch > 0 && owner.epoch < record.epoch)
-      owner.lose(new FencedError(`${name} is at epoch ${record.epoch} elsewhere`))
+      owner.lose(new FencedError(`${name} has moved on to epoch ${record.epoch} elsewhere`))
   }
 
-  #send(to: string, message: CopyMessage): void {
+  #send(to: string, message: ReplicationMessage): void {
     const { mesh } = this.#init
     if (to === mesh.peer) {
-      queueMicrotask(() => !this.#closed && this.#take(to, message))
+      queueMicrotask(() => !this.#closed && this.#dispatch(to, message))
       return
     }
-    mesh.notify(to, REPLICA_PROTOCOL, this.#parcels.pack(message))
+    mesh.notify(to, REPLICA_PROTOCOL, this.#snapshots.pack(message))
   }
 
   #receive(from: string, bytes: Uint8Array): void {
     if (this.#closed) return
-    const message = decodeValue(bytes, 'message of a copy')
+    const message = decodeValue(bytes, 'replication message')
     checkMessage(from, message)
     const { name, epoch } = 'request' in message ? message.request : message.reply
     if ('request' in message && epoch > (this.#epochs.get(name)?.epoch ?? 0)) this.#early.hold(from, message, bytes.byteLength)
-    else this.#hear(from, message)
+    else this.#accept(from, message)
   }
 
-  #hear(from: string, message: CopyMessage): void {
-    if (!this.#closed && this.#speaks(from, message)) this.#parcels.receive(from, message)
+  #accept(from: string, message: ReplicationMessage): void {
+    if (!this.#closed && this.#checkSender(from, message)) this.#snapshots.receive(from, message)
   }
 
-  #take(from: string, message: CopyMessage): void {
-    if (this.#closed || !this.#speaks(from, message)) return
+  #dispatch(from: string, message: ReplicationMessage): void {
+    if (this.#closed || !this.#checkSender(from, message)) return
     if ('request' in message) this.#replicas.request(from, message.request)
     else this.#owners.get(message.reply.name)?.reply(from, message.reply)
   }
 
-  /** Only the owner of an epoch speaks in its name. */
-  #speaks(from: string, message: CopyMessage): boolean {
+  /** Accepts a request only from the owner of the current epoch. The sender of a request from an older epoch gets a `fenced` reply. */
+  #checkSender(from: string, message: ReplicationMessage): boolean {
     if (!('request' in message)) return this.#owners.has(message.reply.name)
     const { name, epoch, round } = message.request
     const record = this.#epochs.get(name)
@@ -314,16 +323,16 @@ export class Fenced {
     return false
   }
 
-  /** A large state is on its way: its owner, here or there, has patience. */
-  #waits(from: string, message: CopyMessage): void {
+  /** Reports progress on a large snapshot to the actor's owner, on this node or the sender, so that it does not time out. */
+  #extendTimeout(from: string, message: ReplicationMessage): void {
     const { name, epoch, round } = 'request' in message ? message.request : message.reply
     const reply = { kind: 'wait', name, epoch, round } as const
     if ('request' in message) this.#send(from, { reply })
     else this.#owners.get(name)?.reply(from, reply)
   }
 
-  /** Looks after what would else wait for ever: timers and loops of actors whose owner is gone, and voters that are. */
-  #look(): void {
+  /** Does the work that no call would trigger: wakes actors for their timers and run loops, replaces lost voters, and cleans up. */
+  #tick(): void {
     if (this.#closed) return
     try {
       const { mesh } = this.#init
@@ -340,63 +349,59 @@ export class Fenced {
         const place = record.voters.filter(v => alive.has(v)).indexOf(mesh.peer)
         if (place >= 0 || record.owner === mesh.peer) this.#wakeIfDue(name, record, alive, Math.max(place, 0))
         this.#repair(name, record, alive, place)
-        // The next owner reads from voters or sources of this epoch, and later ones from those that have it then.
+        // The next owner reads only from this epoch's voters or sources, so no other node needs its replica.
         if (!record.voters.includes(mesh.peer) && !record.sources.includes(mesh.peer)) this.#replicas.forget(name, record.epoch)
       }
       const now = this.#init.clock.now()
-      if (now - this.#renewed > RENEW_LOOK) {
+      if (now - this.#renewed > RENEW_INTERVAL_MS) {
         this.#renewed = now
         this.#epochs.renew()
       }
-      if (now - this.#swept > SWEEP) {
+      if (now - this.#swept > SWEEP_INTERVAL_MS) {
         this.#swept = now
         this.#sweep()
       }
     } catch (error) {
-      this.#init.logger.warn(`looking after fenced actors: ${(error as Error).message}`)
+      this.#init.logger.warn(`maintenance of fenced actors failed: ${(error as Error).message}`)
     }
-    this.#cancel = this.#init.clock.setTimer(LOOK, () => this.#look())
+    this.#cancel = this.#init.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
   }
 
-  /** Drops copies of actors that no record has named for long: this node was off when they were forgotten. */
+  /** Deletes the replicas of actors that have had no record for a long time. They were erased while this node was down. */
   #sweep(): void {
     const unknown = new Set([...this.#replicas.names(), ...this.#epochs.registers()].filter(name => this.#epochs.get(name) === undefined))
-    for (const name of this.#strays) {
+    for (const name of this.#orphans) {
       if (!unknown.delete(name)) continue
       this.#replicas.drop(name)
       this.#epochs.forgetRegisters(name)
     }
-    this.#strays = unknown
+    this.#orphans = unknown
   }
 
-  /** An owner that does not see a majority of its voters stops by itself. */
+  /** Stops an owner that cannot see a majority of its voters. */
   #checkOwner(name: string, record: EpochRecord, alive: Set<string>): void {
     const owner = this.#owners.get(name)
     if (owner === undefined || owner.epoch !== record.epoch) return
     const missing = record.voters.filter(v => !alive.has(v))
-    owner.missing = missing.length * 2 >= record.voters.length ? owner.missing + 1 : 0
-    if (owner.missing >= 4)
-      owner.lose(
-        new NoQuorumError(
-          `${name} stops here: ${missing.length} of its ${record.voters.length} voters are gone: ${missing.map(peer => this.#init.mesh.hostName(peer)).join(', ')}`
-        )
-      )
+    owner.ticksWithoutQuorum = missing.length * 2 >= record.voters.length ? owner.ticksWithoutQuorum + 1 : 0
+    if (owner.ticksWithoutQuorum < 4) return
+    const hosts = missing.map(peer => this.#init.mesh.hostName(peer)).join(', ')
+    owner.lose(new NoQuorumError(`${name} has stopped because ${missing.length} of its ${record.voters.length} voters are gone: ${hosts}`))
   }
 
   #wakeIfDue(name: string, record: EpochRecord, alive: Set<string>, place: number): void {
     if (this.#owners.has(name)) return
     const due = this.#replicas.due(name)
     const owner = alive.has(record.owner) ? record.owner : ''
-    // Its loop has not ended in order here: it failed, or ended with an earlier life of this node, or because its voters could not be reached.
+    // The run loop did not end cleanly on this node: it failed, the node restarted, or the voters were unreachable.
     const broken = owner === this.#init.mesh.peer && (!this.#resting.has(name) || this.#failed.has(name))
     const orphan = record.runs && (owner === '' || broken)
-    if (!orphan && (due === undefined || due + place * WAKE_STEP > Date.now())) return
-    // Without its code it would wake in vain.
+    if (!orphan && (due === undefined || due + place * WAKE_STAGGER_MS > Date.now())) return
     if (!this.#canRun(actorOf(name))) return
     const now = this.#init.clock.now()
     const last = this.#woken.get(name)
-    // What its last owner was told died with it.
-    if (last?.owner === owner && now - last.at < WAKE_STEP * (place + 2)) return
+    // Limit the rate of wake requests, unless the owner has changed: a request to a dead owner was lost with it.
+    if (last?.owner === owner && now - last.at < WAKE_STAGGER_MS * (place + 2)) return
     this.#woken.set(name, { at: now, owner })
     if (last?.owner !== owner && orphan && place > 0) return
     this.#init.wake(name)
@@ -408,19 +413,19 @@ export class Fenced {
     return known
   }
 
-  /** The first living voter sees to it that dead and leaving ones are replaced, by a new epoch. */
+  /** Starts a new epoch to replace dead or leaving voters. The owner does this, or the first live voter if there is no live owner. */
   #repair(name: string, record: EpochRecord, alive: Set<string>, place: number): void {
     const responsible = alive.has(record.owner) ? record.owner === this.#init.mesh.peer : place === 0
     const replicas = this.#replicasOf.get(actorOf(name)) ?? Math.max(REPLICAS, record.voters.length)
-    if (!responsible || this.#fit(name, record, replicas, false)) {
-      this.#unfit.delete(name)
+    if (!responsible || this.#hasWantedVoters(name, record, replicas, false)) {
+      this.#repairTicks.delete(name)
       return
     }
-    const looks = (this.#unfit.get(name) ?? 0) + 1
-    this.#unfit.set(name, looks)
+    const ticks = (this.#repairTicks.get(name) ?? 0) + 1
+    this.#repairTicks.set(name, ticks)
     const leaving = record.voters.some(v => alive.has(v) && !this.#init.staying().includes(v))
-    if (looks < (leaving ? 1 : PATIENT_LOOKS)) return
-    this.#unfit.delete(name)
+    if (ticks < (leaving ? 1 : REPLACE_VOTER_TICKS)) return
+    this.#repairTicks.delete(name)
     void this.#init.passivate(name).then(() => {
       this.#resting.delete(name)
       this.#init.wake(name)

@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Fenced actors: who may write, decided by the voters of each epoch, and the copies of their state on the nodes that vote.
+ * Implements fenced actors. Consensus among an actor's voters decides which node may write its state, and the voters replicate that state.
  *
  * @example
  * const durable = fenced.durable(address('counter', 'a'), kind)

@@ -1,57 +1,57 @@
-import type { CancelTimer, Env, SetTimer, TimerEvent } from '../../../common/index.ts'
+import { type CancelTimer, type Env, invariant, type SetTimer, type TimerEvent } from '../../../common/index.ts'
 import { type EpochRecord, laterThan, type Position, type ReplicaReply, type ReplicaRequest, type Snapshot } from './replica-core.ts'
 
-/** An unanswered question is repeated after so long, ms. */
-export const RESEND = 250
-/** Without a majority for so long the owner stops, ms. */
-export const PATIENCE = 4000
+/** An unanswered request is retransmitted after this long. */
+const RESEND_INTERVAL_MS = 250
+/** The owner stops if no majority has answered within this time. */
+const QUORUM_TIMEOUT_MS = 4000
 
-/** The one that may write an actor's state, as long as its epoch is the newest. */
+/** The state of an actor's owner, which may write for as long as its epoch is the newest. A round is one request to all voters. */
 export interface OwnerState {
   name: string
   record: EpochRecord
-  /** It finds what was safe, brings that to its own voters, and only then writes in its epoch. */
+  /** The owner first reads the committed state, then copies it to its own voters, and only then writes in its epoch. */
   phase: 'reading' | 'copying' | 'serving' | 'lost'
-  /** What the sources hold, by peer. */
+  /** The replicas that the sources have returned, by peer. */
   read: Map<string, { held: Position; base: Snapshot; log: Uint8Array[] }>
-  /** Where the state stood when this epoch began. */
+  /** The position of the state when this epoch began. */
   begun: Position
-  /** Voters that have all up to there. */
+  /** The voters that have the state up to `begun`. */
   copied: Set<string>
   base: Snapshot
   log: Uint8Array[]
   seq: number
-  /** Number of its first question: an answer to an earlier one was meant for another activation. */
+  /** This activation's first round. Replies to earlier rounds were meant for another activation. */
   first: number
-  /** Number of the latest question to all. */
+  /** The latest round. */
   round: number
-  /** A question that has no majority yet; 0 when none is out. */
+  /** The round that is waiting for a majority, or 0 if there is none. */
   open: number
-  /** When the open question was asked first. */
+  /** When the open round began, or a snapshot transfer last made progress. */
   asked: number
-  /** Latest answered question of each voter, and how far it had come. */
+  /** The latest round that each voter has acknowledged, and the sequence number that it has stored. */
   acked: Map<string, { round: number; seq: number }>
-  /** Writers that wait, in order. */
+  /** Pending commits, in order. */
   waiting: { id: number; seq: number; round: number }[]
-  /** Somebody waits for a question that is not asked yet. */
+  /** Whether a commit is waiting for a round that has not begun yet. */
   again: boolean
 }
 
 export type OwnerEvent =
-  /** The epoch was decided for this node. */
+  /** This node has become the owner of the epoch. */
   | { type: 'begin' }
   | { type: 'reply'; from: string; reply: ReplicaReply }
-  /** Make a change safe; without one, make sure that the epoch is still the newest. Not before `recovered`. */
+  /** Commits a change. Without an entry, it confirms that the epoch is still the newest. Allowed only after `recovered`. */
   | { type: 'commit'; id: number; entry: Uint8Array | undefined }
-  /** The same of a change too large for the log: the state that it makes. */
+  /** Commits a change that is too large for the log, as the resulting snapshot. */
   | { type: 'replace'; id: number; base: Snapshot }
-  /** The log was folded into the snapshot. */
+  /** The first `entries` of the log were compacted into the snapshot. */
   | { type: 'folded'; base: Snapshot; entries: number }
   | TimerEvent
 
 export type OwnerEffect =
   | { type: 'send'; to: string; request: ReplicaRequest }
-  /** The actor may go on from here: a majority of its voters has it, and says so to whoever comes next. */
+  /** The actor may start from this state. A majority of its voters has it and will report it to the next owner. */
   | { type: 'recovered'; base: Snapshot; log: Uint8Array[] }
   | { type: 'safe'; id: number }
   /** `missing` are those of the `asked` nodes that did not answer. */
@@ -59,10 +59,10 @@ export type OwnerEffect =
   | SetTimer
   | CancelTimer
 
-/** Waits in the place of a writer until the voters are in the new epoch; writers count from 1. */
+/** The id of the placeholder commit that moves the voters into the new epoch. Real commits are numbered from 1. */
 const OPENING = 0
 
-/** @param round - that of this node's last question in the same epoch, if it asked any */
+/** @param round - this node's last round in the same epoch, if there was one */
 export function createOwner(name: string, record: EpochRecord, round = 0): OwnerState {
   return {
     name,
@@ -85,8 +85,8 @@ export function createOwner(name: string, record: EpochRecord, round = 0): Owner
 }
 
 /**
- * Number of the last question of an owner that may end in order: this node's next activation goes on after it, in the same epoch.
- * `undefined` while anything waits for an answer: a copy may then hold what nobody was told, and a new epoch is needed to settle it.
+ * Returns the last round of an owner that can end cleanly. This node's next activation continues after it, in the same epoch. Returns
+ * undefined while a commit is pending, because a replica may then hold an unacknowledged change that only a new epoch can resolve.
  */
 export function lastRound(s: OwnerState): number | undefined {
   return s.phase === 'serving' && s.waiting.length === 0 ? s.round : undefined
@@ -97,8 +97,8 @@ export function quorum(voters: readonly string[]): number {
 }
 
 /**
- * The owner's side of replication: reads the newest state that a majority of the sources holds, has a majority of its own voters hold
- * it, then lets every change be stored by a majority, one question at a time with all that has come since the last.
+ * The owner's side of replication. It reads the newest state from a majority of the sources, copies it to a majority of its own voters, and
+ * then commits each change to a majority. One round is in flight at a time, and it batches all changes since the previous one.
  */
 export function ownerStep(s: OwnerState, event: OwnerEvent, env: Pick<Env, 'now'>): OwnerEffect[] {
   if (s.phase === 'lost') return []
@@ -107,7 +107,7 @@ export function ownerStep(s: OwnerState, event: OwnerEvent, env: Pick<Env, 'now'
     case 'begin':
       s.asked = env.now
       if (s.record.sources.length === 0) serve(s, env, out)
-      else askAgain(s, out)
+      else sendRequests(s, out)
       return out
     case 'commit':
       if (event.entry !== undefined) {
@@ -126,8 +126,8 @@ export function ownerStep(s: OwnerState, event: OwnerEvent, env: Pick<Env, 'now'
       return out
     case 'timer':
       if (s.phase === 'serving' && s.open === 0) return out
-      if (env.now - s.asked > PATIENCE) return lose(s, 'no-quorum', out)
-      askAgain(s, out)
+      if (env.now - s.asked > QUORUM_TIMEOUT_MS) return lose(s, 'no-quorum', out)
+      sendRequests(s, out)
       return out
     case 'reply':
       if (event.reply.epoch === s.record.epoch && event.reply.round >= s.first) onReply(s, event.from, event.reply, env, out)
@@ -137,7 +137,7 @@ export function ownerStep(s: OwnerState, event: OwnerEvent, env: Pick<Env, 'now'
 
 function wait(s: OwnerState, id: number, env: Pick<Env, 'now'>, out: OwnerEffect[]): OwnerEffect[] {
   s.waiting.push({ id, seq: s.seq, round: s.round + 1 })
-  if (s.open === 0 && s.phase === 'serving') next(s, env, out)
+  if (s.open === 0 && s.phase === 'serving') beginRound(s, env, out)
   else s.again = true
   return out
 }
@@ -151,7 +151,7 @@ function onReply(s: OwnerState, from: string, reply: ReplicaReply, env: Pick<Env
     case 'state':
       if (s.phase !== 'reading' || !s.record.sources.includes(from)) break
       s.read.set(from, reply)
-      if (s.read.size >= quorum(s.record.sources)) found(s, env, out)
+      if (s.read.size >= quorum(s.record.sources)) adoptNewest(s, env, out)
       break
     case 'wait':
       s.asked = env.now
@@ -171,20 +171,21 @@ function onReply(s: OwnerState, from: string, reply: ReplicaReply, env: Pick<Env
   }
 }
 
-/** A majority of the sources has answered: the newest of what they hold is what there is. */
-function found(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
+/** A majority of the sources has answered, so the newest of their replicas contains every committed change. */
+function adoptNewest(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
   let best: { held: Position; base: Snapshot; log: Uint8Array[] } | undefined
   for (const read of s.read.values()) if (best === undefined || laterThan(read.held, best.held)) best = read
-  const { held, base, log } = best!
+  invariant(best !== undefined, 'a majority of the sources has answered')
+  const { held, base, log } = best
   Object.assign(s, { base, log: [...log], seq: held.seq, begun: held, phase: 'copying', asked: env.now })
   const { voters } = s.record
-  const there = voters.filter(peer => s.read.has(peer) && !laterThan(held, s.read.get(peer)!.held))
+  const upToDate = voters.filter(peer => s.read.has(peer) && !laterThan(held, s.read.get(peer)!.held))
   s.read.clear()
-  // An activation that ended in order left its voters in this epoch.
-  if (held.epoch === s.record.epoch && there.length >= quorum(voters)) serve(s, env, out)
+  // After an activation that ended cleanly, the voters are already in this epoch.
+  if (held.epoch === s.record.epoch && upToDate.length >= quorum(voters)) serve(s, env, out)
   else {
-    copied(s, there, env, out)
-    if (s.phase === 'copying') askAgain(s, out)
+    copied(s, upToDate, env, out)
+    if (s.phase === 'copying') sendRequests(s, out)
   }
 }
 
@@ -192,27 +193,27 @@ function copied(s: OwnerState, peers: string[], env: Pick<Env, 'now'>, out: Owne
   for (const peer of peers) s.copied.add(peer)
   if (s.copied.size < quorum(s.record.voters)) return
   s.phase = 'serving'
-  // A change is the first of this epoch only when that is certain to find its way to the next owner.
+  // Move a majority into this epoch before the first write, so that the next owner is certain to read from these voters.
   s.waiting.unshift({ id: OPENING, seq: s.seq, round: s.round + 1 })
-  next(s, env, out)
+  beginRound(s, env, out)
 }
 
 function serve(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
   s.phase = 'serving'
   out.push({ type: 'cancelTimer', id: 'resend' }, { type: 'recovered', base: s.base, log: [...s.log] })
-  if (s.waiting.length > 0) next(s, env, out)
+  if (s.waiting.length > 0) beginRound(s, env, out)
 }
 
-/** Asks all voters the next question, with all that has changed. */
-function next(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
+/** Begins the next round, which sends all new changes to the voters. */
+function beginRound(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
   s.again = false
   s.open = ++s.round
   s.asked = env.now
-  askAgain(s, out)
+  sendRequests(s, out)
 }
 
-/** Asks those that have not answered, and once more after a while. */
-function askAgain(s: OwnerState, out: OwnerEffect[]): void {
+/** Sends the current request to the nodes that have not answered it, and schedules a retransmission. */
+function sendRequests(s: OwnerState, out: OwnerEffect[]): void {
   const { name, record, round, begun } = s
   const about = { name, epoch: record.epoch, round }
   if (s.phase === 'reading') {
@@ -230,14 +231,14 @@ function askAgain(s: OwnerState, out: OwnerEffect[]): void {
       else out.push({ type: 'send', to, request: { kind: 'append', ...about, after, entries: s.log.slice(after.seq - first) } })
     }
   }
-  out.push({ type: 'setTimer', id: 'resend', delay: RESEND })
+  out.push({ type: 'setTimer', id: 'resend', delay: RESEND_INTERVAL_MS })
 }
 
 function install(s: OwnerState): ReplicaRequest {
   return { kind: 'install', name: s.name, epoch: s.record.epoch, round: s.round, seq: s.seq, base: s.base, log: [...s.log] }
 }
 
-/** Who waited is told once a majority has answered its question with its change stored. */
+/** Completes each pending commit once a majority has acknowledged its round and stored its change. */
 function settle(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void {
   const needed = quorum(s.record.voters)
   const acks = [...s.acked.values()]
@@ -249,7 +250,7 @@ function settle(s: OwnerState, env: Pick<Env, 'now'>, out: OwnerEffect[]): void 
   }
   if (s.open === 0 || acks.filter(a => a.round >= s.open).length < needed) return
   s.open = 0
-  if (s.again || s.waiting.length > 0) next(s, env, out)
+  if (s.again || s.waiting.length > 0) beginRound(s, env, out)
   else out.push({ type: 'cancelTimer', id: 'resend' })
 }
 

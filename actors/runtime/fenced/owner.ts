@@ -3,26 +3,26 @@ import type { Durable } from '../activation/index.ts'
 import { encodePatch, type KeptState, type Patch } from '../state/index.ts'
 import { createOwner, lastRound, type OwnerEffect, type OwnerEvent, type OwnerState, ownerStep } from './owner-core.ts'
 import type { EpochRecord, ReplicaReply, ReplicaRequest, Snapshot } from './replica-core.ts'
-import { FOLD, MAX_LOG } from './replicas.ts'
+import { MAX_LOG_BYTES, MAX_LOG_ENTRIES } from './replicas.ts'
 import { fold, open } from './snapshot.ts'
 
-/** Largest change that is sent as such, bytes: of a larger one the blocks that it touches. */
-const MAX_ENTRY = 128 * 1024
+/** A larger change is not sent as a log entry, but as the snapshot blocks that it modifies. */
+const MAX_ENTRY_BYTES = 128 * 1024
 
 export interface OwnerInit {
   name: string
   clock: Clock
   hostName(peer: string): string
-  /** Has this node own the actor; `round` is that of its last question in the same epoch, if there was one. */
+  /** Makes this node the actor's owner. `round` is its last round in the same epoch, if there was one. */
   claim(): Promise<{ record: EpochRecord; round?: number }>
-  /** The voters have all that there is. */
+  /** Called once a majority of the voters has the committed state. */
   recovered(): void
   send(to: string, request: ReplicaRequest): void
-  /** It ended: in order, after question `round`, or `undefined` when it may not simply go on. `erased`: for good, and its state is gone. */
+  /** Called when the owner ends. `round` is its last round, or undefined if a new epoch is needed. `erased` means the state was deleted. */
   closed(round: number | undefined, erased: boolean, failed: boolean): void
 }
 
-/** Carries out the effects of the owner core, for one activation. */
+/** Commits the state of one activation to its voters, by executing the effects of the state machine in owner-core.ts. */
 export class Owner implements Durable {
   readonly #init: OwnerInit
   readonly #writers = new Map<number, { resolve(): void; reject(error: Error): void }>()
@@ -33,12 +33,13 @@ export class Owner implements Durable {
   #onLost: ((error: Error) => void) | undefined
   #sequence = 0
   #closed = false
-  /** Looks in a row at which a majority of the voters was gone. */
-  missing = 0
+  /** The number of consecutive ticks at which no majority of the voters was alive. */
+  ticksWithoutQuorum = 0
 
   constructor(init: OwnerInit) {
     this.#init = init
     this.#timers = new Timers(init.clock, id => this.#step({ type: 'timer', id }))
+    // The owner may be closed before open() awaits this promise.
     this.#recovered.promise.catch(() => {})
   }
 
@@ -46,7 +47,7 @@ export class Owner implements Durable {
     return this.#state?.record.epoch ?? 0
   }
 
-  /** What it has of the actor's state, but for the latest changes. */
+  /** The snapshot of the actor's state, without the changes in the log. */
   get base(): Snapshot {
     return this.#state?.base ?? []
   }
@@ -57,7 +58,7 @@ export class Owner implements Durable {
 
   async open(): Promise<KeptState | undefined> {
     const { record, round } = await this.#init.claim()
-    if (this.#closed) throw new UnreachableError(`${this.#init.name} has ended here`)
+    if (this.#closed) throw this.#endedError()
     this.#state = createOwner(this.#init.name, record, round)
     this.#step({ type: 'begin' })
     const { base, log } = await this.#recovered.promise
@@ -66,12 +67,12 @@ export class Owner implements Durable {
 
   commit(patch: Patch | undefined): Promise<void> {
     if (this.#lost !== undefined) return Promise.reject(this.#lost)
-    if (this.#closed) return Promise.reject(new UnreachableError(`${this.#init.name} has ended here`))
+    if (this.#closed) return Promise.reject(this.#endedError())
     const entry = patch === undefined ? undefined : encodePatch(patch)
     const id = ++this.#sequence
     const { promise, resolve, reject } = Promise.withResolvers<void>()
     this.#writers.set(id, { resolve, reject })
-    if (entry === undefined || entry.byteLength <= MAX_ENTRY) this.#step({ type: 'commit', id, entry })
+    if (entry === undefined || entry.byteLength <= MAX_ENTRY_BYTES) this.#step({ type: 'commit', id, entry })
     else this.#step({ type: 'replace', id, base: fold(this.#state!.base, [...this.#state!.log, entry]) })
     return promise
   }
@@ -94,11 +95,15 @@ export class Owner implements Durable {
     if (this.#closed) return
     this.#closed = true
     this.#timers.clear()
-    this.#recovered.reject(new UnreachableError(`${this.#init.name} has ended here`))
-    for (const writer of this.#writers.values()) writer.reject(new UnreachableError(`${this.#init.name} has ended here`))
+    this.#recovered.reject(this.#endedError())
+    for (const writer of this.#writers.values()) writer.reject(this.#endedError())
     this.#writers.clear()
     const round = this.#state && lastRound(this.#state)
     this.#init.closed(round, erased && round !== undefined, failed)
+  }
+
+  #endedError(): UnreachableError {
+    return new UnreachableError(`the activation of ${this.#init.name} on this node has ended`)
   }
 
   #step(event: OwnerEvent): void {
@@ -107,10 +112,10 @@ export class Owner implements Durable {
     const { clock } = this.#init
     for (const effect of ownerStep(state, event, { now: clock.now() })) this.#carryOut(effect, state)
     if (state.phase !== 'serving') return
-    const large = event.type === 'commit' && state.log.reduce((sum, e) => sum + e.length, 0) > MAX_LOG
-    if (large || state.log.length >= 2 * FOLD) {
-      // What a copy lacks is sent from the log: only what is old is folded.
-      const entries = large ? state.log.length : state.log.length - FOLD
+    const large = event.type === 'commit' && state.log.reduce((sum, e) => sum + e.length, 0) > MAX_LOG_BYTES
+    if (large || state.log.length >= 2 * MAX_LOG_ENTRIES) {
+      // Lagging replicas catch up from the log, so recent entries are kept unless the log is too large.
+      const entries = large ? state.log.length : state.log.length - MAX_LOG_ENTRIES
       const base = fold(state.base, state.log.slice(0, entries))
       ownerStep(state, { type: 'folded', base, entries }, { now: clock.now() })
     }
@@ -134,7 +139,7 @@ export class Owner implements Durable {
         this.lose(
           effect.reason === 'fenced'
             ? new FencedError(`${state.name} has a newer epoch than ${state.record.epoch}`)
-            : new NoQuorumError(`${state.name}: a majority of ${effect.asked} copies does not answer; missing ${missing}`)
+            : new NoQuorumError(`${state.name} cannot reach a majority of its ${effect.asked} replicas; missing ${missing}`)
         )
         break
       }

@@ -1,59 +1,59 @@
-/** Who writes an actor's state: decided in the register of its epoch. */
+/** The ownership record of a fenced actor for one epoch (ownership term). It is decided in that epoch's consensus register. */
 export interface EpochRecord {
   epoch: number
-  /** Peer id; '' when the owner gave it up. */
+  /** Peer id of the owner, or '' if the owner has given the actor up. */
   owner: string
-  /** The life of the owner's process: after a restart it is somebody else. */
+  /** Identifies one run of the owner's process. A restarted node does not own its earlier epochs. */
   life: string
-  /** Keep the state of this epoch, and decide on the next. */
+  /** The nodes that store the state in this epoch and decide the next epoch. */
   voters: string[]
-  /** A majority of these holds all that was safe before this epoch; empty when there was nothing. The voters, once they have it. */
+  /** A majority of these has everything committed before this epoch. Empty for a new actor; equal to `voters` once those have it. */
   sources: string[]
-  /** The actor has a loop of its own: it is woken when its owner is gone. */
+  /** Whether the actor has a run loop, and must therefore be woken when its owner is gone. */
   runs: boolean
-  /** It was erased: the record is the last word on it, and runs out soon. */
+  /** Marks the record as the tombstone of an erased actor, which expires early. */
   erased?: boolean | undefined
 }
 
-/** A piece of a snapshot, named by its content. */
+/** A content-addressed part of a snapshot. */
 export interface Block {
   cid: string
   bytes: Uint8Array
 }
 
-/** A state in blocks; none when there is nothing. */
+/** A state divided into blocks. It is empty if there is no state. */
 export type Snapshot = readonly Block[]
 
-/** What the owner of an epoch asks of a replica. `round` numbers its questions. */
+/** A request from the owner of an epoch to a replica. `round` numbers the owner's requests. */
 export type ReplicaRequest = { name: string; epoch: number; round: number } & (
   | { kind: 'read' }
-  /** Changes that come after a position: the copy must be there, and is in the owner's epoch from then on. */
+  /** Appends the changes that follow `after`. The replica must have reached that position, and is in the owner's epoch afterwards. */
   | { kind: 'append'; after: Position; entries: Uint8Array[] }
-  /** The whole state at `seq`: a snapshot and the changes since. */
+  /** Replaces the replica with the whole state at `seq`, as a snapshot and the changes since. */
   | { kind: 'install'; seq: number; base: Snapshot; log: Uint8Array[] }
-  /** What was safe before this epoch, as old as it is: nothing of this epoch is in it. */
+  /** Copies the state committed before this epoch. It keeps its old position, because it contains nothing from this epoch. */
   | { kind: 'copy'; held: Position; base: Snapshot; log: Uint8Array[] }
 )
 
 export type ReplicaReply = { name: string; epoch: number; round: number } & (
   | { kind: 'stored'; seq: number }
-  /** A later epoch may write: `fence` is the lowest that may. */
+  /** The request's epoch has been superseded. `fence` is the lowest epoch that may write. */
   | { kind: 'fenced'; fence: number }
-  /** It lacks what comes before: the whole is needed. */
+  /** The replica lacks earlier changes and needs the whole state. */
   | { kind: 'gap' }
   | { kind: 'state'; held: Position; base: Snapshot; log: Uint8Array[] }
   | { kind: 'copied' }
-  /** Blocks are on their way to whoever asked, or was asked. */
+  /** A snapshot transfer in either direction is making progress, so the owner should not time out. */
   | { kind: 'wait' }
 )
 
-/** How far a copy has come. Later epochs are later, whatever their sequence numbers. */
+/** The position of a replica in the log. Positions are ordered by epoch first, then by sequence number. */
 export interface Position {
   epoch: number
   seq: number
 }
 
-/** One node's copy of one actor's state. */
+/** One node's replica of one actor's state. */
 export interface ReplicaState {
   /** The lowest epoch that may still write. */
   fence: number
@@ -64,15 +64,15 @@ export interface ReplicaState {
 
 export type ReplicaEvent =
   | { type: 'request'; from: string; request: ReplicaRequest }
-  /** A promise is about to be given for the register of `epoch`: nothing older may write from now on. */
+  /** This node is about to give a Paxos promise in the register of `epoch`. From then on, no older epoch may write. */
   | { type: 'promise'; id: string; epoch: number }
-  /** A decided epoch has this node neither among its voters nor among its sources: what is older is never read again. */
+  /** This node is neither a voter nor a source of the decided `epoch`, so its older state will never be read again. */
   | { type: 'forget'; epoch: number }
   | { type: 'persisted'; id: number }
-  /** The disk refused: nothing that waited for it is said, and the driver makes the copy what the disk holds. */
+  /** The write failed. Replies that waited for it are dropped, and the executor reloads the replica from disk. */
   | { type: 'unpersisted'; id: number }
 
-/** What to write, in order. */
+/** A change to write to disk. Changes must be written in order. */
 export type ReplicaChange =
   | { type: 'fence'; fence: number }
   | { type: 'append'; fence: number; held: Position; entries: Uint8Array[] }
@@ -82,10 +82,10 @@ export type ReplicaEffect =
   | { type: 'persist'; id: number; change: ReplicaChange }
   | { type: 'reply'; to: string; reply: ReplicaReply }
   | { type: 'promised'; id: string; held: Position }
-  /** The disk would not have it: the promise is not given. */
+  /** The write failed, so the promise must not be given. */
   | { type: 'refused'; id: string }
 
-/** All copies of one node that wait for its disk. */
+/** The effects that wait for a disk write, by write id. All replicas of a node share this. */
 export interface ReplicaWaiting {
   next: number
   after: Map<number, ReplicaEffect[]>
@@ -100,8 +100,8 @@ export function laterThan(a: Position, b: Position): boolean {
 }
 
 /**
- * One copy of one actor's state. It takes changes of the newest epoch it knows and refuses all older ones; what it says it has is on
- * disk. A promise for an epoch's register closes it for every epoch before.
+ * The replica's side of replication. It accepts changes from the newest epoch that it knows and rejects older epochs. It acknowledges only
+ * what is on disk. A promise in an epoch's register fences all earlier epochs.
  */
 export function replicaStep(s: ReplicaState, w: ReplicaWaiting, event: ReplicaEvent): ReplicaEffect[] {
   switch (event.type) {
@@ -113,15 +113,15 @@ export function replicaStep(s: ReplicaState, w: ReplicaWaiting, event: ReplicaEv
     case 'unpersisted': {
       const then = w.after.get(event.id) ?? []
       w.after.delete(event.id)
-      // Whoever waits for a promise is told that there is none; an owner asks again.
+      // A pending promise is refused explicitly. An owner needs no reply, because it retransmits.
       return then.flatMap(effect => (effect.type === 'promised' ? [{ type: 'refused', id: effect.id }] : []))
     }
     case 'promise':
-      // Whoever knows a later epoch knows by that that this one was decided: a promise for it finds the vote, and decides nothing anew.
+      // If the fence is already higher, this epoch has been decided. The promise is harmless then: the proposer finds the earlier vote.
       s.fence = Math.max(s.fence, event.epoch)
       return persist(w, { type: 'fence', fence: s.fence }, { type: 'promised', id: event.id, held: { ...s.held } })
     case 'forget':
-      // Whoever has a higher fence is asked again by a later epoch. The fence stays: owners of old epochs are refused as before.
+      // With a higher fence, a later epoch may need this replica. The fence itself is kept, so that old owners are still rejected.
       if (s.fence > event.epoch || s.held.epoch === 0) return []
       s.fence = event.epoch
       return persist(w, replace(s, { epoch: 0, seq: 0 }, { base: [], log: [] }))
@@ -147,7 +147,7 @@ function onRequest(s: ReplicaState, w: ReplicaWaiting, from: string, request: Re
     }
     case 'append': {
       const { after, entries } = request
-      // Of an older epoch only the very copy that the owner goes on from will do: another one may hold what nobody else has.
+      // A replica from an older epoch must be at exactly the owner's starting position. Otherwise it may hold uncommitted changes.
       const fits = s.held.epoch === epoch ? after.seq <= s.held.seq : s.held.epoch === after.epoch && s.held.seq === after.seq
       if (!fits) {
         const gap = reply({ kind: 'gap' })
@@ -162,7 +162,7 @@ function onRequest(s: ReplicaState, w: ReplicaWaiting, from: string, request: Re
     }
     case 'install': {
       const { seq } = request
-      // An old copy of an install must not take back what came after it.
+      // A delayed duplicate must not undo later changes.
       if (s.held.epoch === epoch && s.held.seq >= seq) return persist(w, undefined, reply({ kind: 'stored', seq: s.held.seq }))
       return persist(w, replace(s, { epoch, seq }, request), reply({ kind: 'stored', seq }))
     }
@@ -181,11 +181,11 @@ function replace(s: ReplicaState, held: Position, { base, log }: Pick<ReplicaSta
   return { type: 'install', fence: s.fence, held: { ...held }, base, log: [...log] }
 }
 
-/** Says `then` once the change, and all before it, is on disk. */
+/** Emits the effects in `then` once this change and all earlier ones are on disk. */
 function persist(w: ReplicaWaiting, change: ReplicaChange | undefined, ...then: ReplicaEffect[]): ReplicaEffect[] {
   const id = w.next++
   if (change === undefined) {
-    // Nothing new, but what it speaks of may still be on its way to the disk.
+    // There is nothing new to write, but the reply may refer to a write that is still in progress.
     const last = [...w.after.keys()].at(-1)
     if (last === undefined) return then
     w.after.get(last)!.push(...then)

@@ -19,30 +19,30 @@ import { fold, nextDue } from './snapshot.ts'
 
 /** Format version of a replica on disk. It is the fifth element of its metadata, which release 0.1.0 neither writes nor reads. */
 const REPLICA_FORMAT = 1
-/** Changes after which a log is folded into its snapshot. */
-export const FOLD = 128
-/** Actors whose states one node keeps copies of. */
+/** A log is compacted into its snapshot when it has this many entries. */
+export const MAX_LOG_ENTRIES = 128
+/** It is also compacted when it exceeds this size, so that it still fits into one message with a few more changes. */
+export const MAX_LOG_BYTES = 512 * 1024
+/** The number of actors whose replicas one node may store. */
 const MAX_REPLICAS = 200_000
 
-/** The same of its bytes: with the changes of a moment more it must fit into a message. */
-export const MAX_LOG = 512 * 1024
-interface Copy {
+interface Replica {
   state: ReplicaState
-  /** Changes given to the disk and not there yet. */
+  /** The number of changes that are queued for the disk. */
   unwritten: number
-  /** When the next timer was due at a position. */
+  /** Caches when the next timer is due, for the position `held`. */
   timer?: { held: Position; due: number | undefined }
-  /** What the disk holds of it once all that was given to it is there: blocks by id, and the changes from `first` on up to `last`. */
+  /** What is on disk once all queued writes have finished: the blocks by CID, and the log entries from `first` to `last`. */
   disk: { blocks: Map<string, DiskBlock>; first: number; last: number }
 }
 
-/** A block that is read from disk when somebody asks for its bytes: copies of sleeping actors take no memory. */
+/** A block that is read from disk on demand, so that the snapshots of passivated actors use no memory. */
 class DiskBlock implements Block {
   readonly cid: string
   readonly #read: () => Uint8Array
   #held: Uint8Array | undefined
 
-  /** @param held - its bytes, as long as the disk has them not */
+  /** @param held - the block's bytes, if they are not on disk yet */
   constructor(cid: string, read: () => Uint8Array, held?: Uint8Array) {
     this.cid = cid
     this.#read = read
@@ -53,12 +53,12 @@ class DiskBlock implements Block {
     return this.#held ?? this.#read()
   }
 
-  /** The disk is about to lose it, and somebody may still be about to send it. */
+  /** Loads the bytes before they are deleted from disk, because a pending message may still need them. */
   hold(): void {
     this.#held ??= this.#read()
   }
 
-  /** The disk has it. */
+  /** Drops the bytes from memory once they are on disk. */
   release(): void {
     this.#held = undefined
   }
@@ -70,10 +70,10 @@ export interface ReplicasInit {
   reply(to: string, reply: ReplicaReply): void
 }
 
-/** This node's copies of actors' states, on disk before it says that it has them. */
+/** Stores this node's replicas of actor state, by executing the effects of the state machine in replica-core.ts. */
 export class Replicas {
   readonly #init: ReplicasInit
-  readonly #copies = new Map<string, Copy>()
+  readonly #replicas = new Map<string, Replica>()
   readonly #waiting: ReplicaWaiting = { next: 1, after: new Map() }
   readonly #promises = new Map<string, PromiseWithResolvers<Position>>()
   #queue: { name: string; id: number; change: ReplicaChange }[] = []
@@ -86,70 +86,70 @@ export class Replicas {
   }
 
   names(): string[] {
-    return [...this.#copies.keys()]
+    return [...this.#replicas.keys()]
   }
 
-  /** What this node has of an actor's state, but for the latest changes. */
+  /** Returns the snapshot of an actor's state, without the changes in the log. */
   base(name: string): Snapshot {
-    return this.#copies.get(name)?.state.base ?? []
+    return this.#replicas.get(name)?.state.base ?? []
   }
 
-  /** When the actor's next timer is due, milliseconds since 1970. */
+  /** Returns when the actor's next timer is due, in milliseconds since 1970. */
   due(name: string): number | undefined {
-    const copy = this.#copies.get(name)
-    if (copy === undefined) return undefined
-    const { base, log, held } = copy.state
-    if (copy.timer?.held.epoch !== held.epoch || copy.timer.held.seq !== held.seq) {
-      copy.timer = { held: { ...held }, due: undefined }
+    const replica = this.#replicas.get(name)
+    if (replica === undefined) return undefined
+    const { base, log, held } = replica.state
+    if (replica.timer?.held.epoch !== held.epoch || replica.timer.held.seq !== held.seq) {
+      replica.timer = { held: { ...held }, due: undefined }
       try {
-        copy.timer.due = nextDue(base, log)
+        replica.timer.due = nextDue(base, log)
       } catch (error) {
         // One unreadable state must not stop the timers of other actors.
         this.#init.logger.warn(`the timers of ${name} cannot be read: ${(error as Error).message}`)
       }
     }
-    return copy.timer.due
+    return replica.timer.due
   }
 
   request(from: string, request: ReplicaRequest): void {
-    const copy = this.#copy(request.name)
-    if (copy !== undefined) this.#step(request.name, copy, { type: 'request', from, request })
+    const replica = this.#replica(request.name)
+    if (replica !== undefined) this.#step(request.name, replica, { type: 'request', from, request })
   }
 
-  /** Closes the actor's state to all epochs before `epoch`. @returns how far this copy has come; rejects when the disk is full */
+  /** Fences all epochs before `epoch`, and returns the replica's position. Rejects if the fence cannot be written to disk. */
   promise(name: string, epoch: number): Promise<Position> {
-    const copy = this.#copy(name)
-    if (copy === undefined) return Promise.reject(new MalformedError(`${MAX_REPLICAS} states are kept here already`))
+    const replica = this.#replica(name)
+    if (replica === undefined) return Promise.reject(new MalformedError(`this node already stores the maximum of ${MAX_REPLICAS} replicas`))
     const id = String(++this.#sequence)
     const waiting = Promise.withResolvers<Position>()
     this.#promises.set(id, waiting)
-    this.#step(name, copy, { type: 'promise', id, epoch })
+    this.#step(name, replica, { type: 'promise', id, epoch })
     return waiting.promise
   }
 
-  /** Drops the state in a copy that the decided `epoch` does not need; that older epochs may not write stays. */
+  /** Deletes the state of a replica that the decided `epoch` does not need. The fence is kept. */
   forget(name: string, epoch: number): void {
-    const copy = this.#copies.get(name)
-    if (copy !== undefined) this.#step(name, copy, { type: 'forget', epoch })
+    const replica = this.#replicas.get(name)
+    if (replica !== undefined) this.#step(name, replica, { type: 'forget', epoch })
   }
 
-  /** Makes the least of an actor's copy: of an erased one hardly anything stays. */
+  /** Compacts a replica's log into its snapshot. For an erased actor, this leaves almost nothing. */
   fold(name: string): void {
-    const copy = this.#copies.get(name)
-    if (copy !== undefined && copy.unwritten === 0 && copy.state.log.length > 0) this.#fold(name, copy)
+    const replica = this.#replicas.get(name)
+    if (replica !== undefined && replica.unwritten === 0 && replica.state.log.length > 0) this.#fold(name, replica)
   }
 
-  /** There is no such actor any more: nothing of it stays. */
+  /** Deletes a replica entirely, including its fence, because the actor no longer exists. */
   drop(name: string): void {
     this.#write()
-    const copy = this.#copies.get(name)
-    if (copy === undefined) return
-    this.#copies.delete(name)
-    const { first, last } = copy.disk
+    const replica = this.#replicas.get(name)
+    if (replica === undefined) return
+    this.#replicas.delete(name)
+    const { first, last } = replica.disk
     try {
-      this.#init.store.write([...this.#replaced(name, copy, [], first, last), [`b/${name}`, undefined], [`m/${name}`, undefined]])
+      this.#init.store.write([...this.#replaced(name, replica, [], first, last), [`b/${name}`, undefined], [`m/${name}`, undefined]])
     } catch (error) {
-      this.#init.logger.warn(`the copy of ${name} stays on disk: ${(error as Error).message}`)
+      this.#init.logger.warn(`cannot delete the replica of ${name} from disk: ${(error as Error).message}`)
     }
   }
 
@@ -158,30 +158,30 @@ export class Replicas {
     this.#write()
   }
 
-  #copy(name: string): Copy | undefined {
-    let copy = this.#copies.get(name)
-    if (copy === undefined) {
-      if (this.#copies.size >= MAX_REPLICAS) {
-        this.#init.logger.warn(`no copy of ${name} is kept: ${MAX_REPLICAS} are kept here already`)
+  #replica(name: string): Replica | undefined {
+    let replica = this.#replicas.get(name)
+    if (replica === undefined) {
+      if (this.#replicas.size >= MAX_REPLICAS) {
+        this.#init.logger.warn(`cannot store a replica of ${name}: this node already stores the maximum of ${MAX_REPLICAS}`)
         return undefined
       }
-      copy = { state: createReplica(), unwritten: 0, disk: { blocks: new Map(), first: 1, last: 0 } }
-      this.#copies.set(name, copy)
+      replica = { state: createReplica(), unwritten: 0, disk: { blocks: new Map(), first: 1, last: 0 } }
+      this.#replicas.set(name, replica)
     }
-    return copy
+    return replica
   }
 
-  #step(name: string, copy: Copy, event: ReplicaEvent): void {
-    this.#carryOut(name, copy, replicaStep(copy.state, this.#waiting, event))
+  #step(name: string, replica: Replica, event: ReplicaEvent): void {
+    this.#carryOut(name, replica, replicaStep(replica.state, this.#waiting, event))
   }
 
-  #carryOut(name: string, copy: Copy, effects: ReplicaEffect[]): void {
+  #carryOut(name: string, replica: Replica, effects: ReplicaEffect[]): void {
     for (const effect of effects) {
       switch (effect.type) {
         case 'persist':
-          copy.unwritten++
+          replica.unwritten++
           this.#queue.push({ name, id: effect.id, change: effect.change })
-          // One write for all that comes within a turn of the event loop: a sync costs the same for one and for many.
+          // Batch the changes of one event loop iteration, because a sync costs the same for one change as for many.
           this.#flush ??= setImmediate(() => this.#write())
           break
         case 'reply':
@@ -192,7 +192,7 @@ export class Replicas {
           this.#promises.delete(effect.id)
           break
         case 'refused':
-          this.#promises.get(effect.id)?.reject(new UnreachableError(`the copy of ${name} cannot be written`))
+          this.#promises.get(effect.id)?.reject(new UnreachableError(`the replica of ${name} cannot be written`))
           this.#promises.delete(effect.id)
           break
       }
@@ -209,48 +209,48 @@ export class Replicas {
     try {
       this.#init.store.write(writes)
     } catch (error) {
-      this.#init.logger.error(`states of actors cannot be written: ${(error as Error).message}`)
-      // What is not on disk must not be spoken of: the copies are what the disk says.
+      this.#init.logger.error(`actor state cannot be written: ${(error as Error).message}`)
+      // Changes that are not on disk must never be acknowledged, so reset the replicas to what the disk holds.
       for (const name of new Set(queue.map(q => q.name))) this.#load(name)
-      for (const { name, id } of queue) this.#step(name, this.#copy(name)!, { type: 'unpersisted', id })
+      for (const { name, id } of queue) this.#step(name, this.#replica(name)!, { type: 'unpersisted', id })
       return
     }
     for (const { name, id } of queue) {
-      const copy = this.#copies.get(name)
-      if (copy === undefined) continue
-      copy.unwritten--
-      this.#step(name, copy, { type: 'persisted', id })
-      if (copy.unwritten > 0) continue
-      if (isLong(copy.state.log)) this.#fold(name, copy)
-      else this.#leave(copy)
+      const replica = this.#replicas.get(name)
+      if (replica === undefined) continue
+      replica.unwritten--
+      this.#step(name, replica, { type: 'persisted', id })
+      if (replica.unwritten > 0) continue
+      if (isLong(replica.state.log)) this.#fold(name, replica)
+      else this.#releaseBlocks(replica)
     }
   }
 
-  /** All of its snapshot is on disk: there it stays. */
-  #leave({ state, disk }: Copy): void {
+  /** Frees the memory of a snapshot that is entirely on disk. */
+  #releaseBlocks({ state, disk }: Replica): void {
     for (const block of disk.blocks.values()) block.release()
     if (state.base.some(block => disk.blocks.get(block.cid) !== block)) state.base = state.base.map(({ cid }) => disk.blocks.get(cid)!)
   }
 
-  #fold(name: string, copy: Copy): void {
-    const { state } = copy
+  #fold(name: string, replica: Replica): void {
+    const { state } = replica
     try {
       state.base = fold(state.base, state.log)
       state.log = []
       this.#init.store.write([
-        ...this.#replaced(name, copy, state.base, state.held.seq + 1, state.held.seq),
+        ...this.#replaced(name, replica, state.base, state.held.seq + 1, state.held.seq),
         metaOf(name, state.fence, state.held, 0)
       ])
-      this.#leave(copy)
+      this.#releaseBlocks(replica)
     } catch (error) {
-      this.#init.logger.error(`the log of ${name} cannot be folded: ${(error as Error).message}`)
+      this.#init.logger.error(`the log of ${name} cannot be compacted: ${(error as Error).message}`)
       this.#load(name)
     }
   }
 
   #changes(name: string, change: ReplicaChange): [string, Uint8Array | undefined][] {
-    const copy = this.#copies.get(name)!
-    const { state, disk } = copy
+    const replica = this.#replicas.get(name)!
+    const { state, disk } = replica
     if (change.type === 'fence') return [metaOf(name, change.fence, state.held, state.log.length)]
     const { fence, held } = change
     if (change.type === 'append') {
@@ -261,7 +261,7 @@ export class Replicas {
     }
     const first = held.seq - change.log.length + 1
     return [
-      ...this.#replaced(name, copy, change.base, first, held.seq),
+      ...this.#replaced(name, replica, change.base, first, held.seq),
       ...change.log.map((e, i) => [logKey(name, first + i), e] as [string, Uint8Array]),
       metaOf(name, fence, held, change.log.length)
     ]
@@ -271,41 +271,42 @@ export class Replicas {
     const { store } = this.#init
     const bytes = store.get(`m/${name}`)
     if (bytes === undefined) {
-      this.#copies.delete(name)
+      this.#replicas.delete(name)
       return
     }
-    const [fence, epoch, seq, length, format] = decodeValue(bytes, 'copy') as [number, number, number, number, unknown]
+    const [fence, epoch, seq, length, format] = decodeValue(bytes, 'replica') as [number, number, number, number, unknown]
     checkFormatVersion(`the replica of ${name} in the state folder`, format, REPLICA_FORMAT)
     const log: Uint8Array[] = []
     for (let i = length - 1; i >= 0; i--) {
       const entry = store.get(logKey(name, seq - i))
       if (entry === undefined)
-        throw new MalformedError(`the state folder lacks change ${seq - i} of ${name}: delete the folder and join anew`)
+        throw new MalformedError(`change ${seq - i} of ${name} is missing from the state folder; delete the folder and join again`)
       log.push(entry)
     }
     const cids = decodeValue(store.get(`b/${name}`) ?? encodeValue([], 'snapshot'), 'snapshot')
     if (!Array.isArray(cids) || !cids.every(cid => typeof cid === 'string'))
-      throw new MalformedError(`the state folder holds ${name} as an older version wrote it: delete the folder and join anew`)
+      throw new MalformedError(`the state folder holds ${name} in an unsupported older format; delete the folder and join again`)
     const blocks = new Map(cids.map(cid => [cid, this.#block(name, cid)]))
     const disk = { blocks, first: seq - length + 1, last: seq }
     const base = cids.map(cid => blocks.get(cid)!)
-    this.#copies.set(name, { state: { fence, held: { epoch, seq }, base, log }, unwritten: 0, disk })
+    this.#replicas.set(name, { state: { fence, held: { epoch, seq }, base, log }, unwritten: 0, disk })
   }
 
   #block(name: string, cid: string, held?: Uint8Array): DiskBlock {
     const read = () => {
       const bytes = this.#init.store.get(blockKey(name, cid))
-      if (bytes === undefined) throw new MalformedError(`the state folder lacks a part of ${name}: delete the folder and join anew`)
+      if (bytes === undefined)
+        throw new MalformedError(`a block of ${name} is missing from the state folder; delete the folder and join again`)
       return bytes
     }
     return new DiskBlock(cid, read, held)
   }
 
-  /** Puts a snapshot in the place of what the disk holds of a copy; blocks that are there already stay. The log is then from `first` to `last`. */
-  #replaced(name: string, copy: Copy, base: Snapshot, first: number, last: number): [string, Uint8Array | undefined][] {
-    const { blocks: before, first: from, last: to } = copy.disk
+  /** Returns the writes that replace a replica's snapshot and delete its log, reusing stored blocks. The new log is `first` to `last`. */
+  #replaced(name: string, replica: Replica, base: Snapshot, first: number, last: number): [string, Uint8Array | undefined][] {
+    const { blocks: before, first: from, last: to } = replica.disk
     const blocks = new Map(base.map(({ cid, bytes }) => [cid, before.get(cid) ?? this.#block(name, cid, bytes)]))
-    copy.disk = { blocks, first, last }
+    replica.disk = { blocks, first, last }
     const writes: [string, Uint8Array | undefined][] = []
     for (let seq = from; seq <= to; seq++) writes.push([logKey(name, seq), undefined])
     for (const [cid, block] of before) {
@@ -320,7 +321,7 @@ export class Replicas {
 }
 
 function isLong(log: readonly Uint8Array[]): boolean {
-  return log.length >= FOLD || log.reduce((sum, entry) => sum + entry.length, 0) > MAX_LOG
+  return log.length >= MAX_LOG_ENTRIES || log.reduce((sum, entry) => sum + entry.length, 0) > MAX_LOG_BYTES
 }
 
 function logKey(name: string, seq: number): string {
@@ -332,5 +333,5 @@ function blockKey(name: string, cid: string): string {
 }
 
 function metaOf(name: string, fence: number, held: Position, length: number): [string, Uint8Array] {
-  return [`m/${name}`, encodeValue([fence, held.epoch, held.seq, length, REPLICA_FORMAT], 'copy')]
+  return [`m/${name}`, encodeValue([fence, held.epoch, held.seq, length, REPLICA_FORMAT], 'replica')]
 }

@@ -4,18 +4,17 @@ import { contentId } from '../content.ts'
 import { applyPatch, decodePatch, encodePatch, isTimer, type KeptState, nextTimer, patchOf } from '../state/index.ts'
 import type { Block, Snapshot } from './replica-core.ts'
 
-/** Largest block, bytes. */
-export const MAX_BLOCK = 256 * 1024
-/** About as many bytes of small fields lie together. */
-const GROUP = 64 * 1024
+export const MAX_BLOCK_BYTES = 256 * 1024
+/** Small fields are stored together in groups of about this size. */
+const GROUP_BYTES = 64 * 1024
 
-/** A snapshot and its changes as one snapshot. */
+/** Compacts a snapshot and its log into a new snapshot. */
 export function fold(base: Snapshot, log: readonly Uint8Array[]): Snapshot {
   const state = open(base, log)
   return state === undefined ? base : cut(state)
 }
 
-/** The state that a snapshot and its changes make; undefined when there is nothing. @throws MalformedError */
+/** Applies a log to a snapshot and returns the state, or undefined if both are empty. @throws MalformedError */
 export function open(base: Snapshot, log: readonly Uint8Array[]): KeptState | undefined {
   if (base.length === 0 && log.length === 0) return undefined
   const state: KeptState = { version: 1, fields: new Map() }
@@ -25,7 +24,7 @@ export function open(base: Snapshot, log: readonly Uint8Array[]): KeptState | un
     try {
       ;[patch, rest] = decodeFirst(rest)
     } catch (error) {
-      throw new MalformedError(`a snapshot is no list of changes: ${(error as Error).message.slice(0, 200)}`)
+      throw new MalformedError(`malformed snapshot: ${(error as Error).message.slice(0, 200)}`)
     }
     applyPatch(state, patchOf(patch))
   }
@@ -34,33 +33,33 @@ export function open(base: Snapshot, log: readonly Uint8Array[]): KeptState | un
 }
 
 /**
- * A state in blocks: one change in CBOR after the other, each large field's its own and small ones in groups, so that a turn leaves most
- * blocks as they are.
+ * Divides a state into blocks, which together hold a sequence of CBOR patches. Each large field has its own patch and small fields are
+ * grouped, so that a turn leaves most blocks unchanged.
  */
 export function cut(state: KeptState): Snapshot {
   const fields = [...state.fields].sort(([a], [b]) => (a < b ? -1 : 1))
-  const small = fields.filter(([, bytes]) => bytes.length < GROUP)
+  const small = fields.filter(([, bytes]) => bytes.length < GROUP_BYTES)
   const size = small.reduce((sum, [name, bytes]) => sum + name.length + bytes.length, 0)
-  // A power of two: groups stay as they are until there is twice as much.
-  const groups: [string, Uint8Array][][] = Array.from({ length: 2 ** Math.ceil(Math.log2(Math.max(1, size / GROUP))) }, () => [])
+  // The number of groups is a power of two, so fields stay in their groups until the total size doubles.
+  const groups: [string, Uint8Array][][] = Array.from({ length: 2 ** Math.ceil(Math.log2(Math.max(1, size / GROUP_BYTES))) }, () => [])
   for (const field of small) groups[hash32(field[0], 3) % groups.length]!.push(field)
-  for (const field of fields) if (field[1].length >= GROUP) groups.push([field])
+  for (const field of fields) if (field[1].length >= GROUP_BYTES) groups.push([field])
   const blocks: Block[] = []
   for (const set of groups) {
     if (set.length === 0 && state.fields.size > 0) continue
     const bytes = encodePatch({ version: state.version, set, del: [] })
-    for (let at = 0; at < bytes.length; at += MAX_BLOCK) {
-      const part = bytes.subarray(at, at + MAX_BLOCK)
+    for (let at = 0; at < bytes.length; at += MAX_BLOCK_BYTES) {
+      const part = bytes.subarray(at, at + MAX_BLOCK_BYTES)
       blocks.push({ cid: contentId(part), bytes: part })
     }
   }
   return blocks
 }
 
-/** When each timer of a snapshot is due: looked for once, since most changes come to the log. */
+/** Caches the timer fields of each snapshot. Most changes go to the log, so a snapshot is decoded only once. */
 const timers = new WeakMap<Snapshot, Map<string, Uint8Array>>()
 
-/** When the next timer of a state is due, milliseconds since 1970; undefined when it has none. */
+/** Returns when the next timer of a state is due, in milliseconds since 1970, or undefined if it has none. */
 export function nextDue(base: Snapshot, log: readonly Uint8Array[]): number | undefined {
   const known = timers.get(base) ?? new Map([...(open(base, [])?.fields ?? [])].filter(([name]) => isTimer(name)))
   timers.set(base, known)

@@ -1,7 +1,7 @@
 // What becomes of turns whose actor lives elsewhere by now, or has lost the majority of its voters.
 import t from 'tap'
 import { z } from 'zod'
-import { Early } from '../../../actors/runtime/fenced/early.ts'
+import { EarlyMessages } from '../../../actors/runtime/fenced/early-messages.ts'
 import type { ReplicaRequest } from '../../../actors/runtime/fenced/replica-core.ts'
 import { actor, event } from '../../../actors/runtime/index.ts'
 import { decodeValue, encodeValue } from '../../../actors/runtime/values.ts'
@@ -190,12 +190,12 @@ t.test('what comes before the record of its epoch is heard when that is there', 
   const { promise, resolve } = Promise.withResolvers<void>()
   const heard: string[] = []
   const asked: string[] = []
-  const early = new Early({
+  const early = new EarlyMessages({
     compare: peer => {
       asked.push(peer)
       return asked.length === 1 ? promise : Promise.resolve()
     },
-    hear: (from, message) => heard.push(`${from} ${(message as { request: ReplicaRequest }).request.round}`)
+    deliver: (from, message) => heard.push(`${from} ${(message as { request: ReplicaRequest }).request.round}`)
   })
   const read = (round: number) => ({ request: { kind: 'read', name: 'x', epoch: 2, round } }) as const
   early.hold('a', read(1), 1000)
