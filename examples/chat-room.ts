@@ -1,6 +1,7 @@
 /**
- * A chat room on actors: a room is an actor that keeps its last lines and emits new ones; whoever is on the mesh subscribes.
- * `node examples/chat-room.ts ROOM NAME` begins a mesh and prints an invite; whoever starts it with that as GRADMESH_INVITE hears what you type.
+ * A chat room. Each room is an actor that stores its recent messages and emits new ones to its subscribers.
+ *
+ * `node examples/chat-room.ts ROOM NAME` creates a mesh and prints an invite. Others join by running it with that GRADMESH_INVITE.
  */
 import { createInterface } from 'node:readline'
 import { z } from 'zod'
@@ -8,7 +9,7 @@ import { actor, call, join } from '../index.ts'
 
 const line = z.object({ name: z.string().min(1).max(40), text: z.string().min(1).max(500), number: z.number() })
 type Line = z.infer<typeof line>
-const KEPT = 50
+const HISTORY_LENGTH = 50
 
 export const Room = actor('room', {
   state: z.object({ lines: z.array(line).default([]), count: z.number().default(0) }),
@@ -16,8 +17,8 @@ export const Room = actor('room', {
   calls: {
     say: call(line.omit({ number: true }), (context, { name, text }) => {
       const said: Line = { name, text, number: ++context.state.count }
-      context.state.lines = [...context.state.lines, said].slice(-KEPT)
-      // Heard only once the room's nodes have it.
+      context.state.lines = [...context.state.lines, said].slice(-HISTORY_LENGTH)
+      // Subscribers receive the event only after the new state is committed.
       context.emit('said', said)
       return said.number
     }),

@@ -1,6 +1,8 @@
 /**
- * Map-reduce over actors: mappers, soft and spread over the mesh, count words of a piece of text each; a reducer adds up what they
- * find. A mapper whose node dies is asked again elsewhere: mapping twice does no harm. `node examples/map-reduce.ts FILE`
+ * Counts words with map-reduce. The mappers are soft actors spread over the mesh, and each counts one piece of the text. A reducer adds up
+ * their results. Mapping is idempotent, so if a mapper's node dies, the call is retried on another node.
+ *
+ * Run it with `node examples/map-reduce.ts FILE`.
  */
 import { readFile } from 'node:fs/promises'
 import { actor, join } from '../index.ts'
@@ -20,7 +22,7 @@ export const Mapper = actor('mapper', {
 export const Reducer = actor('reducer', {
   create: () => ({ total: new Map<string, number>(), done: new Set<number>() }),
   calls: {
-    // A piece counts once, however often it comes.
+    // A retried call must not count its piece twice.
     add: ({ state }, { piece, counts }: { piece: number; counts: Counts }) => {
       if (state.done.has(piece)) return
       state.done.add(piece)
@@ -35,7 +37,7 @@ export function pieces(text: string, size: number): string[] {
   return Array.from({ length: Math.ceil(words.length / size) }, (_, i) => words.slice(i * size, (i + 1) * size).join(' '))
 }
 
-/** The `n` most frequent words of `text`; `job` names the actors. */
+/** Returns the `n` most frequent words of `text`. `job` is used in the actors' keys. */
 export async function count(mesh: Pick<Awaited<ReturnType<typeof join>>, 'at'>, job: string, text: string, n: number): Promise<Counts> {
   const reducer = mesh.at(Reducer, job)
   await Promise.all(

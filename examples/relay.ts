@@ -1,38 +1,38 @@
-// A strategy of your own, whole: docs/strategies.md walks through it, and `node examples/relay.ts` trains with it, simulated.
+// A complete custom strategy. docs/strategies.md walks through it, and `node examples/relay.ts` trains with it in the simulator.
 import { type ExchangeStrategy, numberOption, onlyKnown, type Range, type StrategyEffect } from '../actors/training/strategies/index.ts'
 import { parseDelay, parseNetwork, realWorkload, simulate } from '../experiments/simulator/index.ts'
 
 interface RelayState {
-  /** How far to go towards a copy that comes in. */
+  /** How far to move towards a received copy of the parameters, from 0 to 1. */
   pull: number
   self: string
   size: number
   generation: number
   step: number
-  /** `new` before the first group, `joining` until a first copy came, `over` after a freeze or a leave. */
+  /** `new` before the first group, `joining` until the first copy arrives, `over` after a freeze or a leave. */
   phase: 'new' | 'joining' | 'training' | 'over'
-  /** Everybody alive, this trainer among them, sorted: the ring. */
+  /** All live trainers, including this one, sorted. */
   ring: string[]
-  /** Copies given so far: a number names one copy for good. */
+  /** The number of copies sent so far. A number is never reused. */
   given: number
   giving?: { id: string; to: string; number: number } | undefined
   taking?: { id: string; from: string } | undefined
-  /** The last copy that landed, so that one that is offered again is not taken again. */
+  /** The id of the last copy received, so that a repeated offer is ignored. */
   taken?: string
 }
 
-/** An offer that was lost with a connection is made again after this long, ms. */
-const AGAIN = 1000
+/** An offer can be lost with its connection, so it is repeated after this long. */
+const OFFER_RETRY_MS = 1000
 
 /**
- * Relay: after each step a trainer hands a copy of its parameters to the next one in a ring of all that live, unless the last copy is still on its
- * way, and goes half-way towards the copy that comes from the one before. Nobody waits for anybody.
+ * Relay: the live trainers form a ring. After each step, a trainer sends a copy of its parameters to the next one, unless its previous copy
+ * is still in flight. When it receives a copy, it moves its parameters halfway towards it. No trainer waits for another.
  *
- * - Sends: n floats a step at the most, to one trainer, and a message of 4 bytes before.
- * - State: none but the parameters; a checkpoint holds nothing more.
- * - A join: the newcomer begins with the first copy that it is handed. A leave or a death: the ring closes; what was there is lost with it.
+ * - Traffic: at most n floats per step to one trainer, preceded by a 4-byte offer.
+ * - State: only the parameters, so a checkpoint holds nothing else.
+ * - Membership: a joining trainer starts from the first copy it receives. When one leaves or dies, the ring closes and its model is lost.
  *
- * Options: `pull`, 0.5.
+ * Options: `pull` (default 0.5).
  */
 export const relay: ExchangeStrategy<RelayState> = {
   name: 'relay',
@@ -66,7 +66,7 @@ export const relay: ExchangeStrategy<RelayState> = {
       give(state, effects)
       compute(state, effects)
     } else if (event.type === 'message' && event.body.length === 4) {
-      // bytes of a peer: whatever they say, one copy of one trainer lands at a time
+      // Whatever peers send, only one copy is received at a time, because there is one receive buffer.
       const id = idOf(event.from, new DataView(event.body.buffer, event.body.byteOffset).getUint32(0))
       if (id === state.taken || id === taking?.id || !state.ring.includes(event.from)) return effects
       if (taking !== undefined) cancel(taking, effects)
@@ -118,7 +118,7 @@ function give(state: RelayState, effects: StrategyEffect[]): void {
 function offer({ to, number }: { to: string; number: number }, effects: StrategyEffect[]): void {
   const body = new Uint8Array(4)
   new DataView(body.buffer).setUint32(0, number)
-  effects.push({ type: 'message', to, body }, { type: 'setTimer', id: 'again', delay: AGAIN })
+  effects.push({ type: 'message', to, body }, { type: 'setTimer', id: 'again', delay: OFFER_RETRY_MS })
 }
 
 function cancel({ id }: { id: string }, effects: StrategyEffect[]): undefined {

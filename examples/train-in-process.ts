@@ -1,4 +1,4 @@
-// Trains LeNet on a few drawn digits in two processes, from a program instead of the command: node examples/train-in-process.ts
+// Trains LeNet on synthetic digits in two processes, using gradmesh as a library. Run it with `node examples/train-in-process.ts`.
 import { writeFile } from 'node:fs/promises'
 import { embed } from '../index.ts'
 

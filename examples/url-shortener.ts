@@ -1,7 +1,8 @@
 /**
- * A URL shortener on actors: links lie in a few hundred fenced actors, each kept on several nodes, which count visits; one more hands out
- * names. A mesh has room for thousands of such actors, not for one a link: anybody may ask for links that there never were.
- * `node examples/url-shortener.ts` serves http://127.0.0.1:8080; with GRADMESH_INVITE, which the first prints, others share its links.
+ * A URL shortener. Links and their visit counts are sharded over 256 fenced actors, and another actor generates the short names. One actor
+ * per link would not work: a mesh has room for only a few thousand fenced actors, and each request for an unknown link would create one.
+ *
+ * `node examples/url-shortener.ts` serves http://127.0.0.1:8080 and prints a GRADMESH_INVITE. Nodes started with it share the same links.
  */
 import { createServer } from 'node:http'
 import { z } from 'zod'
@@ -29,7 +30,7 @@ type Mesh = Pick<Awaited<ReturnType<typeof join>>, 'at'>
 const shardOf = (name: string) => [...name].reduce((hash, char) => (hash * 31 + char.charCodeAt(0)) % SHARDS, 0)
 export const linksWith = (mesh: Mesh, name: string) => mesh.at(Links, String(shardOf(name)))
 
-/** Hands out short names; `idempotent` calls may skip one, and never repeat one. */
+/** Generates short names. A retried `idempotent` call may skip a name, but never repeats one. */
 export const Names = actor('names', {
   state: z.object({ next: z.number().default(1000) }),
   calls: { next: ({ state }) => (state.next++).toString(36) }
