@@ -123,7 +123,7 @@ export class Epochs {
       const isNew = before === undefined || this.#isAbandoned(before)
       const deciders = isNew ? { ...this.electorate.firstVoters(name), group: ELECTORATE_GROUP } : { voters: before.voters }
       const next = this.voters(name, before?.voters ?? [], replicas)
-      const { value } = await mesh.agreement.propose(registerKey(name, epoch), {
+      const decision = mesh.agreement.propose(registerKey(name, epoch), {
         ...deciders,
         learners: next,
         outsider: true,
@@ -133,6 +133,11 @@ export class Epochs {
           const sources = before?.erased === true ? [] : sourcesOf(before, reports.map(decodeReport))
           return encodeRecord({ epoch, owner: mesh.peer, life, voters: next, sources, runs })
         }
+      })
+      const { value } = await decision.catch(error => {
+        if (isNew || !(error instanceof NoQuorumError)) throw error
+        const detail = error.message.replace(`register '${registerKey(name, epoch)}': `, '')
+        throw new NoQuorumError(`${name} has no quorum: ${detail}; if they are permanently lost, use mesh recover ${name}`)
       })
       const record = decodeRecord(value)
       this.#learn(name, record)
@@ -331,7 +336,8 @@ export class Epochs {
       if (known !== undefined) this.#announce(name, known)
       throw new MalformedError(`${name} is already past epoch ${epoch}`)
     }
-    if (epoch > (known?.epoch ?? 0) + MAX_EPOCHS_AHEAD) throw new MalformedError(`epoch ${epoch} of ${name} is too far ahead of this node's record`)
+    if (epoch > (known?.epoch ?? 0) + MAX_EPOCHS_AHEAD)
+      throw new MalformedError(`epoch ${epoch} of ${name} is too far ahead of this node's record`)
     // This throws unless the voter sees a quorum too: the proposer's view may be incomplete.
     if (known === undefined) this.electorate.firstVoters(name)
     const { epoch: at, seq } = await this.#init.promise(name, epoch)
@@ -382,7 +388,9 @@ function nameOf(key: string): string {
 function checkName(name: string): void {
   const bytes = Buffer.byteLength(name)
   if (bytes > MAX_ADDRESS_BYTES)
-    throw new InvalidParametersError(`${name.slice(0, 60)}…: the address of a fenced actor may have at most ${MAX_ADDRESS_BYTES} bytes, not ${bytes}`)
+    throw new InvalidParametersError(
+      `${name.slice(0, 60)}…: the address of a fenced actor may have at most ${MAX_ADDRESS_BYTES} bytes, not ${bytes}`
+    )
 }
 
 /** Aborts a recovery proposal because a survivor's replica is in an epoch that this node did not know of. */

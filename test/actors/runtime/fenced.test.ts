@@ -194,7 +194,10 @@ t.test('without a majority of its voters an actor is recovered only by force, wh
   t.equal(voters.length, 3)
   const others = voters.filter(v => v !== 'a')
   for (const v of others.slice(0, 2)) meshes.kill(v)
-  await t.rejects(counter.call('get', null, { deadline: 30_000, idempotent: true }), NoQuorumError)
+  await t.rejects(counter.call('get', null, { deadline: 30_000, idempotent: true }), {
+    name: NoQuorumError.name,
+    message: /no quorum.*mesh recover counter\//
+  })
   await t.rejects(
     a!.recover(counter, { force: false }),
     { name: 'InvalidParametersError', message: new RegExp(others[1]!) },
