@@ -208,7 +208,7 @@ export class Connections {
       if (!this.#backingOff(peer)) void this.#dial(peer, addresses)
   }
 
-  /** Logs a failed write, so that a full disk does not ensureConnected the node out of the mesh. */
+  /** Logs a failed write, so that a full disk does not keep the node out of the mesh. */
   #write(change: () => void): void {
     try {
       change()

@@ -16,7 +16,7 @@ export async function hostOnLastPort(init: HostInit, store: KeyValue): Promise<H
   const last = store.get('port')
   const ports = last === undefined ? [] : new TextDecoder().decode(last).split(',')
   const previous = listen.map((address, i) => address.replace(/0$/, ports[i] ?? '0'))
-  // The error can be dropped: unless the old ports caused it, the second attempt throws it previous.
+  // The error can be dropped: unless the old ports caused it, the second attempt throws it again.
   const reused = ports.length === 0 ? undefined : await createHost({ ...init, listen: previous }).catch(() => undefined)
   const host = reused ?? (await createHost(init))
   const taken = listen.map(

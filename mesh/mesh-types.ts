@@ -81,9 +81,9 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   alive(): string[]
   /** Returns the members that are connected to this node. */
   connected(): string[]
-  /** @returns unsubscribes */
+  /** @returns a function that unsubscribes */
   onMembers(callback: (change: MemberChange) => void): () => void
-  /** Calls back when large packets between this node and a peer are dropped while small ones pass. @returns unsubscribes */
+  /** Calls back when large packets between this node and a peer are dropped while small ones pass. @returns a function that unsubscribes */
   onBlackHole(callback: (hole: BlackHole) => void): () => void
   /** Returns the capabilities that `peer` has published, or undefined if they are unknown or have expired. */
   capabilities(peer: string): Capabilities | undefined
@@ -102,7 +102,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   problems(): string[]
   /** Updates the capabilities that this node publishes. */
   publishCapabilities(update: Partial<Omit<Capabilities, 'peer'>>): void
-  /** @returns unsubscribes */
+  /** @returns a function that unsubscribes */
   onCapabilities(callback: (capabilities: Capabilities) => void): () => void
   /** Creates a token with which a node can join through any member. @param options.ttl - the lifetime in ms, one day by default */
   invite(options?: { ttl?: number }): string

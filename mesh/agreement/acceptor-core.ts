@@ -1,6 +1,6 @@
 import { compareBallots } from './ballot.ts'
 import { MAX_REPORTING, MAX_WAITING } from './limits.ts'
-import { noteHead, parseNumbered, pastOf } from './series-core.ts'
+import { parseNumbered, supersedingDecision, updateHead } from './series-core.ts'
 import {
   type AgreementEffect,
   type AgreementMessage,
@@ -15,13 +15,13 @@ import {
 type Message<K> = Extract<AgreementMessage, { kind: K }>
 
 /**
- * A proposer asks this voter to promise that it votes for no lower ballot. The application is asked for its report first; the promise
- * is given when both are there and the promise is on disk.
+ * Handles a request to promise not to vote for any lower ballot. The voter first asks its application for a report, and sends the promise
+ * once it has the report and the promise is on disk.
  */
 export function onPrepare(s: AgreementState, from: string, message: Message<'prepare'>, out: AgreementEffect[]): void {
   const { key, ballot, group } = message
   if (ballot.peer !== from || refuses(s, from, message, out)) return
-  // the vote of this very attempt is cast: the prepare is an old copy
+  // This voter has already voted in this attempt, so the message is a delayed duplicate.
   if (compareBallots(s.registers.get(key)?.vote?.ballot, ballot) === 0) return
   const pending = s.reporting.get(key)
   if (pending !== undefined) {
@@ -63,7 +63,7 @@ export function onAccept(s: AgreementState, from: string, message: Message<'acce
 
 export function onDecided(s: AgreementState, key: string, decision: Decision, out: AgreementEffect[]): void {
   const known = s.registers.get(key)
-  const past = pastOf(s, key) !== undefined
+  const past = supersedingDecision(s, key) !== undefined
   if (known?.decision !== undefined) {
     if (!sameBytes(known.decision.value, decision.value)) {
       out.push({ type: 'conflict', key, ours: known.decision.value, theirs: decision.value })
@@ -77,7 +77,7 @@ export function onDecided(s: AgreementState, key: string, decision: Decision, ou
     delete register.promised
     delete register.vote
     s.held += heldBy(register)
-    noteHead(s, key)
+    updateHead(s, key)
     out.push({ type: 'persist', id: `persist-${s.nextId++}`, key, value: { ...register } })
   }
   out.push({ type: 'decided', key, decision })
@@ -87,20 +87,20 @@ export function onDecided(s: AgreementState, key: string, decision: Decision, ou
     finish(s, proposal.id, out)
     out.push({ type: 'done', id: proposal.id, decision, reports: proposal.reports, mine })
   }
-  for (const question of s.questions.values()) {
-    if (question.key !== key) continue
-    finish(s, question.id, out)
-    out.push({ type: 'done', id: question.id, decision, reports: [], mine: false })
+  for (const query of s.questions.values()) {
+    if (query.key !== key) continue
+    finish(s, query.id, out)
+    out.push({ type: 'done', id: query.id, decision, reports: [], mine: false })
   }
 }
 
 export function onQuery(s: AgreementState, from: string, key: string, out: AgreementEffect[]): void {
-  if (answersPast(s, from, key, out)) return
+  if (answerIfSuperseded(s, from, key, out)) return
   const decision = s.registers.get(key)?.decision
   out.push({ type: 'send', to: from, message: decision === undefined ? { kind: 'undecided', key } : { kind: 'decided', key, ...decision } })
 }
 
-/** What waited for the disk may be said. */
+/** Sends the reply that was waiting for this write. */
 export function onPersisted(s: AgreementState, id: string, out: AgreementEffect[]): void {
   const reply = s.waiting.get(id)
   if (reply === undefined) return
@@ -112,18 +112,18 @@ export function onForget(s: AgreementState, key: string, out: AgreementEffect[])
   s.held -= heldBy(s.registers.get(key))
   if (!s.registers.delete(key)) return
   const numbered = parseNumbered(key)
-  // The last of a series goes with whatever it was: nobody will ask for any of it again.
+  // Forgetting the latest key of a series forgets the series, because no node will ask for any of its keys again.
   if (numbered !== undefined && s.heads.get(numbered.series) === numbered.number) s.heads.delete(numbered.series)
   s.reporting.delete(key)
   for (const [id, { message }] of s.waiting) if (message.key === key) s.waiting.delete(id)
   out.push({ type: 'erase', key })
 }
 
-/** Answers a ballot that cannot be taken: with the decision, if there is one. */
+/** Returns whether a ballot must be refused. It sends the reply, which is the decision if there is one. */
 function refuses(s: AgreementState, from: string, message: Message<'prepare'> | Message<'accept'>, out: AgreementEffect[]): boolean {
   const { key, ballot, group } = message
-  // the disk is far behind: say nothing, the proposer asks again
-  if (s.waiting.size >= MAX_WAITING || answersPast(s, from, key, out)) return true
+  // If the disk is far behind, do not reply. The proposer will resend.
+  if (s.waiting.size >= MAX_WAITING || answerIfSuperseded(s, from, key, out)) return true
   const register = s.registers.get(key)
   if (register?.decision !== undefined) {
     out.push({ type: 'send', to: from, message: { kind: 'decided', key, ...register.decision } })
@@ -135,21 +135,21 @@ function refuses(s: AgreementState, from: string, message: Message<'prepare'> | 
     return true
   }
   if (register === undefined) return false
-  // Who only promised can still vote with others, for instance when the first proposer died and the mesh has new members since.
+  // A voter that has only promised may still join another group, for example if the first proposer died and the membership has changed.
   if (register.group !== group && register.vote !== undefined) {
     out.push({ type: 'send', to: from, message: { kind: 'refuse', key, ballot, reason: 'voters' } })
     return true
   }
-  if (compareBallots(register.promised, ballot) > 0) {
-    out.push(refusal(from, message, register.promised!))
+  if (register.promised !== undefined && compareBallots(register.promised, ballot) > 0) {
+    out.push(refusal(from, message, register.promised))
     return true
   }
   return false
 }
 
-/** Whoever asks for what is past and forgotten is told the latest of its series: it is decided, and nobody may vote on it again. */
-function answersPast(s: AgreementState, from: string, key: string, out: AgreementEffect[]): boolean {
-  const past = pastOf(s, key)
+/** Answers a request for a deleted key of a series with the series' latest decision. Such a key must never get another vote. */
+function answerIfSuperseded(s: AgreementState, from: string, key: string, out: AgreementEffect[]): boolean {
+  const past = supersedingDecision(s, key)
   if (past === undefined) return false
   out.push({ type: 'send', to: from, message: { kind: 'decided', key: past.key, ...past.decision } })
   return true

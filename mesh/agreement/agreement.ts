@@ -3,6 +3,7 @@ import {
   DeadlineError,
   type GradmeshError,
   InvalidParametersError,
+  invariant,
   type Logger,
   NoQuorumError,
   OverloadedError,
@@ -25,7 +26,7 @@ interface Call {
   reject(error: unknown): void
 }
 
-/** Carries out the effects of the agreement core. See the module's comment for use. */
+/** Decides one value per key by running the Paxos state machine and executing its effects. index.ts explains the protocol. */
 export class Agreement {
   readonly self: string
   readonly #ports: AgreementPorts
@@ -35,12 +36,12 @@ export class Agreement {
   readonly #reportTimeout: number
   readonly #listeners = new Set<(key: string, decision: Decision) => void>()
   readonly #timers: Timers
-  /** The last write of each key: writes of one key are done in order. */
+  /** The last write of each key. Writes to one key run in order. */
   readonly #writes = new Map<string, Promise<void>>()
   /** Keys whose last write failed. */
   readonly #unwritten = new Set<string>()
   readonly #calls = new Map<string, Call>()
-  /** The event being carried out, and those that came meanwhile. */
+  /** The event in progress, followed by those that arrived in the meantime. */
   readonly #events: AgreementEvent[] = []
   #nextCall = 1
   #stopped = false
@@ -55,9 +56,10 @@ export class Agreement {
     this.#state = createAgreementState({ self: options.self, registers, resend: options.resend })
   }
 
-  /** Asks `reporter` for keys that start with `prefix`, the longest prefix first. @returns a function that takes it back */
+  /** Uses `reporter` for keys that start with `prefix`. The longest matching prefix wins. @returns a function that unregisters it */
   registerReporter(prefix: string, reporter: Reporter): () => void {
-    if (this.#reporters.has(prefix)) throw new InvalidParametersError(`a reporter for keys '${prefix}…' is registered: take it back first`)
+    if (this.#reporters.has(prefix))
+      throw new InvalidParametersError(`a reporter for the prefix '${prefix}' is already registered; unregister it first`)
     this.#reporters.set(prefix, reporter)
     return () => {
       if (this.#reporters.get(prefix) === reporter) this.#reporters.delete(prefix)
@@ -65,7 +67,7 @@ export class Agreement {
   }
 
   /**
-   * A message of the admitted peer `from`.
+   * Handles a message from the admitted peer `from`.
    *
    * @throws MalformedError when it is not an agreement message
    */
@@ -74,22 +76,24 @@ export class Agreement {
   }
 
   /**
-   * Brings about a decision on `key`: the value that `choose` gives, or the one another proposer was faster with.
+   * Runs Paxos until `key` is decided. The decision is the value from `choose`, or the value of a competing proposer.
    *
-   * @throws NoQuorumError naming the voters that did not answer by the deadline
-   * @throws DeadlineError when enough answered but no attempt came through
-   * @throws InvalidParametersError when the voters hold this key for another set of voters, or an option is wrong
-   * @throws AbortedError when the signal was aborted; a value already sent may still be decided
+   * @throws NoQuorumError that names the voters that did not answer by the deadline
+   * @throws DeadlineError if enough voters answered but no attempt succeeded
+   * @throws InvalidParametersError if the voters have voted on this key in another group, or if an option is invalid
+   * @throws AbortedError if the signal is aborted; a value that was already sent may still be decided
    */
   async propose(key: string, options: ProposeOptions): Promise<ProposeResult> {
     checkKey(key)
     const voters = checkVoters(key, options.voters)
     if (!voters.includes(this.self) && options.outsider !== true) {
-      throw new InvalidParametersError(`this node is no voter of register '${key}': let a voter propose, or pass outsider: true`)
+      throw new InvalidParametersError(`this node is not a voter of register '${key}'; propose from a voter, or pass outsider: true`)
     }
     const quorum = options.quorum ?? majority(voters.length)
     if (!(Number.isInteger(quorum) && quorum >= 1 && quorum <= voters.length)) {
-      throw new InvalidParametersError(`quorum ${quorum} of register '${key}': give 1 to ${voters.length}, the number of its voters`)
+      throw new InvalidParametersError(
+        `invalid quorum ${quorum} for register '${key}'; give 1 to ${voters.length}, the number of its voters`
+      )
     }
     const { learners = [], grace = 300, deadline = Number.POSITIVE_INFINITY } = options
     const outcome = await this.#call(key, options.signal, options, id => ({
@@ -103,15 +107,16 @@ export class Agreement {
       grace,
       deadline
     }))
-    return { ...outcome.decision!, reports: outcome.reports, mine: outcome.mine }
+    invariant(outcome.decision !== undefined, 'a proposal only succeeds with a decision')
+    return { ...outcome.decision, reports: outcome.reports, mine: outcome.mine }
   }
 
-  /** The decision of `key` if this node knows it. */
+  /** Returns the decision for `key` if this node knows it. */
   decided(key: string): Decision | undefined {
     return this.#state.registers.get(key)?.decision
   }
 
-  /** Keys this node holds anything of. */
+  /** Returns the keys of all registers on this node. */
   keys(): string[] {
     return [...this.#state.registers.keys()]
   }
@@ -119,7 +124,7 @@ export class Agreement {
   /**
    * Asks the voters of `key` for its decision.
    *
-   * @returns undefined when a majority of the voters says that it knows of none (there may be one all the same)
+   * @returns undefined if a majority of the voters knows of no decision, which does not prove that there is none
    * @throws NoQuorumError naming the voters that did not answer by the deadline
    */
   async learn(key: string, voters: string[], options: LearnOptions = {}): Promise<Decision | undefined> {
@@ -131,36 +136,36 @@ export class Agreement {
     return outcome.decision
   }
 
-  /** Tells of each decision once, when this node first learns of it. @returns a function that ends the subscription */
+  /** Calls `listener` when this node first learns a decision. @returns a function that unsubscribes */
   onDecided(listener: (key: string, decision: Decision) => void): () => void {
     this.#listeners.add(listener)
     return () => this.#listeners.delete(listener)
   }
 
-  /** Erases a register. Only for keys that nobody will ever propose or ask for again. */
+  /** Deletes a register. This is only safe if no node will ever propose or query the key again. */
   forget(key: string): void {
     this.#step({ type: 'forget', key })
   }
 
   /**
-   * Says that keys of this prefix which end in a number are decided one after the other, `job/7/1`, then `job/7/2`: an earlier one is
-   * decided for certain when a later one is. Before this node is asked for any of them.
+   * Declares that keys with this prefix that end in a number are decided in order, such as `job/7/1` and then `job/7/2`. A decided key then
+   * implies that all earlier ones are decided. Call it before this node receives a message about any of these keys.
    */
   registerSeries(prefix: string): void {
     this.#step({ type: 'series', prefix })
   }
 
   /**
-   * Forgets the registers of a series that come more than `keep` before `key`, whose decision this node holds. Whoever asks for them
-   * from now on is told the latest decision of the series, and nobody gets a vote on them again, also after a restart.
+   * Deletes the registers of a series that are more than `keep` before `key`, whose decision this node must know. From then on, even after
+   * a restart, it answers requests for them with the latest decision of the series and never votes on them.
    */
   async forgetPast(key: string, keep: number): Promise<void> {
-    // Only what is on disk keeps this node from voting on what it has forgotten.
+    // The decision must be on disk first. After a restart, it is all that keeps this node from voting on the deleted keys.
     await this.#writes.get(key)
     if (!this.#unwritten.has(key)) this.#step({ type: 'forgetPast', key, keep })
   }
 
-  /** Ends all calls with AbortedError and is silent from now on. Resolves when the last write is done. */
+  /** Rejects all pending calls with AbortedError and stops handling messages. Resolves when the last write has finished. */
   async stop(): Promise<void> {
     this.#stopped = true
     this.#timers.clear()
@@ -180,7 +185,9 @@ export class Agreement {
     const aborted = () => new AbortedError(`register '${key}': the caller's signal was aborted`)
     if (this.#stopped || signal?.aborted === true) return Promise.reject(aborted())
     if (this.#calls.size >= MAX_PROPOSALS) {
-      return Promise.reject(new OverloadedError(`register '${key}': ${MAX_PROPOSALS} proposals and questions run already, try later`))
+      return Promise.reject(
+        new OverloadedError(`register '${key}': ${MAX_PROPOSALS} proposals and queries are already running; try again later`)
+      )
     }
     const id = `call-${this.#nextCall++}`
     return new Promise<Outcome>((resolve, reject) => {
@@ -211,7 +218,7 @@ export class Agreement {
     call.reject(error)
   }
 
-  /** A listener may call this object while effects are carried out: what it asks waits until that is done. */
+  /** Runs an event. If a listener calls back into this object, the new event is queued until the current one has finished. */
   #step(event: AgreementEvent): void {
     if (this.#stopped) return
     this.#events.push(event)
@@ -219,7 +226,7 @@ export class Agreement {
     const { clock, random } = this.#ports
     try {
       for (let next = this.#events[0]; next !== undefined; next = this.#events[0]) {
-        for (const effect of agreementStep(this.#state, next, { now: clock.now(), random })) this.#carryOut(effect)
+        for (const effect of agreementStep(this.#state, next, { now: clock.now(), random })) this.#execute(effect)
         this.#events.shift()
       }
     } finally {
@@ -227,7 +234,7 @@ export class Agreement {
     }
   }
 
-  #carryOut(effect: AgreementEffect): void {
+  #execute(effect: AgreementEffect): void {
     switch (effect.type) {
       case 'send':
         this.#ports.send(effect.to, encodeAgreement(effect.message))
@@ -269,7 +276,7 @@ export class Agreement {
         break
       }
       case 'conflict':
-        this.#logger.error('a register was decided twice, by forced quorums on both sides of a split; the first decision is kept', {
+        this.#logger.error('a register was decided twice, by forced quorums on both sides of a partition; the first decision is kept', {
           key: effect.key
         })
         break
@@ -292,7 +299,7 @@ export class Agreement {
       })
       .catch(error => {
         this.#unwritten.add(key)
-        this.#logger.error('a register could not be stored: this node is silent on it', { key, error: String(error) })
+        this.#logger.error('a register could not be stored, so this node does not reply for it', { key, error: String(error) })
         if (id !== undefined) this.#step({ type: 'unpersisted', id })
       })
       .then(() => {
@@ -312,10 +319,10 @@ export class Agreement {
       })
       report = await Promise.race([this.#reporterOf(key)?.(key) ?? new Uint8Array(0), late])
       if (report.length > MAX_REPORT_BYTES)
-        throw new TooLargeError(`report of ${report.length} bytes: at most ${MAX_REPORT_BYTES} may be given`)
+        throw new TooLargeError(`the report has ${report.length} bytes; the limit is ${MAX_REPORT_BYTES}`)
     } catch (error) {
       report = undefined
-      this.#logger.warn('no report, so no promise', { key, error: String(error) })
+      this.#logger.warn('the application gave no report, so this node makes no promise', { key, error: String(error) })
     } finally {
       cancel()
     }
@@ -336,7 +343,7 @@ export class Agreement {
     try {
       const value = await call.options.choose(effect.reports)
       if (value.length > MAX_VALUE_BYTES) {
-        throw new TooLargeError(`value of ${value.length} bytes for register '${call.key}': at most ${MAX_VALUE_BYTES} can be decided`)
+        throw new TooLargeError(`the value for register '${call.key}' has ${value.length} bytes; the limit is ${MAX_VALUE_BYTES}`)
       }
       this.#step({ type: 'chosen', id: effect.id, ballot: effect.ballot, value: value.slice() })
     } catch (error) {
@@ -349,14 +356,18 @@ export class Agreement {
       try {
         listener(key, decision)
       } catch (error) {
-        this.#logger.error('a listener of decisions failed', { key, error: String(error) })
+        this.#logger.error('a decision listener failed', { key, error: String(error) })
       }
     }
   }
 }
 
-/** @throws VersionError or MalformedError when a stored register cannot be read */
-export async function openAgreement(options: AgreementOptions): Promise<Agreement> {
+/**
+ * Creates the consensus service of a node and loads the registers that its earlier runs stored.
+ *
+ * @throws VersionError or MalformedError if a stored register cannot be read
+ */
+export async function createAgreement(options: AgreementOptions): Promise<Agreement> {
   const stored = await options.ports.store.load()
   return new Agreement(
     options,
@@ -372,17 +383,17 @@ function failure(key: string, effect: Extract<AgreementEffect, { type: 'failed' 
         `register '${key}': ${effect.answered.length} of ${effect.answered.length + effect.missing.length} voters answered, too few to decide; bring back ${missing}`
       )
     case 'deadline':
-      return new DeadlineError(`register '${key}': not decided by the deadline though enough voters answered; try again`)
+      return new DeadlineError(`register '${key}' was not decided by the deadline, although enough voters answered; try again`)
     case 'voters':
-      return new InvalidParametersError(`register '${key}': ${missing} hold it for other voters; read the voters from the last record`)
+      return new InvalidParametersError(`register '${key}': ${missing} voted on it with other voters; read the voters from the last record`)
     case 'full':
-      return new OverloadedError(`register '${key}': no room for another register at ${missing}; forget old ones there`)
+      return new OverloadedError(`register '${key}': the register store is full on ${missing}; forget old registers there`)
   }
 }
 
 function checkKey(key: string): void {
   const size = Buffer.byteLength(key)
-  if (size < 1 || size > MAX_KEY_BYTES) throw new InvalidParametersError(`register key of ${size} bytes: give 1 to ${MAX_KEY_BYTES}`)
+  if (size < 1 || size > MAX_KEY_BYTES) throw new InvalidParametersError(`the register key has ${size} bytes; give 1 to ${MAX_KEY_BYTES}`)
 }
 
 function checkVoters(key: string, voters: string[]): string[] {

@@ -1,6 +1,6 @@
 /**
- * Number of one attempt to decide. Ordered by round, then peer, then nonce. The nonce is drawn anew for each attempt, so that a peer
- * that restarts without memory of its attempts does not repeat one, and an equal ballot always means the same attempt.
+ * Identifies one attempt to decide. Ballots are ordered by round, then peer, then nonce. The nonce is random for each attempt, so a peer
+ * that restarts and has forgotten its attempts does not reuse a ballot.
  */
 export interface Ballot {
   round: number
@@ -8,7 +8,7 @@ export interface Ballot {
   nonce: number
 }
 
-/** Negative when `a` is lower than `b`; no ballot is lower than any. */
+/** Returns a negative number if `a` is lower than `b`. Undefined is lower than every ballot. */
 export function compareBallots(a: Ballot | undefined, b: Ballot | undefined): number {
   if (a === undefined || b === undefined) return Number(a !== undefined) - Number(b !== undefined)
   if (a.round !== b.round) return a.round - b.round
@@ -16,5 +16,5 @@ export function compareBallots(a: Ballot | undefined, b: Ballot | undefined): nu
   return a.nonce - b.nonce
 }
 
-/** Highest round; the next one after it would not fit its field. */
+/** The highest round. It leaves room for one more in a 32-bit field. */
 export const MAX_ROUND = 2 ** 32 - 2

@@ -7,8 +7,8 @@ import type { AgreementMessage, RefuseReason, Register } from './state.ts'
 const kinds = ['prepare', 'promise', 'refuse', 'accept', 'accepted', 'decided', 'query', 'undecided'] as const
 const reasons: readonly RefuseReason[] = ['ballot', 'voters', 'full']
 
-/** Form of a stored register. */
-const FORM = 1
+/** The format version of a stored register. */
+const FORMAT_VERSION = 1
 const MAX_PEER_BYTES = 128
 const MAX_GROUP_BYTES = 32
 
@@ -38,16 +38,16 @@ export function encodeAgreement(message: AgreementMessage): Uint8Array {
   return Wire.encode(wire)
 }
 
-/** @throws MalformedError for anything but one whole message within every limit of limits.ts */
+/** @throws MalformedError unless `bytes` is one complete message within the limits in limits.ts */
 export function decodeAgreement(bytes: Uint8Array): AgreementMessage {
   if (bytes.length > MAX_AGREEMENT_MESSAGE) {
-    throw new MalformedError(`agreement message of ${bytes.length} bytes: at most ${MAX_AGREEMENT_MESSAGE} are taken`)
+    throw new MalformedError(`consensus message has ${bytes.length} bytes; the limit is ${MAX_AGREEMENT_MESSAGE}`)
   }
   let wire: Wire
   try {
     wire = Wire.decode(bytes)
   } catch (error) {
-    throw new MalformedError(`agreement message of ${bytes.length} bytes is not protobuf of this form: ${String(error)}`, { cause: error })
+    throw new MalformedError(`cannot decode a consensus message of ${bytes.length} bytes: ${String(error)}`, { cause: error })
   }
   const key = text(wire.key, 1, MAX_KEY_BYTES, 'key')
   const kind = kinds[wire.kind - 1]
@@ -55,13 +55,14 @@ export function decodeAgreement(bytes: Uint8Array): AgreementMessage {
     case 'prepare':
       return { kind, key, ballot: ballot(wire.ballot), group: text(wire.group, 1, MAX_GROUP_BYTES, 'group') }
     case 'promise': {
-      const report = part(wire.report, MAX_REPORT_BYTES, 'report')
+      const report = copyBytes(wire.report, MAX_REPORT_BYTES, 'report')
       if (wire.other === undefined) return { kind, key, ballot: ballot(wire.ballot), report }
       return { kind, key, ballot: ballot(wire.ballot), report, vote: { ballot: ballot(wire.other), value: value(wire.value) } }
     }
     case 'refuse': {
       const reason = reasons[wire.reason - 1]
-      if (reason === undefined) throw new MalformedError(`agreement refusal has reason ${wire.reason}: 1 to ${reasons.length} are known`)
+      if (reason === undefined)
+        throw new MalformedError(`consensus refusal has the unknown reason ${wire.reason}; expected 1 to ${reasons.length}`)
       if (wire.other === undefined) return { kind, key, ballot: ballot(wire.ballot), reason }
       return { kind, key, ballot: ballot(wire.ballot), reason, promised: ballot(wire.other) }
     }
@@ -77,15 +78,15 @@ export function decodeAgreement(bytes: Uint8Array): AgreementMessage {
     case 'undecided':
       return { kind, key }
     default:
-      throw new MalformedError(`agreement message has kind ${wire.kind}: 1 to ${kinds.length} are known`)
+      throw new MalformedError(`consensus message has the unknown kind ${wire.kind}; expected 1 to ${kinds.length}`)
   }
 }
 
-/** The durable form of a register. */
+/** Encodes a register for storage. */
 export function encodeRegister(register: Register): Uint8Array {
   const { group, promised, vote, decision } = register
   return StoredRegister.encode({
-    form: FORM,
+    form: FORMAT_VERSION,
     group,
     ...(promised === undefined ? {} : { promised }),
     ...(vote === undefined ? {} : { accepted: vote.ballot, value: vote.value as Bytes }),
@@ -94,8 +95,8 @@ export function encodeRegister(register: Register): Uint8Array {
 }
 
 /**
- * @param key - for the message only
- * @throws VersionError when another version of this program wrote it; MalformedError when it is damaged
+ * @param key - only used in error messages
+ * @throws VersionError if the register has another format version, MalformedError if it is damaged
  */
 export function decodeRegister(key: string, bytes: Uint8Array): Register {
   let stored: StoredRegister
@@ -104,8 +105,10 @@ export function decodeRegister(key: string, bytes: Uint8Array): Register {
   } catch (error) {
     throw new MalformedError(`stored register '${key}' is damaged: ${String(error)}`, { cause: error })
   }
-  if (stored.form !== FORM) {
-    throw new VersionError(`stored register '${key}' has form ${stored.form}, this version reads ${FORM}: use the version that wrote it`)
+  if (stored.form !== FORMAT_VERSION) {
+    throw new VersionError(
+      `stored register '${key}' has format version ${stored.form}, but this release reads ${FORMAT_VERSION}; use the release that wrote it`
+    )
   }
   const register: Register = { group: text(stored.group, 0, MAX_GROUP_BYTES, 'group') }
   if (stored.promised !== undefined) register.promised = ballot(stored.promised)
@@ -115,23 +118,23 @@ export function decodeRegister(key: string, bytes: Uint8Array): Register {
 }
 
 function ballot(wire: WireBallot | undefined): Ballot {
-  if (wire === undefined) throw new MalformedError('agreement message has no ballot')
-  if (wire.round < 1 || wire.round > MAX_ROUND) throw new MalformedError(`ballot has round ${wire.round}: give 1 to ${MAX_ROUND}`)
+  if (wire === undefined) throw new MalformedError('consensus message has no ballot')
+  if (wire.round < 1 || wire.round > MAX_ROUND) throw new MalformedError(`ballot has round ${wire.round}; expected 1 to ${MAX_ROUND}`)
   return { round: wire.round, peer: text(wire.peer, 1, MAX_PEER_BYTES, 'peer'), nonce: wire.nonce }
 }
 
 function value(bytes: Uint8Array): Uint8Array {
-  return part(bytes, MAX_VALUE_BYTES, 'value')
+  return copyBytes(bytes, MAX_VALUE_BYTES, 'value')
 }
 
 function text(given: string, min: number, max: number, what: string): string {
   const size = Buffer.byteLength(given)
-  if (size < min || size > max) throw new MalformedError(`agreement ${what} has ${size} bytes: give ${min} to ${max}`)
+  if (size < min || size > max) throw new MalformedError(`consensus ${what} has ${size} bytes; expected ${min} to ${max}`)
   return given
 }
 
-/** A copy: the frame that `bytes` is a view of shall not live as long as the register. */
-function part(bytes: Uint8Array, max: number, what: string): Uint8Array {
-  if (bytes.length > max) throw new MalformedError(`agreement ${what} has ${bytes.length} bytes: at most ${max} are taken`)
+/** Checks the size of `bytes` and copies them, because a view would keep the whole received frame in memory. */
+function copyBytes(bytes: Uint8Array, max: number, what: string): Uint8Array {
+  if (bytes.length > max) throw new MalformedError(`consensus ${what} has ${bytes.length} bytes; the limit is ${max}`)
   return bytes.slice()
 }

@@ -1,9 +1,9 @@
 import type { Env } from '../../common/index.ts'
 import { onAccept, onDecided, onForget, onPersisted, onPrepare, onQuery, onReported } from './acceptor-core.ts'
-import { onLearn, onQuestionTimer, onUndecided } from './learner-core.ts'
+import { onLearn, onQueryTimer, onUndecided } from './learner-core.ts'
 import { MAX_HELD_BYTES, MAX_REGISTERS } from './limits.ts'
 import { onAccepted, onChosen, onPromise, onProposalTimer, onPropose, onRefuse, onView } from './proposer-core.ts'
-import { noteHead, passed } from './series-core.ts'
+import { expiredKeys, updateHead } from './series-core.ts'
 import {
   type AgreementEffect,
   type AgreementEvent,
@@ -16,10 +16,10 @@ import {
 
 export interface AgreementInit {
   self: string
-  /** What was made durable in earlier lives. */
+  /** The registers that earlier runs persisted. */
   registers?: Iterable<[string, Register]>
   maxRegisters?: number
-  /** Bytes. */
+  /** The maximum total size of the values in all registers, in bytes. */
   maxHeld?: number
   /** @default 500 */
   resend?: number
@@ -50,7 +50,8 @@ export function createAgreementState(init: AgreementInit): AgreementState {
 }
 
 /**
- * Single-decree Paxos for any number of string keys. What a node says to itself is handled within the same step.
+ * Applies one event to the Paxos state and returns the effects to execute. It does no I/O. Messages from a node to itself are handled
+ * within the same step.
  *
  * @see Lamport 2001, Paxos Made Simple
  */
@@ -58,7 +59,7 @@ export function agreementStep(s: AgreementState, event: AgreementEvent, env: Env
   const out: AgreementEffect[] = []
   const pending: AgreementEffect[] = []
   handle(s, event, env, pending)
-  // messages to itself may make further ones
+  // Handling a message to this node can append more effects.
   for (let i = 0; i < pending.length; i++) {
     const effect = pending[i]!
     if (effect.type === 'send' && effect.to === s.self) onMessage(s, s.self, effect.message, env, pending)
@@ -103,16 +104,16 @@ function handle(s: AgreementState, event: AgreementEvent, env: Env, out: Agreeme
       break
     case 'series':
       s.inSeries.push(event.prefix)
-      for (const [key, register] of s.registers) if (register.decision !== undefined) noteHead(s, key)
+      for (const [key, register] of s.registers) if (register.decision !== undefined) updateHead(s, key)
       break
     case 'forgetPast':
-      for (const key of passed(s, event.key, event.keep)) onForget(s, key, out)
+      for (const key of expiredKeys(s, event.key, event.keep)) onForget(s, key, out)
       break
     case 'timer': {
       const colon = event.id.indexOf(':')
       const [timer, id] = [event.id.slice(0, colon), event.id.slice(colon + 1)]
       onProposalTimer(s, timer, id, env, out)
-      onQuestionTimer(s, timer, id, out)
+      onQueryTimer(s, timer, id, out)
       break
     }
   }

@@ -1,19 +1,19 @@
-import { type AgreementEffect, type AgreementState, finish, majority, type Question } from './state.ts'
+import { type AgreementEffect, type AgreementState, finish, majority, type Query } from './state.ts'
 
-/** Asks the voters for the decision of a key. */
-export function onLearn(s: AgreementState, question: Omit<Question, 'undecided'>, deadline: number, out: AgreementEffect[]): void {
-  const decision = s.registers.get(question.key)?.decision
+/** Queries the voters for the decision of a key. */
+export function onLearn(s: AgreementState, query: Omit<Query, 'undecided'>, deadline: number, out: AgreementEffect[]): void {
+  const decision = s.registers.get(query.key)?.decision
   if (decision !== undefined) {
-    out.push({ type: 'done', id: question.id, decision, reports: [], mine: false })
+    out.push({ type: 'done', id: query.id, decision, reports: [], mine: false })
     return
   }
-  const q: Question = { ...question, undecided: new Set() }
+  const q: Query = { ...query, undecided: new Set() }
   s.questions.set(q.id, q)
   if (deadline !== Number.POSITIVE_INFINITY) out.push({ type: 'setTimer', id: `deadline:${q.id}`, delay: deadline })
   ask(s, q, out)
 }
 
-function ask(s: AgreementState, q: Question, out: AgreementEffect[]): void {
+function ask(s: AgreementState, q: Query, out: AgreementEffect[]): void {
   for (const to of q.voters) out.push({ type: 'send', to, message: { kind: 'query', key: q.key } })
   out.push({ type: 'setTimer', id: `resend:${q.id}`, delay: s.resend })
 }
@@ -28,7 +28,7 @@ export function onUndecided(s: AgreementState, from: string, key: string, out: A
   }
 }
 
-export function onQuestionTimer(s: AgreementState, timer: string, id: string, out: AgreementEffect[]): void {
+export function onQueryTimer(s: AgreementState, timer: string, id: string, out: AgreementEffect[]): void {
   const q = s.questions.get(id)
   if (q === undefined) return
   if (timer === 'resend') ask(s, q, out)

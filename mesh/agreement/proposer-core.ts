@@ -1,10 +1,11 @@
-import type { Env } from '../../common/index.ts'
+import { type Env, invariant } from '../../common/index.ts'
 import { onDecided } from './acceptor-core.ts'
 import { type Ballot, compareBallots, MAX_ROUND } from './ballot.ts'
 import {
   type AgreementEffect,
   type AgreementMessage,
   type AgreementState,
+  type Attempt,
   type FailReason,
   finish,
   groupOf,
@@ -17,7 +18,7 @@ import {
 
 type Message<K> = Extract<AgreementMessage, { kind: K }>
 
-/** Doublings of the back-off. */
+/** How many times the backoff doubles. */
 const MAX_DOUBLINGS = 4
 
 export function onPropose(s: AgreementState, id: string, init: ProposalInit, env: Env, out: AgreementEffect[]): void {
@@ -44,9 +45,14 @@ function startAttempt(s: AgreementState, p: Proposal, env: Env, out: AgreementEf
   out.push({ type: 'setTimer', id: `resend:${p.id}`, delay: s.resend })
 }
 
-/** Sends this phase's message to the voters that did not answer it. */
+function attemptInProgress(p: Proposal): Attempt {
+  invariant(p.attempt !== undefined, 'the proposal has an attempt in progress')
+  return p.attempt
+}
+
+/** Sends the message of the current phase to the voters that have not answered it. */
 function sendPhase(p: Proposal, out: AgreementEffect[]): void {
-  const { ballot, phase, promises, accepted, value } = p.attempt!
+  const { ballot, phase, promises, accepted, value } = attemptInProgress(p)
   const { key, group } = p
   for (const to of p.voters) {
     if (phase === 'accept') {
@@ -58,14 +64,14 @@ function sendPhase(p: Proposal, out: AgreementEffect[]): void {
 export function onPromise(s: AgreementState, from: string, message: Message<'promise'>, out: AgreementEffect[]): void {
   const p = attemptOf(s, from, message)
   if (p === undefined) return
-  const attempt = p.attempt!
+  const attempt = attemptInProgress(p)
   if (attempt.phase !== 'prepare' && attempt.phase !== 'grace') return
   if (compareBallots(message.vote?.ballot, attempt.ballot) >= 0) return
   attempt.promises.set(from, { report: message.report, ...(message.vote === undefined ? {} : { vote: message.vote }) })
   if (attempt.promises.size < p.quorum) return
   const vote = highestVote(attempt.promises.values())
   if (vote !== undefined) {
-    // a value may have been decided: only that one can be
+    // This value may already be decided, so no other value may be proposed.
     startAccept(s, p, vote.value, out)
   } else if (attempt.promises.size === p.voters.length) {
     choose(p, out)
@@ -86,7 +92,7 @@ function highestVote(promises: Iterable<{ vote?: Vote }>): Vote | undefined {
   return highest
 }
 
-/** All voters that live have answered: there is nobody to wait for. */
+/** Ends the grace period early if all live voters have promised. */
 export function onView(s: AgreementState, id: string, alive: string[], out: AgreementEffect[]): void {
   const p = s.proposals.get(id)
   if (p?.attempt?.phase !== 'grace') return
@@ -96,7 +102,7 @@ export function onView(s: AgreementState, id: string, alive: string[], out: Agre
 }
 
 function choose(p: Proposal, out: AgreementEffect[]): void {
-  const attempt = p.attempt!
+  const attempt = attemptInProgress(p)
   attempt.phase = 'choose'
   p.reports = p.voters.filter(v => attempt.promises.has(v)).map(peer => ({ peer, report: attempt.promises.get(peer)!.report }))
   out.push({ type: 'cancelTimer', id: `grace:${p.id}` })
@@ -111,7 +117,7 @@ export function onChosen(s: AgreementState, id: string, ballot: Ballot, value: U
 }
 
 function startAccept(s: AgreementState, p: Proposal, value: Uint8Array, out: AgreementEffect[]): void {
-  const attempt = p.attempt!
+  const attempt = attemptInProgress(p)
   attempt.phase = 'accept'
   attempt.value = value
   out.push({ type: 'cancelTimer', id: `grace:${p.id}` })
@@ -139,12 +145,12 @@ export function onRefuse(s: AgreementState, from: string, message: Message<'refu
     backOff(s, p, env, out)
     return
   }
-  // as good as silent, while the others may be enough
+  // Treat this voter as unavailable for as long as the others can still form a quorum.
   p.refused.set(from, message.reason)
   if (p.refused.size > p.voters.length - p.quorum) fail(s, p, message.reason, out)
 }
 
-/** Another proposer is at work: give it a random time to get done. */
+/** Abandons the attempt and waits for a random time, so that a competing proposer can finish. */
 function backOff(s: AgreementState, p: Proposal, env: Env, out: AgreementEffect[]): void {
   delete p.attempt
   const mean = s.backoff * 2 ** Math.min(MAX_DOUBLINGS, p.attempts - 1)
@@ -175,7 +181,7 @@ export function onProposalTimer(s: AgreementState, timer: string, id: string, en
   }
 }
 
-/** Voters that answered the phase this proposal is in. */
+/** Returns the voters that have answered the current phase. */
 function answers(p: Proposal): string[] {
   if (p.attempt === undefined) return []
   const { phase, accepted, promises } = p.attempt

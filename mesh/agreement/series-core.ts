@@ -1,6 +1,6 @@
 import type { AgreementState, Decision } from './state.ts'
 
-/** The parts of a key `SERIES/NUMBER`. */
+/** Parses a key of the form `SERIES/NUMBER`. */
 export function parseNumbered(key: string): { series: string; number: number } | undefined {
   const slash = key.lastIndexOf('/')
   const digits = key.slice(slash + 1)
@@ -9,28 +9,29 @@ export function parseNumbered(key: string): { series: string; number: number } |
 }
 
 /**
- * Takes note of a decision in a series: of keys that are decided one after the other, such as the generations of a job. All earlier ones
- * of it are decided, too, so that they may be forgotten, and must not be voted on when they are.
+ * Records a decision as the head of its series, if it is the latest one. A series consists of keys that are decided in order, such as the
+ * generations of a job. All keys before the head are decided too, so they may be deleted, and must not be voted on afterwards.
  */
-export function noteHead(s: AgreementState, key: string): void {
+export function updateHead(s: AgreementState, key: string): void {
   const numbered = parseNumbered(key)
   if (numbered === undefined || !s.inSeries.some(prefix => key.startsWith(prefix))) return
   if (numbered.number > (s.heads.get(numbered.series) ?? -1)) s.heads.set(numbered.series, numbered.number)
 }
 
-/** The latest decision of a key's series, where the key itself is past and forgotten here. */
-export function pastOf(s: AgreementState, key: string): { key: string; decision: Decision } | undefined {
+/** Returns the latest decision of a key's series, if the key is before the head and has no register on this node. */
+export function supersedingDecision(s: AgreementState, key: string): { key: string; decision: Decision } | undefined {
   if (s.heads.size === 0 || s.registers.has(key)) return undefined
   const numbered = parseNumbered(key)
-  const head = numbered && s.heads.get(numbered.series)
-  if (head === undefined || numbered!.number >= head) return undefined
-  const latest = `${numbered!.series}/${head}`
+  if (numbered === undefined) return undefined
+  const head = s.heads.get(numbered.series)
+  if (head === undefined || numbered.number >= head) return undefined
+  const latest = `${numbered.series}/${head}`
   const decision = s.registers.get(latest)?.decision
   return decision === undefined ? undefined : { key: latest, decision }
 }
 
-/** Keys of a series, decided here, that come more than `keep` before `key`, which is decided. */
-export function passed(s: AgreementState, key: string, keep: number): string[] {
+/** Returns the decided keys of a series that are more than `keep` before `key`. It returns none unless `key` is decided. */
+export function expiredKeys(s: AgreementState, key: string, keep: number): string[] {
   const numbered = parseNumbered(key)
   if (numbered === undefined || s.heads.get(numbered.series) === undefined || s.registers.get(key)?.decision === undefined) return []
   return [...s.registers].flatMap(([other, { decision }]) => {

@@ -2,7 +2,7 @@ import type { CancelTimer, Persist, Send, SetTimer, TimerEvent } from '../../com
 import { hash32 } from '../../common/index.ts'
 import type { Ballot } from './ballot.ts'
 
-/** Why an acceptor refuses: a higher ballot is promised, the key is held for other voters, or there is no room for another key. */
+/** Why a voter refuses: it has promised a higher ballot, it has voted in another group of voters, or its register store is full. */
 export type RefuseReason = 'ballot' | 'voters' | 'full'
 
 export type AgreementMessage = { key: string } & (
@@ -16,7 +16,7 @@ export type AgreementMessage = { key: string } & (
   | { kind: 'undecided' }
 )
 
-/** A vote cast: the value accepted and under which ballot. */
+/** An accepted value and the ballot under which it was accepted. */
 export interface Vote {
   ballot: Ballot
   value: Uint8Array
@@ -24,13 +24,13 @@ export interface Vote {
 
 export interface Decision {
   value: Uint8Array
-  /** Fewer than a majority of the voters decided, because a caller said so. */
+  /** Whether the caller forced a quorum smaller than a majority. */
   forced: boolean
 }
 
-/** What an acceptor keeps of one key, and makes durable before it says so. */
+/** A voter's state for one key. It is persisted before the voter replies. */
 export interface Register {
-  /** Hash of the voters; a proposer that counts others is refused. */
+  /** Identifies the set of voters. Once there is a vote, proposals for another group are refused. */
   group: string
   promised?: Ballot
   vote?: Vote
@@ -47,21 +47,21 @@ export type AgreementEvent =
   | { type: 'message'; from: string; message: AgreementMessage }
   | ({ type: 'propose'; id: string } & ProposalInit)
   | { type: 'learn'; id: string; key: string; voters: string[]; wait: boolean; deadline: number }
-  /** The caller wants no more of this proposal or question. A value already sent may still be decided. */
+  /** The caller has cancelled this proposal or query. A value that was already sent may still be decided. */
   | { type: 'abort'; id: string }
-  /** Answer to `view`: whom the caller takes for alive. */
+  /** The answer to `view`: the nodes that the caller believes to be alive. */
   | { type: 'view'; id: string; alive: string[] }
   /** Answer to `choose`. */
   | { type: 'chosen'; id: string; ballot: Ballot; value: Uint8Array }
-  /** Answer to `report`; undefined when the application could not say: then nothing is promised. */
+  /** The answer to `report`. It is undefined if the application failed to report, in which case nothing is promised. */
   | { type: 'reported'; id: string; report: Uint8Array | undefined }
   | { type: 'persisted'; id: string }
-  /** The disk refused: nothing that waited for it is said. */
+  /** A write has failed, so the reply that was waiting for it is dropped. */
   | { type: 'unpersisted'; id: string }
   | { type: 'forget'; key: string }
-  /** Keys with this prefix and a number are decided one after the other. */
+  /** Keys that have this prefix and end in a number are decided in order. */
   | { type: 'series'; prefix: string }
-  /** Forget what of a key's series comes more than `keep` before it; the key's decision is on disk. */
+  /** Delete the registers of a series that are more than `keep` before `key`, whose decision is on disk. */
   | { type: 'forgetPast'; key: string; keep: number }
 
 export interface ProposalInit {
@@ -70,7 +70,7 @@ export interface ProposalInit {
   /** Identifies the set of voters. The default is a hash of `voters`. */
   group?: string | undefined
   learners: string[]
-  /** Voters that must answer; a majority unless the caller forces fewer. */
+  /** The number of voters that must answer. It is a majority unless the caller forces fewer. */
   quorum: number
   /** How long to wait for further promises after a quorum of them, ms. */
   grace: number
@@ -85,21 +85,21 @@ export type AgreementEffect =
   | Persist<Register>
   /** The register may be erased from disk. */
   | { type: 'erase'; key: string }
-  /** What does the application report for this key? It must not go on with what the key is to replace. */
+  /** Requests the application's report for this key. The application must stop the work that the decision will replace. */
   | { type: 'report'; id: string; key: string }
-  /** Whom does the caller take for alive? */
+  /** Requests the nodes that the caller believes to be alive. */
   | { type: 'view'; id: string }
-  /** No value was voted for yet: which shall it be? */
+  /** Requests a value from the caller, because no promise contains a vote. */
   | { type: 'choose'; id: string; ballot: Ballot; reports: Report[] }
-  /** A key was decided, seen here for the first time. */
+  /** This node has just learned the decision for a key. */
   | { type: 'decided'; key: string; decision: Decision }
-  /** A proposal or question ended with a decision; `decision` is undefined when a question found none. */
+  /** A proposal or query has finished. `decision` is undefined if a query found none. */
   | { type: 'done'; id: string; decision: Decision | undefined; reports: Report[]; mine: boolean }
   | { type: 'failed'; id: string; reason: FailReason; missing: string[]; answered: string[] }
-  /** Two decisions of one key: only a forced quorum can do that. The first one seen is kept. */
+  /** A key has two different decisions, which only a forced quorum can cause. The first one seen is kept. */
   | { type: 'conflict'; key: string; ours: Uint8Array; theirs: Uint8Array }
 
-/** `voters` and `full`: so many voters refused the key that no quorum is left; they are the `missing`. */
+/** `voters` and `full` mean that so many voters refused the key that no quorum is left. `missing` then lists those voters. */
 export type FailReason = 'no-quorum' | 'deadline' | 'voters' | 'full'
 
 export interface Attempt {
@@ -115,15 +115,15 @@ export interface Proposal extends ProposalInit {
   group: string
   attempt?: Attempt
   attempts: number
-  /** Highest round seen anywhere. */
+  /** The highest round that this proposal has used or seen in a refusal. */
   round: number
   chosen?: Uint8Array
   reports: Report[]
-  /** Voters that will not take this key at all. */
+  /** The voters that refuse this key at any ballot. */
   refused: Map<string, RefuseReason>
 }
 
-export interface Question {
+export interface Query {
   id: string
   key: string
   voters: string[]
@@ -144,27 +144,27 @@ export interface AgreementState {
   self: string
   registers: Map<string, Register>
   proposals: Map<string, Proposal>
-  questions: Map<string, Question>
-  /** By key; at most one report a key is asked at a time, for the highest ballot. */
+  questions: Map<string, Query>
+  /** The pending report of each key. There is at most one, and it is for the highest ballot. */
   reporting: Map<string, Reporting>
-  /** Replies by the id of the persist they wait for. */
+  /** The replies that wait for a write, by the id of that write. */
   waiting: Map<string, { to: string; message: AgreementMessage }>
   nextId: number
   /** Prefixes of the keys that form series. */
   inSeries: string[]
-  /** Number of the latest decision held of each series. */
+  /** The number of the latest known decision of each series. */
   heads: Map<string, number>
-  /** Bytes of the values in `registers`. */
+  /** The total size of the values in `registers`, in bytes. */
   held: number
   maxRegisters: number
   maxHeld: number
-  /** Time between repetitions of an unanswered message, ms. */
+  /** How long to wait before resending an unanswered message, in ms. */
   resend: number
-  /** Shortest mean back-off after a refusal, ms; doubles with each, up to 16 times. */
+  /** The mean backoff after the first refusal, in ms. It doubles with each attempt, up to a factor of 16. */
   backoff: number
 }
 
-/** Hash of the voters of a key, whatever their order. */
+/** Returns a hash of the voters that does not depend on their order. */
 export function groupOf(voters: string[]): string {
   const text = [...voters].sort().join('\n')
   return `${voters.length}-${hash32(text, 1).toString(16)}${hash32(text, 2).toString(16)}`
@@ -174,12 +174,12 @@ export function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
   return a.length === b.length && a.every((x, i) => x === b[i])
 }
 
-/** Forgets a proposal or question of this node. */
+/** Removes a proposal or query and cancels its timers. */
 export function finish(s: AgreementState, id: string, out: AgreementEffect[]): void {
   const proposal = s.proposals.delete(id)
-  const question = s.questions.delete(id)
+  const query = s.questions.delete(id)
   if (proposal) for (const timer of ['grace', 'backoff']) out.push({ type: 'cancelTimer', id: `${timer}:${id}` })
-  if (proposal || question) for (const timer of ['resend', 'deadline']) out.push({ type: 'cancelTimer', id: `${timer}:${id}` })
+  if (proposal || query) for (const timer of ['resend', 'deadline']) out.push({ type: 'cancelTimer', id: `${timer}:${id}` })
 }
 
 /** More than half. */
@@ -187,7 +187,7 @@ export function majority(voters: number): number {
   return Math.floor(voters / 2) + 1
 }
 
-/** Bytes of the values a register holds. */
+/** Returns the size of the values in a register, in bytes. */
 export function heldBy(register: Register | undefined): number {
   return (register?.vote?.value.length ?? 0) + (register?.decision?.value.length ?? 0)
 }

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Capabilities } from './types.ts'
 
-/** Kinds of actors that one node may name. */
+/** The number of actor types that one node may publish. */
 export const MAX_ACTORS = 256
 
 /** The number of features that one node may publish. */
@@ -59,7 +59,7 @@ export function checkFeatures(features: readonly string[]): void {
 }
 
 export function encodeCapabilities({ peer: _, ...value }: Capabilities): Uint8Array {
-  // dag-cbor has no undefined: what is absent is left out.
+  // dag-cbor cannot encode undefined, and the round trip through JSON removes such values.
   return encode(JSON.parse(JSON.stringify({ format: FORMAT_VERSION, ...value })))
 }
 

@@ -7,13 +7,13 @@ import type { Device } from './types.ts'
 /** Settings of {@link findDevices}. */
 export interface FindDevicesOptions {
   signal?: AbortSignal
-  /** GPUs to offer; refused when fewer are visible. @default all of them */
+  /** The number of GPUs to offer. It is an error if fewer are usable. @default all of them */
   gpus?: number
   /** CPU slots to offer. @default 0 with a usable GPU, else 1 */
   cpus?: number
-  /** The execution providers of which a session has run on `device`; one with none is named, and holds no trainer. */
+  /** Returns the execution providers on which a test session succeeds on `device`. A GPU with none is listed but gets no trainer. */
   probe(device: Device): Promise<string[]>
-  /** The vendor's tool. @default nvidia-smi */
+  /** The name or path of `nvidia-smi`. @default nvidia-smi */
   command?: string
   /** @default CUDA_VISIBLE_DEVICES */
   visible?: string
@@ -21,33 +21,33 @@ export interface FindDevicesOptions {
 }
 
 /**
- * The devices of this machine: GPUs on which a session has run, and CPU slots, which trainers may hold; then GPUs on which none has.
+ * Finds the devices of this machine. It returns the usable GPUs, then the CPU slots, and then the GPUs that cannot run a trainer.
  *
- * @throws InvalidParametersError when fewer GPUs than asked for are usable; it says what was found
+ * @throws InvalidParametersError if fewer GPUs are usable than were requested; the message says what was found
  */
 export async function findDevices(options: FindDevicesOptions): Promise<Device[]> {
   const log = (options.logger ?? silentLogger).child('devices')
   const { devices: found, problem, hidden = false }: GpuQuery = options.gpus === 0 ? { devices: [] } : await findGpus(options)
   if (problem !== undefined) log.warn(problem)
-  const idle: Device[] = []
-  const tried = async (device: Device): Promise<Device[]> => {
+  const unusable: Device[] = []
+  const probeDevice = async (device: Device): Promise<Device[]> => {
     const providers = await options.probe(device).catch(error => {
       log.warn(`no session runs on ${device.name} (${device.id}), which holds no trainer: ${(error as Error).message}; see mesh doctor`)
       return []
     })
     if (providers.length > 0) return [{ ...device, providers }]
-    if (device.kind === 'gpu') idle.push({ ...device, providers })
+    if (device.kind === 'gpu') unusable.push({ ...device, providers })
     return []
   }
   let gpus: Device[] = []
   const wanted = options.gpus ?? found.length
-  // Where one fails the next takes its place.
+  // If a GPU fails its probe, the next one takes its place.
   for (let next = 0; gpus.length < wanted && next < found.length; ) {
     const batch = found.slice(next, next + wanted - gpus.length)
     next += batch.length
-    const offered = [...gpus, ...(await Promise.all(batch.map(tried))).flat()]
-    gpus = found.length < 2 && !hidden ? offered : oneByWebGpu(offered, hidden, log)
-    idle.push(...offered.filter(gpu => !gpus.some(g => g.id === gpu.id)).map(gpu => ({ ...gpu, providers: [] })))
+    const offered = [...gpus, ...(await Promise.all(batch.map(probeDevice))).flat()]
+    gpus = found.length < 2 && !hidden ? offered : withoutSharedGpus(offered, hidden, log)
+    unusable.push(...offered.filter(gpu => !gpus.some(g => g.id === gpu.id)).map(gpu => ({ ...gpu, providers: [] })))
   }
   if (options.gpus !== undefined && gpus.length < options.gpus) {
     const reason =
@@ -63,24 +63,24 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
     throw new InvalidParametersError(`--cpus ${slots}: give a whole number from 0 to ${MAX_SLOTS}; this machine has ${cores} cores`)
   }
   if (slots > cores) log.warn(`${slots} CPU slots on ${cores} cores: trainers will share them`)
-  if (slots === 0) return [...gpus, ...idle]
+  if (slots === 0) return [...gpus, ...unusable]
   const cpu: Omit<Device, 'id'> = {
     kind: 'cpu',
     name: cpus()[0]?.model.trim().slice(0, 128) || process.arch,
     memory: memoryLimit(),
     providers: []
   }
-  const [first] = await tried({ id: 'cpu:0', ...cpu })
-  return [...gpus, ...(first === undefined ? [] : Array.from({ length: slots }, (_, i) => ({ ...first, id: `cpu:${i}` }))), ...idle]
+  const [first] = await probeDevice({ id: 'cpu:0', ...cpu })
+  return [...gpus, ...(first === undefined ? [] : Array.from({ length: slots }, (_, i) => ({ ...first, id: `cpu:${i}` }))), ...unusable]
 }
 
 /**
- * WebGPU takes the machine's first GPU, whichever it is meant for, and CUDA the one it is told: of several GPUs one at the most can be
- * offered by WebGPU, and none beside others by CUDA, or two trainers would share one.
+ * Keeps two trainers from sharing a GPU on a machine that has several. CUDA can select a GPU, but WebGPU always uses the first one. So only
+ * the GPUs that support CUDA are offered, and if there are none, a single GPU is offered through WebGPU.
  *
- * @param hidden - some are not this node's, and the first may be one of those
+ * @param hidden - whether some GPUs are hidden from this node. The first GPU may be one of them, so WebGPU is not used.
  */
-function oneByWebGpu(gpus: Device[], hidden: boolean, log: Logger): Device[] {
+function withoutSharedGpus(gpus: Device[], hidden: boolean, log: Logger): Device[] {
   const byCuda = gpus.filter(gpu => gpu.providers.includes('cuda')).map(gpu => ({ ...gpu, providers: ['cuda'] }))
   const offered = byCuda.length > 0 || hidden ? byCuda : gpus.slice(0, 1)
   for (const { id, name } of gpus.filter(gpu => !offered.some(o => o.id === gpu.id))) {

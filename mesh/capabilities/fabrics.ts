@@ -7,12 +7,12 @@ import type { Fabric } from './types.ts'
 const MAX_DEVICES = 256
 
 /**
- * The RDMA fabrics of this machine that are up, by the kernel's infiniband class: link layer InfiniBand is InfiniBand, Ethernet is
- * RoCE. Then the host's memory where processes can share it, by which others tell who is on the same host, and TCP, which every
- * machine has.
+ * Lists the transports of this machine. First come the active RDMA ports in sysfs: the link layer InfiniBand means InfiniBand, and Ethernet
+ * means RoCE. Next is shared memory if it is available; its device is a host id, by which nodes recognize that they share a host. Last is
+ * TCP, which every machine has.
  *
- * @param root - the class's folder; another one in tests
- * @param host - stands for the host, when its processes can share memory
+ * @param root - the sysfs folder of the infiniband class, which tests override
+ * @param host - the host id, or undefined if processes cannot share memory
  */
 export async function findFabrics(
   root = '/sys/class/infiniband',
@@ -23,7 +23,7 @@ export async function findFabrics(
     const ports = join(root, device, 'ports')
     for (const port of (await list(ports)).slice(0, MAX_DEVICES)) {
       const [layer, state, rate] = await Promise.all(['link_layer', 'state', 'rate'].map(name => read(join(ports, port, name))))
-      // "4: ACTIVE"; a port that is down or still initialising moves nothing.
+      // An active port reports "4: ACTIVE". A port that is down or still initializing cannot carry data.
       if (!/^4:|\bACTIVE\b/.test(state!) || (layer !== 'InfiniBand' && layer !== 'Ethernet')) continue
       const gigabits = /^([\d.]+)\s*Gb\/sec/.exec(rate!)?.[1]
       fabrics.push({

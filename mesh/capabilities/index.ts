@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * What the nodes of a mesh have: devices that trainers may hold, fabrics, labels. Each node finds its own and publishes them as a
- * signed record that it refreshes.
+ * The capabilities of the nodes in a mesh: their devices, transports and labels. Each node detects its own and publishes them as a signed
+ * record, which it refreshes periodically.
  *
  * @example
  * import { findDevices, findFabrics } from './mesh/capabilities/index.ts'

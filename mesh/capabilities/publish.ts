@@ -3,26 +3,26 @@ import type { Records } from '../records/index.ts'
 import { decodeCapabilities, encodeCapabilities } from './codec.ts'
 import type { Capabilities } from './types.ts'
 
-/** Kind of the records that hold capabilities; the key is the node's peer id. */
+/** The kind of the records that store capabilities. The key is the node's peer id. */
 export const CAPABILITIES = 'capabilities'
 
-/** Life of a record, ms. It says nothing of whether the node lives, which membership knows; long, since its end is told by another's clock. */
-const TTL = 86_400_000
-/** A node whose clock was wrong is seen so long after it was set, ms. */
-const REFRESH = 40_000
+/** The lifetime of a record. It is long because other nodes check it against their own clocks. Liveness comes from membership instead. */
+const RECORD_TTL_MS = 86_400_000
+/** How often the record is republished. This bounds how long a node stays invisible after its wrong clock has been corrected. */
+const REFRESH_INTERVAL_MS = 40_000
 
-/** The capabilities of all members, our own among them. */
+/** The capabilities of all members, including this node. */
 export interface CapabilityBoard {
   get(peer: string): Capabilities | undefined
   all(): Capabilities[]
-  /** Changes what this node says of itself. */
+  /** Updates the capabilities that this node publishes. */
   publish(update: Partial<Omit<Capabilities, 'peer'>>): void
-  /** @returns unsubscribes */
+  /** @returns a function that unsubscribes */
   on(callback: (capabilities: Capabilities) => void): () => void
   stop(): void
 }
 
-/** Publishes `own` and keeps it published; reads what the others publish. */
+/** Publishes and refreshes `own`, and reads the capabilities that other nodes publish. */
 export function createCapabilityBoard(init: { records: Records; own: Capabilities; clock: Clock; logger: Logger }): CapabilityBoard {
   const { records, clock, logger } = init
   const decoded = new Map<string, { sequence: number; value: Capabilities | undefined; problem: string | undefined }>()
@@ -32,8 +32,8 @@ export function createCapabilityBoard(init: { records: Records; own: Capabilitie
 
   const publish = () => {
     cancel()
-    records.put(CAPABILITIES, own.peer, encodeCapabilities(own), { ttl: TTL })
-    cancel = clock.setTimer(REFRESH, publish)
+    records.put(CAPABILITIES, own.peer, encodeCapabilities(own), { ttl: RECORD_TTL_MS })
+    cancel = clock.setTimer(REFRESH_INTERVAL_MS, publish)
   }
 
   const read = (record: { key: string; sequence: number; payload: Uint8Array }): Capabilities | undefined => {

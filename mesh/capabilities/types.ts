@@ -1,32 +1,32 @@
-/** A GPU, or a slot of the CPU. It can hold one trainer, unless it has no provider. */
+/** A GPU or a CPU slot. It can run one trainer, unless it has no execution provider. */
 export interface Device {
   /** `gpu:0`, `cpu:1`; unique on its node. */
   id: string
-  /** The vendor's own id where there is one. */
+  /** The vendor's id of the device, if it has one. */
   uuid?: string
   kind: 'gpu' | 'cpu'
   name: string
-  /** Bytes. */
+  /** The size of the device's memory, in bytes. */
   memory?: number
-  /** Execution providers a session has run on here: `cpu`, `cuda`, `webgpu`. */
+  /** The execution providers on which a test session has succeeded: `cpu`, `cuda` or `webgpu`. */
   providers: string[]
 }
 
-/** Those that a trainer can hold. */
+/** Returns the devices that can run a trainer. */
 export function usable(devices: readonly Device[]): Device[] {
   return devices.filter(device => device.providers.length > 0)
 }
 
-/** One way to move bulk bytes. */
+/** A transport for bulk data. */
 export interface Fabric {
   kind: 'infiniband' | 'roce' | 'shm' | 'tcp'
   device: string
   linkLayer?: string
-  /** Gbit/s. */
+  /** The link rate in Gbit/s. */
   rate?: number
 }
 
-/** What a node has, as it says itself. */
+/** The information that a node publishes about itself. */
 export interface Capabilities {
   peer: string
   /** The node's name on its machine. */
@@ -42,10 +42,10 @@ export interface Capabilities {
   devices: Device[]
   fabrics: Fabric[]
   labels: Record<string, string>
-  /** Ids of the devices that no trainer holds. A hint: the owner's own ledger admits or refuses. */
+  /** The ids of the unused devices. This is only a hint, because the node's own lease table grants or refuses a device. */
   free: string[]
-  /** Who holds which device: an actor's address, or `job ID` of a trainer. */
+  /** The holder of each leased device: an actor's address, or `job ID` for a trainer. */
   held?: Record<string, string>
-  /** Actors that the node's program has registered: these live only on nodes that name them. */
+  /** The actor types that the node's program has registered. Such actors are only placed on nodes that list them. */
   actors?: string[]
 }

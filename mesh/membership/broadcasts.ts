@@ -1,8 +1,8 @@
 import type { MemberRecord } from './record.ts'
 
 /**
- * Records waiting to be passed on, at most one a member (the newest), those sent least first. Taking costs time in proportion to
- * what is taken, however many wait.
+ * The queue of records to gossip. It holds the newest record of each member and returns the least-sent records first. The cost of `take`
+ * depends on the number of records taken and not on the length of the queue.
  */
 export class Broadcasts {
   readonly #entries = new Map<string, { record: MemberRecord; sent: number }>()
@@ -12,7 +12,7 @@ export class Broadcasts {
     return this.#entries.size
   }
 
-  /** Puts `record` in the place of an older one about the same member. */
+  /** Adds `record`, replacing any queued record of the same member. */
   add(record: MemberRecord): void {
     this.drop(record.peer)
     this.#entries.set(record.peer, { record, sent: 0 })
@@ -26,7 +26,7 @@ export class Broadcasts {
     this.#entries.delete(peer)
   }
 
-  /** Up to `count` records for one message; each is given out `limit` times, then forgotten. `skip` names a member not to speak of. */
+  /** Returns up to `count` records, except that of the member `skip`. A record is dropped after it has been returned `limit` times. */
   take(count: number, limit: number, skip?: string): MemberRecord[] {
     const taken: { peer: string; record: MemberRecord; sent: number }[] = []
     for (let sent = 0; sent < this.#bySent.length && taken.length < count; sent++) {

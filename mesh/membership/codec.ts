@@ -18,7 +18,7 @@ import type { MembershipMessage } from './state.ts'
 const kinds = ['ping', 'ack', 'ask', 'nack', 'news', 'digest', 'state'] as const
 const states: readonly MemberState[] = ['alive', 'suspect', 'dead', 'left']
 
-/** @throws TooLargeError when the message is over MAX_MEMBERSHIP_MESSAGE, which the core's own limits exclude */
+/** @throws TooLargeError if the message exceeds MAX_MEMBERSHIP_MESSAGE, which the limits in the core prevent */
 export function encodeMembership(message: MembershipMessage): Uint8Array {
   const bytes = Wire.encode({
     kind: kinds.indexOf(message.kind) + 1,
@@ -31,7 +31,7 @@ export function encodeMembership(message: MembershipMessage): Uint8Array {
     ...('reply' in message ? { reply: message.reply } : {})
   })
   if (bytes.length > MAX_MEMBERSHIP_MESSAGE) {
-    throw new TooLargeError(`membership message of ${bytes.length} bytes: at most ${MAX_MEMBERSHIP_MESSAGE} may be sent`)
+    throw new TooLargeError(`membership message has ${bytes.length} bytes; the limit is ${MAX_MEMBERSHIP_MESSAGE}`)
   }
   return bytes
 }
@@ -45,28 +45,28 @@ function toWire(record: MemberRecord): WireRecord {
   }
 }
 
-/** @throws MalformedError for anything but one whole message within every limit of record.ts */
+/** @throws MalformedError unless `bytes` is one complete message within the limits in record.ts */
 export function decodeMembership(bytes: Uint8Array): MembershipMessage {
   if (bytes.length > MAX_MEMBERSHIP_MESSAGE) {
-    throw new MalformedError(`membership message of ${bytes.length} bytes: at most ${MAX_MEMBERSHIP_MESSAGE} are taken`)
+    throw new MalformedError(`membership message has ${bytes.length} bytes; the limit is ${MAX_MEMBERSHIP_MESSAGE}`)
   }
   let wire: Wire
   try {
     wire = Wire.decode(bytes, { limits: { records: MAX_RECORDS_PER_MESSAGE } })
   } catch (error) {
-    throw new MalformedError(`membership message of ${bytes.length} bytes is not protobuf of this form: ${String(error)}`, { cause: error })
+    throw new MalformedError(`cannot decode a membership message of ${bytes.length} bytes: ${String(error)}`, { cause: error })
   }
   const kind = kinds[wire.kind - 1]
   const { probe, digest, reply } = wire
-  const head = { ...life(wire, 'sender'), records: wire.records.map(fromWire) }
+  const head = { ...checkIncarnation(wire, 'sender'), records: wire.records.map(fromWire) }
   switch (kind) {
     case 'ping':
       return { ...head, kind, probe }
     case 'ack':
-      return { ...head, kind, probe, target: wire.target === '' ? '' : name(wire.target, 'target') }
+      return { ...head, kind, probe, target: wire.target === '' ? '' : checkPeerId(wire.target, 'target') }
     case 'ask':
     case 'nack':
-      return { ...head, kind, probe, target: name(wire.target, 'target') }
+      return { ...head, kind, probe, target: checkPeerId(wire.target, 'target') }
     case 'digest':
       return { ...head, kind, digest }
     case 'state':
@@ -74,51 +74,53 @@ export function decodeMembership(bytes: Uint8Array): MembershipMessage {
     case 'news':
       return { ...head, kind }
     default:
-      throw new MalformedError(`membership message has kind ${wire.kind}: 1 to ${kinds.length} are known`)
+      throw new MalformedError(`membership message has the unknown kind ${wire.kind}; expected 1 to ${kinds.length}`)
   }
 }
 
 function fromWire(wire: WireRecord): MemberRecord {
   const state = states[wire.state]
-  if (state === undefined) throw new MalformedError(`membership record has state ${wire.state}: 0 to ${states.length - 1} are known`)
+  if (state === undefined)
+    throw new MalformedError(`membership record has the unknown state ${wire.state}; expected 0 to ${states.length - 1}`)
   return {
-    peer: name(wire.peer, 'peer'),
-    ...life(wire, 'record'),
+    peer: checkPeerId(wire.peer, 'peer'),
+    ...checkIncarnation(wire, 'record'),
     state,
     addresses: addresses(wire.addresses),
-    version: part(wire.version, MAX_VERSION_BYTES, 'version'),
-    by: wire.by === '' ? '' : name(wire.by, 'by'),
-    proof: part(wire.proof, MAX_PROOF_BYTES, 'proof')
+    version: copyBytes(wire.version, MAX_VERSION_BYTES, 'version'),
+    by: wire.by === '' ? '' : checkPeerId(wire.by, 'by'),
+    proof: copyBytes(wire.proof, MAX_PROOF_BYTES, 'proof')
   }
 }
 
-function life(wire: { epoch: number; incarnation: number }, what: string): { epoch: number; incarnation: number } {
+function checkIncarnation(wire: { epoch: number; incarnation: number }, what: string): { epoch: number; incarnation: number } {
   const { epoch, incarnation } = wire
   if (!(Number.isInteger(epoch) && epoch >= 0 && epoch <= MAX_EPOCH && incarnation <= MAX_INCARNATION)) {
-    throw new MalformedError(`membership ${what} has life ${epoch}/${incarnation}: epochs go to ${MAX_EPOCH}`)
+    throw new MalformedError(`membership ${what} has an out-of-range epoch or incarnation: ${epoch}/${incarnation}`)
   }
   return { epoch, incarnation }
 }
 
-function name(text: string, what: string): string {
+function checkPeerId(text: string, what: string): string {
   if (text === '' || Buffer.byteLength(text) > MAX_PEER_BYTES) {
-    throw new MalformedError(`membership ${what} has ${text.length} characters: give a peer id of 1 to ${MAX_PEER_BYTES} bytes`)
+    throw new MalformedError(`membership ${what} has ${text.length} characters; expected a peer id of 1 to ${MAX_PEER_BYTES} bytes`)
   }
   return text
 }
 
 function addresses(texts: string[]): string[] {
-  if (texts.length > MAX_ADDRESSES) throw new MalformedError(`membership record has ${texts.length} addresses: at most ${MAX_ADDRESSES}`)
+  if (texts.length > MAX_ADDRESSES)
+    throw new MalformedError(`membership record has ${texts.length} addresses; the limit is ${MAX_ADDRESSES}`)
   for (const text of texts) {
     if (text === '' || Buffer.byteLength(text) > MAX_ADDRESS_BYTES) {
-      throw new MalformedError(`membership address has ${text.length} characters: give 1 to ${MAX_ADDRESS_BYTES} bytes`)
+      throw new MalformedError(`membership address has ${text.length} characters; expected 1 to ${MAX_ADDRESS_BYTES} bytes`)
     }
   }
   return texts
 }
 
-/** A copy: the frame that `bytes` is a view of shall not live as long as the member. */
-function part(bytes: Uint8Array, max: number, what: string): Uint8Array {
-  if (bytes.length > max) throw new MalformedError(`membership ${what} has ${bytes.length} bytes: at most ${max} are taken`)
+/** Checks the size of `bytes` and copies them, because a view would keep the whole received frame in memory. */
+function copyBytes(bytes: Uint8Array, max: number, what: string): Uint8Array {
+  if (bytes.length > max) throw new MalformedError(`membership ${what} has ${bytes.length} bytes; the limit is ${max}`)
   return bytes.slice()
 }

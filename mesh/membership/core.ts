@@ -1,30 +1,30 @@
 import type { Env } from '../../common/index.ts'
-import { declareDead, forget, merge, notify, outlive, send, spread } from './merge-core.ts'
-import { askRelays, onAck, onAsk, onHint, onNack, onVerdict, probeRound, riders } from './probing-core.ts'
-import { compareLife } from './record.ts'
+import { advanceIncarnation, declareDead, forget, gossipNow, merge, notify, send } from './merge-core.ts'
+import { askRelays, onAck, onAsk, onHint, onNack, onProbeTimeout, piggybackRecords, probeRound } from './probing-core.ts'
+import { compareIncarnations } from './record.ts'
 import {
-  changing,
   isLive,
   type MembershipEffect,
   type MembershipEvent,
   type MembershipMessage,
   type MembershipState,
-  recordOf
+  recordOf,
+  updateRecord
 } from './state.ts'
 import { joinRound, onDigest, onJoin, sendDigest, sendState, syncRound } from './sync-core.ts'
 
-/** The one timer of this core. */
+/** The id of this state machine's only timer. */
 const WAKE = 'wake'
-/** Stalls in a row that may put one judgement off. */
+/** How many times stalls may postpone one verdict. */
 const MAX_DEFERS = 2
-/** Longest pause between tries to reach a dead member, ms. */
-const RECONNECT_MAX = 15_000
-/** Time between looks for members to forget, ms. */
-const FORGET_INTERVAL = 10_000
+/** The longest delay between attempts to reach a dead member. */
+const MAX_RECONNECT_DELAY_MS = 15_000
+/** How often to look for members that can be forgotten. */
+const FORGET_INTERVAL_MS = 10_000
 
 /**
- * Membership as a pure core: SWIM's probing and gossip with Lifeguard's health-aware suspicion. All time comes from `env.now`, all
- * chance from `env.random`.
+ * Applies one event to the membership state and returns the effects to execute. It does no I/O, and takes time from `env.now` and
+ * randomness from `env.random`. index.ts explains the protocol.
  *
  * @see Das, Gupta, Motivala 2002 (SWIM); Dadgar, Phillips, Currey 2018 (Lifeguard)
  */
@@ -51,8 +51,8 @@ export function membershipStep(s: MembershipState, event: MembershipEvent, env: 
       break
     case 'addresses':
       s.self.addresses = event.addresses
-      outlive(s, s.self)
-      spread(s, s.self, env, out)
+      advanceIncarnation(s, s.self)
+      gossipNow(s, s.self, env, out)
       break
     case 'leave':
       leave(s, event.proof, env, out)
@@ -68,17 +68,17 @@ function start(s: MembershipState, env: Env): void {
   s.nextRound = env.now + settings.period * env.random.float()
   s.nextSync = env.now + settings.syncInterval * (0.5 + env.random.float())
   s.nextReconnect = env.now + settings.reconnectInterval * env.random.float()
-  s.nextForget = env.now + FORGET_INTERVAL
+  s.nextForget = env.now + FORGET_INTERVAL_MS
   s.wakeAt = env.now
 }
 
 /**
- * This node itself did not run for `late` ms: answers may lie unread. What falls due before they can have been read is put off, so
- * that a stalled node does not judge others by its own deafness.
+ * Handles a stall of this node that lasted `late` ms. Replies may still be unread, so verdicts that are due soon are postponed. Otherwise
+ * a stalled node would suspect healthy members.
  */
 function onStall(s: MembershipState, late: number, env: Env): void {
   const { settings } = s
-  // whoever stands still for so long is no good judge for a while
+  // After such a long stall, this node uses its longest timeouts for a while.
   if (late > settings.probeTimeout) s.health = settings.healthMax
   const until = env.now + Math.min(settings.stallHoldMax, Math.max(settings.stallHoldMin, late * settings.stallHold))
   for (const probe of s.probes.values()) {
@@ -99,7 +99,7 @@ function onStall(s: MembershipState, late: number, env: Env): void {
 function onWake(s: MembershipState, env: Env, out: MembershipEffect[]): void {
   const { now } = env
   for (const probe of s.probes.values()) {
-    if (probe.verdictDue <= now) onVerdict(s, probe, env, out)
+    if (probe.verdictDue <= now) onProbeTimeout(s, probe, env, out)
     else if (probe.directDue <= now) askRelays(s, probe, env, out)
   }
   for (const [id, asked] of s.asked) {
@@ -113,7 +113,7 @@ function onWake(s: MembershipState, env: Env, out: MembershipEffect[]): void {
     const m = s.members.get(peer)!
     if (m.suspicion!.due <= now) {
       declareDead(s, m, m, env, out)
-      spread(s, m, env, out)
+      gossipNow(s, m, env, out)
     }
   }
   if (s.nextRound <= now) {
@@ -132,38 +132,38 @@ function onWake(s: MembershipState, env: Env, out: MembershipEffect[]): void {
     for (const m of s.members.values()) {
       if (!isLive(m.state) && now - m.since > s.settings.forgetAfter) forget(s, m, out)
     }
-    s.nextForget = now + FORGET_INTERVAL
+    s.nextForget = now + FORGET_INTERVAL_MS
   }
   if (s.joining.size > 0) joinRound(s, env, out)
 }
 
-/** Tries one dead member: it may have been cut off with us, or us with it. Who is dead for long is tried more seldom. */
+/** Tries to reach one dead member, which may only have been partitioned away. Members that have been dead longer are tried less often. */
 function reconnectRound(s: MembershipState, env: Env, out: MembershipEffect[]): void {
   const due = Array.from(s.dead, peer => s.members.get(peer)!).filter(m => m.nextTry <= env.now)
   if (due.length === 0) return
   const m = due[env.random.int(due.length)]!
   const { reconnectInterval } = s.settings
-  m.nextTry = env.now + Math.max(reconnectInterval, Math.min(RECONNECT_MAX, (env.now - m.since) / 10))
+  m.nextTry = env.now + Math.max(reconnectInterval, Math.min(MAX_RECONNECT_DELAY_MS, (env.now - m.since) / 10))
   out.push({ type: 'reconnect', peer: m.peer, addresses: m.addresses })
   send(s, m.peer, { kind: 'ping', probe: 0, records: [recordOf(m, false), recordOf(s.self, true)] }, out)
 }
 
 function onMessage(s: MembershipState, from: string, message: MembershipMessage, env: Env, out: MembershipEffect[]): void {
   const known = s.members.get(from)
-  // who left is not heard any more in that life
+  // Messages from a member that has left are ignored until it restarts with a higher epoch.
   if (known?.state === 'left' && message.epoch <= known.epoch) return
   if (known !== undefined) known.heard = env.now
   const whole = message.kind === 'state'
   for (const record of message.records) merge(s, record, from, whole || record.peer === from, env, out)
-  answerTheDead(s, from, message, out)
+  correctSender(s, from, message, out)
   switch (message.kind) {
     case 'ping':
-      send(s, from, { kind: 'ack', probe: message.probe, target: '', records: riders(s, from) }, out)
-      // it may know us by another name's words only: let it compare
+      send(s, from, { kind: 'ack', probe: message.probe, target: '', records: piggybackRecords(s, from) }, out)
+      // The sender knows this node, but this node does not know the sender. Comparing views fixes that.
       if (!s.members.has(from)) sendDigest(s, from, out)
       break
     case 'ack':
-      onAck(s, from, message.probe, message.target, env, out)
+      onAck(s, from, message.probe, message.target, out)
       break
     case 'ask':
       onAsk(s, from, message.probe, message.target, env, out)
@@ -184,25 +184,25 @@ function onMessage(s: MembershipState, from: string, message: MembershipMessage,
 }
 
 /**
- * A sender that is held for suspect or dead is told, so that it can refute; if its life is past that, it is asked for its record. The
- * life on every message only shows that there is a newer record: what is believed comes with the record, whole.
+ * Tells a sender that it is considered suspect or dead, so that it can refute that. If the message's header shows a newer epoch or
+ * incarnation, it starts a comparison of views instead. The header only shows that a newer record exists; it never changes the view.
  */
-function answerTheDead(s: MembershipState, from: string, message: MembershipMessage, out: MembershipEffect[]): void {
+function correctSender(s: MembershipState, from: string, message: MembershipMessage, out: MembershipEffect[]): void {
   const m = s.members.get(from)
   if (m === undefined) return
-  const order = compareLife(message, m)
+  const order = compareIncarnations(message, m)
   if (order > 0 && (m.state !== 'alive' || message.epoch !== m.epoch)) sendDigest(s, from, out)
-  // (a ping's ack carries it anyway)
+  // The ack to a ping carries this record anyway.
   else if (order === 0 && m.state !== 'alive' && message.kind !== 'ping')
     send(s, from, { kind: 'news', records: [recordOf(m, false)] }, out)
 }
 
 function leave(s: MembershipState, proof: Uint8Array, env: Env, out: MembershipEffect[]): void {
-  changing(s, s.self, () => {
+  updateRecord(s, s.self, () => {
     s.self.state = 'left'
     s.self.proof = proof
   })
-  spread(s, s.self, env, out)
+  gossipNow(s, s.self, env, out)
   notify(out, 'left', s.self)
   s.running = false
   s.wakeAt = Number.POSITIVE_INFINITY
@@ -215,7 +215,7 @@ function setWake(s: MembershipState, event: MembershipEvent, env: Env, out: Memb
   for (const asked of s.asked.values()) next = Math.min(next, asked.nacked ? asked.forgetDue : asked.nackDue)
   for (const peer of s.suspects) next = Math.min(next, s.members.get(peer)!.suspicion!.due)
   for (const entry of s.joining.values()) next = Math.min(next, entry.nextTry)
-  // whole milliseconds, as timers of event loops have them
+  // Event loop timers have a resolution of one millisecond.
   next = env.now + Math.max(1, Math.ceil(next - env.now))
   const fired = event.type === 'timer' || event.type === 'start'
   if (fired || Math.abs(next - s.wakeAt) >= 1) {

@@ -5,18 +5,18 @@ import { MAX_ADDRESS_BYTES, MAX_ADDRESSES, type MemberRecord, type MemberState }
 import { type MembershipSettings, resolveSettings } from './settings.ts'
 import { type Change, createMembershipState, isLive, type MembershipEvent, type MembershipState } from './state.ts'
 
-/** What this node knows of one member. */
+/** This node's view of one member. */
 export interface Member {
   peer: string
   state: MemberState
-  /** Life of the member's process; a restart has a higher one. */
+  /** Identifies a run of the member's process. It increases with each restart. */
   epoch: number
   incarnation: number
   /** Multiaddrs. */
   addresses: string[]
-  /** Opaque bytes of the member about its software. */
+  /** Information about the member's software, which the membership protocol does not interpret. */
   version: Uint8Array
-  /** The member's signature over {@link leaveBytes}, once it left. */
+  /** The member's signature of {@link leaveBytes}, if it has left. */
   proof: Uint8Array
 }
 
@@ -29,38 +29,38 @@ export interface MembershipPorts {
   clock: Clock
   random: Rng
   /**
-   * Sends one message, at best; never blocks and never throws. Dials when there is no connection. Messages to a peer that does not
-   * read must be dropped, not queued without bound.
+   * Sends one message on a best-effort basis, dialing the peer if necessary. It must not block or throw. If the peer does not read, it must
+   * drop messages instead of queueing them without bound.
    */
   send(peer: string, bytes: Uint8Array): void
-  /** Tries once to get a connection to a member held for dead. */
+  /** Makes one attempt to connect to a member that is considered dead. */
   reconnect?(peer: string, addresses: string[]): void
-  /** Signs this node's leave; without it leaves are not signed. */
+  /** Signs this node's leave notice. Without it, the notice is unsigned. */
   sign?(bytes: Uint8Array): Uint8Array | Promise<Uint8Array>
-  /** Checks another member's signed leave; without it every leave is believed. */
+  /** Verifies another member's leave notice. Without it, every notice is trusted. */
   verify?(peer: string, bytes: Uint8Array, signature: Uint8Array): boolean | Promise<boolean>
 }
 
 export interface MembershipOptions {
   /** This node's peer id. */
   self: string
-  /** Life of this process, above that of its earlier lives. @default milliseconds since 1970 */
+  /** Identifies this run of the process. It must be greater than in all earlier runs. @default milliseconds since 1970 */
   epoch?: number
   /** This node's multiaddrs, at most 8 of at most 256 bytes. */
   addresses?: string[]
-  /** Opaque to membership, at most 256 bytes. */
+  /** Information about this node's software, at most 256 bytes. The membership protocol does not interpret it. */
   version?: Uint8Array
   ports: MembershipPorts
   settings?: Partial<MembershipSettings>
   logger?: Logger
 }
 
-/** What a member signs when it leaves: it ends this life (epoch) only. */
+/** Returns the bytes that a member signs when it leaves. The signature is only valid for this epoch. */
 export function leaveBytes(peer: string, epoch: number): Uint8Array {
   return new TextEncoder().encode(`gradmesh leave 1\n${peer}\n${epoch}`)
 }
 
-/** Carries out the effects of the membership core. See the module's comment for use. */
+/** Tracks the members of a mesh by running the membership state machine and executing its effects. index.ts has an example. */
 export class Membership {
   readonly self: string
   readonly #ports: MembershipPorts
@@ -69,7 +69,7 @@ export class Membership {
   readonly #listeners = new Set<(change: MemberChange) => void>()
   #cancelWake: () => void = () => {}
   #verifying = 0
-  /** The event being carried out, and those that came meanwhile. */
+  /** The event in progress, followed by those that arrived in the meantime. */
   readonly #events: MembershipEvent[] = []
 
   constructor(options: MembershipOptions) {
@@ -89,14 +89,14 @@ export class Membership {
     if (!this.#state.running && this.#state.self.state === 'alive') this.#step({ type: 'start' })
   }
 
-  /** Says nothing to anybody: the others will find this node silent. See {@link leave} for the polite way. */
+  /** Stops without notifying other members, which will detect this node as failed. Use {@link leave} for a graceful exit. */
   stop(): void {
     this.#cancelWake()
     this.#state.running = false
   }
 
   /**
-   * A message of the admitted peer `from`.
+   * Handles a message from the admitted peer `from`.
    *
    * @throws MalformedError when it is not a membership message
    */
@@ -114,51 +114,51 @@ export class Membership {
 
   async #verifyLeave(from: string, record: MemberRecord): Promise<void> {
     const known = this.#state.members.get(record.peer)
-    // nothing new, or too much at once: it will be told again
+    // Skip a notice that is not new, or if too many are being verified. Gossip will deliver it again.
     if (known === undefined || known.state === 'left' || record.epoch < known.epoch || this.#verifying >= 64) return
     this.#verifying++
     try {
       if (await this.#ports.verify!(record.peer, leaveBytes(record.peer, record.epoch), record.proof)) {
         const { epoch, incarnation } = this.#state.members.get(from) ?? { epoch: 0, incarnation: 0 }
         this.#step({ type: 'message', from, message: { kind: 'news', epoch, incarnation, records: [record] } })
-      } else this.#logger.warn('leave with a wrong signature', { peer: record.peer, from })
+      } else this.#logger.warn('ignored a leave notice with an invalid signature', { peer: record.peer, from })
     } catch (error) {
-      this.#logger.warn('leave could not be checked', { peer: record.peer, from, error: String(error) })
+      this.#logger.warn('cannot verify a leave notice', { peer: record.peer, from, error: String(error) })
     } finally {
       this.#verifying--
     }
   }
 
-  /** The last connection to `peer` closed, or one could not be made: it is probed at once. That alone proves nothing. */
+  /** Probes `peer` immediately. Call it when a connection to the peer closes or fails, which does not itself prove that the peer is dead. */
   hint(peer: string): void {
     this.#step({ type: 'hint', peer })
   }
 
-  /** Exchanges views with these peers, again and again until each answers (for a minute). */
+  /** Exchanges views with these peers, retrying for up to a minute until each of them answers. */
   join(peers: string[]): void {
     this.#step({ type: 'join', peers })
   }
 
-  /** Announces that this life ends, signed, and stops. The messages are handed to `send` when it resolves. */
+  /** Sends a signed leave notice and stops. When it resolves, the messages have been passed to `send`. */
   async leave(): Promise<void> {
     const proof = await this.#ports.sign?.(leaveBytes(this.self, this.#state.self.epoch))
     this.#step({ type: 'leave', proof: proof ?? new Uint8Array(0) })
   }
 
-  /** Tells the others where we are from now on, if that is news. */
+  /** Announces this node's addresses if they have changed. */
   setAddresses(addresses: string[]): void {
     const checked = checkAddresses(addresses)
     if (checked.join() !== this.#state.self.addresses.join()) this.#step({ type: 'addresses', addresses: checked })
   }
 
-  /** Peers believed alive, this node included (unless it left) and suspects too until they are declared; sorted. */
+  /** Returns the sorted ids of the alive and suspect members, including this node unless it has left. */
   alive(): string[] {
     const peers = this.#state.self.state === 'alive' ? [this.self] : []
     for (const m of this.#state.members.values()) if (isLive(m.state)) peers.push(m.peer)
     return peers.sort()
   }
 
-  /** All that are known, this node included, dead and left ones until they are forgotten. */
+  /** Returns all known members, including this node. Members that died or left are included until they are forgotten. */
   members(): Member[] {
     return [this.#state.self, ...this.#state.members.values()].map(toMember)
   }
@@ -174,13 +174,13 @@ export class Membership {
     return () => this.#listeners.delete(listener)
   }
 
-  /** A listener may call this object while effects are carried out: what it asks waits until that is done. */
+  /** Runs an event. If a listener calls back into this object, the new event is queued until the current one has finished. */
   #step(event: MembershipEvent): void {
     this.#events.push(event)
     if (this.#events.length > 1) return
     try {
       for (let next = this.#events[0]; next !== undefined; next = this.#events[0]) {
-        this.#carryOut(next)
+        this.#execute(next)
         this.#events.shift()
       }
     } finally {
@@ -188,7 +188,7 @@ export class Membership {
     }
   }
 
-  #carryOut(event: MembershipEvent): void {
+  #execute(event: MembershipEvent): void {
     const { clock, random } = this.#ports
     const effects = membershipStep(this.#state, event, { now: clock.now(), random })
     for (const effect of effects) {
@@ -233,7 +233,9 @@ function toMember(m: MemberRecord): Member {
 function checkAddresses(addresses: string[]): string[] {
   const wrong = addresses.find(a => a === '' || Buffer.byteLength(a) > MAX_ADDRESS_BYTES)
   if (wrong !== undefined) {
-    throw new InvalidParametersError(`address '${wrong.slice(0, 80)}' has ${wrong.length} characters: give 1 to ${MAX_ADDRESS_BYTES}`)
+    throw new InvalidParametersError(
+      `address '${wrong.slice(0, 80)}' has ${wrong.length} characters; expected 1 to ${MAX_ADDRESS_BYTES} bytes`
+    )
   }
   return addresses.slice(0, MAX_ADDRESSES)
 }

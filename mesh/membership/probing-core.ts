@@ -1,18 +1,27 @@
 import { type Env, shuffle } from '../../common/index.ts'
 import { send, suspect } from './merge-core.ts'
 import type { MemberRecord } from './record.ts'
-import { type AskedProbe, isLive, type MembershipEffect, type MembershipState, meshSize, type Probe, pickLive, recordOf } from './state.ts'
+import {
+  isLive,
+  type MembershipEffect,
+  type MembershipState,
+  meshSize,
+  type Probe,
+  pickLive,
+  type RelayedProbe,
+  recordOf
+} from './state.ts'
 import { retransmitLimit } from './suspicion.ts'
 
-/** Pings that this node carries out for others at one time. */
-const MAX_ASKED = 256
+/** The maximum number of concurrent probes that this node relays for others. */
+const MAX_RELAYED_PROBES = 256
 
-/** Timeouts grow with this node's own ill health: whoever finds many silent is likely the slow one. @see Dadgar 2018, IV-A */
-function stretched(s: MembershipState, timeout: number): number {
+/** Scales a timeout by the local health score. A node that gets few replies is probably the slow one. @see Dadgar 2018, IV-A */
+function scaledByHealth(s: MembershipState, timeout: number): number {
   return timeout * (1 + s.health / 2)
 }
 
-/** Pings the next members of the cycle; a cycle is a random order of all, so that each is reached within n / probes rounds. */
+/** Pings the next members in the cycle. A cycle is a random order of all members, so each is reached within n / probes rounds. */
 export function probeRound(s: MembershipState, env: Env, out: MembershipEffect[]): void {
   let looked = 0
   let sent = 0
@@ -25,7 +34,7 @@ export function probeRound(s: MembershipState, env: Env, out: MembershipEffect[]
     looked++
     const m = s.members.get(peer)
     if (m === undefined || !isLive(m.state) || s.probing.has(peer)) continue
-    // of two that probe each other one is enough: its ping shows the other that it lives
+    // A member that sent a message recently needs no probe, so of two members only one has to ping the other.
     if (m.state === 'alive' && env.now - m.heard < s.settings.period * s.settings.freshness) continue
     startProbe(s, peer, env, out)
     sent++
@@ -46,15 +55,15 @@ export function startProbe(s: MembershipState, peer: string, env: Env, out: Memb
   const probe: Probe = {
     id,
     peer,
-    directDue: env.now + stretched(s, s.settings.directTimeout),
-    verdictDue: env.now + stretched(s, s.settings.probeTimeout),
+    directDue: env.now + scaledByHealth(s, s.settings.directTimeout),
+    verdictDue: env.now + scaledByHealth(s, s.settings.probeTimeout),
     asked: 0,
     nacks: 0,
     defers: 0
   }
   s.probes.set(id, probe)
   s.probing.set(peer, id)
-  send(s, peer, { kind: 'ping', probe: id, records: riders(s, peer) }, out)
+  send(s, peer, { kind: 'ping', probe: id, records: piggybackRecords(s, peer) }, out)
   return probe
 }
 
@@ -64,8 +73,8 @@ function nextProbeId(s: MembershipState): number {
   return id
 }
 
-/** The records that ride on a message to `to`: first what it should refute, then news. */
-export function riders(s: MembershipState, to: string): MemberRecord[] {
+/** Returns the records to piggyback on a message to `to`: first any record that it should refute, then queued gossip. */
+export function piggybackRecords(s: MembershipState, to: string): MemberRecord[] {
   const records: MemberRecord[] = []
   const about = s.members.get(to)
   if (about !== undefined && (about.state === 'suspect' || about.state === 'dead')) records.push(recordOf(about, false))
@@ -74,7 +83,7 @@ export function riders(s: MembershipState, to: string): MemberRecord[] {
   return records
 }
 
-/** The connection to `peer` closed: probe it at once, directly and through others; that proves nothing by itself. */
+/** Probes `peer` directly and through relays, because the connection to it has closed. */
 export function onHint(s: MembershipState, peer: string, env: Env, out: MembershipEffect[]): void {
   const m = s.members.get(peer)
   if (m === undefined || !isLive(m.state)) return
@@ -87,13 +96,13 @@ export function askRelays(s: MembershipState, probe: Probe, env: Env, out: Membe
   probe.directDue = Number.POSITIVE_INFINITY
   const relays = pickLive(s, s.settings.relays, env.random, peer => peer === probe.peer)
   probe.asked = relays.length
-  for (const relay of relays) send(s, relay, { kind: 'ask', probe: probe.id, target: probe.peer, records: riders(s, relay) }, out)
+  for (const relay of relays) send(s, relay, { kind: 'ask', probe: probe.id, target: probe.peer, records: piggybackRecords(s, relay) }, out)
 }
 
-/** Nobody heard from the target in time. */
-export function onVerdict(s: MembershipState, probe: Probe, env: Env, out: MembershipEffect[]): void {
+/** Suspects the target of a probe that has timed out. */
+export function onProbeTimeout(s: MembershipState, probe: Probe, env: Env, out: MembershipEffect[]): void {
   endProbe(s, probe)
-  // relays that say nothing at all hint that this node is the deaf one
+  // A relay that sends neither an ack nor a nack suggests that this node has the problem.
   if (probe.asked > 0 && probe.nacks < probe.asked) s.health = Math.min(s.settings.healthMax, s.health + 1)
   const m = s.members.get(probe.peer)
   if (m !== undefined && isLive(m.state)) suspect(s, m, s.self.peer, env, out)
@@ -104,24 +113,23 @@ export function endProbe(s: MembershipState, probe: Probe): void {
   if (s.probing.get(probe.peer) === probe.id) s.probing.delete(probe.peer)
 }
 
-export function onAck(s: MembershipState, from: string, probeId: number, target: string, env: Env, out: MembershipEffect[]): void {
+export function onAck(s: MembershipState, from: string, probeId: number, target: string, out: MembershipEffect[]): void {
   const asked = s.asked.get(probeId)
   if (asked !== undefined && asked.target === from) {
     s.asked.delete(probeId)
-    send(s, asked.origin, { kind: 'ack', probe: asked.originProbe, target: asked.target, records: riders(s, asked.origin) }, out)
+    send(s, asked.origin, { kind: 'ack', probe: asked.originProbe, target: asked.target, records: piggybackRecords(s, asked.origin) }, out)
     return
   }
   const probe = s.probes.get(probeId)
   if (probe === undefined || probe.peer !== (target === '' ? from : target)) return
   endProbe(s, probe)
   if (probe.asked === 0) s.health = Math.max(0, s.health - 1)
-  void env
 }
 
 export function onAsk(s: MembershipState, origin: string, originProbe: number, target: string, env: Env, out: MembershipEffect[]): void {
-  if (s.asked.size >= MAX_ASKED || target === s.self.peer || !s.members.has(target)) return
+  if (s.asked.size >= MAX_RELAYED_PROBES || target === s.self.peer || !s.members.has(target)) return
   const id = nextProbeId(s)
-  const asked: AskedProbe = {
+  const asked: RelayedProbe = {
     origin,
     originProbe,
     target,
@@ -130,7 +138,7 @@ export function onAsk(s: MembershipState, origin: string, originProbe: number, t
     nacked: false
   }
   s.asked.set(id, asked)
-  send(s, target, { kind: 'ping', probe: id, records: riders(s, target) }, out)
+  send(s, target, { kind: 'ping', probe: id, records: piggybackRecords(s, target) }, out)
 }
 
 export function onNack(s: MembershipState, probeId: number, target: string): void {

@@ -1,53 +1,55 @@
 import { InvalidParametersError } from '../../common/index.ts'
 
 /**
- * Every setting of the failure detector, with the formula it enters. On the defaults a node that is killed or frozen is declared
- * within `1.5 · period + probeTimeout + suspicionMin` = 1.7 s in a mesh of up to ten nodes, on average 1.35 s, and a node may stand
- * still for `probeTimeout + suspicionMin` = 1.25 s unharmed. (Simulated, every node stalling for 50 to 300 ms each second: five nodes
- * p50 1.35 s, p99 1.64 s; nobody declared falsely in hours with further stalls of 700 or 1000 ms.)
+ * The settings of the failure detector. Times are in milliseconds, and n is the number of live members.
+ *
+ * With the defaults and up to ten nodes, a killed or frozen node is declared dead within `1.5 · period + probeTimeout + suspicionMin` =
+ * 1.7 s, and after 1.35 s on average. A node can stall for `probeTimeout + suspicionMin` = 1.25 s without being declared dead. In a
+ * simulation of five nodes that each stall for 50 to 300 ms per second, detection takes 1.35 s at p50 and 1.64 s at p99. Hours of
+ * simulated time with additional stalls of 700 or 1000 ms produce no false positives.
  */
 export interface MembershipSettings {
-  /** Time between rounds of probes, ms. @default 300 */
+  /** The time between probe rounds. @default 300 */
   period: number
-  /** Members probed in a round; so a node sends at most `2 · probes / period` messages per ms, at any size of the mesh. @default 4 */
+  /** The number of members probed per round. Pings and acks cost a node about `2 · probes / period` messages per ms at most. @default 4 */
   probes: number
-  /** A member that was heard within this share of a period is not probed in this round. @default 0.5 */
+  /** A member is not probed if a message from it arrived within this fraction of a period. @default 0.5 */
   freshness: number
-  /** Wait for an ack before other members are asked to probe, ms; × (1 + health / 2). @default 250 */
+  /** How long to wait for an ack before asking relays. It is multiplied by 1 + health / 2. @default 250 */
   directTimeout: number
-  /** Wait from the ping to the suspicion, ms; × (1 + health / 2). @default 500 */
+  /** How long after a ping the target becomes a suspect. It is multiplied by 1 + health / 2. @default 500 */
   probeTimeout: number
-  /** Members asked to probe one that did not answer. @default 3 */
+  /** The number of members that are asked to probe a member that has not answered. @default 3 */
   relays: number
-  /** Shortest suspicion, ms, reached when `confirmations` others suspect too; × max(1, log10(n)). @default 750 */
+  /** The suspicion timeout once `confirmations` other members agree. It is multiplied by max(1, log10(n)). @default 750 */
   suspicionMin: number
-  /** Longest suspicion as a multiple of the shortest, used when nobody else suspects. @default 2.5 */
+  /** The suspicion timeout without any confirmation, as a multiple of the minimum. @default 2.5 */
   suspicionFactor: number
-  /** Others whose suspicion shortens it to the shortest; at most n − 2. @default 3 */
+  /** The number of confirmations that reduce the suspicion timeout to its minimum. It is capped at n − 2. @default 3 */
   confirmations: number
-  /** Highest local health score (0 is well): raised by refutations and missing nacks, lowered by answered probes. @default 2 */
+  /** The highest local health score; 0 is healthy. Refutations and missing nacks raise it, and answered probes lower it. @default 2 */
   healthMax: number
-  /** A wake-up later than this is a stall of this node, ms; nothing that fell due in it is judged before inputs were read. @default 60 */
+  /** A timer that fires more than this late indicates a stall of this node, which postpones its verdicts. @default 60 */
   stallSlack: number
-  /** Share of a stall's length for which judgement is put off, within [stallHoldMin, stallHoldMax] ms. @default 0.5 */
+  /** Verdicts are postponed by this fraction of the stall's length, clamped to [stallHoldMin, stallHoldMax]. @default 0.5 */
   stallHold: number
   /** @default 100 */
   stallHoldMin: number
   /** @default 2000 */
   stallHoldMax: number
-  /** A record is passed on ⌈retransmit · log10(n + 1)⌉ times by each node. @default 4 */
+  /** Each node gossips a record ⌈retransmit · log10(n + 1)⌉ times. @default 4 */
   retransmit: number
-  /** Records that ride on one message. @default 12 */
+  /** The maximum number of records piggybacked on one message. @default 12 */
   piggyback: number
-  /** Members that urgent news (suspicion, death, refutation, leave) goes to at once. @default 4 */
+  /** The number of members that a suspicion, death, refutation or leave notice is sent to immediately. @default 4 */
   fanout: number
-  /** Time between comparisons of the whole view with a random member, ms. @default 5000 */
+  /** The mean time between comparisons of the view with a random member. @default 5000 */
   syncInterval: number
-  /** Time between tries to reach one random dead member again, ms. @default 1000 */
+  /** The time between attempts to reach a random dead member. @default 1000 */
   reconnectInterval: number
-  /** A dead or left member is forgotten after this, ms. @default 1800000 */
+  /** How long a member that is dead or has left stays in the view. @default 1800000 */
   forgetAfter: number
-  /** Members this view may hold; the oldest dead make room, then newcomers are not taken. @default MAX_MEMBERS */
+  /** The maximum size of the view. A full view drops the oldest member that is dead or has left, or else ignores new ones. @default 10000 */
   maxMembers: number
 }
 

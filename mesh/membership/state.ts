@@ -7,19 +7,19 @@ import type { MembershipSettings } from './settings.ts'
 /** A membership message in memory. `epoch` and `incarnation` are the sender's. */
 export type MembershipMessage = { epoch: number; incarnation: number; records: MemberRecord[] } & (
   | { kind: 'ping'; probe: number }
-  /** `target` is set when a relay passes on that the target answered. */
+  /** `target` is set if a relay is forwarding the target's ack. */
   | { kind: 'ack'; probe: number; target: string }
-  /** Ping `target` for me. */
+  /** Asks a relay to ping `target`. */
   | { kind: 'ask'; probe: number; target: string }
-  /** The relay is well, the target did not answer it yet. */
+  /** The relay received the request, but the target has not answered yet. */
   | { kind: 'nack'; probe: number; target: string }
   | { kind: 'news' }
   | { kind: 'digest'; digest: number }
-  /** Part of a whole view; `reply` on the last part asks for the receiver's. */
+  /** A part of a full view. `reply` on the last part requests the receiver's view. */
   | { kind: 'state'; reply: boolean }
 )
 
-/** What happened to a member. A restart shows as `dead` of the old life, then `joined`. */
+/** A change in a member's state. A restart is reported as `dead` for the old epoch, followed by `joined`. */
 export type Change = 'joined' | 'alive' | 'suspect' | 'dead' | 'left' | 'updated' | 'forgotten'
 
 export interface Notify {
@@ -28,7 +28,7 @@ export interface Notify {
   member: MemberRecord
 }
 
-/** Try to get a connection to a member that is held for dead; whatever it sends then lets it refute. */
+/** Requests a connection to a member that is considered dead. Once it sends any message, it is told so and can refute that. */
 export interface Reconnect {
   type: 'reconnect'
   peer: string
@@ -41,46 +41,46 @@ export type MembershipEvent =
   | TimerEvent
   | { type: 'start' }
   | { type: 'message'; from: string; message: MembershipMessage }
-  /** Speak to these peers until one of them answers. */
+  /** Exchange views with these peers, retrying until each of them answers. */
   | { type: 'join'; peers: string[] }
-  /** The connection to the peer closed: look at once whether it lives. */
+  /** The connection to the peer has closed, so probe it immediately. */
   | { type: 'hint'; peer: string }
   | { type: 'addresses'; addresses: string[] }
   | { type: 'leave'; proof: Uint8Array }
 
-/** A member as this node holds it. */
+/** A member's record together with this node's local information about it. */
 export interface MemberEntry extends MemberRecord {
   /** When `state` was entered. */
   since: number
   suspicion?: Suspicion
-  /** When anything came from it last. */
+  /** When the last message from the member arrived. */
   heard: number
-  /** For a dead one: when to try to reach it again. */
+  /** When to try to reach the member again, if it is dead. */
   nextTry: number
 }
 
 export interface Suspicion {
   start: number
-  /** All who suspect it, this node included if it does. */
+  /** The nodes that suspect the member, which may include this node. */
   by: Set<string>
   due: number
   defers: number
 }
 
-/** A ping of this node that waits for its ack. */
+/** A ping from this node that is waiting for its ack. */
 export interface Probe {
   id: number
   peer: string
   directDue: number
   verdictDue: number
-  /** Relays asked; 0 until the direct timeout. */
+  /** The number of relays that were asked. It is 0 until the direct timeout. */
   asked: number
   nacks: number
   defers: number
 }
 
-/** A ping sent for another member. */
-export interface AskedProbe {
+/** A ping that this node has sent as a relay for another member. */
+export interface RelayedProbe {
   origin: string
   originProbe: number
   target: string
@@ -93,19 +93,19 @@ export interface MembershipState {
   settings: MembershipSettings
   self: MemberRecord
   members: Map<string, MemberEntry>
-  /** Members alive or suspect, in the order of this cycle's probes; may hold names that are so no more. */
+  /** The live members in the order of the current probe cycle. It may still contain members that are no longer live. */
   order: string[]
   cursor: number
-  /** Members alive or suspect, without this node. */
+  /** The number of alive and suspect members, excluding this node. */
   liveCount: number
   /** Sum over the live members and this node of a hash of (peer, epoch, incarnation), mod 2³². */
   digest: number
   probes: Map<number, Probe>
   probing: Map<string, number>
-  asked: Map<number, AskedProbe>
+  asked: Map<number, RelayedProbe>
   suspects: Set<string>
   dead: Set<string>
-  /** Peers to speak to until somebody answers. */
+  /** The peers that were passed to `join` and have not answered yet. */
   joining: Map<string, { nextTry: number; tries: number }>
   broadcasts: Broadcasts
   nextProbe: number
@@ -121,7 +121,7 @@ export interface MembershipState {
 
 export interface MembershipInit {
   self: string
-  /** Life of this process; must be above that of earlier lives (milliseconds since 1970 will do). */
+  /** Identifies this run of the process. It must be greater than in all earlier runs, such as the milliseconds since 1970. */
   epoch: number
   addresses?: string[]
   version?: Uint8Array
@@ -169,12 +169,12 @@ export function isLive(state: MemberState): boolean {
   return state === 'alive' || state === 'suspect'
 }
 
-/** Size of the mesh as this node sees it, itself included. */
+/** Returns the number of live members in this node's view, including itself. */
 export function meshSize(s: MembershipState): number {
   return s.liveCount + 1
 }
 
-/** The part of a member's entry that travels; suspicion and death leave out what does not change. */
+/** Returns the record to send for a member. Unless `whole` is set, suspect and dead records omit the addresses and the version. */
 export function recordOf(m: MemberRecord, whole: boolean): MemberRecord {
   const bare = !whole && (m.state === 'suspect' || m.state === 'dead')
   return {
@@ -193,8 +193,8 @@ export function lifeHash(m: { peer: string; epoch: number; incarnation: number }
   return hash32(m.peer, hash32(`${m.epoch}/${m.incarnation}`))
 }
 
-/** Runs `change` on a member or on this node's own record and keeps digest and counts right. */
-export function changing(s: MembershipState, m: MemberRecord, change: () => void): void {
+/** Runs `change`, which modifies the record `m`, and updates the digest and the live count to match. */
+export function updateRecord(s: MembershipState, m: MemberRecord, change: () => void): void {
   if (isLive(m.state)) s.digest = (s.digest - lifeHash(m)) >>> 0
   const before = isLive(m.state)
   change()
@@ -203,13 +203,13 @@ export function changing(s: MembershipState, m: MemberRecord, change: () => void
   if (m !== s.self) s.liveCount += Number(after) - Number(before)
 }
 
-/** Up to `count` different live members other than `skip`, chosen at random in time independent of the mesh's size. */
+/** Picks up to `count` distinct live members at random, except those that `skip` matches. The cost does not depend on the mesh's size. */
 export function pickLive(s: MembershipState, count: number, random: Rng, skip: (peer: string) => boolean): string[] {
   const picked = new Set<string>()
   const { order } = s
   if (order.length === 0) return []
   if (order.length <= count * 4) {
-    // few: walk all from a random place
+    // With few members, scan all of them from a random position.
     const from = random.int(order.length)
     for (let i = 0; i < order.length && picked.size < count; i++) {
       const peer = order[(from + i) % order.length]!

@@ -3,16 +3,16 @@ import { send } from './merge-core.ts'
 import { MAX_RECORDS_PER_MESSAGE } from './record.ts'
 import { type MembershipEffect, type MembershipState, pickLive, recordOf } from './state.ts'
 
-/** Times a peer given to join is spoken to before it is given up. */
+/** How many times a peer that was passed to `join` is contacted before giving up. */
 const JOIN_TRIES = 60
-/** Time between them, ms. */
-const JOIN_INTERVAL = 1000
-/** Peers to join that are kept at one time. */
+/** The time between those attempts. */
+const JOIN_INTERVAL_MS = 1000
+/** The maximum number of peers that are being joined at once. */
 const MAX_JOINING = 256
 
 /**
- * Compares views with a random member: a hash of who is alive first, and the whole views only when they differ. So in quiet times
- * the cost is one small message, at any size of the mesh.
+ * Compares views with a random member. It sends a hash of the live members, and full views are only exchanged if the hashes differ. In a
+ * stable mesh of any size, this costs one small message.
  */
 export function syncRound(s: MembershipState, env: Env, out: MembershipEffect[]): void {
   for (const peer of pickLive(s, 1, env.random, () => false)) sendDigest(s, peer, out)
@@ -26,7 +26,7 @@ export function onDigest(s: MembershipState, from: string, digest: number, out: 
   if (digest !== s.digest) sendState(s, from, true, out)
 }
 
-/** The whole view in parts, each of which can be merged alone. */
+/** Sends the full view in parts that can be merged independently. */
 export function sendState(s: MembershipState, to: string, reply: boolean, out: MembershipEffect[]): void {
   let records = [recordOf(s.self, true)]
   for (const m of s.members.values()) {
@@ -48,7 +48,7 @@ export function onJoin(s: MembershipState, peers: string[], env: Env, out: Membe
   joinRound(s, env, out)
 }
 
-/** Speaks to those given to join that did not answer yet. */
+/** Contacts the peers that were passed to `join` and have not answered yet. */
 export function joinRound(s: MembershipState, env: Env, out: MembershipEffect[]): void {
   for (const [peer, entry] of s.joining) {
     if (entry.nextTry > env.now) continue
@@ -57,7 +57,7 @@ export function joinRound(s: MembershipState, env: Env, out: MembershipEffect[])
       continue
     }
     entry.tries++
-    entry.nextTry = env.now + JOIN_INTERVAL
+    entry.nextTry = env.now + JOIN_INTERVAL_MS
     sendState(s, peer, true, out)
   }
 }

@@ -1,6 +1,6 @@
 import type { Rng } from '../../common/index.ts'
 
-/** Time a write takes until it is durable, ms. */
+/** How long a write takes to become durable, in ms. */
 export interface DiskSettings {
   minDelay: number
   meanDelay: number
@@ -9,15 +9,15 @@ export interface DiskSettings {
 export const calmDisk: Readonly<DiskSettings> = { minDelay: 0.2, meanDelay: 1 }
 
 /**
- * A map that survives crashes. A write is durable when its callback runs; a crash before that loses it. Writes become durable in
- * order.
+ * A simulated disk: a map that survives crashes. A write is durable when its callback runs, and a crash before that loses it. Writes become
+ * durable in order.
  */
 export class Disk {
   readonly #durable = new Map<string, unknown>()
   readonly #settings: DiskSettings
   readonly #random: Rng
   readonly #schedule: (delay: number, run: () => void) => void
-  /** No write becomes durable, and whoever asked is told. */
+  /** While this is true, every write fails. */
   full = false
   #life = 0
   #last = 0
@@ -39,7 +39,7 @@ export class Disk {
 
   /**
    * @param value - must not be changed afterwards
-   * @param failed - called in the place of `done` when the disk is full, or when a write before this one failed after this was asked for
+   * @param failed - called instead of `done` if the disk is full, or if an earlier write fails while this one is pending
    */
   write(now: number, key: string, value: unknown, done: () => void, failed: () => void): void {
     const life = this.#life
@@ -49,7 +49,7 @@ export class Disk {
     this.#schedule(at - now, () => {
       if (life !== this.#life) return
       if (this.full || failures !== this.#failures) {
-        // What was written on top of what failed would be without its ground.
+        // Later writes may depend on the one that failed, so all pending writes fail too.
         if (failures === this.#failures) this.#failures++
         failed()
         return
@@ -59,7 +59,7 @@ export class Disk {
     })
   }
 
-  /** What is not durable yet is lost. */
+  /** Discards the writes that are not durable yet. */
   crash(): void {
     this.#life++
   }

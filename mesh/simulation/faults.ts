@@ -2,23 +2,23 @@ import type { Rng } from '../../common/index.ts'
 import type { NetworkSettings } from './network.ts'
 import type { World } from './world.ts'
 
-/** One thing that goes wrong, or right again. */
+/** A fault, or the repair of one. */
 export type Fault =
-  /** `notice`: the others see their connections close (the process was killed), or not (the power went). */
+  /** With `notice`, other nodes see their connections close, as when a process is killed. Without it they do not, as in a power failure. */
   | { type: 'crash'; node: string; notice: boolean }
   | { type: 'restart'; node: string }
   | { type: 'freeze'; node: string }
   | { type: 'thaw'; node: string }
   | { type: 'stall'; node: string; duration: number }
-  /** Messages from any of `from` to any of `to` vanish; the other way they pass. */
+  /** Messages from any of `from` to any of `to` are dropped. The other direction is not affected. */
   | { type: 'cut'; from: string[]; to: string[] }
-  /** Messages from any of `from` to any of `to` wait. */
+  /** Messages from any of `from` to any of `to` are held until the link is repaired. */
   | { type: 'clog'; from: string[]; to: string[] }
   /** Ends cuts and clogs. */
   | { type: 'heal' }
-  /** The links among these are whole from now on; others stay as they are. */
+  /** Repairs the links among these nodes and makes them reliable. Other links are not affected. */
   | { type: 'mend'; nodes: string[] }
-  /** The node's disk takes no more writes; or has space again. */
+  /** `fill` makes the node's disk reject writes, and `space` reverses that. */
   | { type: 'fill'; node: string }
   | { type: 'space'; node: string }
   | { type: 'network'; settings: Partial<NetworkSettings> }
@@ -26,7 +26,7 @@ export type Fault =
   | { type: 'skew'; node: string; rate: number }
 
 export interface ScheduledFault {
-  /** ms of world time. */
+  /** The simulated time, in ms. */
   at: number
   fault: Fault
 }
@@ -70,7 +70,7 @@ export function applyFault(world: World, fault: Fault): void {
       break
     case 'skew': {
       const node = world.node(fault.node)
-      // the clock does not jump
+      // Adjust the offset so that the clock does not jump.
       node.offset = node.clock(world.now) - world.now * fault.rate
       node.rate = fault.rate
       break
@@ -82,7 +82,7 @@ export function schedule(world: World, faults: ScheduledFault[]): void {
   for (const { at, fault } of faults) world.at(at, () => applyFault(world, fault))
 }
 
-/** How often each kind of trouble comes, as mean times between two of them in ms; absent ones never come. */
+/** How often each kind of fault occurs, as the mean time between two faults in ms. A kind that is absent never occurs. */
 export interface Troubles {
   /** A node is killed, and restarted after up to `downFor` ms. */
   crash?: number
@@ -90,24 +90,24 @@ export interface Troubles {
   /** A node is frozen for up to `freezeFor` ms. */
   freeze?: number
   freezeFor?: number
-  /** A node's event loop stands still for between `stallFor[0]` and `stallFor[1]` ms. */
+  /** A node's event loop stalls for between `stallFor[0]` and `stallFor[1]` ms. */
   stall?: number
   stallFor?: [number, number]
-  /** The mesh is cut in two, or one way, or around one node, for up to `cutFor` ms; or clogged in the same shapes. */
+  /** Links are cut or clogged for up to `cutFor` ms: between two groups in one or both directions, or to or from one node. */
   cut?: number
   clog?: number
   cutFor?: number
-  /** A clock starts to run up to this share faster or slower. */
+  /** A clock starts to run faster or slower, by up to the fraction `skewBy`. */
   skew?: number
   skewBy?: number
-  /** A disk takes no more writes for up to `fullFor` ms. */
+  /** A disk rejects writes for up to `fullFor` ms. */
   full?: number
   fullFor?: number
 }
 
 /**
- * Draws faults between `from` and `until`. At `until` those of the nodes of `core` are undone: they run, have space on their disks and
- * whole links among them. What goes wrong with all others then lasts. At most `maxDown` nodes are down or frozen at a time.
+ * Generates random faults between `from` and `until`, with at most `maxDown` nodes down or frozen at a time. At `until`, the nodes in `core`
+ * are repaired: they run, their disks have space and the links among them are reliable. The faults of all other nodes are permanent.
  */
 export function drawFaults(
   random: Rng,
@@ -126,7 +126,7 @@ export function drawFaults(
   return lasting.sort((a, b) => a.at - b.at)
 }
 
-/** What becomes of a node that is not of the core: it goes, stands still, is cut off one way or both, or stays as it is. */
+/** Chooses a permanent fault for a node outside the core: a crash, a freeze, a full disk, a cut in one or both directions, or none. */
 function drawLasting(random: Rng, node: string, nodes: string[], troubles: Troubles, at: number): ScheduledFault[] {
   const fates: Fault[][] = [[]]
   if (troubles.crash !== undefined) fates.push([{ type: 'crash', node, notice: random.float() < 0.5 }])
@@ -209,7 +209,7 @@ function drawTransient(random: Rng, nodes: string[], troubles: Troubles, from: n
   return faults
 }
 
-/** Which directions are hit: a split in two halves, one direction of it, or one node's in- or outgoing side. */
+/** Chooses the affected links: those between two groups in both directions or in one, or the outgoing or incoming links of one node. */
 function drawShape(random: Rng, nodes: string[]): [string[], string[]][] {
   const half = nodes.filter(() => random.float() < 0.5)
   const rest = nodes.filter(n => !half.includes(n))

@@ -1,11 +1,11 @@
-/** A moment of the simulated world. Equal times are taken in the order in which they were added. */
+/** A scheduled event. Events with equal times run in the order in which they were added. */
 export interface Moment {
   time: number
   sequence: number
   run(): void
 }
 
-/** Binary heap of moments, earliest first. */
+/** A binary heap of events, earliest first. */
 export class Heap {
   readonly #items: Moment[] = []
 

@@ -1,9 +1,9 @@
 /**
  * @packageDocumentation
  *
- * The simulated world that protocol cores run in, in virtual time and reproducible by seed: machines that crash, freeze, stall and
- * have clocks of their own; links that delay, lose, duplicate, reorder, clog and are cut one way or both; disks that lose what was
- * not synced. Scenarios and checkers lie in test/simulation/.
+ * A deterministic simulator for protocol state machines. It runs in virtual time, and a run is reproducible from its seed. Machines can
+ * crash, freeze, stall and have skewed clocks. Links can delay, lose, duplicate, reorder or hold messages, and can be cut in one or both
+ * directions. Disks lose unsynced writes in a crash. The scenarios and checkers are in test/simulation/; see docs/simulation.md.
  *
  * @example
  * import { World, applyFault } from './index.ts'

@@ -1,15 +1,15 @@
 import type { Rng } from '../../common/index.ts'
 
-/** How the links behave; times in ms, shares in [0, 1]. */
+/** The behaviour of the links. Times are in ms and probabilities are in [0, 1]. */
 export interface NetworkSettings {
   minDelay: number
   /** Mean of the exponential part of the delay, added to minDelay. */
   meanDelay: number
-  /** Share of messages that vanish. 0 for links like TCP. */
+  /** The probability that a message is lost. It is 0 for links like TCP. */
   loss: number
-  /** Share of messages that arrive twice. */
+  /** The probability that a message arrives twice. */
   duplicate: number
-  /** Share of messages that may overtake others; all else keeps its order. */
+  /** The probability that a message is exempt from ordering. All other messages arrive in order. */
   reorder: number
 }
 
@@ -18,19 +18,19 @@ export const calmNetwork: Readonly<NetworkSettings> = { minDelay: 0.1, meanDelay
 
 interface Link {
   random: Rng
-  /** Arrival of the last message that kept its order. */
+  /** The arrival time of the last ordered message. */
   last: number
   /** Messages held while the link is clogged. */
   held: ((now: number) => void)[] | undefined
 }
 
-/** Directed links between named nodes, each with a generator of its own. */
+/** Directed links between named nodes. Each link has its own random generator. */
 export class Network {
   settings: NetworkSettings
   readonly #random: Rng
   readonly #links = new Map<string, Link>()
   readonly #cut = new Set<string>()
-  /** Links between any two of these lose, double and reorder nothing. */
+  /** Links between any two of these nodes do not lose, duplicate or reorder messages. */
   #mended: ReadonlySet<string> = new Set()
 
   constructor(settings: NetworkSettings, random: Rng) {
@@ -39,15 +39,15 @@ export class Network {
   }
 
   /**
-   * When the copies of a message sent now arrive: none, one or two times; held back while the link is clogged.
+   * Sends a message, which arrives zero, one or two times. A clogged link holds it until the link is repaired.
    *
-   * @param deliver - called with each arrival's time
+   * @param deliver - called with the time of each arrival
    */
   send(from: string, to: string, now: number, deliver: (at: number) => void): void {
     const link = this.#link(from, to)
     const { loss, duplicate } = this.#settingsOf(from, to)
     const { random } = link
-    // the same draws whatever the faults are, so that a seed's links stay comparable
+    // These numbers are drawn even if the link is cut, so that runs of one seed with different faults stay comparable.
     const lost = random.float() < loss
     const copies = random.float() < duplicate ? 2 : 1
     if (lost || this.isCut(from, to)) return
@@ -75,23 +75,23 @@ export class Network {
     return this.#cut.has(key(from, to))
   }
 
-  /** Messages from `from` to `to` vanish from now on. */
+  /** Drops all messages from `from` to `to` from now on. */
   cut(from: string, to: string): void {
     this.#cut.add(key(from, to))
   }
 
-  /** Messages from `from` to `to` wait from now on, as in a connection whose other end does not read. */
+  /** Holds all messages from `from` to `to` from now on, like a connection whose receiver does not read. */
   clog(from: string, to: string): void {
     this.#link(from, to).held ??= []
   }
 
-  /** Ends all cuts, and lets go what clogged links hold. */
+  /** Ends all cuts and clogs, and delivers the held messages. */
   heal(now: number): void {
     this.#cut.clear()
     for (const link of this.#links.values()) release(link, now)
   }
 
-  /** Makes the links among `nodes` whole for good; those to and from all others stay as they are. */
+  /** Repairs the links among `nodes` and makes them reliable. Links to and from other nodes are not affected. */
   mend(nodes: readonly string[], now: number): void {
     this.#mended = new Set(nodes)
     for (const from of nodes) {

@@ -1,55 +1,55 @@
 import type { Rng } from '../../common/index.ts'
 import type { Disk } from './disk.ts'
 
-/** What the software of a simulated node sees of the world. */
+/** The interface through which the program on a simulated node uses the simulator. */
 export interface Host {
   readonly name: string
-  /** 1 in the first life, one more after each restart. */
+  /** The number of this run of the node. It starts at 1 and increases with each restart. */
   readonly life: number
   readonly random: Rng
-  /** This node's own clock, ms; it may run faster or slower than the world's. */
+  /** Returns this node's clock in ms. It may run faster or slower than the simulated time. */
   now(): number
   send(to: string, message: { kind: string }): void
   /** Calls `timer(id)` of the program once; setting an id again replaces it. */
   setTimer(id: string, delay: number): void
   cancelTimer(id: string): void
-  /** Runs `run` after `delay`, unless this life ended. */
+  /** Calls `run` after `delay`, unless the node has crashed by then. */
   later(delay: number, run: () => void): void
-  /** Durable when `done` runs; `failed` runs in its place when the disk is full. */
+  /** Writes to the disk. The value is durable when `done` runs. If the disk is full, `failed` runs instead. */
   write(key: string, value: unknown, done: () => void, failed?: () => void): void
   entries(): [string, unknown][]
-  /** Tells the checkers, and the trace. */
+  /** Reports an event to the checkers and adds it to the trace. */
   observe(kind: string, details: Record<string, unknown>): void
 }
 
-/** One life of a node's software. */
+/** One run of the software on a simulated node. */
 export interface Program {
   receive(from: string, message: { kind: string }): void
   timer(id: string): void
   /** The connection to a peer closed, because its process ended. */
   closed?(peer: string): void
-  /** Something the scenario asks of this node. */
+  /** Handles a command from the scenario. */
   command?(name: string, details: any): void
 }
 
-/** Starts the software on a host, at first and after each restart. */
+/** Creates the program when a node starts or restarts. */
 export type Boot = (host: Host) => Program
 
-/** A machine of the simulated world: runs, is frozen, or is down. */
+/** A simulated machine, which is running, frozen or down. */
 export class SimulatedNode {
   readonly name: string
   readonly disk: Disk
   readonly boot: Boot
   life = 0
   program: Program | undefined
-  /** Timers of this life by id; the number tells a replaced one. */
+  /** The timers of this run by id. The number identifies the latest timer, so that a replaced one does not fire. */
   readonly timers = new Map<string, number>()
-  /** Seconds of its clock per second of the world's. */
+  /** The speed of the node's clock relative to the simulated time. */
   rate = 1
   offset = 0
-  /** How many reasons there are that it does not run just now (a freeze, stalls). */
+  /** The number of freezes and stalls in effect. The node only runs while this is 0. */
   frozen = 0
-  /** What came while it was frozen. */
+  /** The timers and inputs that became due while the node was frozen. */
   backlogTimers: (() => void)[] = []
   backlogInputs: (() => void)[] = []
 

@@ -1,8 +1,8 @@
 import { hash32 } from '../../common/index.ts'
 
 /**
- * What happened, as a hash over all of it and the last lines of it. Two runs of one seed must give the same hash; the lines are for
- * people.
+ * Records the events of a run as a hash of all of them and the text of the most recent ones. Two runs with the same seed must have the same
+ * hash. The text is for debugging.
  */
 export class Trace {
   readonly #keep: number

@@ -5,19 +5,19 @@ import { calmNetwork, Network, type NetworkSettings } from './network.ts'
 import { type Boot, type Host, SimulatedNode } from './node.ts'
 import { Trace } from './trace.ts'
 
-/** Something a node or the world itself says to the checkers. */
+/** An event that a node or the simulator reports to the checkers. */
 export interface Observation {
   time: number
-  /** '' for the world. */
+  /** The node that reports it, or an empty string for the simulator. */
   node: string
   kind: string
   details: Record<string, unknown>
 }
 
-/** Sees all that happens; throws when what must hold does not. */
+/** Receives all observations and sent messages. It throws if an invariant is violated. */
 export interface Observer {
   observe?(observation: Observation, world: World): void
-  /** A message leaves a node, before the network does anything to it. */
+  /** Called when a node sends a message, before any network fault applies. */
   sent?(from: string, to: string, message: { kind: string }, world: World): void
 }
 
@@ -27,13 +27,13 @@ export interface WorldOptions {
   disk?: Partial<DiskSettings>
   /** Lines of the trace kept for printing. */
   keepTrace?: number
-  /** Moments after which a run is given up: something goes round in circles. @default 20 million */
+  /** The number of events after which a run fails, because it is probably in a loop. @default 20 million */
   maxEvents?: number
 }
 
 /**
- * A simulated world: machines, a network and disks in virtual time. One heap of moments ordered by (time, sequence); one generator
- * forked per node and per link. A run is a function of the seed and of what is scheduled.
+ * Simulates machines, a network and disks in virtual time. Events are in one heap, ordered by (time, sequence), and each node and link has
+ * its own fork of one random generator. A run depends only on the seed and on the scheduled events.
  */
 export class World {
   readonly random: Rng
@@ -42,7 +42,7 @@ export class World {
   readonly trace: Trace
   readonly observers: Observer[] = []
   now = 0
-  /** Moments run. */
+  /** The number of events that have run. */
   events = 0
   readonly #heap = new Heap()
   readonly #disk: DiskSettings
@@ -71,14 +71,15 @@ export class World {
     this.after(time - this.now, run)
   }
 
-  /** Runs all moments up to `until`, which becomes the present. */
+  /** Runs all events up to the time `until` and advances the clock to that time. */
   run(until: number): void {
     for (let next = this.#heap.peek(); next !== undefined && next.time <= until; next = this.#heap.peek()) {
       this.#heap.pop()
       this.now = next.time
       this.events++
       next.run()
-      if (this.events > this.#maxEvents) throw new Error(`the simulated world is at ${this.now} ms after ${this.events} moments: given up`)
+      if (this.events > this.#maxEvents)
+        throw new Error(`the simulation was stopped at ${this.now} ms after ${this.events} events, because it may be in a loop`)
     }
     this.now = until
   }
@@ -114,13 +115,13 @@ export class World {
     }
   }
 
-  /** The node runs no more, until {@link thaw} is called as often. */
+  /** Pauses the node until {@link thaw} has been called once for each call to this method. */
   freeze(name: string): void {
     const node = this.node(name)
     if (node.up) node.frozen++
   }
 
-  /** What came meanwhile is handled: timers that are due first, then inputs, as event loops do. */
+  /** Resumes the node and runs its backlog. As in an event loop, due timers run before inputs. */
   thaw(name: string): void {
     const node = this.node(name)
     if (node.frozen === 0 || --node.frozen > 0) return
@@ -130,7 +131,7 @@ export class World {
     for (const run of backlog) run()
   }
 
-  /** Freezes the node for a while, unless it stands still already. */
+  /** Freezes the node for `duration` ms, unless it is already frozen. */
   stall(name: string, duration: number): void {
     const node = this.node(name)
     if (!node.up || node.frozen > 0) return
@@ -151,7 +152,7 @@ export class World {
     for (const observer of this.observers) observer.observe?.(observation, this)
   }
 
-  /** Something reaches the node from outside: now, or when it thaws, or never when it is down. */
+  /** Delivers an input to a node. A frozen node gets it when it thaws, and a node that is down never gets it. */
   #input(name: string, handle: (program: NonNullable<SimulatedNode['program']>) => void): void {
     const node = this.node(name)
     const { life } = node
