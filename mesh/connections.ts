@@ -171,7 +171,7 @@ export class Connections {
   forget(peer: string): void {
     const { remembered, lost } = this.#init
     this.#found.delete(peer)
-    for (const store of [remembered, lost]) if (store.get(peer) !== undefined) this.#write(() => store.delete(peer))
+    for (const store of [remembered, lost]) if (store?.get(peer) !== undefined) this.#write(() => store.delete(peer))
   }
 
   /** Marks a member that the mesh has forgotten as lost. Lost members are still dialed occasionally. */
