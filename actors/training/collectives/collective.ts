@@ -1,97 +1,101 @@
 import type { Arena, Range, StrategyEffect } from '../strategies/strategy.ts'
-import { type LanePart, laneParts } from './native-tcp-core.ts'
+import { laneParts, type NativeBucket } from './native-tcp-core.ts'
 import { type Action, type Algorithm, sliceBounds } from './schedules.ts'
-import { type HostSums, hostSums, type PartialSum } from './shared-memory-core.ts'
+import { hostSums, type SharedMemoryPlan, type SharedMemorySum } from './shared-memory-core.ts'
 
-/** Floats of 1 MiB, a chunk of a lane. */
-const MEBIBYTE = 256 * 1024
+/** The number of floats in 1 MiB, which is one chunk of a data connection. */
+const FLOATS_PER_MIB = 256 * 1024
 
-/** Floats of a segment of `length`: a twelfth in whole MiB, from 1 to 4. Smaller ones cost more receipts than they gain by overlapping. */
+/**
+ * The default segment size, in floats, for an array of `length` floats: a twelfth of the array, rounded down to whole MiB and kept between
+ * 1 and 4 MiB. Smaller segments cost more in acknowledgements than they gain by overlapping.
+ */
 export function segmentOf(length: number): number {
-  return MEBIBYTE * Math.min(4, Math.max(1, Math.floor(length / 12 / MEBIBYTE)))
+  return FLOATS_PER_MIB * Math.min(4, Math.max(1, Math.floor(length / 12 / FLOATS_PER_MIB)))
 }
 
-/** What {@link collective} sums, and over whom. */
+/** Describes the array that {@link collective} sums and the ranks that take part. */
 export interface CollectiveInit {
-  /** Prefix of every transfer's id; different for every collective that may be under way between two trainers. */
+  /** The prefix of every transfer id. Collectives that may run between two trainers at the same time need different keys. */
   key: string
   trainers: string[]
   rank: number
   algorithm: Algorithm
   /** The arena whose floats [offset, offset + length) are summed in place. */
   arena: Arena
-  /** First float that is summed. @default 0 */
+  /** The index of the first float to sum. @default 0 */
   offset?: number
   length: number
-  /** First float of arena `landing` that is this collective's; it needs {@link landingOf} from there. */
+  /** The offset of this collective's receive buffers in arena `landing`. They take {@link receiveBufferSize} floats. */
   landing?: number
-  /** Floats of a segment. @default {@link segmentOf} the length */
+  /** The segment size in floats. @default {@link segmentOf} the length */
   segment?: number | undefined
-  /** Ranks, this one among them, that sum in one another's memory ({@link Group.shared}). @default none */
+  /** The ranks, including this one, that sum through shared memory ({@link Group.shared}). @default none */
   shared?: readonly number[] | undefined
-  /** The driver runs the programs, a bucket at a time ({@link Group.lanes}). @default false */
+  /** Whether the native TCP allreduce runs the schedules, one bucket at a time ({@link Group.lanes}). @default false */
   lanes?: boolean | undefined
-  /** First floats of the parts that the local contribution comes in, from its end on ({@link Group.buckets}). @default [0] */
+  /** The start offsets of the buckets in which the local contribution arrives, last bucket first ({@link Group.buckets}). @default [0] */
   buckets?: readonly number[] | undefined
 }
 
-/** One piece of the array on its way through its program. */
+/** A piece of the array and its position in its schedule. */
 interface Segment {
   index: number
   range: Range
   actions: Action[]
-  /** The action it is at. */
+  /** The index of the next action. */
   at: number
-  /** Landing range and id of each `reduce` action, by action; a landing is free again once it was reduced. */
+  /** The receive buffer of each `reduce` action, by action index. A buffer is free again once its contents have been added. */
   landing: Map<number, Range>
   landed: Set<number>
 }
 
 /**
- * An allreduce of one arena, repeated round after round over the same ranks: every segment walks its own program, so that sending,
- * receiving and reducing of different segments overlap, and the order of a segment's additions is the program's, whatever the order
- * of arrival.
+ * An in-place allreduce of one arena, repeated every round over the same ranks. Each segment follows its own schedule, so sending,
+ * receiving and adding overlap across segments. The schedule fixes the order of additions, whatever the order of arrival.
  *
- * Ranks that share memory sum there instead, in the order of the same programs: all of them, or a node's before its first rank goes
- * across. Where there are lanes for it, the native layer walks the programs in the place of segments. The bits are the same.
+ * Ranks that share memory sum there instead, in the same order. This covers either the whole group, or the ranks of one node before its
+ * first rank exchanges with other nodes. If the native TCP allreduce is available, it runs the schedules in place of the segments. All
+ * implementations give bitwise identical results.
  *
- * The local contribution may come in parts, from its end on: each is exchanged while the next is computed, in the same order of additions.
+ * The local contribution may arrive in buckets, starting from the end of the array. Each bucket is exchanged while the next one is
+ * computed, with the same order of additions.
  *
- * Landing ranges of round k+1 are named as soon as round k has reduced what lay there, which is before any peer can begin
- * round k+1: a fast peer's first segments land while this rank still computes.
+ * A receive for round k+1 is posted as soon as round k has consumed its buffer, which is before any peer can begin round k+1. The first
+ * segments of a fast peer can therefore arrive while this rank is still computing.
  */
 export interface Collective {
   readonly init: CollectiveInit
   round: number
-  /** The local contribution of `round` lies in the arena. */
+  /** Whether the whole local contribution of `round` is in the arena. */
   ready: boolean
-  /** The local contribution lies in the arena from this float on. */
+  /** The local contribution is in the arena from this offset to the end. */
   given: number
-  /** Segments from this float on may move: what they hold is there, and summed where ranks share memory. */
+  /** Segments from this offset on may be exchanged: their data is present, and any shared-memory sum over it has finished. */
   open: number
-  /** Spreading what came of the segments over the ranks that share memory comes after them. */
+  /** In stage `after`, the result of the segments is broadcast to the ranks that share memory. In stage `whole`, the result is complete. */
   stage: 'segments' | 'after' | 'whole'
-  readonly sums: HostSums
-  /** Sums in shared memory that have ended before the segments, and whether one is under way. */
+  readonly sums: SharedMemoryPlan
+  /** How many of the shared-memory sums that precede the segments have finished, and whether a shared-memory sum is running. */
   summed: number
   summing: boolean
-  /** What goes over lanes, how many of these have ended, and whether one is under way. */
-  readonly parts: LanePart[]
+  /** The buckets of the native TCP allreduce, how many of them have finished, and whether one is running. */
+  readonly parts: NativeBucket[]
   reduced: number
   reducing: boolean
   segments: Segment[]
-  /** Segments and parts whose sum is not in hand. */
+  /** The number of segments and native buckets whose sum is not complete yet. */
   unfinished: number
-  /** Transfers given to the driver that peers have not got yet. */
+  /** Sends that the peer has not acknowledged yet, by transfer id. */
   sending: Map<string, Segment>
-  /** Landings of this round and the next, by id. */
+  /** Posted receives of this round and the next, by transfer id. */
   expected: Map<string, { segment: Segment; action: number; round: number }>
-  /** Landings of the next round that came early. */
+  /** The actions of the next round whose data has already arrived. */
   early: Map<Segment, number[]>
 }
 
-/** Floats of landing space that {@link collective} needs: at most what is summed. */
-export function landingOf(init: Pick<CollectiveInit, 'algorithm' | 'length' | 'rank'> & { world: number }): number {
+/** The number of floats of arena `landing` that {@link collective} needs on this rank. */
+export function receiveBufferSize(init: Pick<CollectiveInit, 'algorithm' | 'length' | 'rank'> & { world: number }): number {
   let floats = 0
   for (let slice = 0; slice < init.world; slice++) {
     const [start, end] = sliceBounds(slice, init.world, init.length)
@@ -100,7 +104,7 @@ export function landingOf(init: Pick<CollectiveInit, 'algorithm' | 'length' | 'r
   return floats
 }
 
-/** A collective before its first round; `effects` receives the naming of the first round's landings. */
+/** Creates a collective and appends the receives of its first round to `effects`. */
 export function collective(init: CollectiveInit, round: number, effects: StrategyEffect[]): Collective {
   const sums = hostSums(init)
   const { algorithm = init.algorithm } = sums
@@ -124,11 +128,11 @@ export function collective(init: CollectiveInit, round: number, effects: Strateg
     early: new Map()
   }
   c.unfinished = c.segments.length + c.parts.length
-  for (const segment of c.segments) for (const action of segment.landing.keys()) expectReduce(c, segment, action, round, effects)
+  for (const segment of c.segments) for (const action of segment.landing.keys()) postReduceReceive(c, segment, action, round, effects)
   return c
 }
 
-/** The local contribution of the current round is in the arena, from float `from` of what is summed on. */
+/** Reports that the local contribution of the current round is in the arena, from offset `from` of the summed range to its end. */
 export function contribute(c: Collective, effects: StrategyEffect[], from = 0): void {
   c.given = from
   c.ready = from === 0
@@ -136,7 +140,7 @@ export function contribute(c: Collective, effects: StrategyEffect[], from = 0): 
   else sumNext(c, effects)
 }
 
-/** A transfer, a sum in shared memory or one over lanes is whole. @returns whether it was one of this collective's */
+/** Handles a completed receive, shared-memory sum or native allreduce. @returns whether `id` belongs to this collective */
 export function collectiveLanded(c: Collective, id: string, effects: StrategyEffect[]): boolean {
   if (c.summing && id === sumId(c)) {
     c.summing = false
@@ -161,34 +165,34 @@ export function collectiveLanded(c: Collective, id: string, effects: StrategyEff
   if (round === c.round) {
     segment.landed.add(action)
     advance(c, segment, effects)
-    spread(c, effects)
+    broadcastInNode(c, effects)
   } else {
     c.early.set(segment, [...(c.early.get(segment) ?? []), action])
   }
   return true
 }
 
-/** A peer has what was sent. @returns whether it was one of this collective's */
+/** Handles an acknowledged send. @returns whether `id` belongs to this collective */
 export function collectiveSent(c: Collective, id: string, effects: StrategyEffect[]): boolean {
   const segment = c.sending.get(id)
   if (segment === undefined) return false
   c.sending.delete(id)
   advance(c, segment, effects)
-  spread(c, effects)
+  broadcastInNode(c, effects)
   return true
 }
 
-/** The whole sum is in hand. */
-export function inHand(c: Collective): boolean {
+/** Whether the arena holds the complete sum. */
+export function hasResult(c: Collective): boolean {
   return c.stage === 'whole'
 }
 
-/** The whole sum is in hand and every peer has what this rank owed it: the arena is free. */
+/** Whether the sum is complete and all sends are acknowledged, so that the arena may be overwritten. */
 export function roundOver(c: Collective): boolean {
-  return inHand(c) && c.sending.size === 0
+  return hasResult(c) && c.sending.size === 0
 }
 
-/** Goes on to the next round; the current one is over. */
+/** Starts the next round. Call it only when {@link roundOver} is true. */
 export function nextRound(c: Collective): void {
   c.round++
   c.ready = false
@@ -206,14 +210,14 @@ export function nextRound(c: Collective): void {
   c.early.clear()
 }
 
-/** Segments of an array, however long it is. */
+/** Segments grow so that a long array has no more than about this many. */
 const MAX_SEGMENTS = 2048
 
 function segmentsOf(init: CollectiveInit): Segment[] {
   const world = init.trainers.length
-  // Every segment that lands is announced at once, and a channel takes a bounded number of them.
+  // The receives of all segments are posted at once, and a channel accepts only a limited number.
   const size = Math.max(init.segment ?? segmentOf(init.length), Math.ceil(init.length / MAX_SEGMENTS))
-  // an index must be the same on every rank, whatever the order in which a rank works
+  // A segment must have the same index on every rank, although ranks process the slices in different orders.
   const first: number[] = []
   let count = 0
   for (let slice = 0; slice < world; slice++) {
@@ -248,7 +252,7 @@ function segmentsOf(init: CollectiveInit): Segment[] {
   return segments
 }
 
-/** Segments and parts from float `from` on may move. */
+/** Starts the exchange of the segments and native buckets from offset `from` on. */
 function open(c: Collective, from: number, effects: StrategyEffect[]): void {
   c.open = from
   for (const segment of c.segments) advance(c, segment, effects)
@@ -258,21 +262,21 @@ function open(c: Collective, from: number, effects: StrategyEffect[]): void {
     const range = { arena: c.init.arena, offset: part.from, length: part.end - part.from }
     effects.push({ type: 'allreduce', id: partId(c), range, slices: part.slices })
   }
-  spread(c, effects)
+  broadcastInNode(c, effects)
 }
 
 function partId(c: Collective): string {
   return `${c.init.key}.${c.round}.part${c.reduced}`
 }
 
-/** Begins the next sum in shared memory, one at a time, when what it adds up is there. */
+/** Starts the next shared-memory sum if its input is present and no other one is running. */
 function sumNext(c: Collective, effects: StrategyEffect[]): void {
   const next = c.sums.before?.[c.summed]
   if (next === undefined || c.summing || next.from < c.given) return
   sum(c, next, effects)
 }
 
-function sum(c: Collective, { from, end, slices }: PartialSum, effects: StrategyEffect[]): void {
+function sum(c: Collective, { from, end, slices }: SharedMemorySum, effects: StrategyEffect[]): void {
   c.summing = true
   effects.push({ type: 'sum', id: sumId(c), range: { arena: c.init.arena, offset: from, length: end - from }, slices })
 }
@@ -285,14 +289,14 @@ function idOf(c: Collective, round: number, segment: Segment, phase: 'reduce' | 
   return `${c.init.key}.${round}.${phase[0]}${segment.index}.${from}-${to}`
 }
 
-function expectReduce(c: Collective, segment: Segment, action: number, round: number, effects: StrategyEffect[]): void {
+function postReduceReceive(c: Collective, segment: Segment, action: number, round: number, effects: StrategyEffect[]): void {
   const { peer } = segment.actions[action]
   const id = idOf(c, round, segment, 'reduce', peer, c.init.rank)
   c.expected.set(id, { segment, action, round })
   effects.push({ type: 'receive', id, from: c.init.trainers[peer], into: segment.landing.get(action)! })
 }
 
-function expectPlace(c: Collective, segment: Segment, action: number, effects: StrategyEffect[]): void {
+function postPlaceReceive(c: Collective, segment: Segment, action: number, effects: StrategyEffect[]): void {
   const { peer } = segment.actions[action]
   const id = idOf(c, c.round, segment, 'place', peer, c.init.rank)
   c.expected.set(id, { segment, action, round: c.round })
@@ -307,18 +311,18 @@ function advance(c: Collective, segment: Segment, effects: StrategyEffect[]): vo
       const id = idOf(c, c.round, segment, action.phase, c.init.rank, action.peer)
       c.sending.set(id, segment)
       effects.push({ type: 'send', id, to: c.init.trainers[action.peer], range: segment.range })
-      // the peer cannot have the whole sum before it has this part of it, so the range may be named at once
-      if (segment.actions[segment.at + 1]?.kind === 'place') expectPlace(c, segment, segment.at + 1, effects)
+      // The peer cannot have the complete sum before it has received this send, so a receive into the same range is safe already.
+      if (segment.actions[segment.at + 1]?.kind === 'place') postPlaceReceive(c, segment, segment.at + 1, effects)
     } else {
       if (!segment.landed.has(segment.at)) return
-      // two that swap partial sums each still read what is to be added to
+      // When two ranks swap partial sums, the range must not change until the peer has received it.
       const before = segment.actions[segment.at - 1]
       if (action.kind === 'reduce' && before?.kind === 'send') {
         if (c.sending.has(idOf(c, c.round, segment, before.phase, c.init.rank, before.peer))) return
       }
       if (action.kind === 'reduce') {
         effects.push({ type: 'reduce', into: segment.range, from: segment.landing.get(segment.at)! })
-        expectReduce(c, segment, segment.at, c.round + 1, effects)
+        postReduceReceive(c, segment, segment.at, c.round + 1, effects)
       }
     }
     segment.at++
@@ -326,8 +330,8 @@ function advance(c: Collective, segment: Segment, effects: StrategyEffect[]): vo
   c.unfinished--
 }
 
-/** When all segments are whole, what was summed goes to the ranks that share memory; it must not be under way any more. */
-function spread(c: Collective, effects: StrategyEffect[]): void {
+/** Once all segments are complete, broadcasts the result to the ranks that share memory. The broadcast waits for pending sends. */
+function broadcastInNode(c: Collective, effects: StrategyEffect[]): void {
   if (c.stage !== 'segments' || c.open > 0 || c.unfinished > 0) return
   const { after } = c.sums
   if (after === undefined) c.stage = 'whole'

@@ -1,23 +1,26 @@
 import type { LaneSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
 
-/** A rank's part in the sum of floats [from, end). */
-export interface LanePart {
+/** One rank's work in the native allreduce of the floats [from, end). */
+export interface NativeBucket {
   from: number
   end: number
   slices: LaneSlice[]
 }
 
-/** Whose programs, over how many floats. */
-export interface Programs {
+/** Identifies the schedules of one rank for an array of `length` floats. */
+export interface ScheduleInit {
   algorithm: Algorithm
   rank: number
   world: number
   length: number
 }
 
-/** A rank's programs a bucket at a time, for effect `allreduce`; none where it has nothing to do. Every float keeps its slice's program, and so its bits. */
-export function laneParts({ algorithm, rank, world, length }: Programs, buckets: readonly number[] = [0]): LanePart[] {
+/**
+ * Splits a rank's schedules by bucket, for the effect `allreduce`. The result is empty if the rank has nothing to do. Every float keeps the
+ * schedule of its slice, so bucketing does not change the sum.
+ */
+export function laneParts({ algorithm, rank, world, length }: ScheduleInit, buckets: readonly number[] = [0]): NativeBucket[] {
   const slices = Array.from({ length: world }, (_, slice) => {
     const [start, end] = sliceBounds(slice, world, length)
     return { start, end, actions: algorithm.program(slice, rank, world) }
@@ -30,8 +33,8 @@ export function laneParts({ algorithm, rank, world, length }: Programs, buckets:
   })
 }
 
-/** The ranks that this one sends to or receives from, in order. */
-export function partnersOf({ algorithm, rank, world }: Programs): number[] {
+/** The ranks that this rank sends to or receives from, in ascending order. */
+export function partnersOf({ algorithm, rank, world }: ScheduleInit): number[] {
   const actions = Array.from({ length: world }, (_, slice) => algorithm.program(slice, rank, world)).flat()
   return [...new Set(actions.map(action => action.peer))].sort((a, b) => a - b)
 }

@@ -1,44 +1,45 @@
 import { codecNamed } from '../compression/codecs.ts'
-import { type Coding, decode, encode, keptAt } from '../compression/coding.ts'
+import { type Coding, decode, encode, encoderStateRange } from '../compression/coding.ts'
 import type { ArenaSizes, Range, StrategyEffect } from '../strategies/strategy.ts'
-import type { Summation, SummationInit, Summing } from './reduction.ts'
+import type { Reducer, ReducerInit, ReductionOptions } from './reducer.ts'
 import { sliceBounds } from './schedules.ts'
 
 /**
- * The coding of sums that {@link scatter} makes: a sum has the form of what was summed only where a codec sends every float and keeps
- * nothing. Two ranks send as much by gather.ts, with one latency and one rounding less; so do those with fewer floats than ranks.
+ * Returns the coding if {@link scatterReducer} applies, and undefined otherwise. A sum can be encoded again only by a codec that sends
+ * every float and keeps no residual. With two ranks, gather.ts sends the same number of bytes and saves one latency and one rounding. It
+ * also handles arrays with fewer floats than ranks.
  */
-export function scattered({ coding, rule, momentum }: Summing, size: number, world: number): Coding | undefined {
+export function scatterCoding({ coding, rule, momentum }: ReductionOptions, size: number, world: number): Coding | undefined {
   if (coding === undefined || rule !== undefined || momentum > 0 || world < 3 || size < world) return undefined
   return codecNamed(coding.codec).feedback ? undefined : coding
 }
 
-/** Floats of the largest slice's words and tail. */
-const mostOf = (coding: Coding, size: number, tail: number, world: number) =>
+/** The number of floats in the payload and tail of the largest slice. */
+const maxSliceSize = (coding: Coding, size: number, tail: number, world: number) =>
   codecNamed(coding.codec).words(Math.ceil(size / world)) + Math.ceil(tail / world)
 
-/** outgoing: each slice's words and tail. landing: this rank's slice from each, then each rank's slice of the sum. */
+/** `outgoing` holds the payload and tail of each slice. `landing` holds this rank's slice from each peer, then each slice of the sum. */
 export function scatterSizes(coding: Coding, { size, tail, world }: { size: number; tail: number; world: number }): ArenaSizes {
-  const all = world * mostOf(coding, size, tail, world)
+  const all = world * maxSliceSize(coding, size, tail, world)
   return { outgoing: all, landing: 2 * all, state: 0 }
 }
 
 /**
- * A sum of encoded updates by a direct reduce-scatter and all-gather: every rank sends rank j its words of slice j; that one decodes them,
- * adds them up in the order of ranks, and sends all the words of the sum. 2(p−1)/p of the encoded array a rank, however many there are.
+ * Sums encoded updates with a direct reduce-scatter and an all-gather. Every rank sends its encoded slice j to rank j, which decodes the
+ * slices, adds them in rank order and sends the encoded sum to all. With p ranks, each sends 2(p−1)/p times the encoded array.
  *
- * What a rank has itself it takes from its own words too, so that all hold the same bits, and they do not depend on who adds.
+ * A rank also passes its own data through the codec, so all ranks hold the same bits, whichever rank did the additions.
  */
-export function scatter(coding: Coding, init: SummationInit, first: number, effects: StrategyEffect[]): Summation {
+export function scatterReducer(coding: Coding, init: ReducerInit, first: number, effects: StrategyEffect[]): Reducer {
   const { key, trainers, rank, arena, size, tail } = init
   const world = trainers.length
   const codec = codecNamed(coding.codec)
-  const most = mostOf(coding, size, tail, world)
-  // from the next one on, so that not all send to the same rank first
+  const most = maxSliceSize(coding, size, tail, world)
+  // Start with the next rank, so that the ranks do not all send to the same peer first.
   const others = trainers.slice(1).map((_, i) => (rank + 1 + i) % world)
   let round = first
   let phase: 'none' | 'parts' | 'sums' | 'done' = 'none'
-  /** How many have landed of the round whose landings are named. */
+  /** How many of the posted receives have completed. */
   let landed = { part: 0, sum: 0 }
   const expected = new Map<string, { kind: 'part' | 'sum'; from: number }>()
   const sending = new Set<string>()
@@ -49,8 +50,8 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
   }
   const floats = (of: number) => slice(of, 0, size)
   const tails = (of: number) => slice(of, size, tail)
-  const words = (of: number) => codec.words(floats(of).length)
-  const lengthOf = (of: number) => words(of) + tails(of).length
+  const payloadLength = (of: number) => codec.words(floats(of).length)
+  const lengthOf = (of: number) => payloadLength(of) + tails(of).length
   const outgoing = (of: number): Range => ({ arena: 'outgoing', offset: init.outgoing + of * most, length: lengthOf(of) })
   const landing = (kind: 'part' | 'sum', from: number): Range =>
     kind === 'part'
@@ -58,8 +59,8 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
       : { arena: 'landing', offset: (world + from) * most, length: lengthOf(from) }
   const idOf = (kind: 'part' | 'sum', from: number, to: number, of = round) => `${key}.${of}.${kind}.${from}-${to}`
 
-  /** Names where a round's words shall land: what lay there was used. */
-  function expect(next: number, out: StrategyEffect[]): void {
+  /** Posts the receives of round `next`. The previous contents of the buffers must have been consumed. */
+  function postReceives(next: number, out: StrategyEffect[]): void {
     landed = { part: 0, sum: 0 }
     for (const kind of ['part', 'sum'] as const) {
       for (const from of others) {
@@ -76,20 +77,20 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
     out.push({ type: 'send', id, to: trainers[to]!, range })
   }
 
-  /** @param by - the rank whose part it is, or `world` for the sum: codecs that round at random do so anew for each */
+  /** Encodes slice `of`. @param by - the contributing rank, or `world` for the sum; it varies the seed of stochastic rounding */
   function pack(of: number, by: number, out: StrategyEffect[]): void {
-    const [into, length] = [outgoing(of), words(of)]
+    const [into, length] = [outgoing(of), payloadLength(of)]
     const seed = (round * (world + 1) + by) * world + of
-    out.push(encode(coding, { from: floats(of), into: { ...into, length }, kept: keptAt(coding, size, 0), step: round, seed }), {
+    out.push(encode(coding, { from: floats(of), into: { ...into, length }, kept: encoderStateRange(coding, size, 0), step: round, seed }), {
       type: 'copy',
       into: { ...into, offset: into.offset + length, length: into.length - length },
       from: tails(of)
     })
   }
 
-  /** Adds words and tail to a slice. */
+  /** Adds a payload and its tail to slice `of`. */
   function add(of: number, from: Range, out: StrategyEffect[]): void {
-    const length = words(of)
+    const length = payloadLength(of)
     out.push(decode(coding, { ...from, length }, floats(of), round), {
       type: 'reduce',
       into: tails(of),
@@ -101,7 +102,7 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
     if (phase === 'parts' && landed.part === world - 1) {
       phase = 'sums'
       for (let from = 0; from < world; from++) add(rank, from === rank ? outgoing(rank) : landing('part', from), out)
-      // its own part is in the sum and was sent to nobody
+      // The buffer can be reused: this rank's own part has been added and was never sent.
       pack(rank, world, out)
       for (const to of others) send('sum', to, outgoing(rank), out)
       for (const into of [floats(rank), tails(rank)]) out.push({ type: 'fill', into, value: 0 })
@@ -109,15 +110,15 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
     }
     if (phase === 'sums' && landed.sum === world - 1) {
       phase = 'done'
-      expect(round + 1, out)
+      postReceives(round + 1, out)
     }
   }
 
-  expect(round, effects)
+  postReceives(round, effects)
   return {
     round: () => round,
     ready: () => phase !== 'none',
-    inHand: () => phase === 'done',
+    hasResult: () => phase === 'done',
     over: () => phase === 'done' && sending.size === 0,
     contribute(out) {
       phase = 'parts'
@@ -135,7 +136,7 @@ export function scatter(coding: Coding, init: SummationInit, first: number, effe
       expected.delete(id)
       const { kind, from } = place
       landed[kind]++
-      // no peer has its slice of the sum before this rank's part is encoded and sent: the array is free
+      // No peer can have its slice of the sum before this rank has encoded and sent its part, so the array is free.
       if (kind === 'sum') add(from, landing(kind, from), out)
       advance(out)
       return true

@@ -1,23 +1,23 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 
 /**
- * What one rank does with one slice of an allreduce, in order: `reduce` adds a peer's partial sum to the own, `place` overwrites the
- * own with a peer's whole sum, `send` hands on what is there. Peers are ranks. Both ends of a transfer have the same `step`, which rises behind
- * every receipt and never falls.
+ * One step of a rank's schedule for one slice. `reduce` adds a peer's partial sum to the local one, `place` overwrites the local one with a
+ * peer's complete sum, and `send` sends the current contents. `peer` is a rank. Both ends of a transfer have the same `step`, which
+ * increases after every receive and never decreases.
  */
 export type Action = { peer: number; step: number } & ({ kind: 'reduce' } | { kind: 'place' } | { kind: 'send'; phase: 'reduce' | 'place' })
 
-/** An algorithm of allreduce, as the program that rank `rank` of `world` runs on slice `slice` of `world`. */
+/** An allreduce algorithm. The array has one slice per rank, and `program` returns the schedule that a rank runs for a slice. */
 export interface Algorithm {
   name: string
   program(slice: number, rank: number, world: number): Action[]
-  /** Slices in the order in which a rank is to send them first. */
+  /** The order in which a rank should start sending the slices. */
   order(rank: number, world: number): number[]
-  /** Where the ranks of a node are summed before any goes across. */
+  /** Present if the ranks of each node are summed before any data crosses the network. */
   inside?: {
-    /** Ranks of the node of `rank`, in order; the first one goes across. */
+    /** The ranks on the same node as `rank`, in ascending order. The first one exchanges with other nodes. */
     node(rank: number): number[]
-    /** What is left when each node has its sum. */
+    /** The part of the algorithm that remains once each node has its sum. */
     across: Algorithm
   }
 }
@@ -27,14 +27,15 @@ export function sliceBounds(slice: number, world: number, length: number): [numb
   return [Math.floor((slice * length) / world), Math.floor(((slice + 1) * length) / world)]
 }
 
-/** Of a power of two; exact, which Math.log2 need not be. */
+/** The exact logarithm of a power of two. Math.log2 is not guaranteed to be exact. */
 const log2 = (n: number) => 31 - Math.clz32(n)
 
 const mod = (a: number, n: number) => ((a % n) + n) % n
 
 /**
- * Ring: slice j starts at rank j+1 and goes round; every rank adds its own, rank j is last and holds the sum, added in the order
- * j+1, j+2, …, j (mod p). It then goes round once more. 2(p−1) steps; every rank sends 2(p−1)/p·n floats where p divides n.
+ * Ring allreduce. Slice j starts at rank j+1 and travels around the ring, and every rank adds its own data. Rank j comes last and holds the
+ * sum, added in the order j+1, j+2, …, j (mod p). The sum then travels around once more. This takes 2(p−1) steps, and every rank sends
+ * 2(p−1)/p·n floats if p divides n.
  *
  * @see Patarasuk & Yuan 2009, bandwidth-optimal all-reduce
  */
@@ -59,10 +60,11 @@ export const ring: Algorithm = {
 }
 
 /**
- * Recursive halving, then doubling: with the partner at each bit of the rank, from the highest down, exchange halves of what one still
- * holds, until each holds one slice; then back. 2·log₂p steps and the ring's bytes; p a power of two.
+ * Recursive halving followed by recursive doubling; p must be a power of two. For each bit of the rank, from the highest down, a rank
+ * exchanges half of its remaining slices with the partner that differs in that bit, until it holds one slice. The sums then travel back the
+ * same way. This takes 2·log₂p steps and sends as many bytes as the ring.
  *
- * The sum of slice j is a tree over the bits: the halves of the group that differ in the highest bit are added first.
+ * The additions form a binary tree in which ranks that differ in the highest bit are added first.
  *
  * @see Thakur, Rabenseifner & Gropp 2005, Rabenseifner's algorithm
  */
@@ -87,9 +89,9 @@ export const halvingDoubling: Algorithm = {
 }
 
 /**
- * Recursive doubling, for what is small: with the partner at each bit of the rank, from the lowest up, swap what one has and add.
- * log₂p steps of all n floats; p a power of two. Addition commutes, so both of a pair have the same bits: a tree over the bits, the ranks that
- * differ in the lowest bit added first.
+ * Recursive doubling, for small arrays; p must be a power of two. For each bit of the rank, from the lowest up, a rank swaps its partial
+ * sum with the partner that differs in that bit, and both add. This takes log₂p steps of n floats each. Addition is commutative, so both
+ * partners get the same bits. The additions form a binary tree in which ranks that differ in the lowest bit are added first.
  *
  * @see Thakur, Rabenseifner & Gropp 2005
  */
@@ -107,10 +109,10 @@ export const recursiveDoubling: Algorithm = {
 }
 
 /**
- * Inside before across: the first rank of each node adds up its node's ranks in their order, the first ranks sum over a ring, and each
- * hands the whole to its node. Only one rank a node sends over the network, what a ring of as many ranks as nodes sends.
+ * Hierarchical allreduce. The first rank of each node sums that node's ranks in order, these leaders run a ring allreduce, and each leader
+ * broadcasts the result within its node. Only the leaders use the network.
  *
- * @param nodes - of each rank
+ * @param nodes - the node of each rank
  */
 export function hierarchical(nodes: readonly string[]): Algorithm {
   const firsts = nodes.flatMap((node, rank) => (nodes.indexOf(node) === rank ? [rank] : []))
@@ -148,36 +150,35 @@ export function hierarchical(nodes: readonly string[]): Algorithm {
   }
 }
 
-/** Up to so many floats a sum is a matter of steps, not of bytes. */
-const SMALL = 4096
+/** Up to this many floats, latency matters more than bandwidth. */
+const SMALL_ARRAY_FLOATS = 4096
 
-/** The algorithm that the group decides: the same on all ranks, since all have the same members and floats. What a job has that names none. */
-export const byGroup = 'auto'
+/** The default algorithm name. The choice depends only on the world size and the array length, so all ranks choose alike. */
+export const AUTO = 'auto'
 
-/** What a job may name as `algorithm`. */
-export const algorithmNames: readonly string[] = [byGroup, ring.name, halvingDoubling.name, recursiveDoubling.name, 'hierarchical']
+/** The valid values of the option `algorithm`. */
+export const algorithmNames: readonly string[] = [AUTO, ring.name, halvingDoubling.name, recursiveDoubling.name, 'hierarchical']
 
-/** What the choice of an algorithm may depend on: the same on all ranks. */
-export interface Reduction {
-  /** Of each rank; a rank whose node is not known stands alone. */
+/** The inputs to the choice of an algorithm. They are equal on all ranks. */
+export interface ReductionShape {
+  /** The node of each rank. A rank whose node is unknown counts as a node of its own. */
   nodes: readonly (string | undefined)[]
-  /** Floats. */
+  /** The array length in floats. */
   length: number
 }
 
-/** @returns the number of ranks and their nodes, of a group's members */
-export function reductionOf(members: readonly { node?: string }[], length: number): Reduction {
+export function reductionOf(members: readonly { node?: string }[], length: number): ReductionShape {
   return { nodes: members.map(m => m.node), length }
 }
 
 /**
- * The algorithm called `name`, as far as the group allows it: the two over bits need a power of two, and are the ring elsewhere; so is
- * `hierarchical` where no node has two ranks. `auto`: recursive doubling up to 4,096 floats, else
- * halving-doubling; never hierarchical, whose additions follow the nodes that ranks happen to lie on: the same job run again would have other bits.
+ * Returns the algorithm called `name`, or the ring if the group does not allow it: halving-doubling and recursive doubling need a power of
+ * two, and `hierarchical` needs a node with at least two ranks. `auto` selects recursive doubling up to 4,096 floats and halving-doubling
+ * above. It never selects `hierarchical`, whose order of additions depends on the placement of the ranks and is therefore not reproducible.
  *
- * @throws InvalidParametersError that lists the known names
+ * @throws InvalidParametersError if the name is unknown
  */
-export function algorithmNamed(name: string, { nodes, length }: Reduction): Algorithm {
+export function algorithmNamed(name: string, { nodes, length }: ReductionShape): Algorithm {
   const world = nodes.length
   const binary = (world & (world - 1)) === 0
   const named = nodes.map((node, rank) => node ?? `rank ${rank}`)
@@ -186,6 +187,6 @@ export function algorithmNamed(name: string, { nodes, length }: Reduction): Algo
   if (name === halvingDoubling.name) return binary ? halvingDoubling : ring
   if (name === recursiveDoubling.name) return binary ? recursiveDoubling : ring
   if (name === 'hierarchical') return distinct < world ? hierarchical(named) : ring
-  if (name === byGroup) return binary ? (length <= SMALL ? recursiveDoubling : halvingDoubling) : ring
-  throw new InvalidParametersError(`no allreduce algorithm is called '${name.slice(0, 100)}'; choose one of ${algorithmNames.join(', ')}`)
+  if (name === AUTO) return binary ? (length <= SMALL_ARRAY_FLOATS ? recursiveDoubling : halvingDoubling) : ring
+  throw new InvalidParametersError(`unknown allreduce algorithm '${name.slice(0, 100)}'; choose one of ${algorithmNames.join(', ')}`)
 }

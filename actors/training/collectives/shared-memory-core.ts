@@ -1,26 +1,26 @@
 import { ADD, type SumSlice } from '../../../native/index.ts'
 import { type Algorithm, hierarchical, sliceBounds } from './schedules.ts'
 
-/** A sum of floats [from, end). Ranks are places in `shared`. */
-export interface PartialSum {
+/** A shared-memory sum of the floats [from, end). The ranks in its slices are indices into `shared`. */
+export interface SharedMemorySum {
   from: number
   end: number
   slices: SumSlice[]
 }
 
-/** What of an allreduce is summed in memory that ranks share; see {@link Group.shared}. */
-export interface HostSums {
-  /** Before any segment of those floats moves: one a bucket. */
-  before?: PartialSum[]
-  /** When all segments are whole. */
-  after?: PartialSum
-  /** What is left for segments, where that is not the whole algorithm. */
+/** The part of an allreduce that runs in shared memory; see {@link Group.shared}. */
+export interface SharedMemoryPlan {
+  /** One sum per bucket. It runs before any segment of that bucket is sent. */
+  before?: SharedMemorySum[]
+  /** The broadcast that runs when all segments are complete. */
+  after?: SharedMemorySum
+  /** The algorithm that remains for the segments. It is absent if they run the whole algorithm. */
   algorithm?: Algorithm
 }
 
 const nothing: Algorithm = { name: 'nothing', program: () => [], order: () => [] }
 
-/** @param shared - ranks that share memory: all, or those of a node, of which the first alone goes across */
+/** Plans the shared-memory part of an allreduce. `shared` lists either all ranks or the ranks of this node. */
 export function hostSums(init: {
   algorithm: Algorithm
   rank: number
@@ -28,7 +28,7 @@ export function hostSums(init: {
   length: number
   shared?: readonly number[]
   buckets?: readonly number[]
-}): HostSums {
+}): SharedMemoryPlan {
   const { algorithm, rank, length, shared = [], buckets = [0] } = init
   const world = init.trainers.length
   if (shared.length < 2) return {}
@@ -41,8 +41,8 @@ export function hostSums(init: {
   }
 }
 
-/** The same sums a bucket at a time, each shared out evenly among the ranks; every float is added up in the order that it had. */
-function byBucket(slices: readonly SumSlice[], world: number, buckets: readonly number[]): PartialSum[] {
+/** Splits the sums by bucket and divides each bucket evenly among the ranks. Every float keeps its order of additions. */
+function byBucket(slices: readonly SumSlice[], world: number, buckets: readonly number[]): SharedMemorySum[] {
   return buckets.map((from, i) => {
     const end = buckets[i - 1] ?? slices.at(-1)!.end
     const parts = Array.from({ length: world }, (_, owner) => {
@@ -54,8 +54,8 @@ function byBucket(slices: readonly SumSlice[], world: number, buckets: readonly 
 }
 
 /**
- * The order in which `algorithm` adds up each slice of `length` floats over `world` ranks, found by following its programs with terms in
- * place of floats: whoever adds in this order has the bits that the ranks' programs have. Rank r adds up slice r.
+ * Returns the order in which `algorithm` adds up each slice, by running its schedules symbolically. Adding in this order gives the same
+ * bits as running the schedules. Rank r is responsible for slice r.
  */
 export function sumOrder(algorithm: Algorithm, world: number, length: number): SumSlice[] {
   return Array.from({ length: world }, (_, slice) => {
@@ -64,7 +64,7 @@ export function sumOrder(algorithm: Algorithm, world: number, length: number): S
   })
 }
 
-/** The term that each rank holds at the end of its program for `slice`. */
+/** The expression, in postfix notation, that each rank holds at the end of its schedule for `slice`. */
 function follow(algorithm: Algorithm, slice: number, world: number): number[][] {
   const ranks = Array.from({ length: world }, (_, rank) => ({ term: [rank], actions: algorithm.program(slice, rank, world), at: 0 }))
   const sent = new Map<string, number[]>()

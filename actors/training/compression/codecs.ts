@@ -21,29 +21,29 @@ import {
   unpackInt8
 } from '../../../native/index.ts'
 
-/** Turns floats into fewer words of 32 bits and back. Words lie in float32 arenas; they are bits, not numbers. */
+/** Compresses floats into a payload of 32-bit words and back. A payload is stored in a float32 arena, but holds raw bits. */
 export interface Codec {
   name: string
-  /** What it leaves out has to be sent later: the sender keeps p − C(p) and adds it to what it sends next. */
+  /** Whether the codec needs error feedback: the sender keeps the residual p − C(p) and adds it to its next update. */
   feedback: boolean
-  /** Floats that an encoder keeps for itself from call to call, zeros at first. */
+  /** The number of floats of state that an encoder keeps between calls. They start as zeros. */
   memory: number
-  /** Of the largest floats that are sent, where it is a share. */
-  share?: number
-  /** Words that n floats become, always as many. */
+  /** For top-k, the fraction of the floats that is sent. */
+  fraction?: number
+  /** The payload size for n floats, in words. It does not depend on the values. */
   words(n: number): number
   encode(from: Float32Array, into: Float32Array, encoding: Encoding): void
-  /** into[i] += the i-th float. @returns false, for words that no encoder writes; `into` may then hold some of them */
+  /** Adds the decoded floats to `into`. @returns false if the payload is malformed; `into` may then be partly updated */
   decode(from: Float32Array, into: Float32Array): boolean
-  /** Bounds what was left out, after an encoding: of one sample, whatever the unit. */
+  /** Clips the residual after an encoding. The residual is per sample, whatever `unit` is. */
   clip?(residual: Float32Array, encoding: Encoding): void
 }
 
-/** What an encoder takes beside the floats. */
+/** The parameters of one call to an encoder. */
 export interface Encoding {
-  /** Of the rounding of codecs that round at random. */
+  /** The seed for stochastic rounding. */
   seed: number
-  /** What a threshold is a multiple of: the samples whose gradients were summed. @default 1 */
+  /** The number of samples whose gradients were summed. Thresholds are multiplied by it. @default 1 */
   unit?: number | undefined
   memory?: Float32Array | undefined
 }
@@ -51,14 +51,14 @@ export interface Encoding {
 const bytes = (words: Float32Array, length: number) => new Uint8Array(words.buffer, words.byteOffset, length)
 const uints = (words: Float32Array, offset: number, length: number) => new Uint32Array(words.buffer, words.byteOffset + 4 * offset, length)
 
-/** Floats on their way between two kernels: so few that they stay in the cache, and whole blocks of int8. */
-const between = new Float32Array(32_768)
+/** A buffer between two kernels. It is small enough to stay in the cache, and holds a whole number of int8 blocks. */
+const pieceBuffer = new Float32Array(32_768)
 
-/** @param each - called with the first float of each piece of `floats`, the piece, and as many floats of scratch */
+/** Calls `each` for every piece of `floats` with the piece's offset, the piece, and a scratch buffer of the same length. */
 function byPieces(floats: Float32Array, each: (start: number, piece: Float32Array, scratch: Float32Array) => void): void {
-  for (let start = 0; start < floats.length; start += between.length) {
-    const piece = floats.subarray(start, start + between.length)
-    each(start, piece, between.subarray(0, piece.length))
+  for (let start = 0; start < floats.length; start += pieceBuffer.length) {
+    const piece = floats.subarray(start, start + pieceBuffer.length)
+    each(start, piece, pieceBuffer.subarray(0, piece.length))
   }
 }
 
@@ -84,10 +84,10 @@ function cast(
   }
 }
 
-/** Halves end at 65,504, and a sum over samples does not: the largest float is brought to between 2^14 and 2^15. */
-const LARGEST = 14
+/** A sum over samples can exceed 65,504, the largest fp16 value, so the largest magnitude is scaled to between 2^14 and 2^15. */
+const FP16_EXPONENT = 14
 
-/** Halves of floats divided by a power of two, which stands before them. */
+/** The payload is a scale, which is a power of two, followed by the floats divided by that scale in half precision. */
 const fp16: Codec = {
   name: 'fp16',
   feedback: false,
@@ -95,7 +95,7 @@ const fp16: Codec = {
   words: n => 1 + Math.ceil(n / 2),
   encode(from, into) {
     const most = maxAbs(from)
-    const power = most > 0 && most < Infinity ? Math.max(-126, Math.floor(Math.log2(most)) - LARGEST) : 0
+    const power = most > 0 && most < Infinity ? Math.max(-126, Math.floor(Math.log2(most)) - FP16_EXPONENT) : 0
     into[0] = 2 ** power
     byPieces(from, (start, piece, fitting) => {
       fitting.set(piece)
@@ -126,14 +126,14 @@ const none: Codec = {
   }
 }
 
-/** The `share` of largest magnitude, as indices and values. @see Aji & Heafield 2017; Lin et al. 2018 (DGC), arXiv 1712.01887 */
-function largest(share: number): Codec {
-  const count = (n: number) => Math.min(n, Math.max(1, Math.ceil(share * n)))
+/** Sends the indices and values of the largest magnitudes. @see Aji & Heafield 2017; Lin et al. 2018 (DGC), arXiv 1712.01887 */
+function topKCodec(fraction: number): Codec {
+  const count = (n: number) => Math.min(n, Math.max(1, Math.ceil(fraction * n)))
   return {
     name: 'top-k',
     feedback: true,
     memory: 0,
-    share,
+    fraction,
     words: n => 2 * count(n),
     encode(from, into) {
       const k = count(from.length)
@@ -146,15 +146,15 @@ function largest(share: number): Codec {
   }
 }
 
-/** Stands in the place of the list's length where the words hold a bitmap. */
+/** Replaces the list length if the payload holds a bitmap. */
 const BITMAP = 0xffffffff
-/** Words of n floats: the list's length, the threshold, and 2 bits a float, which the list fills where it is shorter. */
+/** The payload holds the list length, the threshold, and 2 bits per float. A list uses the space of the bitmap if it is shorter. */
 const thresholdWords = (n: number) => 2 + Math.ceil(n / 16)
 
 /**
- * Writes the floats beyond ±t: as a list of index and sign where that is the shorter, else as a bitmap.
+ * Encodes the floats beyond ±t as a list of indices and signs, or as a bitmap if the list would not be shorter.
  *
- * @returns how many there are
+ * @returns the number of floats beyond ±t
  */
 function encodeBeyond(from: Float32Array, t: number, into: Float32Array): number {
   const [head, list] = [uints(into, 0, 1), uints(into, 2, Math.ceil(from.length / 16))]
@@ -178,7 +178,11 @@ function decodeBeyond(from: Float32Array, into: Float32Array): boolean {
   return true
 }
 
-/** Those beyond a threshold, each of which moves by it. @see Strom 2015, Scalable distributed DNN training using commodity GPU cloud computing */
+/**
+ * Sends ±t for each float beyond the threshold t.
+ *
+ * @see Strom 2015, Scalable distributed DNN training using commodity GPU cloud computing
+ */
 function threshold(t: number): Codec {
   return {
     name: 'threshold',
@@ -192,18 +196,19 @@ function threshold(t: number): Codec {
   }
 }
 
-/** Steps between two clippings of what is left out, and how many thresholds of it are left. */
+/** The residual is clipped every CLIP_EVERY steps, at CLIP_AT times the threshold. */
 const CLIP_EVERY = 5
 const CLIP_AT = 5
-/** What an adaptive threshold is multiplied by, or divided. */
+/** An adaptive threshold is multiplied or divided by this factor. */
 const ADAPT = 0.5 ** (1 / 20)
-/** Shares of the floats sent between which an adaptive threshold stays. */
-const LEAST_SHARE = 1e-4
-const MOST_SHARE = 1e-2
+/** An adaptive threshold stays unchanged while the fraction of floats sent is between these bounds. */
+const MIN_FRACTION = 1e-4
+const MAX_FRACTION = 1e-2
 
 /**
- * A threshold that every sender adapts: divided by 2^(1/20) while fewer than one in 10,000 floats pass, multiplied by it while more than one
- * in 100 do; every fifth time what is left out is clipped at five thresholds. The rule is DL4J's.
+ * A threshold codec in which each sender adapts its threshold, as in DL4J. The threshold is divided by 2^(1/20) while fewer than 1 in
+ * 10,000 floats pass, and multiplied by 2^(1/20) while more than 1 in 100 do. Every fifth step clips the residual at five times the
+ * threshold.
  */
 function adaptiveThreshold(initial: number): Codec {
   return {
@@ -214,7 +219,7 @@ function adaptiveThreshold(initial: number): Codec {
     encode(from, into, { unit = 1, memory = new Float32Array(2) }) {
       const t = memory[0] === 0 ? Math.fround(initial) : memory[0]!
       const count = encodeBeyond(from, Math.fround(t * unit), into)
-      memory[0] = count > MOST_SHARE * from.length ? t / ADAPT : count < LEAST_SHARE * from.length ? t * ADAPT : t
+      memory[0] = count > MAX_FRACTION * from.length ? t / ADAPT : count < MIN_FRACTION * from.length ? t * ADAPT : t
       memory[1] = (memory[1]! + 1) % CLIP_EVERY
     },
     clip(residual, { memory = new Float32Array(2) }) {
@@ -226,7 +231,7 @@ function adaptiveThreshold(initial: number): Codec {
   }
 }
 
-/** One bit a float, and the mean of |p| as scale. @see Seide et al. 2014; Karimireddy et al. 2019, arXiv 1901.09847 */
+/** Sends one bit per float, and the mean magnitude as the scale. @see Seide et al. 2014; Karimireddy et al. 2019, arXiv 1901.09847 */
 const sign: Codec = {
   name: 'sign',
   feedback: true,
@@ -245,11 +250,16 @@ const sign: Codec = {
   }
 }
 
-/** Levels of {@link qsgd} either side of 0: with them a float is a byte. */
+/** The number of {@link qsgd} levels on each side of 0, chosen so that a float fits in one byte. */
 const LEVELS = 127
 
-/** ‖x‖ · sign · level/127, the level rounded at random so that the mean is exact; by blocks of 512. @see Alistarh et al. 2017, arXiv 1610.02132 */
 const QSGD_BLOCK = 512
+
+/**
+ * Encodes each float as ‖x‖ · sign · level/127, where x is its block. The level is rounded stochastically, so the result is unbiased.
+ *
+ * @see Alistarh et al. 2017, arXiv 1610.02132
+ */
 const qsgd: Codec = {
   name: 'qsgd',
   feedback: false,
@@ -278,13 +288,13 @@ const qsgd: Codec = {
   }
 }
 
-/** What may be named as a codec; `top-k` and both of `threshold` take a number behind a colon. */
+/** The valid codec names. `top-k`, `threshold`, `adaptive-threshold` and `powersgd` accept a number after a colon. */
 export const codecNames = ['none', 'fp16', 'bf16', 'int8', 'top-k', 'threshold', 'adaptive-threshold', 'sign', 'qsgd', 'powersgd'] as const
 
 /**
- * The codec that `text` names: `int8`, `top-k:0.001` (the share sent, 0.01 by default), `threshold:0.001`.
+ * Parses a codec such as `int8`, `top-k:0.001` (the fraction sent, 0.01 by default) or `threshold:0.001`.
  *
- * @throws InvalidParametersError that lists the known ones
+ * @throws InvalidParametersError if the name is unknown or the number is out of range
  */
 export function codecNamed(text: string): Codec {
   const [, name, number] = /^([a-z0-9-]+)(?::([0-9.e-]+))?$/.exec(text) ?? []
@@ -292,9 +302,9 @@ export function codecNamed(text: string): Codec {
   const takes = (from: number, to: number, fallback: number): number => {
     if (value === undefined) return fallback
     if (value > from && value <= to) return value
-    throw new InvalidParametersError(`codec '${name}' takes a number above ${from}, at most ${to}, behind its colon, not '${number}'`)
+    throw new InvalidParametersError(`codec '${name}' takes a number above ${from} and at most ${to} after the colon, not '${number}'`)
   }
-  if (name === 'top-k') return largest(takes(0, 1, 0.01))
+  if (name === 'top-k') return topKCodec(takes(0, 1, 0.01))
   if (name === 'threshold') return threshold(takes(0, 1000, 1e-3))
   if (name === 'adaptive-threshold') return adaptiveThreshold(takes(0, 1000, 1e-4))
   if (value === undefined) {
@@ -305,5 +315,5 @@ export function codecNamed(text: string): Codec {
     if (name === 'sign') return sign
     if (name === 'qsgd') return qsgd
   }
-  throw new InvalidParametersError(`no codec is called '${text.slice(0, 100)}'; choose one of ${codecNames.join(', ')}, such as top-k:0.01`)
+  throw new InvalidParametersError(`unknown codec '${text.slice(0, 100)}'; choose one of ${codecNames.join(', ')}, such as top-k:0.01`)
 }

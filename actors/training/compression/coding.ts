@@ -4,26 +4,26 @@ import type { Range, StrategyEffect, StrategyOptions } from '../strategies/strat
 import { codecNamed } from './codecs.ts'
 
 /**
- * How a strategy's updates are encoded: the one seam behind which every codec stands, for sums of all ranks (summation.ts) and for
- * gradients on their way to a shard's owner (shards.ts).
+ * The compression settings of a strategy. They apply both to reductions over all ranks (collectives/reduction.ts) and to gradients that are
+ * pushed to the owner of a shard (strategies/sharded/).
  *
- * What a codec leaves out, a trainer keeps for itself and adds to what it sends next (error feedback). It lies in arena `outgoing`, which
- * neither a checkpoint holds nor a newcomer is given: another's would be counted twice.
+ * With error feedback, a trainer keeps what the codec dropped and adds it to its next update. This residual is stored in arena `outgoing`,
+ * which is neither checkpointed nor copied to a joining trainer, because a copied residual would be applied twice.
  */
 export interface Coding {
   codec: string
-  /** What is left out is kept. */
+  /** Whether error feedback is on. */
   feedback: boolean
-  /** DGC's momentum correction: m of u ← m·u + g, whose sum is what is encoded. */
+  /** The momentum m of DGC's momentum correction. The velocity u ← m·u + g is accumulated and encoded in place of the gradient. */
   correction: number
-  /** DGC's warm-up: steps each of the shares 25, 6.25, 1.56 … %, down to the codec's own. */
+  /** DGC's warm-up: the number of steps at each of the fractions 25 %, 6.25 %, 1.56 % and so on, down to the codec's own fraction. */
   warmUp: number
 }
 
-/** Options that {@link codingBy} takes. */
+/** The options that {@link codingBy} reads. */
 export const codingOptions = ['codec', 'error-feedback', 'momentum-correction', 'warm-up'] as const
 
-/** @returns undefined where updates travel as they are. @throws InvalidParametersError that says what a codec may be, or why two options exclude each other */
+/** @returns undefined if updates are not compressed. @throws InvalidParametersError if an option is invalid or two options conflict */
 export function codingBy(strategy: string, options: StrategyOptions): Coding | undefined {
   const text = options['codec']
   const feedback = booleanOption(strategy, options, 'error-feedback', true)
@@ -31,59 +31,59 @@ export function codingBy(strategy: string, options: StrategyOptions): Coding | u
   const warmUp = integerOption(strategy, options, 'warm-up', 0, 0, 1_000_000)
   if (isPower(text)) {
     throw new InvalidParametersError(
-      `strategy '${strategy}' takes no codec ${String(text)}: its factors are sums over all trainers; allreduce, local-sgd, bmuf, slowmo and diloco make such`
+      `strategy '${strategy}' does not support codec ${String(text)}: its factors are sums over all trainers; use allreduce, local-sgd, bmuf, slowmo or diloco`
     )
   }
   const codec = codecNamed(String(text ?? 'none'))
-  if (warmUp > 0 && codec.name !== 'top-k') throw excluded('warm-up', 'it warms the share of top-k up', codec.name)
+  if (warmUp > 0 && codec.name !== 'top-k') throw conflictError('warm-up', 'it gradually lowers the fraction that top-k sends', codec.name)
   if (correction > 0 && !(codec.feedback && feedback)) {
-    throw excluded('momentum-correction', 'it corrects what error feedback keeps', feedback ? codec.name : 'error-feedback=false')
+    throw conflictError('momentum-correction', 'it corrects the residual of error feedback', feedback ? codec.name : 'error-feedback=false')
   }
   return text === undefined ? undefined : { codec: String(text), feedback: feedback && codec.feedback, correction, warmUp }
 }
 
-/** Whether a codec's name is PowerSGD's, which no single trainer can encode with. */
+/** Whether `text` names PowerSGD, which is not a {@link Codec} because a single trainer cannot encode with it. */
 export const isPower = (text: unknown): text is string => typeof text === 'string' && /^powersgd(:|$)/.test(text)
 
-const excluded = (option: string, why: string, found: string) =>
+const conflictError = (option: string, why: string, found: string) =>
   new InvalidParametersError(
-    `option '${option}' makes no sense with ${found}: ${why}; name a codec that keeps what it leaves out, such as top-k:0.001`
+    `option '${option}' cannot be used with ${found}: ${why}; choose a codec with error feedback, such as top-k:0.001`
   )
 
-/** The codec of a step, from 1: the same on all trainers. */
+/** The codec for a step, counted from 1. It is the same on all trainers. */
 export function codecAt({ codec, warmUp }: Coding, step: number): string {
   if (warmUp === 0) return codec
-  const share = 0.25 ** (Math.floor((step - 1) / warmUp) + 1)
-  return share > codecNamed(codec).share! ? `top-k:${share}` : codec
+  const fraction = 0.25 ** (Math.floor((step - 1) / warmUp) + 1)
+  return fraction > codecNamed(codec).fraction! ? `top-k:${fraction}` : codec
 }
 
-/** Floats of the words that n floats become after `step` steps. */
-export function wordsAt(coding: Coding, n: number, step: number): number {
+/** The payload size, in floats, for n floats in the given step. */
+export function payloadSize(coding: Coding, n: number, step: number): number {
   return codecNamed(codecAt(coding, step)).words(n)
 }
 
-/** The most floats of words that n floats become in any step. */
-export function mostWords(coding: Coding, n: number): number {
-  return Math.max(codecNamed(coding.codec).words(n), wordsAt(coding, n, 1))
+/** The largest payload size, in floats, for n floats in any step. */
+export function maxPayloadSize(coding: Coding, n: number): number {
+  return Math.max(codecNamed(coding.codec).words(n), payloadSize(coding, n, 1))
 }
 
-/** What a trainer keeps from step to step of one array of n floats: the residual, the momentum, the codec's own memory. */
-export function keptOf(coding: Coding, n: number): number {
+/** The number of floats that a trainer keeps between steps for an array of n floats: the residual, the velocity and the codec's state. */
+export function encoderStateSize(coding: Coding, n: number): number {
   const { memory } = codecNamed(coding.codec)
   return (coding.feedback ? n : 0) + (coding.correction > 0 ? n : 0) + memory
 }
 
-/** Arena `outgoing` from `offset` on, where an array's {@link keptOf} floats lie. */
-export function keptAt(coding: Coding, n: number, offset: number): Range {
-  return { arena: 'outgoing', offset, length: keptOf(coding, n) }
+/** The range of arena `outgoing`, starting at `offset`, that holds an array's encoder state. */
+export function encoderStateRange(coding: Coding, n: number, offset: number): Range {
+  return { arena: 'outgoing', offset, length: encoderStateSize(coding, n) }
 }
 
 /**
- * Encodes an array.
+ * Returns the effect that encodes an array.
  *
- * @param kept - {@link keptAt}; changed, so that whoever may have to take the step back encodes with a copy
- * @param seed - of codecs that round at random
- * @param unit - the samples that `from` is a sum over, where it is one; not 0
+ * @param kept - the {@link encoderStateRange}. Encoding modifies it, so pass a copy if the step may have to be undone.
+ * @param seed - the seed for stochastic rounding
+ * @param unit - if `from` is a sum over samples, their number, which must not be 0
  */
 export function encode(
   coding: Coding,
@@ -109,7 +109,7 @@ export function encode(
   }
 }
 
-/** Adds the floats of words to an array. */
+/** Returns the effect that decodes a payload and adds it to an array. */
 export function decode(coding: Coding, from: Range, into: Range, step: number): StrategyEffect {
   return { type: 'decode', codec: codecAt(coding, step), from, into }
 }

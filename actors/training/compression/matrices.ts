@@ -1,6 +1,6 @@
 import { createRng } from '../../../common/index.ts'
 
-/** A tensor of two dimensions or more in the flat parameters, as a matrix of its first dimension by all others, row by row. */
+/** A parameter tensor with at least two dimensions, viewed as a row-major matrix of its first dimension by all the others. */
 export interface Matrix {
   offset: number
   rows: number
@@ -15,7 +15,9 @@ export function matricesOf(parameters: readonly { offset: number; size: number; 
   })
 }
 
-/** into ← into·keep + scale·op(a)·op(b), op(a) of rows × inner and op(b) of inner × columns; sums in float64, in ascending order. */
+/**
+ * Computes into ← keep·into + scale·op(a)·op(b), where op(a) is rows × inner and op(b) is inner × columns. It sums in float64, in order.
+ */
 export function multiply(
   into: Float32Array,
   a: Float32Array,
@@ -34,10 +36,10 @@ export function multiply(
   }
 }
 
-/** Columns that are shorter than this part of what they were are a sum of the ones before. */
+/** A column that shrinks below this fraction of its length counts as linearly dependent on the previous columns. */
 const DEPENDENT = 1e-6
 
-/** Gram–Schmidt on the columns of a matrix, twice over, which is enough; a column that depends on those before becomes 0. */
+/** Orthonormalises the columns with two passes of Gram–Schmidt, which is numerically sufficient. A linearly dependent column becomes 0. */
 export function orthonormalise(matrix: Float32Array, rows: number, columns: number): void {
   const m = Float64Array.from(matrix)
   const dot = (a: number, b: number) => {
@@ -62,7 +64,7 @@ export function orthonormalise(matrix: Float32Array, rows: number, columns: numb
   matrix.set(m)
 }
 
-/** Standard normal numbers in those columns of a matrix that hold nothing but 0. */
+/** Fills every all-zero column of a matrix with standard normal numbers. */
 export function fillEmpty(matrix: Float32Array, rows: number, columns: number, seed: number): void {
   const rng = createRng(seed)
   for (let j = 0; j < columns; j++) {

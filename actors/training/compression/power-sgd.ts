@@ -4,30 +4,30 @@ import {
   collectiveLanded,
   collectiveSent,
   contribute,
-  inHand,
-  landingOf,
+  hasResult,
   nextRound,
+  receiveBufferSize,
   roundOver
 } from '../collectives/collective.ts'
-import type { Summation, SummationInit, Summing } from '../collectives/reduction.ts'
+import type { Reducer, ReducerInit, ReductionOptions } from '../collectives/reducer.ts'
 import { algorithmNamed, reductionOf } from '../collectives/schedules.ts'
 import type { ArenaSizes, Member, Range, StrategyEffect } from '../strategies/strategy.ts'
 import type { Matrix } from './matrices.ts'
 
 interface Factor extends Matrix {
-  /** First float of P among all P, and of Q among all Q. */
+  /** The offsets of this matrix's P among all P factors, and of its Q among all Q factors. */
   p: number
   q: number
 }
 
-/** What of an array of `size` floats is factored, and what is not: matrices that would not shrink, vectors, scalars. */
+/** Divides an array into the matrices to factor and the rest: vectors, scalars, and matrices that factoring would not shrink. */
 function planOf(size: number, matrices: readonly Matrix[], rank: number) {
   const factors: Factor[] = []
   const rest: { offset: number; length: number }[] = []
-  let [p, q, at, rested] = [0, 0, 0, 0]
+  let [p, q, at, restSize] = [0, 0, 0, 0]
   const leave = (offset: number, length: number) => {
     if (length > 0) rest.push({ offset, length })
-    rested += Math.max(0, length)
+    restSize += Math.max(0, length)
   }
   for (const { offset, rows, columns } of matrices) {
     if (offset + rows * columns > size || rank * (rows + columns) >= rows * columns) continue
@@ -38,50 +38,53 @@ function planOf(size: number, matrices: readonly Matrix[], rank: number) {
     at = offset + rows * columns
   }
   leave(at, size - at)
-  return { factors, rest, rested, p, q }
+  return { factors, rest, restSize, p, q }
 }
 
-/** outgoing: P, the rest and the tail; Q; P made orthonormal; what is left out, as of this round and of the last that ended. state: Q. */
+/**
+ * `outgoing` holds P with the unfactored rest and the tail, then Q, then the orthonormalised P, then the residual of this round and that of
+ * the last completed round. `state` holds the previous Q.
+ */
 export function powerSizes(
   { algorithm, power, matrices }: { algorithm: string; power: number; matrices: readonly Matrix[] },
   { size, tail, members }: { size: number; tail: number; members: readonly Member[] }
 ): ArenaSizes {
-  const { p, q, rested } = planOf(size, matrices, power)
+  const { p, q, restSize } = planOf(size, matrices, power)
   const world = members.length
-  const sums = [p + rested + tail, q]
+  const sums = [p + restSize + tail, q]
   const landing = members.map((_, rank) =>
     sums.reduce(
-      (all, length) => all + landingOf({ algorithm: algorithmNamed(algorithm, reductionOf(members, length)), rank, world, length }),
+      (all, length) => all + receiveBufferSize({ algorithm: algorithmNamed(algorithm, reductionOf(members, length)), rank, world, length }),
       0
     )
   )
-  return { landing: Math.max(...landing), outgoing: 2 * p + rested + tail + q + 2 * size, state: q }
+  return { landing: Math.max(...landing), outgoing: 2 * p + restSize + tail + q + 2 * size, state: q }
 }
 
 /**
- * PowerSGD: a matrix M of the sum is approximated by P̂·Qᵀ of a low rank, with one step of the power method from the last round's Q:
+ * PowerSGD approximates each summed matrix by a low-rank product P̂·Qᵀ, using one step of power iteration from the previous round's Q:
  *
  *     P ← Σ M_r·Q;  P̂ ← orthonormal columns of P;  Q ← Σ M_rᵀ·P̂;  ΣM ≈ P̂·Qᵀ
  *
- * Both sums are made on the way, by any algorithm, so that bytes do not grow with the ranks. Each rank keeps M_r − P̂·(M_rᵀ·P̂)ᵀ,
- * divided by its samples, and adds it to its next M_r, times the samples of that. Exact where the rank is at least that of ΣM. What is no
- * matrix, or would not shrink, is summed as it is.
+ * Both sums are ordinary allreduces with any algorithm, so traffic does not grow with the number of ranks. Each rank keeps the residual
+ * M_r − P̂·(M_rᵀ·P̂)ᵀ divided by its sample count, and adds it to its next M_r multiplied by the next sample count. The result is exact if
+ * the rank of the factors is at least that of ΣM. Vectors, and matrices that would not shrink, are summed uncompressed.
  *
  * @see Vogels, Karimireddy & Jaggi 2019, arXiv 1905.13727
  */
-export function power(
-  { algorithm, segment, feedback }: Pick<Summing, 'algorithm' | 'segment'> & { feedback: boolean },
+export function powerSgdReducer(
+  { algorithm, segment, feedback }: Pick<ReductionOptions, 'algorithm' | 'segment'> & { feedback: boolean },
   rankOfFactors: number,
   matrices: readonly Matrix[],
-  init: SummationInit,
+  init: ReducerInit,
   first: number,
   effects: StrategyEffect[]
-): Summation {
+): Reducer {
   const { key, trainers, nodes, rank, size, tail } = init
-  const { factors, rest, rested, p, q } = planOf(size, matrices, rankOfFactors)
+  const { factors, rest, restSize, p, q } = planOf(size, matrices, rankOfFactors)
   const out = (offset: number, length: number): Range => ({ arena: 'outgoing', offset: init.outgoing + offset, length })
   const part = (range: Range, offset: number, length: number): Range => ({ ...range, offset: range.offset + offset, length })
-  const sums = out(0, p + rested + tail)
+  const sums = out(0, p + restSize + tail)
   const qs = out(sums.length, q)
   const orthonormal = out(sums.length + q, p)
   const fresh = out(sums.length + q + p, size)
@@ -100,15 +103,15 @@ export function power(
     return collective({ ...whole, landing, segment }, first, effects)
   }
   const c1 = sumOf('p', sums, 0)
-  const c2 = sumOf('q', qs, landingOf({ algorithm: c1.init.algorithm, rank, world: trainers.length, length: sums.length }))
-  // as in gather.ts
-  if (feedback && init.brokenOff > 0 && init.brokenOff < first) effects.push({ type: 'copy', into: kept, from: fresh })
+  const c2 = sumOf('q', qs, receiveBufferSize({ algorithm: c1.init.algorithm, rank, world: trainers.length, length: sums.length }))
+  // Another rank completed the interrupted round, so that round's residual counts; see gather.ts.
+  if (feedback && init.interruptedRound > 0 && init.interruptedRound < first) effects.push({ type: 'copy', into: kept, from: fresh })
   let phase: 'none' | 'p' | 'q' | 'done' = 'none'
   let samples = 0
-  /** What this rank's factors are of: without samples the zeros in the array, and what was left out waits. */
+  /** The data that this rank factors. A rank without samples factors the zeros in the array and keeps its residual for later. */
   const own = () => (samples > 0 ? fresh : array)
 
-  /** Whatever is not factored, between the array and its place behind the P. */
+  /** Calls `effect` for each unfactored range, with its place in the array and its place after the P factors. */
   function restInto(effect: (inArray: Range, inSums: Range) => void): void {
     let at = p
     for (const { offset, length } of rest) {
@@ -118,7 +121,7 @@ export function power(
   }
 
   function advance(e: StrategyEffect[]): void {
-    if (phase === 'p' && inHand(c1)) {
+    if (phase === 'p' && hasResult(c1)) {
       phase = 'q'
       e.push({ type: 'copy', into: orthonormal, from: part(sums, 0, p) })
       for (const f of factors) {
@@ -134,7 +137,7 @@ export function power(
       for (const { offset, length } of rest) e.push({ type: 'fill', into: part(fresh, offset, length), value: 0 })
       contribute(c2, e)
     }
-    if (phase === 'q' && inHand(c2)) {
+    if (phase === 'q' && hasResult(c2)) {
       phase = 'done'
       for (const f of factors) {
         const { rows, columns } = f
@@ -150,7 +153,7 @@ export function power(
         })
       }
       restInto((inArray, inSums) => e.push({ type: 'copy', into: inArray, from: inSums }))
-      e.push({ type: 'copy', into: tails, from: part(sums, p + rested, tail) }, { type: 'copy', into: lastQ, from: qs })
+      e.push({ type: 'copy', into: tails, from: part(sums, p + restSize, tail) }, { type: 'copy', into: lastQ, from: qs })
       if (feedback) e.push({ type: 'copy', into: kept, from: fresh })
     }
   }
@@ -158,7 +161,7 @@ export function power(
   return {
     round: () => c1.round,
     ready: () => c1.ready,
-    inHand: () => phase === 'done',
+    hasResult: () => phase === 'done',
     over: () => phase === 'done' && roundOver(c1) && roundOver(c2),
     contribute(e, n) {
       phase = 'p'
@@ -173,7 +176,7 @@ export function power(
         )
       }
       restInto((inArray, inSums) => e.push({ type: 'copy', into: inSums, from: inArray }))
-      e.push({ type: 'copy', into: part(sums, p + rested, tail), from: tails })
+      e.push({ type: 'copy', into: part(sums, p + restSize, tail), from: tails })
       contribute(c1, e)
       advance(e)
     },

@@ -1,16 +1,16 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 
-/** Makes one vector of many, some of which may be lies. */
+/** A robust rule that combines several vectors into one, even if some come from faulty ranks. */
 export interface Aggregation {
   name: string
-  /** @param into - the result; holds that of the step before */
+  /** @param into - receives the result. On entry it holds the previous step's result. */
   combine(vectors: readonly Float32Array[], into: Float32Array): void
 }
 
-/** What may be named; `trimmed-mean`, `centered-clipping` and `krum` take a number behind a colon. */
+/** The valid rule names. `trimmed-mean`, `centered-clipping` and `krum` accept a number after a colon. */
 export const aggregationNames = ['median', 'trimmed-mean', 'centered-clipping', 'krum'] as const
 
-/** Float by float, the mean of what is left without the `cut` smallest and largest. */
+/** The element-wise mean after dropping the `cut` smallest and the `cut` largest values. */
 function trimmed(name: string, cutOf: (count: number) => number): Aggregation {
   return {
     name,
@@ -40,7 +40,7 @@ function centeredClipping(radius: number): Aggregation {
       for (const x of vectors) {
         let squares = 0
         for (let i = 0; i < into.length; i++) squares += (x[i]! - into[i]!) ** 2
-        // a vector that is no number moves nobody
+        // A vector that is not finite has no effect.
         const factor = squares <= radius * radius ? 1 : Number.isFinite(squares) ? radius / Math.sqrt(squares) : 0
         if (factor > 0) for (let i = 0; i < into.length; i++) sum[i]! += factor * (x[i]! - into[i]!)
       }
@@ -50,8 +50,8 @@ function centeredClipping(radius: number): Aggregation {
 }
 
 /**
- * The vector nearest to its n − f − 2 nearest others, zeros where none has as many at a finite distance; for comparison: it falls to attacks
- * that stay near. @see Blanchard et al. 2017
+ * Selects the vector that is closest to its n − f − 2 nearest neighbours, or zeros if no vector has that many at a finite distance. Krum is
+ * included as a baseline: attacks that stay close to the honest vectors defeat it. @see Blanchard et al. 2017
  */
 function krum(faulty: number | undefined): Aggregation {
   return {
@@ -59,18 +59,18 @@ function krum(faulty: number | undefined): Aggregation {
     combine(vectors, into) {
       const n = vectors.length
       const f = faulty ?? Math.max(0, Math.floor((n - 3) / 2))
-      const apart = vectors.map(() => new Float64Array(n))
+      const distances = vectors.map(() => new Float64Array(n))
       for (let a = 0; a < n; a++) {
         for (let b = 0; b < a; b++) {
           let squares = 0
           for (let i = 0; i < into.length; i++) squares += (vectors[a]![i]! - vectors[b]![i]!) ** 2
-          // a vector that is no number is near nobody
-          apart[a]![b] = apart[b]![a] = Number.isNaN(squares) ? Number.POSITIVE_INFINITY : squares
+          // A vector that contains NaN is infinitely far from all others.
+          distances[a]![b] = distances[b]![a] = Number.isNaN(squares) ? Number.POSITIVE_INFINITY : squares
         }
       }
       let best: Float32Array | undefined
       let least = Number.POSITIVE_INFINITY
-      for (const [a, row] of apart.entries()) {
+      for (const [a, row] of distances.entries()) {
         const others = row.filter((_, b) => b !== a).sort()
         const score = others.subarray(0, Math.max(1, n - f - 2)).reduce((sum, d) => sum + d, 0)
         if (score < least) [best, least] = [vectors[a], score]
@@ -81,11 +81,11 @@ function krum(faulty: number | undefined): Aggregation {
   }
 }
 
-/** What ranks say of one step: a vector each, and behind it the tail of figures that travel as they are. */
-export interface Said {
+/** The contributions of all ranks to one step. Each consists of a vector and an uncompressed tail of statistics. */
+export interface Contributions {
   vectors: readonly Float32Array[]
   tails: readonly Float32Array[]
-  /** Which float of a tail says how many samples its vector comes of. */
+  /** The index in a tail of the number of samples behind its vector. */
   samples: number
   /** The number of floats at the end of a tail that count samples. @default 0 */
   counts?: number
@@ -95,21 +95,26 @@ export interface Said {
 const MAX_COUNT = 2 ** 24
 
 /**
- * Makes one vector and one tail of what ranks say, any of whom may lie about either.
+ * Combines the contributions into one vector and one tail. Any rank may have sent false values in either.
  *
- * Only ranks that had samples have a vote: the zeros of one that had none are no opinion. The tail is as many times the votes' median as there are
- * votes: where ranks trained equally many samples, that is the sum of the honest ones. Sample counts are only reported and never move the
- * model, so they are summed exactly; a value that cannot be a count is ignored.
+ * Only ranks that had samples vote, because the zeros of the others carry no information. The tail is the median of the votes times their
+ * number, which equals the honest sum if all ranks trained equally many samples. Sample counts are only reported and never move the model,
+ * so they are summed exactly; a value that cannot be a count is ignored.
  *
- * @param into - the result, which holds that of the step before; stays where nobody has a vote
- * @param tail - zeros, except for the counts, if no rank has a vote
+ * @param into - holds the previous step's result and receives the new one. It stays unchanged if no rank has a vote.
+ * @param tail - receives the combined tail. It is zero, except for the counts, if no rank has a vote.
  */
-export function aggregate(rule: Aggregation, { vectors, tails, samples, counts = 0 }: Said, into: Float32Array, tail: Float32Array): void {
+export function aggregate(
+  rule: Aggregation,
+  { vectors, tails, samples, counts = 0 }: Contributions,
+  into: Float32Array,
+  tail: Float32Array
+): void {
   const votes = [...tails.keys()].filter(r => tails[r]![samples]! > 0 && Number.isFinite(tails[r]![samples]!))
   tail.fill(0)
-  const figures = tail.subarray(0, tail.length - counts)
+  const statistics = tail.subarray(0, tail.length - counts)
   for (const own of tails) {
-    for (let i = figures.length; i < tail.length; i++)
+    for (let i = statistics.length; i < tail.length; i++)
       if (Number.isInteger(own[i]) && own[i]! >= 0 && own[i]! <= MAX_COUNT) tail[i]! += own[i]!
   }
   if (votes.length === 0) return
@@ -119,26 +124,28 @@ export function aggregate(rule: Aggregation, { vectors, tails, samples, counts =
   )
   median.combine(
     votes.map(r => tails[r]!),
-    figures
+    statistics
   )
-  for (let i = 0; i < figures.length; i++) figures[i]! *= votes.length
+  for (let i = 0; i < statistics.length; i++) statistics[i]! *= votes.length
 }
 
 /**
- * The rule that `text` names: `median`, `trimmed-mean:2` (cut at either end; a fifth by default), `centered-clipping:10` (t, 1 by
- * default), `krum:1` (f, as many as it allows by default).
+ * Parses a rule: `median`, `trimmed-mean:2` (the number dropped at each end, by default a fifth), `centered-clipping:10` (the radius, by
+ * default 1) or `krum:1` (the number of faulty ranks, by default the most that Krum tolerates).
  *
- * @throws InvalidParametersError that lists the known ones
+ * @throws InvalidParametersError if the name is unknown or the number is out of range
  */
 export function aggregationNamed(text: string): Aggregation {
   const [, name, number] = /^([a-z-]+)(?::([0-9.e-]+))?$/.exec(text) ?? []
   const value = number === undefined ? undefined : Number(number)
   if (value !== undefined && !(value >= 0 && value < 1e6)) {
-    throw new InvalidParametersError(`aggregation '${name}' takes a number of at least 0 behind its colon, not '${number}'`)
+    throw new InvalidParametersError(
+      `aggregation '${name}' takes a number of at least 0 and below 1000000 after the colon, not '${number}'`
+    )
   }
   if (name === 'median' && value === undefined) return median
   if (name === 'trimmed-mean') return trimmed('trimmed-mean', count => Math.floor(value ?? count / 5))
   if (name === 'centered-clipping') return centeredClipping(value ?? 1)
   if (name === 'krum') return krum(value === undefined ? undefined : Math.floor(value))
-  throw new InvalidParametersError(`no aggregation is called '${text.slice(0, 100)}'; choose one of ${aggregationNames.join(', ')}`)
+  throw new InvalidParametersError(`unknown aggregation '${text.slice(0, 100)}'; choose one of ${aggregationNames.join(', ')}`)
 }

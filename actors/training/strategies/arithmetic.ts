@@ -4,38 +4,7 @@ import { fillEmpty, multiply, orthonormalise } from '../compression/matrices.ts'
 import { aggregate, aggregationNamed } from './aggregation.ts'
 import type { Arena, Range, StrategyEffect } from './strategy.ts'
 
-/** The effects that only compute on arenas. */
-export type ArithmeticEffect = Extract<
-  StrategyEffect,
-  {
-    type:
-      | 'reduce'
-      | 'copy'
-      | 'blend'
-      | 'combine'
-      | 'fill'
-      | 'offset'
-      | 'multiply'
-      | 'divide'
-      | 'root'
-      | 'encode'
-      | 'decode'
-      | 'matmul'
-      | 'orthonormalise'
-      | 'fill-empty'
-      | 'aggregate'
-  }
->
-
-/** The float32 memory behind each arena's name. */
-export type Arenas = Record<Arena, Float32Array>
-
-/** Whether `effect` is one that {@link carryOut} takes. */
-export function isArithmetic(effect: StrategyEffect): effect is ArithmeticEffect {
-  return arithmetic.has(effect.type)
-}
-
-const arithmetic: ReadonlySet<string> = new Set<ArithmeticEffect['type']>([
+const arithmeticTypes = [
   'reduce',
   'copy',
   'blend',
@@ -51,19 +20,31 @@ const arithmetic: ReadonlySet<string> = new Set<ArithmeticEffect['type']>([
   'orthonormalise',
   'fill-empty',
   'aggregate'
-])
+] as const
+const arithmetic: ReadonlySet<string> = new Set(arithmeticTypes)
 
-/** The floats of `range`, a view. @throws RangeError when it is not inside its arena: the caller's mistake */
+/** The effects that only compute on arenas. */
+export type ArithmeticEffect = Extract<StrategyEffect, { type: (typeof arithmeticTypes)[number] }>
+
+/** The float32 memory of each arena. */
+export type Arenas = Record<Arena, Float32Array>
+
+/** Whether {@link carryOut} can execute `effect`. */
+export function isArithmetic(effect: StrategyEffect): effect is ArithmeticEffect {
+  return arithmetic.has(effect.type)
+}
+
+/** Returns a view of the floats in `range`. @throws RangeError if the range is outside its arena, which is a bug in the caller */
 export function view(arenas: Arenas, range: Range): Float32Array {
   const arena = arenas[range.arena]
   const end = range.offset + range.length
   if (!(range.offset >= 0 && range.length >= 0 && end <= arena.length)) {
-    throw new RangeError(`${range.arena}[${range.offset}, ${end}) lies outside its ${arena.length} floats`)
+    throw new RangeError(`range ${range.arena}[${range.offset}, ${end}) is outside the arena, which has ${arena.length} floats`)
   }
   return arena.subarray(range.offset, end)
 }
 
-/** Carries an arithmetic effect out: one pass, element by element in ascending order, so that the bits never depend on the machine. */
+/** Executes an arithmetic effect. Elements are processed in ascending order, so the result is bitwise identical on every machine. */
 export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
   const into = view(arenas, effect.into)
   if (effect.type === 'fill') {
@@ -130,7 +111,7 @@ export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
     case 'divide': {
       const by = view(arenas, effect.by)
       if (by.length !== into.length && by.length !== 1) throw new RangeError(`${effect.type} of ${into.length} floats by ${by.length}`)
-      // read before the loop, since `by` may lie where the result goes
+      // Read the scalar before the loop, because `by` may overlap `into`.
       const one = by.length === 1 ? by[0]! : undefined
       const multiply = effect.type === 'multiply'
       for (let i = 0; i < into.length; i++) {
@@ -141,13 +122,13 @@ export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
   }
 }
 
-/** `all` cut into pieces of `length` floats. */
+/** Splits `all` into views of `length` floats each. */
 function parts(all: Float32Array, length: number): Float32Array[] {
   return Array.from({ length: all.length / length }, (_, i) => all.subarray(i * length, (i + 1) * length))
 }
 
-/** One step whose gradients overflow must not silence a trainer for good. */
-const numberOr0 = (x: number) => (Number.isFinite(x) ? x : 0)
+/** Keeps an overflow in one step from corrupting a trainer's residual permanently. */
+const finiteOrZero = (x: number) => (Number.isFinite(x) ? x : 0)
 
 function encode(effect: Extract<ArithmeticEffect, { type: 'encode' }>, arenas: Arenas): void {
   const [from, into] = [view(arenas, effect.from), view(arenas, effect.into)]
@@ -161,16 +142,16 @@ function encode(effect: Extract<ArithmeticEffect, { type: 'encode' }>, arenas: A
   }
   const residual = view(arenas, effect.residual)
   const velocity = effect.velocity && view(arenas, effect.velocity)
-  // both are kept of a mean, and the next sum may be over more samples than the last one, or fewer
+  // The velocity and the residual are stored per sample, because the next sum may cover a different number of samples.
   if (velocity !== undefined) combine(velocity, from, unit * (effect.momentum ?? 0), 1)
   combine(residual, velocity ?? from, unit, 1)
   codec.encode(residual, into, encoding)
   const sent = new Float32Array(residual.length)
   if (!codec.decode(into, sent)) sent.fill(0)
   for (let i = 0; i < residual.length; i++) {
-    residual[i] = numberOr0((residual[i]! - sent[i]!) / unit)
-    // momentum that was sent must not push the same float again
-    if (velocity !== undefined) velocity[i] = sent[i] === 0 ? numberOr0(velocity[i]! / unit) : 0
+    residual[i] = finiteOrZero((residual[i]! - sent[i]!) / unit)
+    // Momentum that has been sent must not move the same element again.
+    if (velocity !== undefined) velocity[i] = sent[i] === 0 ? finiteOrZero(velocity[i]! / unit) : 0
   }
   codec.clip?.(residual, encoding)
 }

@@ -1,12 +1,12 @@
 /**
  * @packageDocumentation
  *
- * Exchange strategies: how the trainers of a job share what they learn. Each is a pure core behind {@link ExchangeStrategy}: told of
- * local gradients, landed transfers, messages and group changes, it answers with transfers between named ranges of arenas, arithmetic
- * on them, and when to apply and to compute. One file an algorithm, and a registry by name.
+ * Exchange strategies define how the trainers of a job share what they learn. Each is a pure state machine that implements
+ * {@link ExchangeStrategy}. Its events are local gradients, completed transfers, messages and membership changes. Its effects are transfers
+ * between ranges of arenas, arithmetic on those ranges, and requests to compute and apply gradients. registry.ts lists all strategies.
  *
  * @example
- * import { strategyNamed } from './actors/training/exchange/index.ts'
+ * import { strategyNamed } from './actors/training/strategies/index.ts'
  * import { createRng } from './common/index.ts'
  * const strategy = strategyNamed('allreduce')
  * const state = strategy.create({})

@@ -1,33 +1,32 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { StrategyOptions } from './strategy.ts'
 
-/** Options that some strategies have, and why others cannot have them. */
-const senseless: Readonly<Record<string, string>> = {
+/** For each option that only some strategies support, the reason why the others do not. */
+const unsupportedReasons: Readonly<Record<string, string>> = {
   codec:
-    'it sends parameters, and what a codec left out of them would be wrong, not late; allreduce, local-sgd, bmuf, slowmo, diloco, softsync, downpour, fasgd, dc-asgd and ssp send updates',
-  'backup-workers': 'it waits for no rank, or has no step that others could do without one in; allreduce has',
-  stages: 'it does not send gradients of every step to all; allreduce does',
-  aggregate:
-    "it never has every trainer's own update at hand, to hold one against the others; allreduce, local-sgd, bmuf, slowmo and diloco have"
+    'it sends parameters, so compression errors could not be corrected later; use allreduce, local-sgd, bmuf, slowmo, diloco, softsync, downpour, fasgd, dc-asgd or ssp',
+  'backup-workers': 'it has no synchronous step that could leave out a slow rank; use allreduce',
+  stages: 'it does not send the gradients of every step to all ranks; use allreduce',
+  aggregate: "it never has every trainer's update in one place to compare them; use allreduce, local-sgd, bmuf, slowmo or diloco"
 }
 
 /**
- * Checks that `options` of strategy `strategy` holds only keys of `known`.
+ * Checks that `options` has only the keys in `known`.
  *
- * @throws InvalidParametersError that names the key and lists the known ones
+ * @throws InvalidParametersError that names the first other key
  */
 export function onlyKnown(strategy: string, options: StrategyOptions, known: readonly string[]): void {
   for (const key of Object.keys(options)) {
     if (known.includes(key)) continue
-    const why = senseless[key]
-    if (why !== undefined) throw new InvalidParametersError(`strategy '${strategy}' takes no ${key}: ${why}`)
-    const list = known.length === 0 ? 'it takes none' : `it takes ${known.join(', ')}`
+    const why = unsupportedReasons[key]
+    if (why !== undefined) throw new InvalidParametersError(`strategy '${strategy}' does not support option '${key}': ${why}`)
+    const list = known.length === 0 ? 'it takes no options' : `it takes ${known.join(', ')}`
     throw new InvalidParametersError(`strategy '${strategy}' has no option '${key.slice(0, 100)}'; ${list}`)
   }
 }
 
 /**
- * The integer option `key`, `fallback` where it is absent.
+ * Reads the integer option `key`, which defaults to `fallback`.
  *
  * @throws InvalidParametersError that names the option and its bounds
  */
@@ -39,7 +38,7 @@ export function integerOption(strategy: string, options: StrategyOptions, key: s
   )
 }
 
-/** An interval of numbers, each end open or closed. */
+/** An interval of numbers. `above` and `below` are exclusive bounds; `from` and `to` are inclusive. */
 export interface Interval {
   above?: number
   from?: number
@@ -48,7 +47,7 @@ export interface Interval {
 }
 
 /**
- * The option `key` as a finite number of `interval`, `fallback` where it is absent.
+ * Reads the option `key` as a finite number in `interval`. It defaults to `fallback`.
  *
  * @throws InvalidParametersError that names the option and its bounds
  */
@@ -69,14 +68,14 @@ export function numberOption(strategy: string, options: StrategyOptions, key: st
   )
 }
 
-/** The option `key` as true or false, `fallback` where it is absent. @throws InvalidParametersError that names the option */
+/** Reads the boolean option `key`, which defaults to `fallback`. @throws InvalidParametersError that names the option */
 export function booleanOption(strategy: string, options: StrategyOptions, key: string, fallback: boolean): boolean {
   const value = options[key] ?? fallback
   if (typeof value === 'boolean') return value
   throw new InvalidParametersError(`option '${key}' of strategy '${strategy}' must be true or false, not ${String(value).slice(0, 100)}`)
 }
 
-/** The option `key` as one of `choices`, the first where it is absent. @throws InvalidParametersError that lists the choices */
+/** Reads the option `key` as one of `choices`. The first is the default. @throws InvalidParametersError that lists the choices */
 export function choiceOption<const T extends string>(strategy: string, options: StrategyOptions, key: string, choices: readonly T[]): T {
   const value = options[key] ?? choices[0]
   if (choices.includes(value as T)) return value as T

@@ -20,7 +20,7 @@ import { diloco } from './sync/diloco.ts'
 import { localSgd } from './sync/local-sgd.ts'
 import { slowmo } from './sync/slowmo.ts'
 
-/** Every strategy by name. A new one is one file and one line here. */
+/** All strategies, by name. To add a strategy, write one file and list it here. */
 export const strategies: ReadonlyMap<string, ExchangeStrategy<any>> = new Map<string, ExchangeStrategy<any>>(
   [
     allreduce,
@@ -62,10 +62,10 @@ export function strategyNamed(name: string): ExchangeStrategy<any> {
 }
 
 /**
- * Refuses more backup workers than so many trainers can have.
+ * Checks that at least one of the trainers is not a backup worker.
  *
- * @returns how many there are
- * @throws InvalidParametersError, also for wrong options
+ * @returns the number of backup workers
+ * @throws InvalidParametersError if there are too few trainers or an option is invalid
  */
 export function checkBackups(name: string, options: StrategyOptions, trainers: number): number {
   const strategy = strategyNamed(name)
@@ -73,6 +73,6 @@ export function checkBackups(name: string, options: StrategyOptions, trainers: n
   const backups = strategy.backups?.(state) ?? 0
   if (trainers > backups) return backups
   throw new InvalidParametersError(
-    `--backup-workers ${backups} leaves none of ${trainers} trainers to wait for; give --trainers ${backups + 1} or more, or fewer backup workers`
+    `--backup-workers ${backups} leaves none of ${trainers} trainers to wait for; pass --trainers ${backups + 1} or more, or use fewer backup workers`
   )
 }

@@ -3,95 +3,99 @@ import type { LaneSlice, SumSlice } from '../../../native/index.ts'
 import type { Matrix } from '../compression/matrices.ts'
 
 /**
- * The flat float32 arenas a strategy may name. Drivers own them; a core only ever says ranges.
+ * The flat float32 buffers that a strategy works on. The executor owns the memory, and a strategy only refers to ranges of it.
  *
- * - `gradients`: the local step's gradients, `size` floats, then the tail (loss sum, denominator, correct, samples), `tail` floats
- * - `parameters`: the live parameters, `size` floats
- * - `optimizer`: the local optimizer's state, `optimizer` floats
- * - `outgoing`, `landing`: scratch of the strategy's own sizes: what peers read, what peers write
- * - `state`: floats the strategy keeps across steps and that a checkpoint must hold (an anchor, an outer momentum)
+ * - `gradients`: the local step's gradients (`size` floats), followed by the step statistics, called the tail (`tail` floats)
+ * - `parameters`: the current parameters (`size` floats)
+ * - `optimizer`: the local optimizer's state (`optimizer` floats)
+ * - `outgoing`, `landing`: scratch space for sending and for receiving. The strategy chooses their sizes.
+ * - `state`: floats that the strategy keeps across steps and that a checkpoint must hold, such as an anchor or an outer momentum
  */
 export type Arena = 'gradients' | 'parameters' | 'optimizer' | 'outgoing' | 'landing' | 'state'
 
-/** Part of an arena, in floats. */
+/** A part of an arena. The offset and the length are in floats. */
 export interface Range {
   arena: Arena
   offset: number
   length: number
 }
 
-/** A trainer of a group. Its name is used once: a process that was restarted comes back under another. */
+/** A trainer in a group. Names are never reused: a restarted process gets a new one. */
 export interface Member {
   trainer: string
-  /** The node that hosts it; trainers of one node are near one another. */
+  /** The node that hosts the trainer. Communication within a node is cheap. */
   node?: string
 }
 
-/** Who trains together, from one agreement to the next (design.md rule 3). */
+/** The trainers that train together in one generation, and the layout of their arenas. */
 export interface Group {
   job: string
   generation: number
   /** This trainer's own name. */
   self: string
   /**
-   * Sorted by trainer. Synchronous: exactly the ranks. Asynchronous: the founders, who share the weight evenly; a trainer that is
-   * not among them joins, and takes its parameters from a neighbour before its first step.
+   * The members, sorted by name. In a synchronous job these are exactly the ranks. In an asynchronous job they are the initial members, who
+   * start with equal push-sum weights. Any other trainer is a late joiner and gets its parameters from a neighbour before its first step.
    */
   members: Member[]
-  /** Index of `self` in `members`, −1 for a joiner. */
+  /** The index of `self` in `members`, or −1 for a late joiner. */
   rank: number
-  /** Floats of the parameters. */
+  /** The number of floats in the parameters. */
   size: number
-  /** Floats behind the gradients (loss sum, denominator, correct, samples) that are summed with them. */
+  /** The number of floats of step statistics (loss sum, denominator, correct predictions, samples) that are summed with the gradients. */
   tail: number
-  /** Floats of the local optimizer's state. */
+  /** The number of floats in the local optimizer's state. */
   optimizer: number
   /**
-   * Floats at the end of `size` that are running statistics, not weights. In arena `gradients` their place holds what the step changes in
-   * them, times the tail's denominator: `apply` adds the mean, whatever the rate. They are averaged like weights; a rule that does more with
-   * gradients or movements than average them (a rate, a momentum) must leave them out, since a variance may not overshoot. @default 0
+   * The number of floats at the end of `size` that are running statistics instead of weights. In arena `gradients`, their place holds the
+   * step's change to them times the tail's denominator, and `apply` adds the mean change regardless of the learning rate. They are averaged
+   * like weights. A rule that does more than average, such as a learning rate or a momentum, must skip them, because a variance must not
+   * overshoot. @default 0
    */
   statistics?: number
   /**
-   * Ranks, this one among them, that can sum in one another's memory (effect `sum`): all of the group, or all of this rank's node. All of
-   * them are told the same. @default none
+   * The ranks, including this one, that can sum through shared memory (effect `sum`). They are either the whole group or all ranks on this
+   * node, and all of them get the same list. @default none
    */
   shared?: number[]
-  /** What goes from rank to rank of a sum is left to the driver as a whole (effect `allreduce`). Equal on all ranks. @default false */
+  /** Whether the executor offers the native TCP allreduce (effect `allreduce`). It is equal on all ranks. @default false */
   lanes?: boolean
   /**
-   * First floats of the buckets that gradients are ready in, that of the last layers first; the last one is 0. The running statistics
-   * and the tail come with the first bucket. Equal on all ranks. @default [0]
+   * The start offsets of the gradient buckets, in the order in which they become ready: the last layers come first, and the final offset is
+   * 0. The running statistics and the tail belong to the first bucket. The offsets are equal on all ranks. @default [0]
    */
   buckets?: readonly number[]
-  /** Tensors of two dimensions or more among the parameters, for codecs that look at them as matrices. @default none */
+  /** The parameter tensors with at least two dimensions, for codecs that treat them as matrices. @default none */
   matrices?: readonly Matrix[]
   /** Whether a strategy with `rounds` sums the `count` of each local step along with the round. Equal on all ranks. @default false */
   counts?: boolean
 }
 
 /**
- * What a strategy is told. Steps are counted from 1: step k is the one after which k steps are applied here.
+ * The inputs of a strategy. Steps are counted from 1, so after step k this trainer has applied k steps.
  *
- * - `group`: a (new) generation starts after `step` applied steps; every earlier transfer, computation and timer is void
- * - `gradients`: what the effect `compute` with the same generation and step asked for lies in arena `gradients`. `samples` is the
- *   loss's own denominator here, which may be 0; `rate` the learning rate that `apply` will use; `last` says that the epochs end with
- *   this step (synchronous jobs, equal on all ranks); `sharers` how many ranks have samples in it (where a strategy has `backups`).
- *   `count` is the number of samples in the batch, if that differs from `samples`, as it does when a sample has many labels or none
- * - `ready`: of what `compute` asked for, the floats from `from` on lie in arena `gradients`, the tail included; the bucket before
- *   them is being computed. `gradients` follows in any case (synchronous jobs whose strategy asks for stages)
- * - `idle`: there is nothing to train now; the computation stays asked for, and asking again is answered by `idle` again or by its
- *   gradients (asynchronous jobs). To a strategy with `backups`: this rank has no samples in the step, and computes nothing for it
- * - `landed`, `sent`: a transfer is whole in the receiver's range, or a sum in its own; the receiver has it, so that the sent range is free
- * - `failed`: a transfer broke; the sender does not know whether the receiver has it. Only an asynchronous strategy goes on after
- *   one: the driver of a synchronous one freezes
- * - `message`: a small message of a peer's strategy, ordered per pair; one may be lost where a connection breaks
- * - `peers`: who of the job's trainers lives (with or without this one), and who was declared dead or left since the last such
- *   event; when a partition heals, one that was declared dead may live again
- * - `freeze`: stop this generation for good; nothing more of it may be applied, the driver drops its transfers
- * - `leave`: this trainer goes in good order; hand on what must not be lost, then be `settled`
- * - `drain`: the epochs are over: bring into `parameters` what the model is made of, then be `settled`
- * - `timer`: a timer the strategy set
+ * - `group`: a new generation starts after `step` applied steps. All earlier transfers, computations and timers are void.
+ * - `gradients`: the gradients that `compute` requested for this generation and step are in arena `gradients`.
+ *   - `samples` is the local denominator of the loss, and may be 0.
+ *   - `count` is the number of samples in the batch if that differs from `samples`, as it does when a sample has many labels or none.
+ *   - `rate` is the learning rate that `apply` will use.
+ *   - `last` marks the final step of a synchronous job, and is equal on all ranks.
+ *   - `sharers` is the number of ranks that have samples in this step. It is given to strategies with `backups`.
+ * - `ready`: the requested gradients from offset `from` on, including the tail, are in arena `gradients`, and the next bucket is being
+ *   computed. A `gradients` event always follows. Only synchronous strategies that ask for `stages` receive this event.
+ * - `idle`: in an asynchronous job, there is nothing to train at the moment. The `compute` request stays open, and repeating it yields
+ *   either `idle` again or the gradients. For a strategy with `backups`, it means that this rank has no samples in the step.
+ * - `landed`: a transfer has been received completely, or a `sum` or `allreduce` has finished.
+ * - `sent`: the receiver has the whole transfer, so the sent range is free.
+ * - `failed`: a transfer broke, and the sender does not know whether it arrived. Only asynchronous strategies continue after this; the
+ *   executor of a synchronous strategy freezes the generation.
+ * - `message`: a small message from a peer's strategy. Messages are ordered per pair of trainers, and may be lost if a connection breaks.
+ * - `peers`: the job's live trainers, with or without this one, and those that were declared dead or left since the previous `peers`
+ *   event. A trainer that was declared dead may return when a partition heals.
+ * - `freeze`: the generation has ended permanently. Nothing more may be applied in it, and the executor drops its transfers.
+ * - `leave`: this trainer is leaving gracefully. The strategy hands over what must not be lost and then becomes `settled`.
+ * - `drain`: the last epoch is over. The strategy puts its part of the final model into `parameters` and then becomes `settled`.
+ * - `timer`: a timer that the strategy set has fired.
  */
 export type StrategyEvent =
   | { type: 'group'; group: Group; step: number }
@@ -109,44 +113,57 @@ export type StrategyEvent =
   | { type: 'timer'; id: string }
 
 /**
- * What a strategy asks for. The driver carries effects out strictly in order and gives the core no further event before all of a
- * step's effects are carried out (it may yield to other work between two). Arithmetic and `apply` are complete before the next
- * effect begins; `receive` and `send` only begin.
+ * The outputs of a strategy. The executor runs them strictly in order, and delivers no further event until all effects of one call to
+ * `step` have run. It may yield to other work between two effects. Arithmetic and `apply` finish before the next effect starts, whereas
+ * `receive`, `send`, `sum` and `allreduce` only start an operation.
  *
- * - `receive`: name where the transfer `id` of peer `from` shall land; only then may the peer send it. The range is not touched
- *   by anyone else until `landed`, or until `cancel`
- * - `send`: send the range as transfer `id`; it stays untouched until `sent` or `cancel`. An id names one transfer from one
- *   trainer to another, both sides use the same. A `receive` over a range that is being sent is allowed where the peer cannot have
- *   the data for it before it has the whole of what is sent
- * - `reduce`: into[i] = from[i] + into[i], float32
- * - `sum`: add up the range over the ranks of `shared`, in place, slice by slice in the order that each has (native/shm-allreduce.ts; ranks are
- *   places in `shared`, slices are of the arena). It only begins; `landed` with its id says that it is whole here and no peer reads the range any more. All of
- *   `shared` make the same sums in the same order; there is one at a time
- * - `allreduce`: take each slice through its actions, in place, over lanes to the ranks that they name (native/tcp-allreduce.ts). It only begins, and
- *   ends as `sum` does. All that have partners make the same ones in the same order; there is one at a time, and it may be beside a `sum`
+ * Communication:
+ *
+ * - `receive`: post a receive buffer for transfer `id` from peer `from`. The peer's data moves only after this. Nothing else may touch the
+ *   range until `landed` or `cancel`.
+ * - `send`: send the range as transfer `id`. The range must stay unchanged until `sent` or `cancel`. An id names one transfer between two
+ *   trainers, and both sides use the same id. A `receive` into a range that is being sent is allowed if the peer cannot produce its data
+ *   before it has received the whole range.
+ * - `cancel`: abandon transfer `id`, as sender or as receiver, and free its range.
+ * - `message`: send a small message to a peer's strategy.
+ * - `sum`: sum the range in place over the ranks in `shared`, each slice in its given order (native/shm-allreduce.ts). Ranks are indices
+ *   into `shared`, and slice offsets refer to the arena. `landed` reports that the result is complete here and that no peer reads the range
+ *   any more. All ranks in `shared` must request the same sums in the same order, one at a time.
+ * - `allreduce`: run each slice's schedule in place with the native TCP allreduce (native/tcp-allreduce.ts). It completes like `sum`. All
+ *   ranks that have partners must request the same allreduces in the same order, one at a time. One may run at the same time as a `sum`.
+ *
+ * Arithmetic, in float32:
+ *
+ * - `reduce`: into[i] = from[i] + into[i]
  * - `copy`: into[i] = from[i]
  * - `blend`: into[i] += factor · (from[i] − into[i])
  * - `combine`: into[i] = alpha · into[i] + beta · from[i]
- * - `fill`: into[i] = value; `offset`: into[i] += value
- * - `multiply`: into[i] = from[i] · by[i]; `divide`: into[i] = from[i] / by[i], 0 where by[i] is 0. A `by` of one float stands for all
+ * - `fill`: into[i] = value
+ * - `offset`: into[i] += value
+ * - `multiply`: into[i] = from[i] · by[i]. A `by` of length 1 is broadcast.
+ * - `divide`: into[i] = from[i] / by[i], or 0 where by[i] is 0. A `by` of length 1 is broadcast.
  * - `root`: into[i] = √(max(0, from[i]) + epsilon)
- * - `encode`: the codec's words of `from` into `into`. With a residual: of residual + from, and it is then what the words leave out. With a
- *   velocity u: u ← momentum·u + from, and u in the place of `from`; where something was sent u is then 0. `memory` is the codec's own;
- *   `unit` the samples that `from` is a sum over, 1 where absent: thresholds are multiples of it, and what is kept is of the mean
- * - `decode`: into[i] += the i-th float of the words. Words that no encoder writes add nothing
- * - `matmul`: into = keep·into + scale·op(a)·op(b) of matrices that lie row by row (keep 0, scale 1 where absent); `orthonormalise`: the columns of
- *   `into`; `fill-empty`: standard normal numbers in columns of zeros
- * - `aggregate`: `from` holds vectors as long as `into`, one behind the other, and `tails` as many tails as long as `tail`, whose float `samples`
- *   says how many samples the vector comes of. The rule makes one of the vectors, and their median one of the tails (aggregation.ts).
- *   The last `counts` floats of the tails are sample counts, which are summed instead
- * - `apply`: the optimizer applies arena `gradients` (scaled by 1 / the tail's denominator) to arena `parameters`, at `scale` times
- *   the rate (1 where absent; 0: not at all, since the gradients went elsewhere); now `step` steps are applied here. `from` stands in the
- *   place of arena `gradients`, which may be written meanwhile; `ranks` are those whose gradients it holds (where a strategy has `backups`)
- * - `commit`: synchronous strategies with `rounds`: parameters, optimizer and arena `state` as they now are, after `step` steps, are
- *   what a freeze goes back to and a checkpoint holds
- * - `compute`: the arena `gradients` is free; compute the local gradients of `step` from the parameters as they are
- * - `cancel`: forget the transfer `id` in both roles; its range is free
- * - `report`: a figure for the metrics
+ * - `encode`: write the codec's payload for `from` to `into`. With `residual`, encode residual + from and keep what the payload omits as
+ *   the new residual. With `velocity` u, first set u ← momentum·u + from and use u in place of `from`, then zero u wherever something was
+ *   sent. `memory` is the codec's own state. `unit` (default 1) is the number of samples that `from` sums: thresholds are multiplied by it,
+ *   and the residual and the velocity are stored per sample.
+ * - `decode`: add the decoded floats to `into`. A malformed payload adds nothing.
+ * - `matmul`: into = keep·into + scale·op(a)·op(b), for row-major matrices. `keep` defaults to 0 and `scale` to 1.
+ * - `orthonormalise`: orthonormalise the columns of `into`.
+ * - `fill-empty`: fill the all-zero columns of `into` with standard normal numbers.
+ * - `aggregate`: `from` holds one vector per rank and `tails` one tail per rank, and `samples` is the index of the sample count in a tail.
+ *   The rule combines the vectors into `into`, and the median combines the tails into `tail` (aggregation.ts). The last `counts` floats of
+ *   the tails are sample counts, which are summed instead.
+ *
+ * Training:
+ *
+ * - `compute`: arena `gradients` is free; compute the local gradients of `step` from the current parameters.
+ * - `apply`: the optimizer applies arena `gradients`, divided by the tail's denominator, to arena `parameters`. Afterwards `step` steps are
+ *   applied. `scale` (default 1) multiplies the learning rate; 0 skips the update, because the gradients were applied elsewhere. `from`
+ *   replaces arena `gradients`, which may then be written meanwhile. With `backups`, `ranks` lists the ranks whose gradients are included.
+ * - `commit`: for synchronous strategies with `rounds`. The current parameters, optimizer state and arena `state`, after `step` steps,
+ *   become the state that a freeze rolls back to and that a checkpoint holds.
+ * - `report`: record a metric.
  */
 export type StrategyEffect =
   | { type: 'receive'; id: string; from: string; into: Range }
@@ -199,7 +216,7 @@ export type StrategyEffect =
   | SetTimer
   | CancelTimer
 
-/** Floats of scratch a strategy needs of the driver. */
+/** The number of floats that the executor must allocate for each of the strategy's own arenas. */
 export interface ArenaSizes {
   outgoing: number
   landing: number
@@ -209,46 +226,46 @@ export interface ArenaSizes {
 /** The format version of what a checkpoint holds for a strategy: the result of {@link ExchangeStrategy.checkpoint} and arena `state`. */
 export const STRATEGY_STATE_VERSION = 1
 
-/** Options of a strategy as the job's specification holds them. */
+/** A strategy's options, as they appear in the job specification. */
 export type StrategyOptions = Record<string, unknown>
 
 /**
- * The one interface behind which every algorithm of exchange stands. A strategy is a protocol core: it does no I/O, reads no clock
- * and moves no bytes itself.
+ * The interface that every exchange algorithm implements. A strategy is a pure state machine: it does no I/O, reads no clock and moves no
+ * data itself. An executor delivers its events and runs its effects.
  */
 export interface ExchangeStrategy<S = unknown> {
   readonly name: string
-  /** Every rank applies the same steps in the same order, and a change of members needs a new generation. */
+  /** Whether every rank applies the same steps in the same order. A membership change then needs a new generation. */
   readonly synchronous: boolean
   /**
-   * Synchronous only: ranks take local steps that differ between two `commit`s. A freeze goes back to the last one, and votes compare
-   * parameters alone, since optimizers differ. Without it every `apply` commits.
+   * For synchronous strategies: whether ranks take different local steps between two `commit` effects. A freeze then rolls back to the last
+   * commit, and votes compare only the parameters, because the optimizer states differ. Otherwise every `apply` commits.
    */
   readonly rounds?: boolean
   /**
-   * Gradients move the model by the strategy's own rules, and the optimizer never does: what its settings say of decay, clipping and
-   * multipliers is put into the gradients before the strategy is told of them.
+   * Whether the strategy updates the model with its own rules instead of the optimizer. The optimizer's weight decay, clipping and
+   * multipliers are then folded into the gradients before the strategy receives them.
    */
   readonly ownRules?: boolean
-  /** @throws InvalidParametersError that names a wrong option and says what it may be */
+  /** Creates the initial state. @throws InvalidParametersError that names an invalid option and its valid values */
   create(options: StrategyOptions): S
-  /** What the driver allocates before it gives the `group` event. */
+  /** The arena sizes that the executor allocates before it delivers the `group` event. */
   arenas(
     state: S,
     group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'lanes' | 'matrices' | 'counts'>
   ): ArenaSizes
-  /** Whether it sums arena `gradients` where ranks share memory: then the driver finds out which ones do. @default it does not */
+  /** Whether the strategy can sum arena `gradients` in shared memory. If so, the executor finds the ranks that share it. @default false */
   sums?(state: S): boolean
   /**
-   * Where it `sums`: the ranks that this one exchanges with, to which the driver tries to make lanes ({@link Group.lanes}); undefined, on all ranks,
-   * where it has no use for them.
+   * For a strategy with `sums`: this rank's peers in the allreduce, to which the executor tries to open native TCP connections
+   * ({@link Group.lanes}). It returns undefined, on all ranks, if the strategy cannot use them.
    */
   partners?(state: S, group: Pick<Group, 'size' | 'tail' | 'members' | 'rank' | 'shared'>): number[] | undefined
-  /** In how many stages gradients shall be computed, at the most, so that it may exchange the first while the others are under way. @default 1 */
+  /** The maximum number of gradient buckets. With several, the exchange of one bucket overlaps the computation of the next. @default 1 */
   stages?(state: S): number
   /**
-   * Ranks whose gradients a step may leave out. Then steps are applied while a late rank still computes: it works on a copy of the parameters, and
-   * samples that were left out are trained again. @default 0
+   * The number of ranks whose gradients a step may omit. Steps are then applied while a late rank is still computing, so that rank works on
+   * a copy of the parameters. Omitted samples are trained again. @default 0
    */
   backups?(state: S): number
   /**
@@ -256,13 +273,14 @@ export interface ExchangeStrategy<S = unknown> {
    * It is undefined unless the group has {@link Group.counts}.
    */
   counts?(state: S): Range | undefined
-  /** Asynchronous only: how many trainers' gradients one update of the model is made of, where so many take part. @default 1 */
+  /** For asynchronous strategies: how many gradients make up one model update when `trainers` trainers take part. @default 1 */
   gathers?(state: S, trainers: number): number
+  /** Handles one event. It updates `state` in place and returns the effects to run. */
   step(state: S, event: StrategyEvent, env: Env): StrategyEffect[]
-  /** Nothing of this trainer is on its way or owed: its parameters (and weight) may be read as final. */
+  /** Whether this trainer has nothing in flight and owes nothing, so that its parameters and push-sum weight may be read as final. */
   settled(state: S): boolean
-  /** What of the state a checkpoint holds, apart from arena `state`; survives JSON. */
+  /** The JSON-serializable part of the state that a checkpoint holds, in addition to arena `state`. */
   checkpoint(state: S): unknown
-  /** @param saved - what {@link checkpoint} gave; from a file, so it is checked. @throws MalformedError */
+  /** @param saved - the result of {@link checkpoint}. It comes from a file and must be validated. @throws MalformedError */
   restore(options: StrategyOptions, saved: unknown): S
 }

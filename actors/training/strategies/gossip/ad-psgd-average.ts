@@ -1,6 +1,6 @@
 import type { Env } from '../../../../common/index.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
-import { type Ask, type Locked, tellAsk } from './ad-psgd-lock.ts'
+import { type Lock, type LockMessage, sendLockMessage } from './ad-psgd-lock.ts'
 import type { GraphName } from './topology.ts'
 
 export interface AdPsgdState {
@@ -13,50 +13,52 @@ export interface AdPsgdState {
   phase: 'new' | 'joining' | 'training' | 'left' | 'frozen'
   step: number
   neighbours: string[]
-  /** The exchange this trainer is locked in. */
-  lock?: Locked
-  /** Number of the last exchange asked for. */
+  /** The exchange that currently locks this trainer. */
+  lock?: Lock
+  /** The number of this trainer's last request. */
   asked: number
-  /** Gradients are there and wait for the average; the neighbours not yet asked for it. */
+  /** While gradients wait for their average: the neighbours that have not been asked yet. */
   candidates?: string[]
-  /** Averages that others asked for since the copy was read that gradients are computed at; undefined while that is still to come. */
+  /**
+   * The number of averages that peers have requested since the parameters were read for the current gradients. It is undefined while idle.
+   */
   staleness?: number | undefined
 }
 
-/** Copies on their way may take so many times the patience for an answer: whoever breaks an exchange off says so. */
-const COPYING = 60
+/** Transfers may take this many times `patience`. The limit can be generous, because a peer that has given up refuses a late grant. */
+const TRANSFER_TIMEOUT_FACTOR = 60
 
-/** Asks the next neighbour at random; with none left, the gradient is applied as it is. */
+/** Asks a random remaining neighbour. If none is left, the gradient is applied without an average. */
 export function askNext(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
   const joining = state.phase === 'joining'
   const candidates = joining ? [...state.neighbours] : state.candidates
   if (candidates === undefined) return
   const peer = candidates.length > 0 ? candidates.splice(env.random.int(candidates.length), 1)[0]! : undefined
   if (peer === undefined) {
-    // a newcomer without neighbours will be told of some
+    // A joining trainer without neighbours tries again on the next `peers` event.
     if (!joining) finish(state, effects)
     return
   }
   state.asked = (state.asked + 1) >>> 0
   state.lock = { peer, id: state.asked, active: true, granted: false, broken: false }
-  tellAsk(peer, { type: joining ? 'join' : 'ask', id: state.asked }, effects)
+  sendLockMessage(peer, { type: joining ? 'join' : 'ask', id: state.asked }, effects)
   effects.push({ type: 'setTimer', id: 'ask', delay: state.patience })
 }
 
-export function heard(state: AdPsgdState, from: string, { type, id }: Ask, env: Env, effects: StrategyEffect[]): void {
+export function handleMessage(state: AdPsgdState, from: string, { type, id }: LockMessage, env: Env, effects: StrategyEffect[]): void {
   const { lock, self } = state
   const mine = lock?.active === true && lock.peer === from && !lock.granted
   const granted = lock?.granted === true && lock.peer === from && lock.id === id
   if (type === 'ask' || type === 'join') {
-    // of two that ask each other, the first by name is heeded by both
+    // If two trainers ask each other, both follow the request of the one whose name sorts first.
     const crossed = mine && type === 'ask' && state.phase === 'training'
     if (crossed && self < from) return
     if ((lock !== undefined && !crossed) || state.phase !== 'training') {
-      tellAsk(from, { type: 'refuse', id }, effects)
+      sendLockMessage(from, { type: 'refuse', id }, effects)
       return
     }
     state.lock = { peer: from, id, active: crossed, granted: true, broken: false }
-    tellAsk(from, { type: 'grant', id }, effects)
+    sendLockMessage(from, { type: 'grant', id }, effects)
     exchange(state, type === 'ask', true, from, effects)
   } else if (mine && lock.id === id) {
     if (type === 'grant') {
@@ -68,14 +70,14 @@ export function heard(state: AdPsgdState, from: string, { type, id }: Ask, env: 
       if (state.phase === 'training') askNext(state, env, effects)
     }
   } else if (type === 'grant' && !granted) {
-    // The answer comes too late: the other one would wait for a copy.
-    tellAsk(from, { type: 'refuse', id }, effects)
+    // The grant came too late. Refuse it, or the peer would wait for a copy.
+    sendLockMessage(from, { type: 'refuse', id }, effects)
   } else if (type === 'refuse' && granted) {
     giveUp(state, env, effects)
   }
 }
 
-/** Both copies go on their way; `asker` numbered the exchange. */
+/** Starts the transfers of an exchange. `asker` is the trainer that numbered it. */
 function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: string, effects: StrategyEffect[]): void {
   const lock = state.lock!
   const idOf = (from: string) => `v${lock.id}.${asker}.${from === asker ? 'a' : 'b'}`
@@ -88,10 +90,10 @@ function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: 
     lock.receiving = idOf(lock.peer)
     effects.push({ type: 'receive', id: lock.receiving, from: lock.peer, into: landing(state) })
   }
-  effects.push({ type: 'setTimer', id: 'ask', delay: COPYING * state.patience })
+  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.patience })
 }
 
-/** Unlocks where nothing is on its way any more, and goes on with what waits. */
+/** Releases the lock once no transfer is pending, and continues with whatever was waiting for it. */
 export function release(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
   const { lock } = state
   if (lock === undefined || lock.sending !== undefined || lock.receiving !== undefined) return
@@ -107,13 +109,13 @@ export function release(state: AdPsgdState, env: Env, effects: StrategyEffect[])
   else askNext(state, env, effects)
 }
 
-/** The answer or the exchange does not come: the next neighbour is asked. */
+/** Abandons the current request or exchange and asks the next neighbour. */
 export function giveUp(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
   unlock(state, effects)
   askNext(state, env, effects)
 }
 
-/** Breaks off the exchange this trainer is locked in. */
+/** Aborts the exchange that locks this trainer. */
 export function unlock(state: AdPsgdState, effects: StrategyEffect[]): void {
   const { lock } = state
   if (lock !== undefined) {
@@ -136,8 +138,8 @@ export function compute(state: AdPsgdState, effects: StrategyEffect[]): void {
   effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
 }
 
-/** The other's copy is here. */
-export function average(state: AdPsgdState, lock: Locked, env: Env, effects: StrategyEffect[]): void {
+/** Averages with the peer's copy, which has just arrived. A joining trainer adopts the copy instead. */
+export function average(state: AdPsgdState, lock: Lock, env: Env, effects: StrategyEffect[]): void {
   const [into, from] = [parameters(state), landing(state)]
   effects.push(state.phase === 'joining' ? { type: 'copy', into, from } : { type: 'blend', into, from, factor: 0.5 })
   lock.receiving = undefined

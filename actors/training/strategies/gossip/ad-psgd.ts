@@ -1,23 +1,23 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
 import { choiceOption, integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, StrategyEffect, StrategyEvent } from '../strategy.ts'
-import { type AdPsgdState, askNext, average, compute, giveUp, heard, release, unlock } from './ad-psgd-average.ts'
-import { decodeAsk } from './ad-psgd-lock.ts'
+import { type AdPsgdState, askNext, average, compute, giveUp, handleMessage, release, unlock } from './ad-psgd-average.ts'
+import { decodeLockMessage } from './ad-psgd-lock.ts'
 import { graphNames, neighboursOf } from './topology.ts'
 
 /**
- * AD-PSGD: a trainer computes a gradient at its own, possibly stale copy, takes the average with one random neighbour, then applies the
- * gradient. Averages are atomic: both sides are locked from the copy they send until both have the mean, (x_i + x_j)/2. One that is
- * locked refuses, and the next neighbour is asked; where all refuse the gradient is applied without an average. Of two that ask each
- * other the one whose name sorts first is heeded. A neighbour answers while it computes.
+ * AD-PSGD. A trainer computes a gradient on its own, possibly stale copy, averages with one random neighbour, and then applies the
+ * gradient. Averages are atomic: both sides are locked from the moment they send their copy until they have the mean (x_i + x_j)/2. A
+ * locked trainer refuses, and the next neighbour is asked. If all refuse, the gradient is applied without an average. If two trainers ask
+ * each other, the request of the one whose name sorts first wins. A trainer answers requests while it computes.
  *
- * - Sends: n floats each way to one neighbour a step; messages `ask`, `grant`, `refuse` of 5 bytes.
- * - State: none but the parameters; a checkpoint holds nothing more.
- * - A join: the newcomer asks as for an average, and takes the neighbour's parameters as they are. A leave or a death: its parameters go
- *   with it; there is no mass to lose. An average that broke half-way may have reached one side only: the mean over trainers then moves
- *   by 1/p of half their distance.
+ * - Traffic: n floats each way to one neighbour per step, and the 5-byte messages `ask`, `grant` and `refuse`.
+ * - State: only the parameters.
+ * - Join: the new trainer asks as it would for an average, and adopts the neighbour's parameters.
+ * - Leave or failure: the trainer's parameters are lost, but there is no push-sum weight to lose. An interrupted average may have reached
+ *   only one side, which moves the mean over all trainers by 1/p of half the distance between the two.
  *
- * Options: `topology`; `patience`, ms, after which an answer that does not come counts as a refusal.
+ * Options: `topology`; `patience`, the time in ms after which a missing answer counts as a refusal.
  *
  * @see Lian et al. 2018, arXiv 1710.06952
  */
@@ -45,7 +45,7 @@ export const adPsgd: ExchangeStrategy<AdPsgdState> = {
       if (rank >= 0) compute(state, effects)
       else askNext(state, env, effects)
     } else if (event.type === 'peers') peers(state, event.alive, env, effects)
-    else if (state.phase === 'training' || state.phase === 'joining') happened(state, event, env, effects)
+    else if (state.phase === 'training' || state.phase === 'joining') handleEvent(state, event, env, effects)
     return effects
   },
 
@@ -55,15 +55,15 @@ export const adPsgd: ExchangeStrategy<AdPsgdState> = {
   restore: options => adPsgd.create(options)
 }
 
-function happened(state: AdPsgdState, event: StrategyEvent, env: Env, effects: StrategyEffect[]): void {
+function handleEvent(state: AdPsgdState, event: StrategyEvent, env: Env, effects: StrategyEffect[]): void {
   const { lock } = state
   if (event.type === 'gradients') {
     if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) return
     state.candidates = neighboursOf(state.graph, [...state.neighbours, state.self].sort(), state.self, state.job)
     if (lock === undefined) askNext(state, env, effects)
   } else if (event.type === 'message') {
-    const ask = decodeAsk(event.body)
-    if (ask !== undefined) heard(state, event.from, ask, env, effects)
+    const ask = decodeLockMessage(event.body)
+    if (ask !== undefined) handleMessage(state, event.from, ask, env, effects)
   } else if (event.type === 'landed' && lock?.receiving === event.id) {
     average(state, lock, env, effects)
   } else if ((event.type === 'sent' || event.type === 'failed') && lock !== undefined) {
@@ -73,7 +73,7 @@ function happened(state: AdPsgdState, event: StrategyEvent, env: Env, effects: S
     if (lock.broken) lock.receiving = undefined
     release(state, env, effects)
   } else if (event.type === 'timer' && event.id === 'ask') giveUp(state, env, effects)
-  // the copy is read once there are samples
+  // The parameters are read only when samples become available.
   else if (event.type === 'idle') state.staleness = undefined
   else if (event.type === 'freeze') state.phase = 'frozen'
   else if (event.type === 'leave') {

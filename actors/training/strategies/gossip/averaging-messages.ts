@@ -1,13 +1,14 @@
 import type { StrategyEffect } from '../strategy.ts'
 
-/** What trainers that meet tell one another beside the transfers. */
-export interface MeetingMessage {
+/** The control messages of the neighbour-averaging strategies. */
+export interface AveragingMessage {
   /**
-   * - `at`: the sender waits for the receiver in this round; `absent`: the sender, in round `attempt`, will not come to this one
-   * - `join`: the sender is new and asks for a copy of the parameters
-   * - `welcome`: it follows, as transfer number `attempt`; the sender is in this round
-   * - `hello`: the sender takes part, and asks whether the receiver does; `taking`: it does
-   * - `here`: the sender is at the meeting of this round, or comes from the one before
+   * - `at`: the sender is waiting for the receiver in `round`.
+   * - `here`: the sender is in `round`, or will enter it after its current exchange.
+   * - `absent`: the sender, which is in round `attempt`, will not take part in `round`.
+   * - `join`: the sender is new and asks for a copy of the parameters.
+   * - `welcome`: the copy follows as transfer number `attempt`, and the sender is in `round`.
+   * - `hello`: the sender participates and asks whether the receiver does. `taking` confirms that it does.
    */
   type: 'at' | 'absent' | 'join' | 'welcome' | 'hello' | 'taking' | 'here'
   round: number
@@ -16,8 +17,8 @@ export interface MeetingMessage {
 
 const kinds = ['at', 'absent', 'join', 'welcome', 'hello', 'taking', 'here'] as const
 
-/** One byte of kind, then little-endian: round u32, attempt u32. */
-export function tellMeeting(to: string, { type, round, attempt = 0 }: MeetingMessage, effects: StrategyEffect[]): void {
+/** The encoding is one byte for the type, followed by `round` and `attempt` as little-endian u32. */
+export function sendAveragingMessage(to: string, { type, round, attempt = 0 }: AveragingMessage, effects: StrategyEffect[]): void {
   const body = new Uint8Array(9)
   const data = new DataView(body.buffer)
   data.setUint8(0, kinds.indexOf(type))
@@ -26,13 +27,13 @@ export function tellMeeting(to: string, { type, round, attempt = 0 }: MeetingMes
   effects.push({ type: 'message', to, body })
 }
 
-/** @returns undefined for bytes that no trainer of this version sends */
-export function decodeMeeting(body: Uint8Array): MeetingMessage | undefined {
+/** @returns undefined if the message is malformed */
+export function decodeAveragingMessage(body: Uint8Array): AveragingMessage | undefined {
   const type = kinds[body[0] ?? 255]
   if (type === undefined || body.length !== 9) return undefined
   const data = new DataView(body.buffer, body.byteOffset, body.byteLength)
   const round = data.getUint32(1, true)
-  // a round that far off is nobody's, and would never be reached again
+  // No real trainer gets this far, and adopting such a round could not be undone.
   if (round > 2 ** 31) return undefined
   return { type, round, attempt: data.getUint32(5, true) }
 }

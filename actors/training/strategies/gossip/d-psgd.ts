@@ -1,16 +1,16 @@
 import { choiceOption } from '../options.ts'
-import { meetings } from './averaging.ts'
+import { neighbourAveraging } from './averaging.ts'
 import { type GraphName, graphNames, neighboursOf } from './topology.ts'
 
 /**
- * D-PSGD: X ← XW − αG. While a trainer computes its gradient at x_i, it exchanges x_i with all its neighbours in a fixed graph; then it
- * takes the mean with weights 1/(1 + the larger degree of the two), and applies the gradient. On a ring every weight is 1/3.
+ * D-PSGD: X ← XW − αG. While a trainer computes its gradient at x_i, it exchanges x_i with all its neighbours in a fixed graph. It then
+ * takes the mean with the Metropolis weights 1/(1 + the larger of the two degrees) and applies the gradient. On a ring every weight is 1/3.
  *
- * Options: `topology`; `patience`, ms; `slots`, copies that may land at once.
+ * Options: `topology`; `patience`, in ms; `slots`, the number of copies that can be received at once.
  *
- * @see Lian et al. 2017, arXiv 1705.09056; the weights are Metropolis'
+ * @see Lian et al. 2017, arXiv 1705.09056
  */
-export const dPsgd = meetings<{ graph: GraphName }>({
+export const dPsgd = neighbourAveraging<{ graph: GraphName }>({
   name: 'd-psgd',
   known: ['topology'],
   options: options => ({
@@ -18,7 +18,7 @@ export const dPsgd = meetings<{ graph: GraphName }>({
   }),
   overlap: true,
   h: () => 1,
-  // neighbours are in step: two rounds apart they can only be after a join or a loss
+  // Neighbours run in lockstep, so they can be two rounds apart only after a join or a failure.
   lead: 2,
   kept: 0,
   weights({ graph }, names, self, _round, key) {

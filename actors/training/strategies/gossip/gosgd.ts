@@ -1,19 +1,19 @@
 import { choiceOption, numberOption } from '../options.ts'
-import { shares } from './push-sum.ts'
+import { pushSum } from './push-sum.ts'
 import { graphNames } from './topology.ts'
 
 /**
- * GoSGD: after a local step, with probability p, half the weight goes with a copy of the parameters to a random live neighbour:
+ * GoSGD. After a local step, with probability p, a trainer sends half its weight and a copy of its parameters to a random live neighbour:
  *
  *     w_s ← w_s/2;  x_r ← (w_r x_r + w_s x_s)/(w_r + w_s);  w_r ← w_r + w_s
  *
- * `gossip` without its discount; Σw·x is conserved by every exchange.
+ * This is `gossip` without the staleness discount, so every exchange conserves Σw·x.
  *
  * Options: `probability` p; `slots`; `topology`.
  *
  * @see Blot et al. 2016, arXiv 1611.09726
  */
-export const gosgd = shares({
+export const gosgd = pushSum({
   name: 'gosgd',
   known: ['probability', 'topology'],
   rule: options => ({

@@ -1,20 +1,20 @@
 import { integerOption } from '../options.ts'
-import { meetings } from './averaging.ts'
+import { neighbourAveraging } from './averaging.ts'
 import { gridGroup } from './topology.ts'
 
 /**
- * Moshpit averaging: trainers stand on a grid of `dimensions` dimensions; in round r those that share all indices but that of dimension
- * r mod d take the mean of their parameters. After d rounds on a full grid without faults everybody has everybody's mean.
+ * Moshpit averaging. The trainers are placed on a grid with d = `dimensions` dimensions. In round r, the trainers whose indices differ only
+ * in dimension r mod d average their parameters. On a full grid without failures, every trainer has the global mean after d rounds.
  *
- * The paper's indices are the places in the last rounds' groups, which trainers have to tell one another. Here they follow from the sorted names
- * of those that live: whoever has the same view agrees without a word. A death moves those behind it to other groups, which does no harm: with one
- * every 6 rounds, 9 to 27 trainers that keep their places are as far apart, within 2 %.
+ * In the paper, the indices are positions in the groups of previous rounds, which trainers must communicate. Here they follow from the
+ * sorted names of the live trainers, so trainers with the same view agree without messages. A failure moves the later trainers to other
+ * groups. This is harmless: with 9 to 27 trainers and a failure every 6 rounds, their spread is within 2 % of that with fixed positions.
  *
- * Options: `dimensions`; `h`, local steps between two rounds; `patience`, ms; `slots`, copies that may land at once.
+ * Options: `dimensions`; `h`, the local steps per round; `patience`, in ms; `slots`, the number of copies that can be received at once.
  *
  * @see Ryabinin et al. 2021, arXiv 2103.03239
  */
-export const moshpit = meetings<{ dimensions: number; h: number }>({
+export const moshpit = neighbourAveraging<{ dimensions: number; h: number }>({
   name: 'moshpit',
   known: ['dimensions', 'h'],
   options: options => ({

@@ -1,21 +1,21 @@
 import { integerOption, numberOption } from '../options.ts'
 import type { Range } from '../strategy.ts'
-import { meetings } from './averaging.ts'
+import { neighbourAveraging } from './averaging.ts'
 import { partnerOf } from './topology.ts'
 
 /**
- * NoLoCo: `h` inner steps from the slow parameters φ to θ, then an outer step with one random partner, and no allreduce:
+ * NoLoCo takes `h` inner steps from the slow parameters φ to θ, then an outer step with one random partner instead of an allreduce:
  *
  *     m ← a·m + b·mean(θ − φ) + b·(mean φ − φ_i);  φ ← φ + m
  *
- * with means over the two. The two terms are b·(mean θ − φ_i): only θ travels. The pairs of a round are a matching drawn from its number,
- * which everybody knows; who is left over steps alone.
+ * The means are over the pair. The last two terms add up to b·(mean θ − φ_i), so only θ is sent. The pairs are a random matching seeded by
+ * the round number, which all trainers know. With an odd number of trainers, one takes its outer step alone.
  *
  * Options: `h`; `outer-momentum` a; `outer-lr` b; `patience`, ms; `slots`.
  *
  * @see Kolehmainen et al. 2025, arXiv 2506.10911
  */
-export const noloco = meetings<{ h: number; momentum: number; lr: number }>({
+export const noloco = neighbourAveraging<{ h: number; momentum: number; lr: number }>({
   name: 'noloco',
   known: ['h', 'outer-momentum', 'outer-lr'],
   options: options => ({
@@ -25,7 +25,7 @@ export const noloco = meetings<{ h: number; momentum: number; lr: number }>({
   }),
   overlap: false,
   h: ({ h }) => h,
-  // a fast pair may be several rounds ahead of a slow one before they are matched
+  // A fast pair may get several rounds ahead of a slow pair before they are matched.
   lead: 8,
   kept: 2,
   weights(_, names, self, round, key) {
@@ -41,7 +41,7 @@ export const noloco = meetings<{ h: number; momentum: number; lr: number }>({
       { type: 'combine', into: m, from: { ...mean, length: weights }, alpha: momentum, beta: lr },
       { type: 'combine', into: m, from: phi, alpha: 1, beta: -lr },
       { type: 'reduce', into: phi, from: m },
-      // running statistics take the mean itself
+      // Running statistics take the plain mean.
       { type: 'copy', into: { arena: 'parameters', offset: 0, length: size }, from: mean },
       { type: 'copy', into: { arena: 'parameters', offset: 0, length: weights }, from: phi }
     ]

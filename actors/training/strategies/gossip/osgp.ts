@@ -1,16 +1,16 @@
 import { choiceOption, integerOption } from '../options.ts'
-import { shares } from './push-sum.ts'
+import { pushSum } from './push-sum.ts'
 import { scheduleNames } from './topology.ts'
 
 /**
- * Overlap stochastic gradient push: `sgp` whose shares are on their way while up to `tau` further steps are computed. A share goes out
- * every `tau` steps, and only when the one before and that round's share from the other side are there.
+ * Overlap stochastic gradient push: `sgp` in which up to `tau` further steps are computed while a share is in flight. A trainer sends a
+ * share every `tau` steps, but only after its previous share is delivered and that round's incoming share has arrived.
  *
  * Options: `tau`; `topology`; `patience`, ms; `slots`.
  *
  * @see Assran et al. 2018, arXiv 1811.10792, algorithm 2
  */
-export const osgp = shares({
+export const osgp = pushSum({
   name: 'osgp',
   known: ['tau', 'topology', 'patience'],
   rule: options => ({

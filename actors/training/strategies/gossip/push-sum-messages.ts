@@ -1,15 +1,15 @@
-/** What trainers of a gossip job tell one another beside the transfers. */
+/** The control messages of the push-sum strategies. push-sum.ts explains the protocol. */
 export type GossipMessage =
   /**
-   * A share of the sender's weight follows as a transfer; told again until it is acknowledged or refused. `mean`: the weight
-   * that trainers have on average, as far as the sender knows.
+   * Announces a share, whose parameters follow as a transfer. It is repeated until it is acknowledged or refused. `mean` is the sender's
+   * estimate of the average weight per trainer.
    */
   | { type: 'offer'; share: number; attempt: number; weight: number; clock: number; mean: number }
   /**
-   * - `ack`: the share is merged; told again until confirmed
-   * - `confirm`: the sender has struck the acknowledged share off its books
-   * - `refuse`: the receiver leaves and will not take the share
-   * - `void`: the sender has taken the share back, since the receiver seemed dead
+   * - `ack`: the receiver has merged the share. It is repeated until it is confirmed.
+   * - `confirm`: the sender has seen the `ack` and will not take the share back.
+   * - `refuse`: the receiver is leaving and will not accept the share.
+   * - `void`: the sender has taken the share back, because the receiver seemed dead.
    */
   | { type: 'ack' | 'confirm' | 'refuse' | 'void'; share: number }
   /** The sender is new and asks for half the receiver's weight. */
@@ -18,10 +18,10 @@ export type GossipMessage =
 const kinds = ['offer', 'ack', 'confirm', 'refuse', 'void', 'join'] as const
 const lengths = { offer: 33, ack: 5, confirm: 5, refuse: 5, void: 5, join: 1 }
 
-/** Largest weight that is believed: all weights sum to 1, and for a moment to a little more while a partition heals. */
+/** The largest plausible weight. All weights sum to 1, or briefly to a little more while a partition heals. */
 const MAX_WEIGHT = 64
 
-/** One byte of kind, then little-endian fields: share u32, attempt u32, weight f64, clock f64, mean f64. */
+/** The encoding is one byte for the type, then little-endian fields: share u32, attempt u32, weight f64, clock f64, mean f64. */
 export function encodeGossip(message: GossipMessage): Uint8Array {
   const body = new Uint8Array(lengths[message.type])
   const data = new DataView(body.buffer)
@@ -36,7 +36,7 @@ export function encodeGossip(message: GossipMessage): Uint8Array {
   return body
 }
 
-/** @returns undefined for bytes that no trainer of this version sends */
+/** @returns undefined if the message is malformed */
 export function decodeGossip(body: Uint8Array): GossipMessage | undefined {
   const type = kinds[body[0]]
   if (type === undefined || body.length !== lengths[type]) return undefined
@@ -48,7 +48,7 @@ export function decodeGossip(body: Uint8Array): GossipMessage | undefined {
   const weight = data.getFloat64(9, true)
   const clock = data.getFloat64(17, true)
   const mean = data.getFloat64(25, true)
-  const believed = (value: number) => value > 0 && value <= MAX_WEIGHT
-  if (!(believed(weight) && believed(mean) && Number.isSafeInteger(clock) && clock >= 0)) return undefined
+  const plausible = (value: number) => value > 0 && value <= MAX_WEIGHT
+  if (!(plausible(weight) && plausible(mean) && Number.isSafeInteger(clock) && clock >= 0)) return undefined
   return { type, share, attempt, weight, clock, mean }
 }

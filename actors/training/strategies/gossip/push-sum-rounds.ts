@@ -1,15 +1,15 @@
 import type { Env } from '../../../../common/index.ts'
 import type { StrategyEffect } from '../strategy.ts'
-import type { GossipState, RoundsOfPushSum } from './push-sum-state.ts'
-import { give, nameLandings } from './push-sum-transfers.ts'
+import type { GossipState, PushSumRounds } from './push-sum-state.ts'
+import { postReceives, sendShare } from './push-sum-transfers.ts'
 import { onePeer } from './topology.ts'
 
-/** A trainer with nothing to train takes part in a round after this long, ms: often enough for those that train. */
-const IDLE = 20
-/** A trainer with little weight takes steps of this many times the rate at the most. */
+/** A trainer with nothing to train enters the next round after this delay, which is short enough not to slow down the others. */
+const IDLE_DELAY_MS = 20
+/** The largest factor by which a small weight may scale up the learning rate. */
 const MAX_SCALE = 8
 
-export function freshRounds(): RoundsOfPushSum {
+export function freshRounds(): PushSumRounds {
   return { round: 0, waiting: undefined, ready: undefined, heard: new Map(), waived: 0, over: false, staleness: undefined }
 }
 
@@ -26,8 +26,8 @@ export function rateScale({ weight, mean }: GossipState): number {
   return Math.min(MAX_SCALE, mean / weight)
 }
 
-/** The local gradients are there: step, and the round that may be due with it. */
-export function turn(state: GossipState, rate: number, env: Env, effects: StrategyEffect[]): void {
+/** Applies the local gradients and starts a round if one is due. While a round is pending, the gradients are held back. */
+export function onGradients(state: GossipState, rate: number, env: Env, effects: StrategyEffect[]): void {
   const { rounds } = state
   effects.push({ type: 'cancelTimer', id: 'idle' })
   if (rounds.waiting !== undefined) {
@@ -36,7 +36,7 @@ export function turn(state: GossipState, rate: number, env: Env, effects: Strate
   }
   state.step++
   state.clock++
-  // without overlap nothing is merged while gradients are computed
+  // Without overlap, nothing is merged during a computation, so there is no staleness to report.
   if (state.rule.push!.overlap && rounds.staleness !== undefined) {
     effects.push({ type: 'report', name: 'staleness', value: rounds.staleness })
   }
@@ -51,10 +51,10 @@ export function compute({ rounds, generation, step }: GossipState, effects: Stra
   effects.push({ type: 'compute', generation, step: step + 1 })
 }
 
-/** Nothing to train: the others' rounds need this trainer all the same. */
+/** Keeps a trainer without data in the rounds, because the other trainers depend on its shares. */
 export function idle(state: GossipState, effects: StrategyEffect[]): void {
   state.rounds.staleness = undefined
-  if (state.phase === 'training' && !state.rounds.over) effects.push({ type: 'setTimer', id: 'idle', delay: IDLE })
+  if (state.phase === 'training' && !state.rounds.over) effects.push({ type: 'setTimer', id: 'idle', delay: IDLE_DELAY_MS })
 }
 
 function due(state: GossipState, effects: StrategyEffect[]): void {
@@ -62,34 +62,34 @@ function due(state: GossipState, effects: StrategyEffect[]): void {
   effects.push({ type: 'setTimer', id: 'patience', delay: state.rule.push!.patience })
 }
 
-export function outOfPatience(state: GossipState, timer: string, env: Env, effects: StrategyEffect[]): void {
+export function onRoundTimer(state: GossipState, timer: string, env: Env, effects: StrategyEffect[]): void {
   const { rounds } = state
   if (timer === 'idle' && state.phase === 'training' && rounds.waiting === undefined && !rounds.over) due(state, effects)
   if (timer !== 'patience' || rounds.waiting === undefined) return
   if (rounds.waiting === 'send' && state.pending === undefined) send(state, env, effects)
-  goOn(state, env, effects)
+  resumeTraining(state, env, effects)
 }
 
-/** Goes on as far as what has come allows. */
+/** Advances the round as far as the received messages allow. */
 export function advance(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const { rounds, rule } = state
   if (state.phase !== 'training') return
   if (rounds.waiting === 'send' && complete(state)) {
     send(state, env, effects)
-    if (rule.push!.overlap) goOn(state, env, effects)
+    if (rule.push!.overlap) resumeTraining(state, env, effects)
   }
-  if (rounds.waiting === 'answer' && complete(state)) goOn(state, env, effects)
+  if (rounds.waiting === 'answer' && complete(state)) resumeTraining(state, env, effects)
 }
 
 function send(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const { rounds, rule, neighbours, self } = state
   rounds.round++
   rounds.waiting = 'answer'
-  give(state, onePeer(rule.push!.schedule, [...neighbours, self].sort(), self, rounds.round - 1).to, env, effects)
-  nameLandings(state, effects)
+  sendShare(state, onePeer(rule.push!.schedule, [...neighbours, self].sort(), self, rounds.round - 1).to, env, effects)
+  postReceives(state, effects)
 }
 
-/** The last share is at one place, and its counterpart has come. */
+/** Whether this trainer's last share is resolved and the same round's incoming share has been merged. */
 function complete({ rounds, rule, neighbours, self, pending, unconfirmed }: GossipState): boolean {
   if (pending !== undefined || (unconfirmed.size > 0 && neighbours.some(name => unconfirmed.has(name)))) return false
   if (rounds.round === 0 || rounds.waived >= rounds.round) return true
@@ -98,12 +98,12 @@ function complete({ rounds, rule, neighbours, self, pending, unconfirmed }: Goss
   return heard === undefined || heard >= rounds.round
 }
 
-function goOn(state: GossipState, env: Env, effects: StrategyEffect[]): void {
+function resumeTraining(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const { rounds } = state
   rounds.waiting = undefined
   effects.push({ type: 'cancelTimer', id: 'patience' })
   const { ready } = rounds
   rounds.ready = undefined
-  if (ready !== undefined) turn(state, ready.rate, env, effects)
+  if (ready !== undefined) onGradients(state, ready.rate, env, effects)
   else compute(state, effects)
 }

@@ -2,19 +2,19 @@ import type { Env } from '../../../../common/index.ts'
 import type { Range } from '../strategy.ts'
 import { type GraphName, neighboursOf, roundsOf, type ScheduleName } from './topology.ts'
 
-/** What tells one strategy of shares from another. */
+/** The settings that distinguish the push-sum strategies. */
 export interface GossipRule {
-  /** Staleness is discounted. */
+  /** Whether stale shares are discounted. */
   discount: boolean
-  /** Of a share after a local step. */
+  /** The probability of sending a share after a local step. */
   probability: number
-  /** Among whom a share's receiver is drawn; `bandwidth`: among all, in proportion to how fast shares went there. */
+  /** The graph from which the receiver is drawn. `bandwidth` draws from all peers, in proportion to the speed of earlier transfers. */
   graph: GraphName | 'bandwidth'
-  /** Push-sum: shares go to one trainer a round, in step with the others. */
+  /** Present if shares are sent in rounds, to one peer per round and in lockstep with the other trainers. */
   push?: { schedule: ScheduleName; every: number; overlap: boolean; patience: number }
 }
 
-/** A share given away of which this trainer does not know yet that it is merged. */
+/** A share that has been sent but not acknowledged. */
 export interface PendingShare {
   share: number
   attempt: number
@@ -23,18 +23,18 @@ export interface PendingShare {
   clock: number
   mean: number
   since: number
-  /** The driver still holds the transfer. */
+  /** Whether the executor is still running the transfer. */
   sending: boolean
 }
 
-/** A share on its way here. */
+/** A share that has been offered to this trainer and has not arrived yet. */
 export interface IncomingShare {
   share: number
   attempt: number
   weight: number
   clock: number
   mean: number
-  /** The landing slot that was named for it; undefined while all are taken. */
+  /** Its receive slot. It is undefined until a receive is posted. */
   slot?: number
 }
 
@@ -45,78 +45,78 @@ export interface GossipState {
   slots: number
   size: number
   generation: number
-  /** Local steps applied. */
+  /** The number of local steps applied. */
   step: number
-  /** w: 0 before a joiner got its share, and after a leaver gave its own away. */
+  /** The push-sum weight w. It is 0 before a joining trainer gets its first share and after a leaving trainer has sent its last. */
   weight: number
-  /** The weight that live trainers have on average, as far as this one knows: the sum is 1 at first, and falls with each death. */
+  /** This trainer's estimate of the average weight of the live trainers. The total starts at 1 and falls with each failure. */
   mean: number
-  /** a: Lamport clock, +1 a local step, the maximum on a merge. */
+  /** The Lamport clock a. It increases by 1 per local step and takes the maximum on a merge. */
   clock: number
   phase: 'new' | 'joining' | 'training' | 'leaving' | 'left' | 'frozen'
-  /** Live trainers but this one, sorted; the founders before the driver has said who lives. */
+  /** The other live trainers, sorted. Before the first `peers` event, these are the initial members. */
   neighbours: string[]
   informed: boolean
   nextShare: number
   pending?: PendingShare
-  /** Shares whose weight was taken back: whoever claims to have merged one must give it up. */
+  /** The shares whose weight was taken back. A peer that acknowledges one of them must give up that weight. */
   takenBack: Set<number>
   incoming: Map<string, IncomingShare>
   free: number[]
-  /** Last merged share of each sender: one that is offered again is only acknowledged again. */
+  /** The last merged share of each sender. If it is offered again, it is only acknowledged again. */
   merged: Map<string, number>
-  /** Merged shares whose sender may still take them back; their weight counts here and is not given on while the sender seems to live. */
+  /** Merged shares that their sender may still take back. Their weight counts here, but is not passed on while the sender seems alive. */
   unconfirmed: Map<string, { share: number; weight: number }>
-  /** Weight to give up that was given on before its sender, back from the dead, had it taken back; paid as weight comes in. */
+  /** Weight that was passed on before its sender, presumed dead, returned and took it back. It is repaid from incoming weight. */
   debt: number
-  /** Newcomers that asked for a share and wait for the one in flight. */
+  /** Joining trainers that asked for a share and are waiting for the pending one to resolve. */
   joiners: Set<string>
-  /** Neighbours that refused a leaver's weight. */
+  /** The neighbours that refused this leaving trainer's weight. */
   refused: Set<string>
-  /** Floats a millisecond of past shares, by receiver. */
+  /** The speed of the last transfer to each peer, in floats per millisecond. */
   speeds: Map<string, number>
-  /** Of push-sum; see gossip-rounds.ts. */
-  rounds: RoundsOfPushSum
+  /** The state of the strategies that send in rounds; see push-sum-rounds.ts. */
+  rounds: PushSumRounds
 }
 
-export interface RoundsOfPushSum {
-  /** Number of the last share given in step with the others. */
+export interface PushSumRounds {
+  /** The last round in which this trainer sent its share. */
   round: number
-  /** `send`: a share is due; `answer`: it is given, and this round's has yet to come; the next computation waits. */
+  /** What the next computation waits for: `send` if a share is due, `answer` if it is sent and the incoming share is still missing. */
   waiting: 'send' | 'answer' | undefined
-  /** Gradients came while waiting. */
+  /** Present if gradients arrived while `waiting` was set. */
   ready: { rate: number } | undefined
-  /** Round of the last share merged, by sender; a trainer that was never heard of is not waited for. */
+  /** The round of the last merged share, by sender. A trainer that is not listed is not waited for. */
   heard: Map<string, number>
-  /** Nobody's share of this round is waited for: who lives has changed in it. */
+  /** The last round in which the membership changed. No share of that round is waited for. */
   waived: number
-  /** The epochs are over: no round begins any more. */
+  /** Whether training is over, so that no new round starts. */
   over: boolean
-  /** Shares merged since the parameters were read that gradients are computed at; undefined while that is still to come. */
+  /** The number of shares merged since the parameters were read for the current gradients. It is undefined while idle. */
   staleness: number | undefined
 }
 
 export const parameters = ({ size }: GossipState): Range => ({ arena: 'parameters', offset: 0, length: size })
 export const outgoing = ({ size }: GossipState): Range => ({ arena: 'outgoing', offset: 0, length: size })
 
-/** Name of a transfer; with the sender's name no two trainers' shares are mixed up at a receiver. */
+/** The transfer id of a share. It includes the sender's name, so that a receiver cannot confuse the shares of two senders. */
 const idOf = (from: string, { share, attempt }: { share: number; attempt: number }) => `s${share}.${attempt}.${from}`
 export const pendingId = (state: GossipState, pending: PendingShare) => idOf(state.self, pending)
-export const landingId = (from: string, incoming: IncomingShare) => idOf(from, incoming)
+export const incomingId = (from: string, incoming: IncomingShare) => idOf(from, incoming)
 
-/** Weight that may be given away: all but what a sender may still take back. */
-export function givable({ weight, unconfirmed, neighbours }: GossipState): number {
+/** The weight that may be passed on: everything except what a live sender may still take back. */
+export function sendableWeight({ weight, unconfirmed, neighbours }: GossipState): number {
   let locked = 0
   for (const name of neighbours) locked += unconfirmed.get(name)?.weight ?? 0
   return Math.max(0, weight - locked)
 }
 
-/** A trainer to give a share to. */
+/** Draws the receiver of the next share. */
 export function receiver(state: GossipState, env: Env): string | undefined {
   const { rule, neighbours, self, job, speeds } = state
   if (rule.graph === 'complete') return pick(neighbours, env)
   if (rule.graph !== 'bandwidth') return pick(neighboursOf(rule.graph, [...neighbours, self].sort(), self, job), env)
-  // whoever was never tried counts as the fastest, so that everybody is
+  // An untried peer counts as the fastest, so that every peer gets tried.
   const fastest = Math.max(1e-9, ...speeds.values())
   const weights = neighbours.map(name => Math.max(speeds.get(name) ?? fastest, fastest / 100))
   let left = env.random.float() * weights.reduce((sum, w) => sum + w, 0)
@@ -127,25 +127,25 @@ export function receiver(state: GossipState, env: Env): string | undefined {
   return neighbours.at(chosen)
 }
 
-/** One of `names` at random, undefined where there is none. */
+/** Returns a random element of `names`, or undefined if it is empty. */
 export function pick(names: readonly string[], env: Env): string | undefined {
   return names.length === 0 ? undefined : names[env.random.int(names.length)]
 }
 
-/** What a share says of its time: the round in which it is given, or the clock. */
+/** The timestamp of a new share: the current round if the strategy has rounds, and the Lamport clock otherwise. */
 export function clockOf({ rule, rounds, clock }: GossipState): number {
   return rule.push === undefined ? clock : rounds.round
 }
 
-/** A share of a later round, merged now, would be in this round's own share: it waits. */
+/** Whether a share belongs to a later round and must wait. If it were merged now, it would leak into this trainer's earlier share. */
 export function tooEarly({ rule, rounds, phase }: GossipState, round: number): boolean {
   return rule.push !== undefined && phase === 'training' && !rounds.over && round > rounds.round
 }
 
-export function heardRound(state: GossipState, from: string, round: number): void {
+export function recordPeerRound(state: GossipState, from: string, round: number): void {
   const { rounds, rule, neighbours } = state
   rounds.heard.set(from, Math.max(round, rounds.heard.get(from) ?? 0))
-  // a newcomer, or one that was left behind, goes on where the others are
+  // A joining trainer, or one that has fallen behind, skips to the round that the others are in.
   const lead = roundsOf(rule.push!.schedule, neighbours.length + 1)
   if (state.phase === 'joining' || round > rounds.round + lead + 1) Object.assign(rounds, { round, waived: round })
 }

@@ -4,37 +4,37 @@ import { encodeGossip, type GossipMessage } from './push-sum-messages.ts'
 import {
   clockOf,
   type GossipState,
-  givable,
-  heardRound,
   type IncomingShare,
-  landingId,
+  incomingId,
   outgoing,
   type PendingShare,
   parameters,
   pendingId,
   pick,
+  recordPeerRound,
+  sendableWeight,
   tooEarly
 } from './push-sum-state.ts'
 
-/** What is unanswered is told again after this long, ms. */
-export const RETRY = 1000
-/** A weight below this many times the mean is kept: its share would move nobody, and halving would end in nothing. */
+/** How often an unanswered message is repeated. */
+export const RETRY_INTERVAL_MS = 1000
+/** A share smaller than this multiple of the mean weight is not sent. It would have no effect, and further halving would underflow. */
 const MIN_WEIGHT = 2 ** -40
-/** What is known of the mean weight follows the own one in about so many shares; it comes to the mean by what others know. */
-const MEMORY = 16
-/** Trainers and shares of the past that are remembered. */
+/** The estimate of the mean weight follows the local weight over about this many shares. Peers' estimates pull it to the true mean. */
+const MEAN_WINDOW = 16
+/** The number of past senders and of reclaimed shares to remember. */
 const MAX_REMEMBERED = 4 * MAX_TRAINERS
 
-// --- giving ---
+// --- Sending ---
 
-/** Gives half the weight, or all of a leaver's, to `to`. */
-export function give(state: GossipState, to: string | undefined, env: Env, effects: StrategyEffect[]): void {
+/** Sends half of the weight to `to`, or all of it if this trainer is leaving. */
+export function sendShare(state: GossipState, to: string | undefined, env: Env, effects: StrategyEffect[]): void {
   const leaves = state.phase === 'leaving'
-  const weight = leaves ? state.weight : givable(state) / 2
+  const weight = leaves ? state.weight : sendableWeight(state) / 2
   if (to === undefined || weight === 0) return
-  // a newcomer has no use for weight, but for the parameters
+  // A joining trainer needs the parameters, however small the weight is.
   if (!leaves && !state.joiners.has(to) && weight < MIN_WEIGHT * state.mean) return
-  state.mean += (state.weight - state.mean) / MEMORY
+  state.mean += (state.weight - state.mean) / MEAN_WINDOW
   state.weight -= weight
   const { mean } = state
   state.pending = { share: state.nextShare++, attempt: 0, to, weight, clock: clockOf(state), mean, since: env.now, sending: true }
@@ -50,11 +50,11 @@ function send(state: GossipState, pending: PendingShare, effects: StrategyEffect
 }
 
 function offer({ share, attempt, weight, clock, mean, to }: PendingShare, effects: StrategyEffect[]): void {
-  tell(to, { type: 'offer', share, attempt, weight, clock, mean }, effects)
-  effects.push({ type: 'setTimer', id: 'offer', delay: RETRY })
+  sendMessage(to, { type: 'offer', share, attempt, weight, clock, mean }, effects)
+  effects.push({ type: 'setTimer', id: 'offer', delay: RETRY_INTERVAL_MS })
 }
 
-/** No answer yet: slow, or a connection broke and took a transfer or a message with it. A share is merged once, however often offered. */
+/** Repeats an unanswered offer, in case a broken connection lost the transfer or a message. A share is merged only once. */
 export function offerAgain(state: GossipState, effects: StrategyEffect[]): void {
   const { pending } = state
   if (pending === undefined) return
@@ -67,9 +67,9 @@ export function offerAgain(state: GossipState, effects: StrategyEffect[]): void 
 }
 
 /**
- * The share in flight is merged here, as one that came back: Σw and Σw·x are what they were with it in flight. Should the receiver live and have
- * merged it after all, it gives the weight up, until when it gives nothing of it on: then Σw is what it was, and Σw·x is off by that weight times the
- * distance of the share from what the receiver has become.
+ * Merges the pending share back into this trainer, which preserves both Σw and Σw·x. If the receiver is alive and has merged the share
+ * after all, it gives up that weight, and passes none of it on until then. Σw is then still exact, and Σw·x is off by the weight times the
+ * distance between the share and the receiver's current parameters.
  */
 export function takeBack(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const { share, to, weight } = state.pending!
@@ -77,17 +77,19 @@ export function takeBack(state: GossipState, env: Env, effects: StrategyEffect[]
   state.weight += weight
   state.takenBack.add(share)
   if (state.takenBack.size > MAX_REMEMBERED) state.takenBack.delete(state.takenBack.values().next().value!)
-  tell(to, { type: 'void', share }, effects)
+  sendMessage(to, { type: 'void', share }, effects)
   effects.push({ type: 'report', name: 'weight', value: state.weight })
   resolve(state, env, effects)
 }
 
-/** Whoever had nearly all of the weight may have died: those that are left give to one another again. */
-export function regain(state: GossipState, before: readonly string[]): void {
+/**
+ * Resets the estimated mean weight after a failure. The failed trainer may have held nearly all the weight, which would stop all sending.
+ */
+export function resetMeanAfterFailure(state: GossipState, before: readonly string[]): void {
   if (state.weight < MIN_WEIGHT * state.mean && before.some(name => !state.neighbours.includes(name))) state.mean = state.weight
 }
 
-/** The share in flight is at one place: the outgoing arena is free, for whoever waits for it. */
+/** Ends the pending share, which exactly one trainer now holds. This frees arena `outgoing` for the next share. */
 function resolve(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const pending = state.pending!
   if (pending.sending) effects.push({ type: 'cancel', id: pendingId(state, pending) })
@@ -96,27 +98,27 @@ function resolve(state: GossipState, env: Env, effects: StrategyEffect[]): void 
   proceed(state, env, effects)
 }
 
-/** With no share in flight: a leaver hands its weight on, a donor serves the next joiner. */
+/** If no share is pending, hands over a leaving trainer's weight or serves the next joining trainer. */
 export function proceed(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   if (state.pending !== undefined) return
   if (state.phase === 'leaving') {
     const owing = state.neighbours.some(name => state.unconfirmed.has(name))
     if (state.incoming.size > 0 || owing) return
     const willing = state.neighbours.filter(name => !state.refused.has(name))
-    give(state, pick(willing, env), env, effects)
+    sendShare(state, pick(willing, env), env, effects)
     if (state.pending === undefined) state.phase = 'left'
   } else {
     const joiner = state.neighbours.find(name => state.joiners.has(name))
     if (joiner === undefined) return
-    give(state, joiner, env, effects)
+    sendShare(state, joiner, env, effects)
     state.joiners.delete(joiner)
   }
 }
 
-// --- receiving ---
+// --- Receiving ---
 
-/** A message about a share. */
-export function heard(
+/** Handles a message about a share. */
+export function handleMessage(
   state: GossipState,
   from: string,
   message: GossipMessage & { share: number },
@@ -127,10 +129,10 @@ export function heard(
   const mine = state.pending?.to === from && state.pending.share === share
   switch (type) {
     case 'offer':
-      offered(state, from, message, effects)
+      onOffer(state, from, message, effects)
       break
     case 'ack':
-      tell(from, { type: state.takenBack.has(share) ? 'void' : 'confirm', share }, effects)
+      sendMessage(from, { type: state.takenBack.has(share) ? 'void' : 'confirm', share }, effects)
       if (mine) resolve(state, env, effects)
       break
     case 'refuse':
@@ -144,36 +146,36 @@ export function heard(
       proceed(state, env, effects)
       break
     case 'void':
-      voided(state, from, share, effects)
+      onVoid(state, from, share, effects)
       proceed(state, env, effects)
   }
 }
 
-function offered(state: GossipState, from: string, message: GossipMessage & { type: 'offer' }, effects: StrategyEffect[]): void {
+function onOffer(state: GossipState, from: string, message: GossipMessage & { type: 'offer' }, effects: StrategyEffect[]): void {
   const { share, attempt, weight, clock, mean } = message
   if (share <= (state.merged.get(from) ?? 0)) {
-    tell(from, { type: 'ack', share }, effects)
+    sendMessage(from, { type: 'ack', share }, effects)
     return
   }
-  // the last share's confirmation is lost, or the sender had taken it back; it will offer this one again
+  // The previous share's `confirm` was lost, or the sender took that share back. Resolve it first; the sender will repeat this offer.
   const unconfirmed = state.unconfirmed.get(from)
   if (unconfirmed !== undefined) {
-    tell(from, { type: 'ack', share: unconfirmed.share }, effects)
+    sendMessage(from, { type: 'ack', share: unconfirmed.share }, effects)
     return
   }
   const known = state.incoming.get(from)
   if (known?.share === share && known.attempt === attempt) return
   if (known !== undefined) drop(state, from, known, effects)
   if (state.phase === 'leaving' || state.phase === 'left') {
-    tell(from, { type: 'refuse', share }, effects)
+    sendMessage(from, { type: 'refuse', share }, effects)
     return
   }
   if (state.incoming.size >= MAX_TRAINERS) return
   state.incoming.set(from, { share, attempt, weight, clock, mean })
-  nameLandings(state, effects)
+  postReceives(state, effects)
 }
 
-/** A transfer is whole. @returns whether it was a share, and now is merged */
+/** Handles a completed transfer. @returns whether it was a share, which is now merged */
 export function landed(state: GossipState, id: string, effects: StrategyEffect[]): boolean {
   const found = incomingBy(state, id)
   if (found === undefined) return false
@@ -182,10 +184,10 @@ export function landed(state: GossipState, id: string, effects: StrategyEffect[]
   state.incoming.delete(from)
   remember(state.merged, from, incoming.share, MAX_REMEMBERED)
   remember(state.unconfirmed, from, { share: incoming.share, weight: incoming.weight }, MAX_TRAINERS)
-  tell(from, { type: 'ack', share: incoming.share }, effects)
-  effects.push({ type: 'setTimer', id: 'ack', delay: RETRY })
+  sendMessage(from, { type: 'ack', share: incoming.share }, effects)
+  effects.push({ type: 'setTimer', id: 'ack', delay: RETRY_INTERVAL_MS })
   state.free.push(incoming.slot!)
-  nameLandings(state, effects)
+  postReceives(state, effects)
   return true
 }
 
@@ -205,18 +207,18 @@ function merge(state: GossipState, sender: string, { weight, clock, mean, slot }
   state.weight += weight
   payDebt(state)
   if (state.rule.push === undefined) state.clock = Math.max(state.clock, clock)
-  else heardRound(state, sender, clock)
+  else recordPeerRound(state, sender, clock)
   effects.push({ type: 'report', name: 'weight', value: state.weight })
 }
 
-/** Acknowledges again what no living sender has confirmed; what one that seems dead has not stays locked until it is back. */
+/** Repeats `ack` to the live senders that have not confirmed. A share from a sender that seems dead stays unconfirmed until it returns. */
 export function acknowledgeAgain(state: GossipState, effects: StrategyEffect[]): void {
   const owed = state.neighbours.filter(name => state.unconfirmed.has(name))
-  for (const from of owed) tell(from, { type: 'ack', share: state.unconfirmed.get(from)!.share }, effects)
-  if (owed.length > 0) effects.push({ type: 'setTimer', id: 'ack', delay: RETRY })
+  for (const from of owed) sendMessage(from, { type: 'ack', share: state.unconfirmed.get(from)!.share }, effects)
+  if (owed.length > 0) effects.push({ type: 'setTimer', id: 'ack', delay: RETRY_INTERVAL_MS })
 }
 
-function voided(state: GossipState, from: string, share: number, effects: StrategyEffect[]): void {
+function onVoid(state: GossipState, from: string, share: number, effects: StrategyEffect[]): void {
   const incoming = state.incoming.get(from)
   if (incoming?.share === share) drop(state, from, incoming, effects)
   const unconfirmed = state.unconfirmed.get(from)
@@ -233,7 +235,7 @@ function payDebt(state: GossipState): void {
   state.weight -= paid
 }
 
-/** A transfer broke: the sender sends anew when its timer fires, so that a broken channel is not tried in a loop. */
+/** Handles a failed transfer. The sender retries when its timer fires, so that a broken channel is not retried in a tight loop. */
 export function failed(state: GossipState, id: string, effects: StrategyEffect[]): void {
   const { pending } = state
   if (pending !== undefined && pendingId(state, pending) === id) pending.sending = false
@@ -241,32 +243,32 @@ export function failed(state: GossipState, id: string, effects: StrategyEffect[]
   if (found !== undefined) drop(state, found[0], found[1], effects)
 }
 
-/** Forgets a share that will not land. */
+/** Drops a share that will not arrive. */
 export function drop(state: GossipState, from: string, incoming: IncomingShare, effects: StrategyEffect[]): void {
   state.incoming.delete(from)
   if (incoming.slot === undefined) return
-  effects.push({ type: 'cancel', id: landingId(from, incoming) })
+  effects.push({ type: 'cancel', id: incomingId(from, incoming) })
   state.free.push(incoming.slot)
-  nameLandings(state, effects)
+  postReceives(state, effects)
 }
 
-/** Names where shares shall land, as far as there is room and their time has come. */
-export function nameLandings(state: GossipState, effects: StrategyEffect[]): void {
+/** Posts receives for the offered shares whose round has come, while slots are free. */
+export function postReceives(state: GossipState, effects: StrategyEffect[]): void {
   for (const [from, incoming] of state.incoming) {
     if (state.free.length === 0) return
     if (incoming.slot !== undefined || tooEarly(state, incoming.clock)) continue
     incoming.slot = state.free.shift()!
     const into: Range = { arena: 'landing', offset: incoming.slot * state.size, length: state.size }
-    effects.push({ type: 'receive', id: landingId(from, incoming), from, into })
+    effects.push({ type: 'receive', id: incomingId(from, incoming), from, into })
   }
 }
 
 function incomingBy(state: GossipState, id: string): [string, IncomingShare] | undefined {
-  for (const entry of state.incoming) if (entry[1].slot !== undefined && landingId(...entry) === id) return entry
+  for (const entry of state.incoming) if (entry[1].slot !== undefined && incomingId(...entry) === id) return entry
   return undefined
 }
 
-export function tell(to: string, message: GossipMessage, effects: StrategyEffect[]): void {
+export function sendMessage(to: string, message: GossipMessage, effects: StrategyEffect[]): void {
   effects.push({ type: 'message', to, body: encodeGossip(message) })
 }
 

@@ -2,25 +2,25 @@ import { type Env, MAX_TRAINERS, MalformedError } from '../../../../common/index
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent, StrategyOptions } from '../strategy.ts'
 import { decodeGossip } from './push-sum-messages.ts'
-import { advance, compute, freshRounds, idle, outOfPatience, peersChanged, turn } from './push-sum-rounds.ts'
+import { advance, compute, freshRounds, idle, onGradients, onRoundTimer, peersChanged } from './push-sum-rounds.ts'
 import { type GossipRule, type GossipState, pendingId, pick, receiver } from './push-sum-state.ts'
 import {
   acknowledgeAgain,
   drop,
   failed,
-  give,
-  heard,
+  handleMessage,
   landed,
-  nameLandings,
   offerAgain,
+  postReceives,
   proceed,
-  RETRY,
-  regain,
-  takeBack,
-  tell
+  RETRY_INTERVAL_MS,
+  resetMeanAfterFailure,
+  sendMessage,
+  sendShare,
+  takeBack
 } from './push-sum-transfers.ts'
 
-/** A strategy of shares: its name, its options beside `slots`, and the rule they make. */
+/** Defines a push-sum strategy: its name, its option names other than `slots`, and the rule that the options select. */
 export interface GossipVariant {
   name: string
   known: readonly string[]
@@ -28,23 +28,22 @@ export interface GossipVariant {
 }
 
 /**
- * The frame of the strategies that give away shares: no owner, no barrier, no agreement. A trainer holds parameters x and a weight w.
- * It gives half of w away with a copy of x; the receiver takes the weighted mean: x_r ← x_r + w_s/(w_r + w_s) · (x_s − x_r), times a
- * discount where the rule has one; w_r ← w_r + w_s. Where nothing is discounted Σw·x is conserved as Σw is: this is push-sum on (w·x, w).
+ * Builds a push-sum strategy, which needs no owner, barrier or consensus. A trainer holds parameters x and a weight w. It sends a *share*,
+ * which is half of w with a copy of x. The receiver takes the weighted mean x_r ← x_r + w_s/(w_r + w_s) · (x_s − x_r), with a discount on
+ * the step if the rule has one, and sets w_r ← w_r + w_s. Without a discount, Σw·x is conserved like Σw, so this is push-sum on (w·x, w).
  *
- * Σw is conserved with what is in flight. A sender keeps a share on its books until it is acknowledged, and takes it back when the
- * receiver refuses or seems dead. A receiver acknowledges until the sender confirms, and gives nothing of an unconfirmed share on while
- * the sender seems to live: so it can give the share up if the sender had taken it back. Where both had thought the other dead and the
- * weight is gone already, the receiver owes it and pays out of what it is given next.
+ * Σw is conserved, counting the shares in flight. The sender tracks a share until it is acknowledged, and takes it back if the receiver
+ * refuses it or seems dead. The receiver repeats its acknowledgement until the sender confirms. While the sender seems alive, the receiver
+ * does not pass on unconfirmed weight, so it can give that weight up if the sender has taken the share back. If each side thought the other
+ * dead and the weight has already been passed on, the receiver records a debt and repays it from the next shares that it receives.
  *
- * - Messages: `offer` with each share, `ack`, `confirm`, `refuse`, `void`; `join` from a newcomer to a random neighbour. Each is
- *   repeated until answered.
- * - A join: the donor gives half its weight, and the joiner begins with its parameters and clock.
- * - A leave: the leaver hands its whole weight and parameters to a neighbour, as one last share.
- * - A death: its weight, and what it had acknowledged, is written off; Σw falls by that much and nothing is minted.
- * - A checkpoint holds w and the clock, with the share in flight counted as not given.
+ * - Messages: see push-sum-messages.ts. Each is repeated until it is answered.
+ * - Join: a random neighbour sends half its weight, and the new trainer starts with that neighbour's parameters and clock.
+ * - Leave: the trainer sends its whole weight and its parameters to a neighbour as one last share.
+ * - Failure: the trainer's weight, including the shares that it had acknowledged, is lost. Σw falls by that much, and no weight is created.
+ * - A checkpoint holds w and the clock. A share in flight counts as not sent.
  */
-export function shares({ name, known, rule }: GossipVariant): ExchangeStrategy<GossipState> {
+export function pushSum({ name, known, rule }: GossipVariant): ExchangeStrategy<GossipState> {
   return {
     name,
     synchronous: false,
@@ -85,7 +84,7 @@ export function shares({ name, known, rule }: GossipVariant): ExchangeStrategy<G
       const effects: StrategyEffect[] = []
       if (event.type === 'group') begin(state, event.group, event.step, env, effects)
       else if (event.type === 'peers') peers(state, event.alive, env, effects)
-      else if (state.phase !== 'new' && state.phase !== 'frozen') happened(state, event, env, effects)
+      else if (state.phase !== 'new' && state.phase !== 'frozen') handleEvent(state, event, env, effects)
       if (state.rule.push !== undefined) advance(state, env, effects)
       return effects
     },
@@ -107,21 +106,21 @@ export function shares({ name, known, rule }: GossipVariant): ExchangeStrategy<G
   }
 }
 
-function happened(state: GossipState, event: StrategyEvent, env: Env, effects: StrategyEffect[]): void {
+function handleEvent(state: GossipState, event: StrategyEvent, env: Env, effects: StrategyEffect[]): void {
   const { rule } = state
   switch (event.type) {
     case 'gradients':
       if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) break
       if (rule.push !== undefined) {
-        turn(state, event.rate, env, effects)
+        onGradients(state, event.rate, env, effects)
         break
       }
       state.step++
       state.clock++
       effects.push({ type: 'apply', step: state.step }, { type: 'compute', generation: state.generation, step: state.step + 1 })
-      // a share still on its way: this turn is skipped
+      // Skip this step's share if the previous one is still in flight.
       if (state.pending !== undefined || (rule.probability < 1 && env.random.float() >= rule.probability)) break
-      give(state, receiver(state, env), env, effects)
+      sendShare(state, receiver(state, env), env, effects)
       break
     case 'idle':
       if (rule.push !== undefined) idle(state, effects)
@@ -142,15 +141,15 @@ function happened(state: GossipState, event: StrategyEvent, env: Env, effects: S
       break
     case 'message': {
       const message = decodeGossip(event.body)
-      if (message?.type === 'join') joins(state, event.from, env, effects)
-      else if (message !== undefined) heard(state, event.from, message, env, effects)
+      if (message?.type === 'join') onJoin(state, event.from, env, effects)
+      else if (message !== undefined) handleMessage(state, event.from, message, env, effects)
       break
     }
     case 'timer':
       if (event.id === 'offer') offerAgain(state, effects)
       if (event.id === 'ack') acknowledgeAgain(state, effects)
       if (event.id === 'join' && state.phase === 'joining') askToJoin(state, env, effects)
-      if (rule.push !== undefined) outOfPatience(state, event.id, env, effects)
+      if (rule.push !== undefined) onRoundTimer(state, event.id, env, effects)
       break
     case 'freeze':
       state.phase = 'frozen'
@@ -159,14 +158,14 @@ function happened(state: GossipState, event: StrategyEvent, env: Env, effects: S
       leave(state, env, effects)
       break
     case 'drain':
-      // nobody gives any more: what is held back for its round may come
+      // No further rounds will start, so the shares that were held back for a later round may arrive now.
       state.rounds.over = true
-      nameLandings(state, effects)
+      postReceives(state, effects)
   }
 }
 
 function begin(state: GossipState, group: Group, step: number, env: Env, effects: StrategyEffect[]): void {
-  // transfers of an older generation are void: a share in flight was not given
+  // The transfers of an older generation are void, so a pending share counts as not sent.
   state.weight += state.pending?.weight ?? 0
   if (state.pending !== undefined) state.takenBack.add(state.pending.share)
   state.pending = undefined
@@ -201,11 +200,11 @@ function train(state: GossipState, effects: StrategyEffect[]): void {
 
 function askToJoin(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const donor = pick(state.neighbours, env)
-  if (donor !== undefined) tell(donor, { type: 'join' }, effects)
-  effects.push({ type: 'setTimer', id: 'join', delay: RETRY })
+  if (donor !== undefined) sendMessage(donor, { type: 'join' }, effects)
+  effects.push({ type: 'setTimer', id: 'join', delay: RETRY_INTERVAL_MS })
 }
 
-function joins(state: GossipState, from: string, env: Env, effects: StrategyEffect[]): void {
+function onJoin(state: GossipState, from: string, env: Env, effects: StrategyEffect[]): void {
   if (state.phase !== 'training' || state.joiners.size >= MAX_TRAINERS || state.pending?.to === from) return
   state.joiners.add(from)
   proceed(state, env, effects)
@@ -213,23 +212,23 @@ function joins(state: GossipState, from: string, env: Env, effects: StrategyEffe
 
 function peers(state: GossipState, alive: string[], env: Env, effects: StrategyEffect[]): void {
   const before = state.neighbours
-  const lonely = before.length === 0
+  const wasAlone = before.length === 0
   state.neighbours = alive
     .filter(name => name !== state.self)
     .sort()
     .slice(0, MAX_TRAINERS)
   if (state.informed) peersChanged(state, before)
   state.informed = true
-  regain(state, before)
-  // whoever is not known to live is taken for dead: a share is safe to take back, and one that is still to come is offered again
+  resetMeanAfterFailure(state, before)
+  // Treat every trainer that is not listed as dead. Taking a share back is safe, and a live sender repeats a dropped offer.
   const gone = (name: string) => !state.neighbours.includes(name)
   for (const [from, incoming] of state.incoming) if (gone(from)) drop(state, from, incoming, effects)
   for (const name of state.joiners) if (gone(name)) state.joiners.delete(name)
   for (const name of state.refused) if (gone(name)) state.refused.delete(name)
   if (state.pending !== undefined && gone(state.pending.to)) takeBack(state, env, effects)
   else proceed(state, env, effects)
-  if (state.unconfirmed.size > 0) effects.push({ type: 'setTimer', id: 'ack', delay: RETRY })
-  if (lonely && state.phase === 'joining') askToJoin(state, env, effects)
+  if (state.unconfirmed.size > 0) effects.push({ type: 'setTimer', id: 'ack', delay: RETRY_INTERVAL_MS })
+  if (wasAlone && state.phase === 'joining') askToJoin(state, env, effects)
 }
 
 function leave(state: GossipState, env: Env, effects: StrategyEffect[]): void {
@@ -239,7 +238,7 @@ function leave(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   for (const [from, incoming] of state.incoming) {
     if (incoming.slot !== undefined) continue
     state.incoming.delete(from)
-    tell(from, { type: 'refuse', share: incoming.share }, effects)
+    sendMessage(from, { type: 'refuse', share: incoming.share }, effects)
   }
   proceed(state, env, effects)
 }

@@ -1,20 +1,20 @@
 import { choiceOption, integerOption } from '../options.ts'
-import { shares } from './push-sum.ts'
+import { pushSum } from './push-sum.ts'
 import { scheduleNames } from './topology.ts'
 
 /**
- * Stochastic gradient push: x ← P(x − αg(z)); w ← Pw; z = x/w, with P column-stochastic: in each round a trainer keeps half of (x, w)
- * and sends half to one trainer, another each round. Arena `parameters` holds z, so that the step is z ← z − α/w·g with w = 1 on average
- * (taken up to 8 times the rate), and adding (x, w) is the weighted mean of z.
+ * Stochastic gradient push: x ← P(x − αg(z)); w ← Pw; z = x/w, where P is column-stochastic. In each round a trainer keeps half of (x, w)
+ * and sends the other half to one peer, which changes every round. Arena `parameters` holds z. The step is therefore z ← z − α/w·g, where w
+ * is scaled to an average of 1 and 1/w is capped at 8, and adding (x, w) becomes a weighted mean of z.
  *
- * A trainer waits for its round's share before its next step. It never waits for a trainer that it has not heard of, and for `patience`
- * at most: views of who lives may differ. One that has nothing to train keeps up its rounds.
+ * A trainer waits for the round's incoming share before its next step. Membership views may differ, so it waits at most `patience`, and
+ * never for a trainer that it has not heard from. A trainer with nothing to train still takes part in the rounds.
  *
  * Options: `topology`, the schedule of rounds; `patience`, ms; `slots`.
  *
  * @see Assran et al. 2018, arXiv 1811.10792
  */
-export const sgp = shares({
+export const sgp = pushSum({
   name: 'sgp',
   known: ['topology', 'patience'],
   rule: options => ({

@@ -1,15 +1,15 @@
 import { rendezvousOrder } from '../../../../common/index.ts'
 
 /**
- * Who exchanges with whom, as a pure function of the names that take part: trainers with the same view agree without a word.
- * `names` are sorted and hold `self`; what comes back never holds it.
+ * Communication graphs as pure functions of the participants' names, so that trainers with the same view agree without messages.
+ * `names` is sorted and includes `self`. No result includes `self`.
  */
 
-/** Graphs whose edges go both ways. */
+/** The undirected graphs. */
 export const graphNames = ['complete', 'ring', 'exponential', 'grid', 'random-regular'] as const
 export type GraphName = (typeof graphNames)[number]
 
-/** Schedules in which everybody sends to one trainer and hears from one, another each round. */
+/** The schedules in which every trainer sends to one peer and receives from one peer per round. */
 export const scheduleNames = ['exponential', 'ring', 'complete'] as const
 export type ScheduleName = (typeof scheduleNames)[number]
 
@@ -18,9 +18,11 @@ const mod = (a: number, n: number) => ((a % n) + n) % n
 /**
  * The neighbours of `self` in a static, symmetric graph.
  *
- * - `complete`: all; `ring`: left and right; `exponential`: those at distance 2^k either way
- * - `grid`: up, down, left and right on a torus of r rows, r the largest divisor up to √n
- * - `random-regular`: next and previous on two cycles that `key` draws: degree 4, or less where they meet
+ * - `complete`: all other trainers
+ * - `ring`: the left and the right neighbour
+ * - `exponential`: the trainers at distance 2^k in both directions
+ * - `grid`: the four neighbours on a torus with r rows, where r is the largest divisor of n up to √n
+ * - `random-regular`: both neighbours on each of two random cycles seeded by `key`. The degree is 4, or less where the cycles overlap.
  */
 export function neighboursOf(graph: GraphName, names: readonly string[], self: string, key: string): string[] {
   const n = names.length
@@ -47,13 +49,13 @@ export function neighboursOf(graph: GraphName, names: readonly string[], self: s
   return [...new Set(found)].filter(name => name !== self).sort()
 }
 
-/** Rounds after which a schedule begins anew. */
+/** The number of rounds after which a schedule repeats. */
 export function roundsOf(schedule: ScheduleName, n: number): number {
   return schedule === 'ring' || n < 3 ? 1 : schedule === 'complete' ? n - 1 : Math.ceil(Math.log2(n))
 }
 
 /**
- * The two trainers of `self`'s round: `to` is sent to, `from` is heard from; both undefined where it is alone.
+ * The peers that `self` sends to and receives from in a round. Both are undefined if it is alone.
  *
  * - `exponential`: at distance 2^k, k cycling through 0 … ⌈log₂n⌉ − 1
  * - `ring`: the next; `complete`: at distance 1, 2, … n − 1 in turn
@@ -72,15 +74,15 @@ export function onePeer(
   return { to: names[mod(i + hop, n)], from: names[mod(i - hop, n)] }
 }
 
-/** The partner of `self` in a perfect matching that `key` draws; undefined for the one who is left over. */
+/** The partner of `self` in a random matching seeded by `key`. It is undefined for the trainer that is left over. */
 export function partnerOf(names: readonly string[], self: string, key: string): string | undefined {
   const order = rendezvousOrder(key, names)
   return order[order.indexOf(self) ^ 1]
 }
 
 /**
- * Those who share all indices with `self` but the one of dimension `round` mod `dimensions`, on a grid of side ⌈n^(1/d)⌉ that is
- * filled in the order of names. On a full grid, after as many rounds as dimensions everybody has everybody's mean.
+ * The trainers whose indices differ from those of `self` only in dimension `round` mod `dimensions`, on a grid of side ⌈n^(1/d)⌉ that is
+ * filled in name order. On a full grid, averaging within these groups gives every trainer the global mean after d rounds.
  */
 export function gridGroup(names: readonly string[], self: string, dimensions: number, round: number): string[] {
   let side = 1

@@ -2,12 +2,12 @@ import { numberOption } from '../options.ts'
 import { shards } from './shards.ts'
 
 /**
- * DC-ASGD: asynchronous SGD whose owner corrects a gradient for how far the shard has moved since it was taken:
+ * DC-ASGD: asynchronous SGD in which the owner corrects a gradient for how far the shard has moved since the gradient was computed:
  *
  *     w ← w − α(g + λ·g⊙g⊙(w − w_backup))
  *
- * w_backup is the copy that the gradient was computed on. It travels with the gradient, so that an owner keeps nothing for each trainer:
- * a push holds 2n floats. λ = 0 is plain asynchronous SGD, bit for bit.
+ * w_backup is the copy that the gradient was computed on. It is sent with the gradient, so an owner keeps no state per trainer and a push
+ * holds 2n floats. With λ = 0 the result is bitwise identical to plain asynchronous SGD.
  *
  * Options: `lambda` λ; `shards`; `slots`.
  *

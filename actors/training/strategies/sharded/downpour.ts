@@ -3,13 +3,13 @@ import type { StrategyEffect } from '../strategy.ts'
 import { shards } from './shards.ts'
 
 /**
- * Downpour SGD: a trainer takes plain steps on its own copy and sums its gradients; it pushes the sum every `n-push` steps and fetches
- * every `n-fetch`. The owner applies what comes with AdaGrad:
+ * Downpour SGD. A trainer takes plain SGD steps on its own copy and accumulates its gradients. It pushes the sum every `n-push` steps and
+ * fetches every `n-fetch` steps. The owner applies each push with AdaGrad:
  *
  *     h ← h + g²;  θ ← θ − α·g / (√h + δ)
  *
- * Where h began anew, after a resume or with a new owner, it stands for the updates that it has not seen as well: α is multiplied by
- * √((seen + 1)/(all + 1)). Without that every weight would move by α at once.
+ * h restarts from zero after a resume or an owner's failure. To account for the updates that h has not seen, α is multiplied by
+ * √((seen + 1)/(all + 1)). Otherwise every weight would suddenly move by α.
  *
  * Options: `n-push`; `n-fetch`; `delta` δ; `shards`; `slots`.
  *
@@ -40,7 +40,7 @@ export const downpour = shards<{ push: number; fetch: number; delta: number }>({
       effects: [
         { type: 'multiply', into: scratch, from: g, by: g },
         { type: 'reduce', into: h, from: scratch },
-        // δ beside the root: scratch ← √h + δ
+        // δ is added outside the root: scratch ← √h + δ.
         { type: 'root', into: scratch, from: h, epsilon: 0 },
         { type: 'offset', into: scratch, value: delta },
         { type: 'divide', into: g, from: g, by: scratch },

@@ -3,21 +3,21 @@ import type { ShardVariant } from './shard-state.ts'
 import { shards } from './shards.ts'
 
 interface EasgdOptions {
-  /** Local steps between two exchanges. */
+  /** The number of local steps between two exchanges. */
   period: number
-  /** a */
+  /** The moving rate a. */
   elasticity: number
-  /** δ, of the trainers. */
+  /** The momentum δ of the local steps. */
   momentum: number
 }
 
 /**
- * Elastic averaging: every `t` local steps a trainer and the centre x̃, which the owners hold, draw one another nearer in one exchange:
+ * Elastic averaging. The shard owners hold the centre x̃. Every `t` local steps, a trainer and the centre move towards each other:
  *
  *     d = a(x_i − x̃);  x_i ← x_i − d;  x̃ ← x̃ + d
  *
- * so that Σx_i + x̃ is conserved by it. Where an answer is lost the trainer is told the centre as it is by then, and moves by the d of that: the sum
- * changes a little, and all still draw nearer. Trainers take the job's own optimizer's steps between. The model is the centre.
+ * The exchange conserves Σx_i + x̃. If a reply is lost, the trainer receives a later centre and computes d from that, so the sum changes
+ * slightly, but both still move closer. Between exchanges, trainers use the job's optimizer. The final model is the centre.
  *
  * Options: `t`; `a`; `shards`; `slots`.
  *
@@ -37,7 +37,7 @@ function elastic(name: string, period: number, own: Partial<ShardVariant<EasgdOp
     before: true,
     whole: true,
     every: ({ period }) => ({ push: period, fetch: period }),
-    // the local step comes first: what is pushed is where it led
+    // The push holds the parameters after the local step, so `pushed` writes it instead of `payload`.
     payload: () => [],
     pushed: (_, { parameters, outgoing }) => [{ type: 'copy', into: outgoing[0]!, from: parameters }],
     arrived: ({ elasticity }, { master, pieces }) => ({
@@ -51,7 +51,7 @@ function elastic(name: string, period: number, own: Partial<ShardVariant<EasgdOp
 export const easgd = shards<EasgdOptions>(elastic('easgd', 4, { optimizer: true }))
 
 /**
- * EAMSGD: `easgd` whose trainers take steps of Nesterov's momentum: v ← δv + g; x ← x − α(g + δv).
+ * EAMSGD: `easgd` with Nesterov momentum in the local steps: v ← δv + g; x ← x − α(g + δv).
  *
  * Options: `t`; `a`; `momentum` δ; `shards`; `slots`.
  */

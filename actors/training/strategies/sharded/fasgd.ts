@@ -2,11 +2,12 @@ import { numberOption } from '../options.ts'
 import { shards } from './shards.ts'
 
 /**
- * FASGD: the owner keeps moving moments of what comes, and divides by its standard deviation and by the staleness:
+ * FASGD. The owner keeps moving averages of the gradients' moments, and divides each gradient by their standard deviation and its
+ * staleness:
  *
  *     n ← γn + (1−γ)g²;  b ← γb + (1−γ)g;  v ← βv + (1−β)·√(n − b² + ε);  θ ← θ − α/(v·max(1, τ))·g
  *
- * The paper prints the mean of 1/std and then divides by it; its prose and code divide by the std, as here. v begins as the first std.
+ * The paper's formula averages 1/std and divides by that. This follows its prose and code, which divide by std. v starts as the first std.
  *
  * Options: `gamma` γ; `beta` β; `epsilon` ε; `shards`; `slots`.
  *
@@ -24,7 +25,7 @@ export const fasgd = shards<{ gamma: number; beta: number; epsilon: number }>({
   every: () => ({ push: 1, fetch: 1 }),
   arrived({ gamma, beta, epsilon }, { master, aux, pieces, scratch, staleness, rate, updates }) {
     const [n, b, v, g] = [aux[0]!, aux[1]!, aux[2]!, pieces[0]!]
-    // moments that begin at 0 would make the first steps too long
+    // If v started at 0, the first steps would be too large.
     const keep = updates === 0 ? 0 : beta
     return {
       effects: [

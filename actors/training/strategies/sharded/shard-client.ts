@@ -1,21 +1,21 @@
 import type { StrategyEffect } from '../strategy.ts'
-import { sentOf } from './shard-coding.ts'
-import { type ShardMessage, tellShard } from './shard-messages.ts'
+import { sendRangesOf } from './shard-coding.ts'
+import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { request } from './shard-owner.ts'
-import { copyOf, ownerOf, part, type Request, type ShardsState, transferOf } from './shard-state.ts'
+import { copyOf, ownerOf, part, type Request, type ShardsState, transferId } from './shard-state.ts'
 
-/** What is unanswered is looked at again after this long, ms. */
-const AGAIN = 500
-/** A gradient that its owner had, and has not answered when asked so many times, is sent anew; an owner that still has it takes no second one. */
-const PATIENCE = 8
+/** How often unanswered requests are repeated. */
+const RETRY_INTERVAL_MS = 500
+/** A delivered gradient is sent again after this many unanswered retries. An owner that still has it ignores the duplicate. */
+const RESEND_AFTER_RETRIES = 8
 
-/** Asks the owners of all shards. */
-export function ask(state: ShardsState, kind: Request['kind'], effects: StrategyEffect[]): void {
+/** Sends a request to the owner of every shard. */
+export function requestAllShards(state: ShardsState, kind: Request['kind'], effects: StrategyEffect[]): void {
   state.seq++
   state.requests = []
   for (let shard = 0; shard < state.shards; shard++) {
     const owner = ownerOf(state, shard)
-    // a newcomer that knows nobody is told of some
+    // A joining trainer that knows no participant yet tries again when it learns of one.
     if (owner === undefined) {
       state.requests = []
       return
@@ -27,24 +27,24 @@ export function ask(state: ShardsState, kind: Request['kind'], effects: Strategy
       done: false,
       broken: false,
       lost: false,
-      told: 0,
+      retries: 0,
       pieces: [],
       reply: ''
     }
     state.requests.push({ kind, shard, owner, attempt: 0, ...fresh })
   }
   for (const r of state.requests) begin(state, r, effects)
-  effects.push({ type: 'setTimer', id: 'again', delay: AGAIN })
+  effects.push({ type: 'setTimer', id: 'again', delay: RETRY_INTERVAL_MS })
 }
 
-function named({ self, seq, variant }: ShardsState, r: Request): void {
+function assignTransferIds({ self, seq, variant }: ShardsState, r: Request): void {
   const { shard, attempt } = r
-  r.pieces = Array.from({ length: variant.pieces ?? 1 }, (_, piece) => transferOf('g', piece, shard, seq, attempt, self))
-  r.reply = transferOf('r', 0, shard, seq, attempt, self)
+  r.pieces = Array.from({ length: variant.pieces ?? 1 }, (_, piece) => transferId('g', piece, shard, seq, attempt, self))
+  r.reply = transferId('r', 0, shard, seq, attempt, self)
 }
 
 function messageOf({ seq, clocks, rate, ending }: ShardsState, { kind, shard, attempt }: Request): ShardMessage {
-  // Of a fetch it says whether that is the last one.
+  // For a fetch, the value says whether it is the final one.
   const value = kind === 'fetch' ? Number(ending === 'fetching') : rate
   return { type: kind, shard, seq, attempt, clock: clocks[shard] ?? 0, value }
 }
@@ -56,51 +56,51 @@ function begin(state: ShardsState, r: Request, effects: StrategyEffect[]): void 
     request(state, self, message, effects)
     return
   }
-  named(state, r)
+  assignTransferIds(state, r)
   const { pieces, reply } = r
   if (r.kind !== 'push') effects.push({ type: 'receive', id: reply, from: r.owner, into: part(state, r.shard, 'landing') })
-  tellShard(r.owner, message, effects)
+  sendShardMessage(r.owner, message, effects)
   if (r.kind === 'fetch' || r.done) return
   r.sending = new Set(pieces)
-  for (const [id, range] of sentOf(state, r.shard, pieces)) effects.push({ type: 'send', id, to: r.owner, range })
+  for (const [id, range] of sendRangesOf(state, r.shard, pieces)) effects.push({ type: 'send', id, to: r.owner, range })
 }
 
-/** Asks again what was not answered: its owner may be another now, and a message may be lost. */
-export function askAgain(state: ShardsState, effects: StrategyEffect[]): void {
+/** Repeats the unanswered requests, because a message may have been lost or a shard may have a new owner. */
+export function retryRequests(state: ShardsState, effects: StrategyEffect[]): void {
   if (state.requests.length === 0) return
   for (const r of state.requests) {
     const owner = isDone(state, r) ? undefined : ownerOf(state, r.shard)
     if (owner === undefined) continue
-    // an owner that lost the shard for a moment may have lost the gradient with it
-    if (r.done && r.clock === undefined && ++r.told % PATIENCE === 0) r.broken = r.lost = true
-    if (owner !== r.owner || r.broken || (r.landed && r.clock === undefined)) again(state, r, owner, effects)
-    else retell(state, r, effects)
+    // An owner that briefly lost the shard may have lost the gradient too.
+    if (r.done && r.clock === undefined && ++r.retries % RESEND_AFTER_RETRIES === 0) r.broken = r.lost = true
+    if (owner !== r.owner || r.broken || (r.landed && r.clock === undefined)) restartRequest(state, r, owner, effects)
+    else repeatMessage(state, r, effects)
   }
-  effects.push({ type: 'setTimer', id: 'again', delay: AGAIN })
+  effects.push({ type: 'setTimer', id: 'again', delay: RETRY_INTERVAL_MS })
 }
 
-/** Under the same number, so that it is done once: its transfers still wait. */
-function retell(state: ShardsState, r: Request, effects: StrategyEffect[]): void {
+/** Repeats the message with the same attempt number, so that the pending transfers stay valid and the request runs only once. */
+function repeatMessage(state: ShardsState, r: Request, effects: StrategyEffect[]): void {
   const { self } = state
   const message = messageOf(state, r)
   if (r.owner === self) request(state, self, message, effects)
-  else tellShard(r.owner, message, effects)
+  else sendShardMessage(r.owner, message, effects)
 }
 
-/** With transfers of another name. */
-function again(state: ShardsState, r: Request, owner: string, effects: StrategyEffect[]): void {
-  forget(state, r, effects)
-  // what it may be sending here is not waited for any more
+/** Restarts a request as a new attempt, with new transfer ids. */
+function restartRequest(state: ShardsState, r: Request, owner: string, effects: StrategyEffect[]): void {
+  cancelRequest(state, r, effects)
+  // Tell the previous owner that its reply is no longer expected.
   if (r.owner !== state.self && r.owner !== owner) {
-    tellShard(r.owner, { type: 'moved', shard: r.shard, seq: state.seq, attempt: r.attempt }, effects)
+    sendShardMessage(r.owner, { type: 'moved', shard: r.shard, seq: state.seq, attempt: r.attempt }, effects)
   }
-  // a gradient that its owner has is not sent to it twice
+  // Do not send the gradient again to an owner that already has it.
   const done = r.done && !r.lost && owner === r.owner
   Object.assign(r, { owner, attempt: (r.attempt + 1) & 0xffff, landed: false, clock: undefined, broken: false, lost: false, done })
   begin(state, r, effects)
 }
 
-function forget(state: ShardsState, r: Request, effects: StrategyEffect[]): void {
+function cancelRequest(state: ShardsState, r: Request, effects: StrategyEffect[]): void {
   if (r.owner === state.self) {
     const own = (i: { from: string; shard: number }) => i.from === state.self && i.shard === r.shard
     state.incoming = state.incoming.filter(i => !own(i))
@@ -112,33 +112,33 @@ function forget(state: ShardsState, r: Request, effects: StrategyEffect[]): void
   r.sending.clear()
 }
 
-export function moved(state: ShardsState, from: string, { shard, seq, attempt }: ShardMessage, effects: StrategyEffect[]): void {
+export function onMoved(state: ShardsState, from: string, { shard, seq, attempt }: ShardMessage, effects: StrategyEffect[]): void {
   const r = state.requests.find(x => x.shard === shard)
   if (r === undefined || seq !== state.seq || attempt !== r.attempt || r.owner !== from || isDone(state, r)) return
   const owner = ownerOf(state, shard)
-  if (owner !== undefined && owner !== from) again(state, r, owner, effects)
+  if (owner !== undefined && owner !== from) restartRequest(state, r, owner, effects)
 }
 
-export function replied(state: ShardsState, from: string, { shard, seq, attempt, clock, value }: ShardMessage): void {
+export function onReply(state: ShardsState, from: string, { shard, seq, attempt, clock, value }: ShardMessage): void {
   const r = state.requests.find(x => x.shard === shard)
   if (r === undefined || r.owner !== from || seq !== state.seq || attempt !== r.attempt) return
   Object.assign(r, { clock, done: true })
   state.others = Math.max(state.others, value)
 }
 
-export function landedReply(state: ShardsState, id: string): boolean {
+export function onReplyReceived(state: ShardsState, id: string): boolean {
   const r = state.requests.find(x => !x.landed && x.reply === id)
   if (r !== undefined) r.landed = true
   return r !== undefined
 }
 
-export function sentRequest(state: ShardsState, id: string): void {
-  // Pieces may arrive in any order: it is done with the last of them.
+export function onRequestSent(state: ShardsState, id: string): void {
+  // Pieces may arrive in any order, so the push is delivered when none is left.
   for (const r of state.requests) if (r.sending.delete(id) && r.sending.size === 0) r.done = true
 }
 
-/** A transfer broke: asked again when the timer fires, so that a broken channel is not tried in a loop. */
-export function brokenRequest(state: ShardsState, id: string): void {
+/** Marks the request of a failed transfer. The timer retries it, so that a broken channel is not retried in a tight loop. */
+export function onRequestFailed(state: ShardsState, id: string): void {
   for (const r of state.requests) {
     const { pieces, reply } = r
     const lost = pieces.includes(id)
@@ -148,7 +148,7 @@ export function brokenRequest(state: ShardsState, id: string): void {
 }
 
 function isDone(state: ShardsState, r: Request): boolean {
-  // an answer says that the owner needs the gradient no more
+  // A reply implies that the owner no longer needs the gradient.
   if (r.kind !== 'push') return r.landed && r.clock !== undefined
   return r.owner === state.self ? !state.incoming.some(i => i.from === state.self && i.shard === r.shard) : r.done
 }
@@ -157,11 +157,11 @@ export function complete(state: ShardsState): boolean {
   return state.requests.length > 0 && state.requests.every(r => isDone(state, r))
 }
 
-/** Takes up what came back. */
-export function fetched(state: ShardsState, effects: StrategyEffect[]): void {
+/** Copies the fetched shards into the parameters and ends the current requests. */
+export function applyFetched(state: ShardsState, effects: StrategyEffect[]): void {
   const { variant, options } = state
   for (const r of state.requests) {
-    forget(state, r, effects)
+    cancelRequest(state, r, effects)
     if (r.kind === 'push') continue
     const from = part(state, r.shard, 'landing')
     const into = part(state, r.shard, 'parameters')
@@ -170,7 +170,7 @@ export function fetched(state: ShardsState, effects: StrategyEffect[]): void {
     state.clocks[r.shard] = r.clock!
   }
   state.requests = []
-  // the same number at all owners, or one would wait for this trainer and another hold it back
+  // All owners must see the same sequence number. Otherwise one would wait for this trainer while another holds it back.
   state.seq = Math.max(state.seq, state.others)
   effects.push({ type: 'cancelTimer', id: 'again' })
 }

@@ -1,26 +1,26 @@
 import type { StrategyEffect } from '../strategy.ts'
-import { ask } from './shard-client.ts'
+import { requestAllShards } from './shard-client.ts'
 import { encodePush } from './shard-coding.ts'
-import { tellShard } from './shard-messages.ts'
+import { sendShardMessage } from './shard-messages.ts'
 import { partsOf, type ShardsState } from './shard-state.ts'
 
-/** Who has not said that it ended is asked again after this long, ms. */
-const AGAIN = 500
+/** How often the messages `ended` and `leave` are repeated until they are answered. */
+const RETRY_INTERVAL_MS = 500
 
-/** The epochs are over, as the driver says or a peer: nothing more is trained. */
+/** Stops training, because the executor or a peer has reported the end, or because this trainer is leaving. */
 export function end(state: ShardsState): void {
   if (state.phase === 'training' && state.ending === 'no') state.ending = 'pushing'
 }
 
-/** Goes on with the end as far as it can; no request is under way. @returns whether it asked for something */
-export function goOnEnding(state: ShardsState, effects: StrategyEffect[]): boolean {
-  const { variant, options, step, taking, ended, self } = state
+/** Advances the final phase as far as possible. Call it only while no request is pending. @returns whether it sent a request */
+export function advanceEnding(state: ShardsState, effects: StrategyEffect[]): boolean {
+  const { variant, options, step, participants, ended, self } = state
   if (state.ending === 'pushing') {
     state.ending = 'waiting'
     if (step % variant.every(options).push !== 0) {
       effects.push(...(variant.pushed?.(options, partsOf(state)) ?? []))
       encodePush(state, effects)
-      ask(state, 'push', effects)
+      requestAllShards(state, 'push', effects)
       return true
     }
   }
@@ -32,49 +32,49 @@ export function goOnEnding(state: ShardsState, effects: StrategyEffect[]): boole
   if (!ended.has(self)) {
     ended.add(self)
     rest(state)
-    askWhoEnded(state, effects)
+    announceEnded(state, effects)
   }
-  for (const name of taking) if (!ended.has(name)) return false
+  for (const name of participants) if (!ended.has(name)) return false
   state.ending = 'fetching'
   effects.push({ type: 'cancelTimer', id: 'ended' })
-  ask(state, 'fetch', effects)
+  requestAllShards(state, 'fetch', effects)
   return true
 }
 
-/** Says that the own last gradient is with its owners, to those that have not said so of theirs. */
-export function askWhoEnded(state: ShardsState, effects: StrategyEffect[]): void {
-  for (const name of state.taking) if (!state.ended.has(name)) tellShard(name, { type: 'ended' }, effects)
-  if (state.ending === 'waiting') effects.push({ type: 'setTimer', id: 'ended', delay: AGAIN })
+/** Announces that this trainer's last gradient is delivered, to the peers that have not announced the same. */
+export function announceEnded(state: ShardsState, effects: StrategyEffect[]): void {
+  for (const name of state.participants) if (!state.ended.has(name)) sendShardMessage(name, { type: 'ended' }, effects)
+  if (state.ending === 'waiting') effects.push({ type: 'setTimer', id: 'ended', delay: RETRY_INTERVAL_MS })
 }
 
-/** A peer has ended, and with `value` 0 asks whether this trainer has. */
+/** Handles a peer's `ended` message. With `value` 0, the peer also asks whether this trainer has ended. */
 export function peerEnded(state: ShardsState, from: string, value: number, effects: StrategyEffect[]): void {
   state.ended.add(from)
-  // it will train no more: nobody is to wait for its next gradient
+  // The peer has stopped training, so no owner may wait for its next gradient.
   for (const { progress } of state.owned.values()) progress.delete(from)
   end(state)
-  if (value === 0 && state.ended.has(state.self)) tellShard(from, { type: 'ended', value: 1 }, effects)
+  if (value === 0 && state.ended.has(state.self)) sendShardMessage(from, { type: 'ended', value: 1 }, effects)
 }
 
-/** Every gradient of this trainer is with its owners: what it owns is to be taken over. */
+/** Asks the other trainers to take over this trainer's shards. All of its gradients are delivered by now. */
 function leave(state: ShardsState, effects: StrategyEffect[]): void {
-  const { taking, self } = state
-  taking.delete(self)
-  state.phase = taking.size === 0 ? 'left' : 'leaving'
+  const { participants, self } = state
+  participants.delete(self)
+  state.phase = participants.size === 0 ? 'left' : 'leaving'
   rest(state)
-  state.awaited = new Set(taking)
-  sayLeave(state, effects)
+  state.awaited = new Set(participants)
+  announceLeave(state, effects)
 }
 
-/** Nobody is to wait for this trainer's next gradient, nor whoever takes a shard over from it. */
+/** Keeps the owners, including future owners of this trainer's shards, from waiting for its next gradient. */
 function rest(state: ShardsState): void {
   state.resting = true
   for (const { progress } of state.owned.values()) progress.delete(state.self)
 }
 
-/** Says so until nobody needs anything more. */
-export function sayLeave(state: ShardsState, effects: StrategyEffect[]): void {
+/** Repeats `leave` until every peer has confirmed that it needs nothing more. */
+export function announceLeave(state: ShardsState, effects: StrategyEffect[]): void {
   if (state.phase !== 'leaving' || state.awaited.size === 0) return
-  for (const name of state.awaited) tellShard(name, { type: 'leave' }, effects)
-  effects.push({ type: 'setTimer', id: 'leave', delay: AGAIN })
+  for (const name of state.awaited) sendShardMessage(name, { type: 'leave' }, effects)
+  effects.push({ type: 'setTimer', id: 'leave', delay: RETRY_INTERVAL_MS })
 }

@@ -1,134 +1,134 @@
 import { rendezvousOwner } from '../../../../common/index.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
-import { type Coding, mostWords } from '../../compression/coding.ts'
+import { type Coding, maxPayloadSize } from '../../compression/coding.ts'
 import type { Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
-import type { Account, ShardMessage } from './shard-messages.ts'
+import type { ShardCounters, ShardMessage } from './shard-messages.ts'
 
-/** A gradient that has come to the owner of its shard, and what it works on. */
+/** The inputs of an owner's update rule for one received gradient. */
 export interface Arrival {
   /** The shard's parameters. */
   master: Range
-  /** The rule's own arrays, zeros at first. */
+  /** The rule's own arrays, which start as zeros. */
   aux: Range[]
-  /** The pieces of what was pushed; the first is the rule's to spoil, and so is `scratch`. */
+  /** The pieces of the push. The rule may overwrite them and `scratch`. */
   pieces: Range[]
   scratch: Range
-  /** τ: updates of the shard since the copy that the gradient was computed on. */
+  /** τ: the number of updates to the shard since the copy that the gradient was computed on. */
   staleness: number
   rate: number
-  /** λ: trainers that take part. */
+  /** λ: the number of participating trainers. */
   trainers: number
-  /** Gradients summed since the last update, this one included. */
+  /** The number of gradients since the last update, including this one. */
   count: number
-  /** Updates of the shard that the rule's arrays have seen, and all there were: a resume or an owner's death begins the arrays anew. */
+  /** The number of updates that the rule's arrays have seen, and the total. A resume or an owner's failure resets the arrays. */
   updates: number
   clock: number
 }
 
-/** What tells one strategy of member-owned shards from another. */
+/** Defines a sharded strategy: its options, its local step and the owner's update rule. */
 export interface ShardVariant<O> {
   name: string
-  /** Options beside `shards`, `slots` and those of codecs. */
+  /** The option names other than `shards`, `slots` and the codec options. */
   known: readonly string[]
   options(options: StrategyOptions): O
-  /** Arrays as long as the model that an owner keeps beside the parameters. */
+  /** The number of model-sized arrays that owners keep in addition to the parameters. */
   aux: number
-  /** Arrays as long as the model that a trainer keeps for itself. */
+  /** The number of model-sized arrays that each trainer keeps for itself. */
   local?: number
-  /** Arrays that a push holds: the gradient, and what `payload` puts behind it. @default 1 */
+  /** The number of arrays in a push: the gradient and whatever `payload` adds. @default 1 */
   pieces?: number
-  /** What is pushed is no update but the parameters themselves, which no codec may touch. */
+  /** Whether a push holds parameters instead of an update, which rules out codecs. */
   whole?: boolean
-  /** Steps between two pushes, and between two fetches. */
+  /** The number of steps between two pushes and between two fetches. */
   every(options: O): { push: number; fetch: number }
-  /** What is pushed, before the local step; the mean gradient where absent. */
+  /** Writes the push before the local step. The default writes the mean gradient. */
   payload?(options: O, parts: LocalParts): StrategyEffect[]
-  /** What is pushed, after the local step. */
+  /** Writes the push after the local step. */
   pushed?(options: O, parts: LocalParts): StrategyEffect[]
-  /** The local step; where absent, and without `optimizer`, the local copy changes by what is fetched alone. */
+  /** The local step. Without this and `optimizer`, only fetches change the local copy. */
   localStep?(options: O, parts: LocalParts): StrategyEffect[]
-  /** The local step is that of the job's optimizer. */
+  /** Whether the job's optimizer takes the local step. */
   optimizer?: boolean
-  /** A shard came back: what becomes of the local copy; it is overwritten where absent. */
+  /** Merges a fetched shard into the local copy. The default overwrites it. */
   fetched?(options: O, into: Range, from: Range): StrategyEffect[]
-  /** The owner's rule. @returns whether it made an update, which the shard's clock counts */
+  /** The owner's update rule. `updated` says whether it updated the shard, which advances the shard's clock. */
   arrived(options: O, arrival: Arrival): { effects: StrategyEffect[]; updated: boolean }
-  /** What makes an update of a sum that is short of its gradients, at the end of the run. */
+  /** Applies an incomplete sum of gradients at the end of the run. */
   finish?(options: O, arrival: Pick<Arrival, 'master' | 'aux' | 'rate' | 'count'>): StrategyEffect[]
-  /** Gradients that one update is made of, where so many trainers take part. @default 1 */
+  /** The number of gradients in one update when `trainers` trainers participate. @default 1 */
   gathers?(options: O, trainers: number): number
-  /** The owner answers with the shard as it was before the push. */
+  /** Whether the owner replies with the shard as it was before the push. */
   before?: boolean
-  /** SSP: how far the fastest trainer may be ahead of the slowest. */
+  /** For SSP: how many steps the fastest trainer may be ahead of the slowest. */
   bound?(options: O): number
 }
 
-/** Arrays of a trainer's own, each as long as the model. */
+/** The model-sized arrays that a trainer uses for its local step and its push. */
 export interface LocalParts {
-  /** Gradients of the summed loss, and the float they are divided by. */
+  /** The gradients of the summed loss, and the float to divide them by. */
   gradients: Range
   denominator: Range
   parameters: Range
-  /** What is pushed, piece by piece. */
+  /** The pieces of the push. */
   outgoing: Range[]
   local: Range[]
   rate: number
-  /** The first step after a push. */
+  /** Whether this is the first step after a push. */
   first: boolean
 }
 
-/** What this trainer waits for from the owner of a shard. */
+/** This trainer's pending request to the owner of one shard. */
 export interface Request {
   kind: 'push' | 'exchange' | 'fetch'
   shard: number
   owner: string
   attempt: number
-  /** Pieces of the gradient that are on their way. */
+  /** The pieces of the gradient that are in flight. */
   sending: Set<string>
   landed: boolean
   clock: number | undefined
-  /** The owner has the gradient. */
+  /** Whether the owner has the gradient. */
   done: boolean
-  /** A transfer broke; a piece of the gradient. */
+  /** Whether any transfer failed, and whether a piece of the gradient was lost. */
   broken: boolean
   lost: boolean
-  /** Times it was asked again. */
-  told: number
-  /** Names of its transfers; none where the owner is this trainer. */
+  /** The number of retries since the gradient was delivered. */
+  retries: number
+  /** The transfer ids. They are empty if this trainer is the owner. */
   pieces: string[]
   reply: string
 }
 
-/** What has come to an owner. */
+/** A request that an owner has received. */
 export interface Incoming extends ShardMessage {
   from: string
   slot: number | undefined
-  /** Transfers of its gradient that are still to land; and whether all have. */
+  /** The transfers of its gradient that have not arrived yet, and whether all have. */
   missing: Set<string>
   landed: boolean
 }
 
 /**
- * A shard that this trainer owns. `updates`: by this owner and those whose arrays it took over, 0 where they began anew; `count`: gradients in the sum
- * that makes the next one; `last`: number of the last request applied, by trainer.
+ * A shard that this trainer owns. `updates` counts the updates since the rule's arrays were last reset, across owners. `count` is the
+ * number of gradients in the sum for the next update. `last` holds each trainer's last applied sequence number.
  */
-export interface Owned extends Account {
+export interface Owned extends ShardCounters {
   clock: number
-  /** Number of the last request applied, of the trainers that are waited for: not of one at rest, nor of one not heard of yet. */
+  /** The last sequence number of each trainer that the staleness bound waits for. Idle and unknown trainers are absent. */
   progress: Map<string, number>
-  /** Transfer of the last answer that has arrived, by trainer. */
+  /** The transfer id of the last delivered reply, by trainer. */
   answered: Map<string, string>
-  /** Answers that wait for the slowest. */
+  /** Requests whose reply waits for the slowest trainer. */
   held: Incoming[]
-  /** That the last gradient came with; absent until one has. */
+  /** The learning rate of the last gradient. It is absent before the first one. */
   rate?: number
-  /** Not yet whole: who was asked, and what they have. */
+  /** Present during a takeover. `asked` lists the trainers that have not answered the query yet. */
   rebuilding?: {
     asked: Set<string>
-    /** With the account where it is the owner's own. */
-    best: { from: string; clock: number; account?: Account }
+    /** The newest known copy. It has an `account` if it is a previous owner's master copy. */
+    best: { from: string; clock: number; account?: ShardCounters }
     giving?: Set<string>
-    /** Times that those who have not answered, or not given, were asked again. */
+    /** The number of retries so far. */
     again: number
   }
 }
@@ -141,7 +141,7 @@ export interface ShardsState<O = unknown> {
   coding: Coding | undefined
   self: string
   job: string
-  /** Floats of the model that are trained, and of all. */
+  /** The number of floats in the model without and with its running statistics. */
   size: number
   whole: number
   generation: number
@@ -149,45 +149,45 @@ export interface ShardsState<O = unknown> {
   step: number
   rate: number
   neighbours: string[]
-  taking: Set<string>
-  /** Live trainers that leave: they own nothing new, and have their shards until these are taken over. */
+  participants: Set<string>
+  /** Live trainers that are leaving. They get no new shards, and keep their current ones until those are taken over. */
   leavers: Set<string>
-  /** This trainer leaves as soon as its own requests are done; then who has not said that it may go. */
+  /** Whether this trainer leaves once its own requests are done, and the peers that have not confirmed its leave yet. */
   leaves: boolean
   awaited: Set<string>
-  /** Live trainers that have not answered this one's hello. */
+  /** Live trainers that have not answered this trainer's `hello`. */
   unheard: Set<string>
-  /** Requests of the present step, by shard. */
+  /** The requests of the current step, by shard. */
   requests: Request[]
-  /** Number of the last request; and what it is with the others, as far as an owner has said that this trainer is behind. */
+  /** The sequence number of the last request, and that of the other trainers if an owner has reported that this one is behind. */
   seq: number
   others: number
-  /** Clock of the last fetched copy of each shard. */
+  /** The clock of the last fetched copy of each shard. */
   clocks: number[]
   resting: boolean
-  /** The epochs are over: the open sum is pushed, then everybody's is awaited, then the model is fetched. */
+  /** The final phase: push the accumulated gradients, wait until all trainers have done so, then fetch the model. */
   ending: 'no' | 'pushing' | 'waiting' | 'fetching' | 'over'
-  /** Trainers whose last gradient is with its owners. */
+  /** The trainers whose last gradient is delivered. */
   ended: Set<string>
   owned: Map<number, Owned>
   incoming: Incoming[]
-  freeLandings: number[]
-  /** Copies of shards that peers read, by slot: the transfers, and whose they are. */
+  freeReceiveSlots: number[]
+  /** The reply slots. Each holds a snapshot of a shard and lists the transfers that read it. */
   replies: { sending: Map<string, { to: string; shard: number; seq: number }> }[]
-  /** Shards on their way to a new owner, by transfer: from a place for replies, or from where the shard lies. */
+  /** Handovers to new owners, by transfer id. `slot` is the reply slot, or undefined if the master copy is sent in place. */
   giving: Map<string, { to: string; shard: number; slot: number | undefined }>
 }
 
-/** Floats of the longest shard. */
-export const longest = ({ size, shards }: { size: number; shards: number }) => Math.ceil(size / shards) + 1
+/** An upper bound on the number of floats in a shard. */
+export const maxShardSize = ({ size, shards }: { size: number; shards: number }) => Math.ceil(size / shards) + 1
 
-/** Shard s of `array` copies of the model that begin at `base` of `arena`. */
+/** The range of a shard in the `array`-th model-sized array, counted from offset `base` of `arena`. */
 export function part({ shards, size }: ShardsState, shard: number, arena: Range['arena'], base = 0, array = 0): Range {
   const [start, end] = sliceBounds(shard, shards, size)
   return { arena, offset: base + array * size + start, length: end - start }
 }
 
-/** A loop, since it runs with every message: `Array.from` stood out in profiles of simulations. */
+/** This uses a loop because it runs for every message, and `Array.from` was prominent in profiles of simulations. */
 function ranges(count: number, range: (i: number) => Range): Range[] {
   const all: Range[] = []
   for (let i = 0; i < count; i++) all.push(range(i))
@@ -195,14 +195,14 @@ function ranges(count: number, range: (i: number) => Range): Range[] {
 }
 
 export const masterOf = (s: ShardsState, shard: number) => part(s, shard, 'state')
-/** The last fetched copy, whatever became of the local one. */
+/** The last fetched copy of a shard. Local steps do not change it. */
 export const copyOf = (s: ShardsState, shard: number) => part(s, shard, 'state', 0, 1)
 export const auxOf = (s: ShardsState, shard: number) => ranges(s.variant.aux, i => part(s, shard, 'state', 0, 2 + i))
 export const localOf = ({ variant, size }: ShardsState): Range[] =>
   ranges(variant.local ?? 0, i => ({ arena: 'state', offset: (2 + variant.aux + i) * size, length: size }))
 export const piecesOf = (s: ShardsState) => s.variant.pieces ?? 1
 
-/** What the local step and the push work on. */
+/** The ranges that the local step and the push work on. */
 export function partsOf(state: ShardsState): LocalParts {
   const { size, whole, rate, step, variant, options } = state
   return {
@@ -216,11 +216,11 @@ export function partsOf(state: ShardsState): LocalParts {
   }
 }
 
-/** Floats of a piece in a slot: of the shard, or of the words it travels as. */
+/** The number of floats for one piece in a receive slot, which must fit either a shard or its payload. */
 export const slotFloats = (s: Pick<ShardsState, 'coding' | 'size' | 'shards'>) =>
-  Math.max(longest(s), s.coding === undefined ? 0 : mostWords(s.coding, longest(s)))
+  Math.max(maxShardSize(s), s.coding === undefined ? 0 : maxPayloadSize(s.coding, maxShardSize(s)))
 
-/** Where the pieces of incoming push number `slot` land, behind the landings of the own fetches. */
+/** The receive buffers of push slot `slot`. The slots follow the buffers for this trainer's own fetches. */
 export function slotOf(s: ShardsState, shard: number, slot: number): Range[] {
   const { length } = masterOf(s, shard)
   const each = slotFloats(s)
@@ -231,15 +231,15 @@ export function slotOf(s: ShardsState, shard: number, slot: number): Range[] {
   }))
 }
 
-/** Reply slot number `slot`, behind what is pushed; the scratch of rules is the one behind the last. */
+/** The range of reply slot `slot`. The slots follow the outgoing push, and the one after the last is the update rule's scratch space. */
 export function replyOf(s: ShardsState, shard: number, slot: number): Range {
-  return { arena: 'outgoing', offset: piecesOf(s) * s.size + slot * longest(s), length: masterOf(s, shard).length }
+  return { arena: 'outgoing', offset: piecesOf(s) * s.size + slot * maxShardSize(s), length: masterOf(s, shard).length }
 }
 
-/** Who owns a shard: the first of those that take part in rendezvous order, so that a change of them moves only what it must. */
-export function ownerOf({ job, taking }: ShardsState, shard: number): string | undefined {
-  return rendezvousOwner(`${job}/shard/${shard}`, taking)
+/** The owner of a shard is the first participant in rendezvous order, so a membership change moves as few shards as possible. */
+export function ownerOf({ job, participants }: ShardsState, shard: number): string | undefined {
+  return rendezvousOwner(`${job}/shard/${shard}`, participants)
 }
 
-export const transferOf = (kind: 'g' | 'r', piece: number, shard: number, seq: number, attempt: number, client: string) =>
+export const transferId = (kind: 'g' | 'r', piece: number, shard: number, seq: number, attempt: number, client: string) =>
   `${kind}${piece}.${shard}.${seq}.${attempt}.${client}`

@@ -1,54 +1,64 @@
-import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import { MAX_TRAINERS } from '../../../../common/index.ts'
 import { codingBy, codingOptions } from '../../compression/coding.ts'
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../strategy.ts'
-import { ask, askAgain, brokenRequest, complete, fetched, landedReply, moved, replied, sentRequest } from './shard-client.ts'
-import { codingFloats, encodePush } from './shard-coding.ts'
-import { askWhoEnded, end, goOnEnding, peerEnded, sayLeave } from './shard-completion.ts'
-import { decodeShard, tellShard } from './shard-messages.ts'
 import {
-  askForShard,
-  brokenGive,
-  brokenPush,
+  applyFetched,
+  complete,
+  onMoved,
+  onReply,
+  onReplyReceived,
+  onRequestFailed,
+  onRequestSent,
+  requestAllShards,
+  retryRequests
+} from './shard-client.ts'
+import { codingFloats, encodePush } from './shard-coding.ts'
+import { advanceEnding, announceEnded, announceLeave, end, peerEnded } from './shard-completion.ts'
+import { decodeShard, sendShardMessage } from './shard-messages.ts'
+import {
+  adoptNewestCopy,
+  cancelHandovers,
   drop,
   freshOwned,
-  gives,
-  givesUp,
-  has,
-  landedGiven,
-  landedPush,
-  queried,
-  replyArrived,
+  onGive,
+  onHandoverFailed,
+  onHandoverReceived,
+  onHave,
+  onPushFailed,
+  onPushReceived,
+  onQuery,
+  onReplySent,
   request,
-  settleOn,
-  stopGiving,
+  retryTakeover,
+  serveRequests,
   stopReplies,
-  takeOver,
-  work
+  stopWaitingForCopy,
+  takeOver
 } from './shard-owner.ts'
-import { longest, ownerOf, partsOf, type ShardsState, type ShardVariant, slotFloats } from './shard-state.ts'
+import { maxShardSize, ownerOf, partsOf, type ShardsState, type ShardVariant, slotFloats } from './shard-state.ts'
 
-/** A hello that is not answered is said again after this long, ms. */
-const GREET = 500
+/** How often an unanswered `hello`, and an idle trainer's `rest`, are repeated. */
+const ANNOUNCE_INTERVAL_MS = 500
 
 /**
- * The frame of the strategies in which members own the parameters, in place of a parameter server: the flat parameters are cut into
- * shards, each owned by the first of the trainers in rendezvous order. A trainer pushes its gradient to the owners piece by piece and
- * takes the shards back in the same exchange; an owner applies what arrives by the strategy's rule and counts its updates in the shard's
- * clock. A piece of a gradient carries the clock of the copy it was computed on.
+ * Builds a parameter-server strategy in which the trainers themselves are the servers. The flat parameters are divided into shards, and
+ * each shard is owned by the first trainer in rendezvous order. A trainer pushes each part of its gradient to its owner and gets the shard
+ * back in the same exchange. The owner applies the strategy's rule and counts its updates in the shard's clock. A gradient carries the
+ * clock of the copy that it was computed on.
  *
- * - Messages of 25 bytes: `push`, `exchange`, `fetch`, `reply`, `moved`; `hello`, `rest`, `ended`, `leave`; `query`, `have`, `give`. A request is repeated
- *   until it is answered, and applied once by the owner that first had it.
- * - A join: the newcomer fetches all shards, says `hello`, and owns its part from then on: who owned it gives it up with the rule's arrays.
- * - A leave: the trainer ends its requests and says `leave`; who owns its shards next takes them over in the same way, and then it goes.
- * - A death of an owner: the next in order asks everybody, and goes on from the newest copy that a trainer last fetched. Updates
- *   since then, gradients in an unfinished sum, and the rule's arrays of that shard are lost: at most what was applied between two
- *   fetches of the trainer that fetched last. Requests under way are asked of the new owner; their gradients are of an older clock, or
- *   count as staleness 0 where the clock fell behind them.
- * - Both halves of a partition own everything; healed, the newest copy of each shard goes on and the other half's updates of it are lost.
- * - With a codec the gradient is encoded, shard by shard, where it is computed, and decoded by its owner; shards come back as they are.
- * - A checkpoint holds the parameters; rules begin anew with arrays of zeros. At the end everybody pushes what it
- *   has summed, and when all have, owners make updates of unfinished sums and everybody fetches: the model is the shards'.
+ * - Messages have 25 bytes; see shard-messages.ts. A request is repeated until it is answered, and is applied once, by the first owner that
+ *   receives it.
+ * - Join: the new trainer fetches all shards, sends `hello`, and takes over its shards, with the rule's arrays, from their previous owners.
+ * - Leave: the trainer finishes its requests and sends `leave`. It exits when the next owners have taken over its shards in the same way.
+ * - Failure of an owner: the next owner queries all trainers and continues from the newest fetched copy. This loses the updates since that
+ *   fetch (at most one fetch interval of the trainer that fetched last), any incomplete sum of gradients, and the rule's arrays for the
+ *   shard. Pending requests go to the new owner. A gradient whose clock is ahead of the restored shard counts as staleness 0.
+ * - Partition: each side owns all shards. After healing, the newest copy of each shard wins and the other side's updates to it are lost.
+ * - With a codec, the client encodes its gradient shard by shard and the owners decode it. Replies are not compressed.
+ * - A checkpoint holds the parameters, and the rule's arrays restart from zero.
+ * - At the end, every trainer pushes its accumulated gradients. When all have done so, the owners apply any incomplete sums and every
+ *   trainer fetches the shards, which are the final model.
  */
 export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsState<O>> {
   const { name } = variant
@@ -66,29 +76,32 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
         shards: integerOption(name, options, 'shards', 8, 1, 4096),
         slots,
         coding: codingBy(name, options),
-        ...{ self: '', job: '', size: 0, whole: 0, generation: -1, phase: 'new', step: 0, rate: 0 },
-        ...{
-          neighbours: [],
-          taking: new Set(),
-          leavers: new Set(),
-          leaves: false,
-          awaited: new Set(),
-          unheard: new Set(),
-          requests: [],
-          seq: 0,
-          others: 0,
-          clocks: []
-        },
-        ...{
-          resting: false,
-          ending: 'no',
-          ended: new Set(),
-          owned: new Map(),
-          incoming: [],
-          freeLandings: [],
-          replies: [],
-          giving: new Map()
-        }
+        self: '',
+        job: '',
+        size: 0,
+        whole: 0,
+        generation: -1,
+        phase: 'new',
+        step: 0,
+        rate: 0,
+        neighbours: [],
+        participants: new Set(),
+        leavers: new Set(),
+        leaves: false,
+        awaited: new Set(),
+        unheard: new Set(),
+        requests: [],
+        seq: 0,
+        others: 0,
+        clocks: [],
+        resting: false,
+        ending: 'no',
+        ended: new Set(),
+        owned: new Map(),
+        incoming: [],
+        freeReceiveSlots: [],
+        replies: [],
+        giving: new Map()
       }
     },
 
@@ -96,7 +109,7 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
       const sized = { ...state, size }
       const pieces = variant.pieces ?? 1
       return {
-        outgoing: pieces * size + (state.slots + 1) * longest(sized) + codingFloats(sized),
+        outgoing: pieces * size + (state.slots + 1) * maxShardSize(sized) + codingFloats(sized),
         landing: size + state.slots * pieces * slotFloats(sized),
         state: (2 + variant.aux + (variant.local ?? 0)) * size
       }
@@ -104,16 +117,16 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
 
     gathers: ({ options }, trainers) => variant.gathers?.(options, trainers) ?? 1,
 
-    step(state, event, env) {
+    step(state, event) {
       const s = state as ShardsState
       const effects: StrategyEffect[] = []
       if (event.type === 'group') begin(s, event.group, event.step, effects)
       else if (event.type === 'peers') peers(s, event.alive, effects)
-      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') happened(s, event, env, effects)
+      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') handleEvent(s, event, effects)
       if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') {
-        // what it asks of itself is answered in the same turn
-        do work(s, effects)
-        while (goOn(s, effects))
+        // Requests to this trainer's own shards are answered within the same call.
+        do serveRequests(s, effects)
+        while (advance(s, effects))
       }
       return effects
     },
@@ -125,7 +138,7 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
       (phase === 'training' &&
         (ending === 'over' || (ending === 'no' && requests.length === 0)) &&
         replies.every(r => r.sending.size === 0)),
-    // at the end all hold the same weights, but running statistics of their own: they count by the steps that made them
+    // At the end, trainers have equal weights but their own running statistics. The final model weights those by each trainer's steps.
     checkpoint: ({ step }) => ({ weight: Math.min(Math.max(step, 1e-6), 1e6) }),
     restore(options) {
       return this.create(options)
@@ -138,10 +151,10 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   const size = group.size - (group.statistics ?? 0)
   if (state.neighbours.length === 0) state.neighbours = members.map(m => m.trainer).filter(name => name !== self)
   Object.assign(state, { self, job, generation, size, whole: group.size, step, requests: [], incoming: [], giving: new Map() })
-  for (const { trainer } of members) if (trainer === self || state.neighbours.includes(trainer)) state.taking.add(trainer)
-  state.freeLandings = Array.from({ length: state.slots }, (_, i) => i)
+  for (const { trainer } of members) if (trainer === self || state.neighbours.includes(trainer)) state.participants.add(trainer)
+  state.freeReceiveSlots = Array.from({ length: state.slots }, (_, i) => i)
   state.replies = Array.from({ length: state.slots }, () => ({ sending: new Map() }))
-  // as many updates as these founders would have made; a newcomer has taken no step
+  // Start the clocks at the number of updates that the initial members would have made by `step`, which is 0 for a joining trainer.
   const clock = members.length * Math.floor(step / state.variant.every(state.options).push)
   state.clocks = new Array(state.shards).fill(clock)
   const whole = { offset: 0, length: size }
@@ -152,20 +165,20 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   })
   if (rank < 0) {
     state.phase = 'joining'
-    ask(state, 'fetch', effects)
+    requestAllShards(state, 'fetch', effects)
     return
   }
   state.phase = 'training'
   for (const array of [0, 1]) {
     effects.push({ type: 'copy', into: { arena: 'state', offset: array * size, length: size }, from: { arena: 'parameters', ...whole } })
   }
-  // founders begin with equal parameters: nobody has to be asked
+  // The initial members start with equal parameters, so no takeover is needed.
   for (let shard = 0; shard < state.shards; shard++)
-    if (ownerOf(state, shard) === self) state.owned.set(shard, freshOwned(clock, state.taking))
+    if (ownerOf(state, shard) === self) state.owned.set(shard, freshOwned(clock, state.participants))
   effects.push({ type: 'compute', generation, step: step + 1 })
 }
 
-function happened(state: ShardsState, event: StrategyEvent, _env: Env, effects: StrategyEffect[]): void {
+function handleEvent(state: ShardsState, event: StrategyEvent, effects: StrategyEffect[]): void {
   switch (event.type) {
     case 'gradients':
       if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) return
@@ -173,35 +186,35 @@ function happened(state: ShardsState, event: StrategyEvent, _env: Env, effects: 
       gradients(state, event.rate, effects)
       break
     case 'idle':
-      // nobody is to wait for one that has nothing to train
+      // The staleness bound must not wait for a trainer that has nothing to train.
       if (state.resting || state.variant.bound === undefined || state.phase !== 'training') break
       state.resting = true
-      rest(state, effects)
-      rests(state, state.self)
+      announceIdle(state, effects)
+      stopWaitingFor(state, state.self)
       break
     case 'landed':
-      if (!landedReply(state, event.id) && !landedPush(state, event.id)) landedGiven(state, event.id)
+      if (!onReplyReceived(state, event.id) && !onPushReceived(state, event.id)) onHandoverReceived(state, event.id)
       break
     case 'sent':
-      replyArrived(state, event.id)
-      sentRequest(state, event.id)
+      onReplySent(state, event.id)
+      onRequestSent(state, event.id)
       break
     case 'failed':
-      brokenPush(state, event.id, effects)
-      brokenRequest(state, event.id)
-      brokenGive(state, event.id, effects)
+      onPushFailed(state, event.id, effects)
+      onRequestFailed(state, event.id)
+      onHandoverFailed(state, event.id, effects)
       break
     case 'message':
-      heard(state, event.from, event.body, effects)
+      handleMessage(state, event.from, event.body, effects)
       break
     case 'timer':
-      if (event.id === 'again') askAgain(state, effects)
-      else if (event.id === 'greet') greet(state, effects)
-      else if (event.id === 'rest') rest(state, effects)
-      else if (event.id === 'ended') askWhoEnded(state, effects)
-      else if (event.id === 'leave') sayLeave(state, effects)
-      else if (event.id.startsWith('give ')) stopGiving(state, i => `give ${i.slot}` === event.id, effects)
-      else if (event.id.startsWith('rebuild ')) askForShard(state, Number(event.id.slice(8)), effects)
+      if (event.id === 'again') retryRequests(state, effects)
+      else if (event.id === 'greet') announceHello(state, effects)
+      else if (event.id === 'rest') announceIdle(state, effects)
+      else if (event.id === 'ended') announceEnded(state, effects)
+      else if (event.id === 'leave') announceLeave(state, effects)
+      else if (event.id.startsWith('give ')) cancelHandovers(state, i => `give ${i.slot}` === event.id, effects)
+      else if (event.id.startsWith('rebuild ')) retryTakeover(state, Number(event.id.slice(8)), effects)
       break
     case 'freeze':
       state.phase = 'frozen'
@@ -216,7 +229,7 @@ function happened(state: ShardsState, event: StrategyEvent, _env: Env, effects: 
   }
 }
 
-/** The local gradients are there: the local step, and what is due with it. */
+/** Takes the local step, then sends the push or fetch that is due. */
 function gradients(state: ShardsState, rate: number, effects: StrategyEffect[]): void {
   const { variant, options } = state
   state.rate = rate
@@ -234,41 +247,41 @@ function gradients(state: ShardsState, rate: number, effects: StrategyEffect[]):
     effects.push(...(variant.pushed?.(options, parts) ?? []))
     encodePush(state, effects)
   }
-  if (pushes || fetches) ask(state, pushes ? (fetches ? 'exchange' : 'push') : 'fetch', effects)
+  if (pushes || fetches) requestAllShards(state, pushes ? (fetches ? 'exchange' : 'push') : 'fetch', effects)
   else effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
 }
 
-/** With all shards back: the next step. @returns whether it asked for something */
-function goOn(state: ShardsState, effects: StrategyEffect[]): boolean {
+/** Starts the next step once all requests are complete. @returns whether it sent a new request */
+function advance(state: ShardsState, effects: StrategyEffect[]): boolean {
   if (state.requests.length > 0) {
     if (!complete(state)) return false
-    fetched(state, effects)
+    applyFetched(state, effects)
   } else if (state.ending === 'no') return false
   if (state.ending === 'fetching') {
     state.ending = 'over'
-    effects.push(modelOf(state))
+    effects.push(copyFetchedModel(state))
   }
-  if (state.ending !== 'no') return goOnEnding(state, effects)
+  if (state.ending !== 'no') return advanceEnding(state, effects)
   if (state.phase === 'joining') {
     state.phase = 'training'
-    effects.push(modelOf(state))
-    state.taking.add(state.self)
+    effects.push(copyFetchedModel(state))
+    state.participants.add(state.self)
     state.unheard = new Set(state.neighbours)
-    greet(state, effects)
+    announceHello(state, effects)
     takeOver(state, effects)
   }
   effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
   return false
 }
 
-/** Takes the fetched copy for the parameters. */
-const modelOf = ({ size }: ShardsState): StrategyEffect => ({
+/** Copies the fetched model into the parameters. */
+const copyFetchedModel = ({ size }: ShardsState): StrategyEffect => ({
   type: 'copy',
   into: { arena: 'parameters', offset: 0, length: size },
   from: { arena: 'state', offset: size, length: size }
 })
 
-function heard(state: ShardsState, from: string, body: Uint8Array, effects: StrategyEffect[]): void {
+function handleMessage(state: ShardsState, from: string, body: Uint8Array, effects: StrategyEffect[]): void {
   const message = decodeShard(body)
   if (message === undefined || message.shard >= state.shards) return
   switch (message.type) {
@@ -278,83 +291,83 @@ function heard(state: ShardsState, from: string, body: Uint8Array, effects: Stra
       request(state, from, message, effects)
       break
     case 'reply':
-      replied(state, from, message)
+      onReply(state, from, message)
       break
     case 'moved':
-      moved(state, from, message, effects)
+      onMoved(state, from, message, effects)
       stopReplies(state, (client, { shard, seq }) => client === from && shard === message.shard && seq <= message.seq, effects)
       break
     case 'hello':
       if (state.phase === 'joining') {
-        // the founders may all be gone: who owns what now is known by those that say so
-        takesPart(state, from, effects)
-        if (state.requests.length === 0) ask(state, 'fetch', effects)
+        // All initial members may be gone, so the owners can only be derived from the trainers that announce themselves.
+        addParticipant(state, from, effects)
+        if (state.requests.length === 0) requestAllShards(state, 'fetch', effects)
       }
       if (state.phase !== 'training') break
-      if (message.value === 0) tellShard(from, { type: 'hello', value: 1 }, effects)
+      if (message.value === 0) sendShardMessage(from, { type: 'hello', value: 1 }, effects)
       else state.unheard.delete(from)
-      takesPart(state, from, effects)
+      addParticipant(state, from, effects)
       break
     case 'rest':
-      rests(state, from)
+      stopWaitingFor(state, from)
       break
     case 'ended':
-      takesPart(state, from, effects)
+      addParticipant(state, from, effects)
       peerEnded(state, from, message.value, effects)
       break
     case 'leave':
       if (message.value === 1) state.awaited.delete(from)
-      else leaves(state, from, effects)
+      else onPeerLeave(state, from, effects)
       break
     case 'query':
-      takesPart(state, from, effects)
-      queried(state, from, message.shard, effects)
+      addParticipant(state, from, effects)
+      onQuery(state, from, message.shard, effects)
       break
     case 'have':
-      has(state, from, message, effects)
+      onHave(state, from, message, effects)
       break
     case 'give':
-      gives(state, from, message, effects)
+      onGive(state, from, message, effects)
   }
 }
 
-/** Tells those who do not know it that this trainer takes part, until they answer. */
-function greet(state: ShardsState, effects: StrategyEffect[]): void {
+/** Announces that this trainer participates, until every peer has answered. */
+function announceHello(state: ShardsState, effects: StrategyEffect[]): void {
   if (state.phase !== 'training' || state.unheard.size === 0) return
-  for (const name of state.unheard) tellShard(name, { type: 'hello' }, effects)
-  effects.push({ type: 'setTimer', id: 'greet', delay: GREET })
+  for (const name of state.unheard) sendShardMessage(name, { type: 'hello' }, effects)
+  effects.push({ type: 'setTimer', id: 'greet', delay: ANNOUNCE_INTERVAL_MS })
 }
 
-function takesPart(state: ShardsState, name: string, effects: StrategyEffect[]): void {
-  if (state.taking.has(name) || state.leavers.has(name) || !state.neighbours.includes(name)) return
-  state.taking.add(name)
-  askAgain(state, effects)
+function addParticipant(state: ShardsState, name: string, effects: StrategyEffect[]): void {
+  if (state.participants.has(name) || state.leavers.has(name) || !state.neighbours.includes(name)) return
+  state.participants.add(name)
+  retryRequests(state, effects)
   if (state.phase === 'training') takeOver(state, effects)
 }
 
-/** Its shards go to the next in order, who asks it for them. */
-function leaves(state: ShardsState, name: string, effects: StrategyEffect[]): void {
+/** Handles a peer's leave. The next owners in rendezvous order take over its shards. */
+function onPeerLeave(state: ShardsState, name: string, effects: StrategyEffect[]): void {
   if (!state.neighbours.includes(name)) return
   if (!state.leavers.has(name)) {
     state.leavers.add(name)
-    state.taking.delete(name)
+    state.participants.delete(name)
     state.unheard.delete(name)
-    rests(state, name)
+    stopWaitingFor(state, name)
     if (state.phase === 'training') takeOver(state, effects)
-    askAgain(state, effects)
+    retryRequests(state, effects)
   }
   const needed = [...state.owned.values()].some(({ rebuilding: r }) => r !== undefined && (r.asked.has(name) || r.best.from === name))
-  if (!needed) tellShard(name, { type: 'leave', value: 1 }, effects)
+  if (!needed) sendShardMessage(name, { type: 'leave', value: 1 }, effects)
 }
 
-/** Tells all that this trainer has nothing to train, as long as it has not: owners change, and a message may be lost. */
-function rest(state: ShardsState, effects: StrategyEffect[]): void {
+/** Announces that this trainer is idle. It repeats while that lasts, because owners change and messages may be lost. */
+function announceIdle(state: ShardsState, effects: StrategyEffect[]): void {
   if (!state.resting || state.phase !== 'training' || state.ending !== 'no') return
-  for (const name of state.taking) if (name !== state.self) tellShard(name, { type: 'rest' }, effects)
-  effects.push({ type: 'setTimer', id: 'rest', delay: GREET })
+  for (const name of state.participants) if (name !== state.self) sendShardMessage(name, { type: 'rest' }, effects)
+  effects.push({ type: 'setTimer', id: 'rest', delay: ANNOUNCE_INTERVAL_MS })
 }
 
-function rests(state: ShardsState, name: string): void {
+function stopWaitingFor(state: ShardsState, name: string): void {
   for (const { progress } of state.owned.values()) progress.delete(name)
 }
 
@@ -366,29 +379,29 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
   let lost = false
   const gone = (name: string) => name !== state.self && !state.neighbours.includes(name)
   for (const name of state.awaited) if (gone(name)) state.awaited.delete(name)
-  for (const those of [state.taking, state.leavers]) for (const name of those) if (gone(name)) lost = those.delete(name)
+  for (const those of [state.participants, state.leavers]) for (const name of those) if (gone(name)) lost = those.delete(name)
   for (const { progress, answered } of state.owned.values()) {
     for (const by of [progress, answered]) for (const name of by.keys()) if (gone(name)) by.delete(name)
   }
-  stopGiving(state, i => gone(i.to), effects)
+  cancelHandovers(state, i => gone(i.to), effects)
   stopReplies(state, gone, effects)
-  // a gradient that has landed still counts
+  // A gradient that has already arrived is still applied.
   for (const i of [...state.incoming]) if (!i.landed && gone(i.from)) drop(state, i, effects)
   for (const name of state.unheard) if (!state.neighbours.includes(name)) state.unheard.delete(name)
   if (state.phase === 'new' || state.phase === 'frozen' || state.phase === 'left') return
-  // one that seemed dead, or is new: whoever of the two takes part says so
-  for (const name of state.neighbours) if (!state.taking.has(name) && !state.leavers.has(name)) state.unheard.add(name)
-  greet(state, effects)
+  // Greet peers that are new or were presumed dead. Each side announces whether it participates.
+  for (const name of state.neighbours) if (!state.participants.has(name) && !state.leavers.has(name)) state.unheard.add(name)
+  announceHello(state, effects)
   if (lost) {
     for (const [shard, owned] of state.owned) {
       owned.held = owned.held.filter(i => !gone(i.from))
       if (owned.rebuilding === undefined) continue
       for (const name of owned.rebuilding.asked) if (gone(name)) owned.rebuilding.asked.delete(name)
-      if (gone(owned.rebuilding.best.from)) givesUp(state, shard, effects)
-      else settleOn(state, shard, effects)
+      if (gone(owned.rebuilding.best.from)) stopWaitingForCopy(state, shard, effects)
+      else adoptNewestCopy(state, shard, effects)
     }
     if (state.phase === 'training') takeOver(state, effects)
   }
-  askAgain(state, effects)
-  if (state.phase === 'joining' && state.requests.length === 0) ask(state, 'fetch', effects)
+  retryRequests(state, effects)
+  if (state.phase === 'joining' && state.requests.length === 0) requestAllShards(state, 'fetch', effects)
 }

@@ -3,10 +3,10 @@ import type { StrategyEffect } from '../strategy.ts'
 import type { Arrival } from './shard-state.ts'
 import { shards } from './shards.ts'
 
-/** c: how many gradients an update is made of. */
-const gathered = (n: number, trainers: number) => Math.max(1, Math.floor(trainers / (n === 0 ? trainers : n)))
+/** c: the number of gradients in one update. */
+const gradientsPerUpdate = (n: number, trainers: number) => Math.max(1, Math.floor(trainers / (n === 0 ? trainers : n)))
 
-/** What `count` gradients were summed to moves the shard. */
+/** Applies the sum of `count` gradients to the shard. */
 function update(momentum: number, { master, aux, rate, count }: Pick<Arrival, 'master' | 'aux' | 'rate' | 'count'>): StrategyEffect[] {
   const [sum, velocity] = [aux[0]!, aux[1]!]
   return [
@@ -17,12 +17,13 @@ function update(momentum: number, { master, aux, rate, count }: Pick<Arrival, 'm
 }
 
 /**
- * n-softsync: the owner of a shard updates it after every c = ⌊λ/n⌋ gradients, with λ the trainers that take part:
+ * n-softsync. The owner of a shard updates it after every c = ⌊λ/n⌋ gradients, where λ is the number of participating trainers:
  *
  *     v ← m·v + (1/c) Σ α(τ)/α · g;  θ ← θ − α·v,  α(τ) = α/τ for τ > 0, α at τ = 0 (`rule` stale), or α (fixed)
  *
- * τ is the shard's clock less that of the copy that the gradient was computed on; push and fetch are one exchange, answered after the update
- * that the push may bring, so that the mean of τ is (λ − 1)/c whatever the delays. With n = λ and fixed rates it is asynchronous SGD.
+ * τ is the shard's clock minus the clock of the copy that the gradient was computed on. Push and fetch form one exchange, which is answered
+ * after any update that the push triggers, so the mean of τ is (λ − 1)/c whatever the delays. With n = λ and the fixed rule, this is
+ * asynchronous SGD.
  *
  * Options: `n`, 0 for λ; `rule`; `momentum` m; `shards`; `slots`.
  *
@@ -37,12 +38,12 @@ export const softsync = shards<{ n: number; stale: boolean; momentum: number }>(
     momentum: numberOption('softsync', options, 'momentum', 0.9, { from: 0, below: 1 })
   }),
   aux: 2,
-  gathers: ({ n }, trainers) => gathered(n, trainers),
+  gathers: ({ n }, trainers) => gradientsPerUpdate(n, trainers),
   every: () => ({ push: 1, fetch: 1 }),
   arrived({ n, stale, momentum }, { master, aux, pieces, staleness, rate, trainers, count }) {
     const scale = stale && staleness > 0 ? 1 / staleness : 1
     const add = { type: 'combine', into: aux[0]!, from: pieces[0]!, alpha: 1, beta: scale } as const
-    if (count < gathered(n, trainers)) return { effects: [add], updated: false }
+    if (count < gradientsPerUpdate(n, trainers)) return { effects: [add], updated: false }
     return { effects: [add, ...update(momentum, { master, aux, rate, count })], updated: true }
   },
   finish: ({ momentum }, arrival) => update(momentum, arrival)

@@ -2,11 +2,11 @@ import { integerOption } from '../options.ts'
 import { shards } from './shards.ts'
 
 /**
- * Stale synchronous parallel: updates are summed as they come, and a trainer that has pushed c of them gets its shards back only when
- * everybody has pushed c − s: it has then seen all updates up to c − s − 1, and the fastest is never more than s ahead of the slowest. With
- * p trainers an update is θ ← θ − (α/p)·g, so that s = 0 is synchronous SGD.
+ * Stale synchronous parallel. Updates are applied as they arrive, but a trainer that has pushed c updates gets its shards back only when
+ * all trainers have pushed c − s. It has then seen all updates up to c − s − 1, and the fastest trainer is never more than s steps ahead of
+ * the slowest. With p trainers an update is θ ← θ − (α/p)·g, so s = 0 gives synchronous SGD.
  *
- * Trainers that have nothing to train, and newcomers before their first push, hold nobody up.
+ * Idle trainers, and joining trainers before their first push, do not hold up the others.
  *
  * Options: `s`; `shards`; `slots`.
  *

@@ -1,98 +1,95 @@
 import { InvalidParametersError, MAX_TRAINERS } from '../../../../common/index.ts'
+import { interruptedRound, type Reducer, type ReductionOptions } from '../../collectives/reducer.ts'
 import {
-  brokenOff,
-  gathers,
-  type Summation,
-  type Summing,
-  summation,
-  summationPartners,
-  summationSizes,
-  summingBy,
-  summingOptions
+  allreducePartners,
+  createReducer,
+  parseReductionOptions,
+  reducerSizes,
+  reductionOptionNames,
+  sendsToAll
 } from '../../collectives/reduction.ts'
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect } from '../strategy.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {
-  summing: Summing
+  reduction: ReductionOptions
   generation: number
-  /** Steps applied here. */
+  /** The number of steps applied on this rank. */
   step: number
-  /** The sum of `step + 1`; absent before the first group and after a freeze. */
-  sum?: Summation | undefined
-  /** Of the last sum that a freeze ended. */
-  brokenOff: number
-  /** Step `step + 1` is applied, and only peers' receipts are missing before the next one. */
+  /** Reduces the gradients of the current step. It is absent before the first group and after a freeze. */
+  reducer?: Reducer | undefined
+  /** The {@link interruptedRound} at the last freeze. */
+  interruptedRound: number
+  /** Whether the current step is applied and only waits for the peers' acknowledgements. */
   applied: boolean
-  /** Stages of the backward pass, at the most. */
+  /** The maximum number of gradient buckets. */
   stages: number
-  /** Ranks that a step does not wait for, and the generation that is made of that, where there are any. */
+  /** The number of backup workers and, if there are any, the protocol state of the current generation. */
   backups: number
-  first?: BackupRounds | undefined
+  backupRounds?: BackupRounds | undefined
 }
 
-/** Each stage is a session of its own; more have nothing left to overlap. */
+/** Each stage needs an ONNX Runtime session of its own, and more stages would add no useful overlap. */
 const MAX_STAGES = 16
 /** The index of the sample count in the tail, after the loss, its denominator and the correct predictions. */
 const SAMPLE_COUNT = 3
 
 /**
- * Synchronous SGD: every step, the gradients and the tail behind them are summed over all ranks in an order that depends on the group
- * alone, and each rank applies the same sum. A rank applies a step only with the whole sum in hand; a death freezes the generation,
- * and the next one goes on from the highest applied step. It has no state that a checkpoint must hold.
+ * Synchronous SGD. In every step, the gradients and the tail are summed over all ranks in an order that depends only on the group, and each
+ * rank applies the same sum. A rank applies a step only when it has the complete sum. A failure freezes the generation, and the next
+ * generation continues from the highest applied step. The strategy has no state of its own to checkpoint.
  *
- * Transfers of step k+1 are the first messages that say their sender applied step k. Once a rank applies k+1, every rank has
- * therefore applied k.
+ * A rank sends data for step k+1 only after it has applied step k. So once any rank applies step k+1, every rank has applied step k.
  *
- * With a codec every rank sends each other its slice, see scatter.ts; with a sparse one or an aggregation all that it has, see gather.ts.
+ * - With a dense codec, every rank sends each peer that peer's slice (collectives/scatter.ts). With a sparse codec or an aggregation rule,
+ *   it sends its whole update (collectives/gather.ts).
+ * - With `stages`, the allreduce of the last layers' gradients starts while those of the first layers are still being computed.
+ * - With `backup-workers` b, a step does not wait for the slowest b ranks (backup-workers.ts).
  *
- * With `stages` the sum of the last layers' gradients begins while those of the first layers are computed.
- *
- * With `backup-workers` b the gradients of all but the last b ranks count, and nobody waits for those; see backup-workers.ts.
- *
- * Options: `backup-workers`; or those of summation.ts: `algorithm` and `segment`, with `stages`; or `codec` and what belongs to it, `aggregate`, `trainer-momentum`.
+ * There are three exclusive sets of options: `backup-workers`; `algorithm`, `segment` and `stages`; or the codec options, `aggregate` and
+ * `trainer-momentum`.
  */
 export const allreduce: ExchangeStrategy<AllreduceState> = {
   name: 'allreduce',
   synchronous: true,
 
   create(options) {
-    onlyKnown('allreduce', options, [...summingOptions, 'stages', 'backup-workers'])
-    const summing = summingBy('allreduce', options)
+    onlyKnown('allreduce', options, [...reductionOptionNames, 'stages', 'backup-workers'])
+    const reduction = parseReductionOptions('allreduce', options)
     const stages = integerOption('allreduce', options, 'stages', 1, 1, MAX_STAGES)
-    if (stages > 1 && (gathers(summing) || summing.power > 0)) {
+    if (stages > 1 && (sendsToAll(reduction) || reduction.power > 0)) {
       throw new InvalidParametersError(
-        `'stages' sends gradients before all of them are there, and codecs, 'aggregate' and 'trainer-momentum' begin with the whole; choose one`
+        `option 'stages' sends gradients before all are computed, but codecs, 'aggregate' and 'trainer-momentum' need them all; choose one`
       )
     }
     const backups = integerOption('allreduce', options, 'backup-workers', 0, 0, MAX_TRAINERS - 1)
     const other = Object.keys(options).find(key => key !== 'backup-workers' && options[key] !== undefined)
     if (backups > 0 && other !== undefined) {
-      throw new InvalidParametersError(
-        `'backup-workers' adds the first gradients up in a way of its own, and goes with no '${other}'; choose one`
-      )
+      throw new InvalidParametersError(`option 'backup-workers' cannot be combined with '${other}'; choose one`)
     }
-    return { summing, generation: -1, step: 0, brokenOff: 0, applied: false, stages, backups }
+    return { reduction, generation: -1, step: 0, interruptedRound: 0, applied: false, stages, backups }
   },
 
   stages: ({ stages }) => stages,
   backups: ({ backups }) => backups,
 
-  sums: ({ summing, backups }) => !gathers(summing) && summing.power === 0 && backups === 0,
-  partners: ({ summing }, group) => summationPartners(summing, group),
-  arenas: ({ summing, backups }, group) =>
-    backups > 0 ? backupSizes(backups, { ...group, world: group.members.length }) : summationSizes(summing, { ...group, ...coded(group) }),
+  sums: ({ reduction, backups }) => !sendsToAll(reduction) && reduction.power === 0 && backups === 0,
+  partners: ({ reduction }, group) => allreducePartners(reduction, group),
+  arenas: ({ reduction, backups }, group) =>
+    backups > 0
+      ? backupSizes(backups, { ...group, world: group.members.length })
+      : reducerSizes(reduction, { ...group, ...compressibleLayout(group) }),
 
   step(state, event) {
     const effects: StrategyEffect[] = []
-    const { sum } = state
+    const { reducer } = state
     if (state.backups > 0) {
       if (event.type === 'group') {
         checkRank(event.group)
-        state.first = backupRounds(state.backups, event.group, event.step, effects)
-      } else if (event.type === 'freeze') state.first = undefined
-      else state.first?.step(event, effects)
+        state.backupRounds = backupRounds(state.backups, event.group, event.step, effects)
+      } else if (event.type === 'freeze') state.backupRounds = undefined
+      else state.backupRounds?.step(event, effects)
       return effects
     }
     switch (event.type) {
@@ -100,30 +97,30 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
         begin(state, event.group, event.step, effects)
         break
       case 'gradients':
-        if (sum === undefined || event.generation !== state.generation || event.step !== sum.round() || sum.ready()) break
-        sum.contribute(effects, event.samples)
-        progress(state, sum, effects)
+        if (reducer === undefined || event.generation !== state.generation || event.step !== reducer.round() || reducer.ready()) break
+        reducer.contribute(effects, event.samples)
+        progress(state, reducer, effects)
         break
       case 'ready':
-        if (sum === undefined || event.generation !== state.generation || event.step !== sum.round() || sum.ready()) break
-        sum.contributeFrom?.(event.from, effects)
+        if (reducer === undefined || event.generation !== state.generation || event.step !== reducer.round() || reducer.ready()) break
+        reducer.contributeFrom?.(event.from, effects)
         break
       case 'landed':
-        if (sum?.landed(event.id, effects)) progress(state, sum, effects)
+        if (reducer?.landed(event.id, effects)) progress(state, reducer, effects)
         break
       case 'sent':
-        if (sum?.sent(event.id, effects)) progress(state, sum, effects)
+        if (reducer?.sent(event.id, effects)) progress(state, reducer, effects)
         break
       case 'freeze':
-        if (sum !== undefined) state.brokenOff = brokenOff(sum)
-        state.sum = undefined
+        if (reducer !== undefined) state.interruptedRound = interruptedRound(reducer)
+        state.reducer = undefined
         break
     }
     return effects
   },
 
-  // a rank that applied a step may still owe a peer its part of the sum
-  settled: ({ sum, applied, first }) => first?.settled() ?? (sum === undefined || (!applied && !sum.ready())),
+  // A rank that has applied a step may still owe a peer its part of the sum.
+  settled: ({ reducer, applied, backupRounds }) => backupRounds?.settled() ?? (reducer === undefined || (!applied && !reducer.ready())),
   checkpoint: () => ({}),
   restore: options => allreduce.create(options)
 }
@@ -131,7 +128,7 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
 function checkRank({ self, rank, generation, members }: Group): void {
   if (members[rank]?.trainer === self) return
   throw new InvalidParametersError(
-    `trainer ${self} is not rank ${rank} of generation ${generation}; a synchronous job's trainers are its ranks`
+    `trainer ${self} is not rank ${rank} of generation ${generation}; every trainer of a synchronous job must have a rank`
   )
 }
 
@@ -142,16 +139,16 @@ function begin(state: AllreduceState, group: Group, step: number, effects: Strat
   state.step = step
   state.applied = false
   const init = { key: `a${group.generation}`, trainers, nodes: group.members, rank: group.rank, arena: 'gradients' as const }
-  state.sum = summation(
-    state.summing,
+  state.reducer = createReducer(
+    state.reduction,
     {
       ...init,
-      ...coded(group),
+      ...compressibleLayout(group),
       samples: (group.statistics ?? 0) + 1,
       counts: Math.max(0, group.tail - SAMPLE_COUNT),
       outgoing: 0,
       state: 0,
-      brokenOff: state.brokenOff,
+      interruptedRound: state.interruptedRound,
       shared: group.shared,
       lanes: group.lanes,
       matrices: group.matrices,
@@ -163,20 +160,20 @@ function begin(state: AllreduceState, group: Group, step: number, effects: Strat
   effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
 }
 
-/** Running statistics and the tail are no update: what a codec left out of them would be wrong, not late. */
-function coded({ size, tail, statistics = 0 }: Pick<Group, 'size' | 'tail' | 'statistics'>): { size: number; tail: number } {
+/** Moves the running statistics into the uncompressed tail. They are not gradients, so a compression error could not be corrected later. */
+function compressibleLayout({ size, tail, statistics = 0 }: Pick<Group, 'size' | 'tail' | 'statistics'>): { size: number; tail: number } {
   return { size: size - statistics, tail: statistics + tail }
 }
 
-function progress(state: AllreduceState, sum: Summation, effects: StrategyEffect[]): void {
-  if (!state.applied && sum.inHand()) {
+function progress(state: AllreduceState, reducer: Reducer, effects: StrategyEffect[]): void {
+  if (!state.applied && reducer.hasResult()) {
     state.applied = true
-    state.step = sum.round()
+    state.step = reducer.round()
     effects.push({ type: 'apply', step: state.step })
   }
-  // peers still read from the gradients until they have said that they got them
-  if (!sum.over()) return
-  sum.next(effects)
+  // Peers may still be reading the gradients until they have acknowledged them.
+  if (!reducer.over()) return
+  reducer.next(effects)
   state.applied = false
-  effects.push({ type: 'compute', generation: state.generation, step: sum.round() })
+  effects.push({ type: 'compute', generation: state.generation, step: reducer.round() })
 }

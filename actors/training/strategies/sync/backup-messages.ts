@@ -1,14 +1,14 @@
 import type { StrategyEffect } from '../strategy.ts'
 
-/** What ranks tell one another where only the first gradients of a step count. */
+/** The control messages of an allreduce with backup workers. */
 export type BackupMessage =
-  /** The sender's gradients of `round` are there, and `wanted` ranks' are to count; 0: they are not, and it asks what was decided. */
+  /** The sender's gradients for `round` are ready, and `wanted` ranks should count. With 0 they are not, and it asks for the decision. */
   | { type: 'ready'; round: number; wanted: number }
   /** The gradients of these ranks, in ascending order, count in `round`. */
   | { type: 'named'; round: number; ranks: number[] }
 
-/** One byte of kind, then little-endian: round f64, and u16 for each number that follows. */
-export function tellBackup(to: string, message: BackupMessage, effects: StrategyEffect[]): void {
+/** The encoding is one byte for the type, the round as f64, and each remaining number as u16, all little-endian. */
+export function sendBackupMessage(to: string, message: BackupMessage, effects: StrategyEffect[]): void {
   const numbers = message.type === 'ready' ? [message.wanted] : message.ranks
   const body = new Uint8Array(9 + 2 * numbers.length)
   const data = new DataView(body.buffer)
@@ -19,9 +19,9 @@ export function tellBackup(to: string, message: BackupMessage, effects: Strategy
 }
 
 /**
- * @param world - ranks of the group
- * @param most - ranks whose gradients can count in a step
- * @returns undefined for bytes that no rank of this version sends
+ * @param world - the number of ranks
+ * @param most - the maximum number of ranks whose gradients count in a step
+ * @returns undefined if the message is malformed
  */
 export function decodeBackup(body: Uint8Array, world: number, most: number): BackupMessage | undefined {
   if (body.length < 11 || body.length > 9 + 2 * most || body.length % 2 === 0) return undefined

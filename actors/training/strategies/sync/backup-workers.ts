@@ -1,20 +1,20 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
 import type { ArenaSizes, Group, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
-import { decodeBackup, tellBackup } from './backup-messages.ts'
+import { decodeBackup, sendBackupMessage } from './backup-messages.ts'
 
-/** A rank that does not know whose gradients count asks so often, ms: a message is lost where its receiver has not begun yet. */
-const ASK = 500
+/** How often a rank asks whose gradients count until it knows. A message is lost if its receiver has not started the generation yet. */
+const ASK_INTERVAL_MS = 500
 
 /** How many of `world` ranks count in a step. */
-export function wantedOf(world: number, backups: number): number {
+export function countedRanks(world: number, backups: number): number {
   return Math.max(1, world - backups)
 }
 
-/** landing: slices of the own part from each rank that counts; then the whole sum. */
+/** `landing` holds this rank's slice from each rank that counts, followed by the complete sum. */
 export function backupSizes(backups: number, { size, tail, world }: { size: number; tail: number; world: number }): ArenaSizes {
   const length = size + tail
-  return { landing: wantedOf(world, backups) * Math.ceil(length / world) + length, outgoing: 0, state: 0 }
+  return { landing: countedRanks(world, backups) * Math.ceil(length / world) + length, outgoing: 0, state: 0 }
 }
 
 /** One generation of {@link backupRounds}. */
@@ -24,16 +24,16 @@ export interface BackupRounds {
 }
 
 /**
- * Allreduce over the first gradients: of N + b ranks those of the first N that are ready count, and nobody waits for the others.
+ * Allreduce with backup workers. Of N + b ranks, the gradients of the first N to be ready count, and the step does not wait for the others.
  *
- * Rank 0, which owns slice 0, hears who is ready and names the N. Each of them sends every rank that rank's slice; it adds them up in the
- * order of ranks and hands the sum to all: a direct reduce-scatter, since on a ring everybody waits for everybody. All ranks apply the same
- * sum, also one that still computes: it goes on from there when it is done, and what it computed is dropped. Its samples go back into the
- * order (effect `apply`, `ranks`).
+ * Rank 0 collects the `ready` messages and selects the N ranks. Each of them sends slice j of its gradients to rank j, which adds the
+ * slices in rank order and sends the sum to all. This is a direct reduce-scatter, because a ring would make every rank wait for every
+ * other. All ranks apply the same sum, including one that is still computing. That rank discards its late gradients and continues from the
+ * current step, and its samples are queued again (see `ranks` in the effect `apply`).
  *
- * Nobody can apply a step before all have applied the one before it: each owns a slice.
+ * Every rank owns a slice, so no rank can apply a step before all ranks have applied the previous one.
  *
- * @param applied - steps
+ * @param applied - the number of steps applied so far
  * @throws InvalidParametersError when there are fewer floats than ranks
  * @see Chen et al. 2016, revisiting distributed synchronous SGD, arXiv 1604.00981
  */
@@ -43,26 +43,26 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
   const world = trainers.length
   const length = size + tail
   if (length < world)
-    throw new InvalidParametersError(`a model of ${size} floats is too small to be shared out among ${world} trainers with backup workers`)
+    throw new InvalidParametersError(`a model of ${size} floats is too small to divide among ${world} trainers with backup workers`)
   const most = Math.ceil(length / world)
-  const sum = wantedOf(world, backups) * most
+  const sum = countedRanks(world, backups) * most
   let round = applied + 1
   let computing = false
-  /** This rank's part in the round is done: its gradients are there, or it has no samples. */
+  /** Whether this rank has finished computing for the round: its gradients are ready, or it has no samples. */
   let answered = false
-  /** How many ranks are to count, as soon as this rank's own gradients are there. */
+  /** How many ranks should count. It is 0 until this rank's own gradients are ready. */
   let ready = 0
-  let named: number[] | undefined
+  let selected: number[] | undefined
   let begun = false
   let summed = false
-  /** What was named for the next round while this one still waits for slices. */
+  /** The selection for the next round, if it arrived while this round still waits for slices. */
   let early: number[] | undefined
   let last: number[] = []
   const landed = new Set<string>()
   const expected = new Set<string>()
   /** Parts are read from arena `gradients`, sums from `landing`. */
   const sending = { part: new Set<string>(), sum: new Set<string>() }
-  /** Who is ready, by round; only at rank 0. A rank is at most one round ahead. */
+  /** On rank 0, the ranks that are ready, by round. A rank is at most one round ahead. */
   const reports = new Map<number, { ranks: Set<number>; wanted: number }>()
 
   const slice = (of: number, arena: Range['arena'], offset: number): Range => {
@@ -82,10 +82,10 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
     sending[kind].add(id)
     out.push({ type: 'send', id, to: trainers[to]!, range })
   }
-  /** Where the part of the i-th rank that counts lands. */
+  /** The receive buffer for the i-th selected rank. */
   const partAt = (i: number): Range => ({ arena: 'landing', offset: i * most, length: slice(rank, 'gradients', 0).length })
 
-  /** The next computation, when the last one is over and nobody reads its gradients any more. */
+  /** Starts the next computation once the previous one has finished and no peer is reading its gradients. */
   function compute(out: StrategyEffect[]): void {
     if (computing || answered || sending.part.size > 0) return
     computing = true
@@ -93,9 +93,10 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
   }
 
   function report(from: number, of: number, wanted: number, out: StrategyEffect[]): void {
-    if (of < round || (of === round && named !== undefined)) {
-      const ranks = of === round ? named : of === round - 1 ? last : undefined
-      if (ranks !== undefined && ranks.length > 0 && from !== rank) tellBackup(trainers[from]!, { type: 'named', round: of, ranks }, out)
+    if (of < round || (of === round && selected !== undefined)) {
+      const ranks = of === round ? selected : of === round - 1 ? last : undefined
+      if (ranks !== undefined && ranks.length > 0 && from !== rank)
+        sendBackupMessage(trainers[from]!, { type: 'named', round: of, ranks }, out)
       return
     }
     if (wanted === 0 || of > round + 1) return
@@ -105,14 +106,14 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
     decide(out)
   }
 
-  /** Rank 0: enough are ready. */
+  /** On rank 0, selects the ranks that count as soon as enough are ready. */
   function decide(out: StrategyEffect[]): void {
     const reported = reports.get(round)
-    if (reported === undefined || named !== undefined || reported.ranks.size < reported.wanted) return
+    if (reported === undefined || selected !== undefined || reported.ranks.size < reported.wanted) return
     reports.delete(round)
     const ranks = [...reported.ranks].slice(0, reported.wanted).sort((a, b) => a - b)
-    for (const to of others) tellBackup(trainers[to]!, { type: 'named', round, ranks }, out)
-    named = ranks
+    for (const to of others) sendBackupMessage(trainers[to]!, { type: 'named', round, ranks }, out)
+    selected = ranks
     advance(out)
   }
 
@@ -123,7 +124,7 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
     if (ranks.includes(rank)) for (const to of others) send('part', to, slice(to, 'gradients', 0), out)
   }
 
-  /** Adds up the own slice, in the order of ranks, and hands it to all. */
+  /** Sums this rank's slice in rank order and sends it to all peers. */
   function addUp(ranks: readonly number[], out: StrategyEffect[]): void {
     summed = true
     const into = slice(rank, 'landing', sum)
@@ -135,20 +136,20 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
   }
 
   function advance(out: StrategyEffect[]): void {
-    // the sum's place is free when all have got this rank's slice of the last one
-    if (named !== undefined && !begun && sending.sum.size === 0) begin(named, out)
-    if (named === undefined || !begun) {
+    // The buffer for the sum is free once all peers have received this rank's slice of the previous sum.
+    if (selected !== undefined && !begun && sending.sum.size === 0) begin(selected, out)
+    if (selected === undefined || !begun) {
       compute(out)
       return
     }
-    const ranks = named
+    const ranks = selected
     const parts = ranks.filter(from => from !== rank).map(from => idOf('part', from, rank))
     if (!summed && parts.every(id => landed.has(id))) addUp(ranks, out)
     if (!summed || !others.every(from => landed.has(idOf('sum', from, rank)))) return
     out.push({ type: 'apply', step: round, from: { arena: 'landing', offset: sum, length }, ranks })
     last = ranks
     round++
-    named = early
+    selected = early
     early = undefined
     begun = summed = answered = false
     ready = 0
@@ -158,7 +159,7 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
   }
 
   compute(effects)
-  if (rank !== 0) effects.push({ type: 'setTimer', id: 'ask', delay: ASK })
+  if (rank !== 0) effects.push({ type: 'setTimer', id: 'ask', delay: ASK_INTERVAL_MS })
   return {
     settled: () => sending.part.size + sending.sum.size === 0 && !begun && !answered,
     step(event, out) {
@@ -167,31 +168,31 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
         case 'idle':
           if (event.generation !== generation || !computing) return
           computing = false
-          // of an older round: too late
+          // Gradients of an earlier round are too late and are discarded.
           if (event.step === round) {
             answered = true
             if (event.type === 'gradients') {
-              ready = Math.min(event.sharers ?? world, wantedOf(world, backups))
+              ready = Math.min(event.sharers ?? world, countedRanks(world, backups))
               if (rank === 0) report(rank, round, ready, out)
-              else if (named === undefined) tellBackup(trainers[0]!, { type: 'ready', round, wanted: ready }, out)
+              else if (selected === undefined) sendBackupMessage(trainers[0]!, { type: 'ready', round, wanted: ready }, out)
             }
           }
           advance(out)
           return
         case 'message': {
-          const message = decodeBackup(event.body, world, wantedOf(world, backups))
+          const message = decodeBackup(event.body, world, countedRanks(world, backups))
           const from = trainers.indexOf(event.from)
           if (message?.type === 'ready' && rank === 0 && from > 0) report(from, message.round, message.wanted, out)
           if (message?.type !== 'named' || from !== 0) return
           if (message.round === round + 1) early = message.ranks
-          if (message.round !== round || named !== undefined) return
-          named = message.ranks
+          if (message.round !== round || selected !== undefined) return
+          selected = message.ranks
           advance(out)
           return
         }
         case 'timer':
-          if (named === undefined) tellBackup(trainers[0]!, { type: 'ready', round, wanted: ready }, out)
-          out.push({ type: 'setTimer', id: 'ask', delay: ASK })
+          if (selected === undefined) sendBackupMessage(trainers[0]!, { type: 'ready', round, wanted: ready }, out)
+          out.push({ type: 'setTimer', id: 'ask', delay: ASK_INTERVAL_MS })
           return
         case 'landed':
           if (!expected.delete(event.id)) return

@@ -3,9 +3,9 @@ import type { StrategyEffect } from '../strategy.ts'
 import { rounds } from './rounds.ts'
 
 interface BmufOptions {
-  /** η; 1 − 1/N where it is not given. */
+  /** The block momentum η. The default is 1 − 1/N. */
   momentum: number | undefined
-  /** ζ */
+  /** The block learning rate ζ. */
   rate: number
   nesterov: boolean
 }
@@ -15,8 +15,8 @@ interface BmufOptions {
  *
  *     G = W̄ − W;  Δ ← ηΔ + ζG;  W ← W + Δ
  *
- * The classical form goes on from W, Nesterov's from W + ηΔ; G is then taken from where the round began, as in the paper: from W it
- * would count ηΔ twice. With η = 0, ζ = 1 it is local SGD. The last round ends at W itself and with Δ = 0.
+ * The classical form continues from W, and the Nesterov form from W + ηΔ. As in the paper, G is then measured from where the round began,
+ * because measuring from W would count ηΔ twice. With η = 0 and ζ = 1 this is local SGD. The last round ends at W itself, with Δ = 0.
  *
  * Options: `h`; `block-momentum` η, 1 − 1/N by default; `block-rate` ζ; `form`, classical or nesterov; `algorithm`.
  *
@@ -34,7 +34,7 @@ export const bmuf = rounds<BmufOptions>({
   }),
   momentum: true,
   update({ momentum, rate, nesterov }, { anchor, mean, momentum: delta, parameters, ranks, last }) {
-    // kept is ηΔ, by the ranks of the round that made it: Nesterov's next round begins with as much, whoever takes part in it
+    // Store ηΔ instead of Δ. η depends on the world size, and the next round must subtract the same look-ahead even if that size changes.
     const eta = momentum ?? 1 - 1 / ranks
     const add = (factor: number): StrategyEffect => ({ type: 'combine', into: parameters, from: delta, alpha: 1, beta: factor })
     const effects: StrategyEffect[] = [{ type: 'copy', into: parameters, from: anchor }]

@@ -7,7 +7,7 @@ import { rounds } from './rounds.ts'
  *
  *     m ← μm + d;  θ ← θ_old − lr·(d + μm)
  *
- * The paper's inner optimizer is AdamW; here it is whatever the job says.
+ * The paper's inner optimizer is AdamW; here it is the job's optimizer.
  *
  * Options: `h`, 500 as in the paper; `outer-lr`; `outer-momentum` μ; `algorithm`.
  *

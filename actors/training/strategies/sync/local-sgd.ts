@@ -2,9 +2,10 @@ import { booleanOption } from '../options.ts'
 import { rounds } from './rounds.ts'
 
 /**
- * Local SGD, or parameter averaging: `h` local steps, then the mean, W ← W + G. With h = 1 and plain SGD it is allreduce.
+ * Local SGD, or parameter averaging: the ranks take `h` local steps and then average, W ← W + G. With h = 1 and plain SGD it equals
+ * allreduce.
  *
- * Options: `h`; `average-optimizer`, to take the mean of the optimizers' state too, as DL4J's `saveUpdater` does; `algorithm`.
+ * Options: `h`; `average-optimizer`, which also averages the optimizer state, as DL4J's `saveUpdater` does; `algorithm`.
  *
  * @see Stich 2018, arXiv 1805.09767
  */

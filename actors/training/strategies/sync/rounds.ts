@@ -1,44 +1,37 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
-import {
-  brokenOff,
-  type Summation,
-  type Summing,
-  summation,
-  summationSizes,
-  summingBy,
-  summingOptions
-} from '../../collectives/reduction.ts'
+import { interruptedRound, type Reducer, type ReductionOptions } from '../../collectives/reducer.ts'
+import { createReducer, parseReductionOptions, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 
-/** What an outer update works on, between the mean of a round and the next round. */
+/** The inputs and the output of an outer update, which runs after the averaging at the end of a round. */
 export interface Round {
-  /** Where the round began, W: equal on all ranks. */
+  /** W: the parameters at the start of the round, which are equal on all ranks. */
   anchor: Range
   /** G: the mean over ranks of (parameters after the local steps − anchor), weighted by the samples that each rank trained. */
   mean: Range
-  /** Kept from round to round; zeros at first. Of length 0 where the strategy keeps none. */
+  /** The outer momentum, which starts as zeros. Its length is 0 if the strategy keeps none. */
   momentum: Range
-  /** Where the next round begins; the update writes it. */
+  /** The update writes the starting point of the next round here. */
   parameters: Range
-  /** Learning rate of the round's last local step. */
+  /** The learning rate of the round's last local step. */
   rate: number
   ranks: number
-  /** No round follows. */
+  /** Whether this is the job's last round. */
   last: boolean
 }
 
-/** What tells one strategy of rounds from another: its options, and its outer update as arithmetic. */
+/** Defines a strategy for {@link rounds}: its options and its outer update. */
 export interface Outer<O> {
   name: string
-  /** Default of option `h`. */
+  /** The default of the option `h`. */
   h: number
-  /** Options beside `h` and those of sums. */
+  /** The option names other than `h` and the reduction options. */
   known: readonly string[]
   options(options: StrategyOptions): O
   /** Whether {@link Round.momentum} is kept. */
   momentum: boolean
-  /** Whether the mean is also taken of the local optimizers' state. */
+  /** Whether the local optimizers' state is averaged too. */
   averagesOptimizer?(options: O): boolean
   update(options: O, round: Round): StrategyEffect[]
 }
@@ -46,42 +39,44 @@ export interface Outer<O> {
 export interface RoundsState<O> {
   options: O
   h: number
-  summing: Summing
+  reduction: ReductionOptions
   size: number
   optimizer: number
   statistics: number
   generation: number
-  /** Local steps applied, and the number of them at the last commit. */
+  /** The number of local steps applied, now and at the last commit. */
   step: number
   committed: number
-  /** Samples trained here since then. */
+  /** The number of samples that this rank has trained since the last commit. */
   samples: number
   /** The batch size of each local step since then. It is undefined if the group does not send counts. */
   counts?: number[] | undefined
   rate: number
   last: boolean
   ranks: number
-  sum?: Summation | undefined
-  /** Of the last sum that a freeze ended. */
-  brokenOff: number
+  reducer?: Reducer | undefined
+  /** The {@link interruptedRound} at the last freeze. */
+  interruptedRound: number
 }
 
 /**
- * Local steps and a mean: the frame of local SGD, BMUF, SlowMo and DiLoCo. Every rank takes `h` local steps with its own optimizer,
- * then all ranks take the mean of how far they moved by an allreduce, and {@link Outer.update} says where the next round begins.
+ * Builds a synchronous strategy with periodic averaging, such as local SGD, BMUF, SlowMo or DiLoCo. Every rank takes `h` local steps with
+ * its own optimizer. The ranks then average their parameter deltas with an allreduce, and {@link Outer.update} computes the starting point
+ * of the next round.
  *
- * - Sent: once a round, what the allreduce of `size` floats and one more sends. The last float is the rank's samples, so that the
- *   mean is Σ n_r·Δ_r / Σ n_r and a rank that had nothing to train moves nobody. With a codec or an aggregation: what those send of n_r·Δ_r.
+ * - Traffic: one allreduce of `size` + 1 floats per round. The extra float is the rank's sample count n_r, so the mean is
+ *   Σ n_r·Δ_r / Σ n_r and a rank that had nothing to train has no influence. A codec or an aggregation rule applies to n_r·Δ_r.
  *   With {@link Group.counts}, `h` more floats follow: the batch size of each local step. A round may span several epochs, and their sum
  *   says how many samples it applied in each.
- * - State: the anchor, and the outer momentum where there is one, in arena `state`: equal on all ranks, and part of a checkpoint.
- *   The local optimizers' state stays with its rank, unless it is averaged too.
- * - A death, a leave or a join freezes the generation: local steps since the last commit are undone and their samples trained anew in
- *   the next one; the outer momentum is kept. A newcomer takes parameters, optimizer and state of a rank that holds the commit.
+ * - State: arena `state` holds the anchor and any outer momentum. Both are equal on all ranks and are checkpointed. Each rank keeps its own
+ *   optimizer state, unless that is averaged too.
+ * - A failure, leave or join freezes the generation. Local steps since the last commit are undone, and their samples are trained again in
+ *   the next generation. The outer momentum is kept. A joining trainer copies the parameters, the optimizer state and arena `state` from a
+ *   rank that holds the commit.
  */
 export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
   const averages = (state: RoundsState<O>) => outer.averagesOptimizer?.(state.options) ?? false
-  /** What is summed: what moved, and behind it what travels as it is: running statistics, the optimizer's state, the samples, the counts. */
+  /** The summed array is the parameter delta, then an uncompressed tail: running statistics, optimizer state, samples and counts. */
   const parts = (
     state: RoundsState<O>,
     { size, optimizer, statistics = 0, counts }: Pick<Group, 'size' | 'optimizer' | 'statistics' | 'counts'>
@@ -113,20 +108,20 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       outgoing: size + tail,
       state: group.size * (outer.momentum ? 2 : 1),
       matrices: group.matrices,
-      brokenOff: state.brokenOff
+      interruptedRound: state.interruptedRound
     }
-    // numbered by steps, so that a codec's warm-up goes on where it was
-    state.sum = summation(state.summing, { ...init, ...own }, Math.floor(step / state.h) + 1, effects)
+    // The round number follows from the step, so that a codec's warm-up continues across generations.
+    state.reducer = createReducer(state.reduction, { ...init, ...own }, Math.floor(step / state.h) + 1, effects)
     effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
   }
 
   /** outgoing ← [n·(parameters − anchor), n·optimizer, n, counts] */
-  function offer(state: RoundsState<O>, sum: Summation, effects: StrategyEffect[]): void {
-    const moved: Range = { arena: 'outgoing', offset: 0, length: state.size }
+  function contributeDelta(state: RoundsState<O>, reducer: Reducer, effects: StrategyEffect[]): void {
+    const delta: Range = { arena: 'outgoing', offset: 0, length: state.size }
     const samples = samplesOf(state)
     effects.push(
-      { type: 'copy', into: moved, from: parametersOf(state) },
-      { type: 'combine', into: moved, from: anchorOf(state), alpha: 1, beta: -1 }
+      { type: 'copy', into: delta, from: parametersOf(state) },
+      { type: 'combine', into: delta, from: anchorOf(state), alpha: 1, beta: -1 }
     )
     if (averages(state)) effects.push({ type: 'copy', into: optimizerPart(state), from: optimizerOf(state) })
     const whole: Range = { arena: 'outgoing', offset: 0, length: samples.offset }
@@ -138,8 +133,8 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       for (const [i, value] of state.counts!.entries())
         effects.push({ type: 'fill', into: { ...counts, offset: counts.offset + i, length: 1 }, value })
     }
-    sum.contribute(effects, state.samples)
-    progress(state, sum, effects)
+    reducer.contribute(effects, state.samples)
+    progress(state, reducer, effects)
   }
 
   function samplesOf(state: RoundsState<O>): Range {
@@ -150,9 +145,9 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     return state.counts && { arena: 'outgoing', offset: samplesOf(state).offset + 1, length: state.h }
   }
 
-  function progress(state: RoundsState<O>, sum: Summation, effects: StrategyEffect[]): void {
-    if (sum.inHand() && state.committed < state.step) {
-      // peers still read what was summed; the gradients were applied and are free
+  function progress(state: RoundsState<O>, reducer: Reducer, effects: StrategyEffect[]): void {
+    if (reducer.hasResult() && state.committed < state.step) {
+      // Peers may still be reading arena `outgoing`. The gradients have been applied, so their arena is free to hold the mean.
       const mean: Range = { arena: 'gradients', offset: 0, length: state.size }
       const samples = samplesOf(state)
       effects.push({ type: 'divide', into: mean, from: { arena: 'outgoing', offset: 0, length: state.size }, by: samples })
@@ -160,7 +155,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       const momentum: Range = { arena: 'state', offset: state.size, length: outer.momentum ? state.size : 0 }
       const { rate, ranks, last } = state
       const round: Round = { anchor: anchorOf(state), mean, momentum, parameters: parametersOf(state), rate, ranks, last }
-      // Running statistics take the mean itself: seen from where it leads there is nothing left to add momentum to.
+      // Running statistics take the plain mean. Adding it to the anchor and zeroing the delta keeps the outer momentum away from them.
       const statistics = (of: Range): Range => ({
         arena: of.arena,
         offset: of.offset + state.size - state.statistics,
@@ -176,8 +171,8 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       state.samples = 0
       state.counts &&= []
     }
-    if (sum.over()) {
-      sum.next(effects)
+    if (reducer.over()) {
+      reducer.next(effects)
       effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
     }
   }
@@ -189,8 +184,8 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     counts: countsOf,
 
     create(options) {
-      onlyKnown(outer.name, options, ['h', ...summingOptions, ...outer.known])
-      const summing = summingBy(outer.name, options)
+      onlyKnown(outer.name, options, ['h', ...reductionOptionNames, ...outer.known])
+      const reduction = parseReductionOptions(outer.name, options)
       const h = integerOption(outer.name, options, 'h', outer.h, 1, 1_000_000)
       const fresh = {
         size: 0,
@@ -203,12 +198,12 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
         rate: 0,
         last: false,
         ranks: 1,
-        brokenOff: 0
+        interruptedRound: 0
       }
-      const state = { options: outer.options(options), h, summing, ...fresh }
-      if (averages(state) && (summing.coding !== undefined || summing.rule !== undefined || summing.power > 0)) {
+      const state = { options: outer.options(options), h, reduction, ...fresh }
+      if (averages(state) && (reduction.coding !== undefined || reduction.rule !== undefined || reduction.power > 0)) {
         throw new InvalidParametersError(
-          `strategy '${outer.name}' averages the optimizer's state with its updates, and that is none to encode or to aggregate by a rule`
+          `strategy '${outer.name}' cannot combine 'average-optimizer' with a codec or 'aggregate', which apply only to updates; choose one`
         )
       }
       return state
@@ -216,7 +211,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
 
     arenas(state, group) {
       const { size, tail } = parts(state, group)
-      const sums = summationSizes(state.summing, { size, tail, members: group.members, matrices: group.matrices })
+      const sums = reducerSizes(state.reduction, { size, tail, members: group.members, matrices: group.matrices })
       return {
         landing: sums.landing,
         outgoing: size + tail + sums.outgoing,
@@ -226,31 +221,31 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
 
     step(state, event) {
       const effects: StrategyEffect[] = []
-      const { sum } = state
+      const { reducer } = state
       if (event.type === 'group') begin(state, event.group, event.step, effects)
       else if (event.type === 'freeze') {
-        if (sum !== undefined) state.brokenOff = brokenOff(sum)
-        state.sum = undefined
-      } else if (sum === undefined) return effects
+        if (reducer !== undefined) state.interruptedRound = interruptedRound(reducer)
+        state.reducer = undefined
+      } else if (reducer === undefined) return effects
       else if (event.type === 'landed') {
-        if (sum.landed(event.id, effects)) progress(state, sum, effects)
+        if (reducer.landed(event.id, effects)) progress(state, reducer, effects)
       } else if (event.type === 'sent') {
-        if (sum.sent(event.id, effects)) progress(state, sum, effects)
-      } else if (event.type === 'gradients' && event.generation === state.generation && event.step === state.step + 1 && !sum.ready()) {
+        if (reducer.sent(event.id, effects)) progress(state, reducer, effects)
+      } else if (event.type === 'gradients' && event.generation === state.generation && event.step === state.step + 1 && !reducer.ready()) {
         state.step++
         state.samples += event.samples
         state.counts?.push(event.count ?? event.samples)
         state.rate = event.rate
         state.last = event.last ?? false
         effects.push({ type: 'apply', step: state.step })
-        if (state.step - state.committed >= state.h || state.last) offer(state, sum, effects)
+        if (state.step - state.committed >= state.h || state.last) contributeDelta(state, reducer, effects)
         else effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
       }
       return effects
     },
 
-    // a rank that committed may still owe a peer its part of the sum
-    settled: ({ sum, step, committed }) => sum === undefined || (step === committed && !sum.ready()),
+    // A rank that has committed may still owe a peer its part of the sum.
+    settled: ({ reducer, step, committed }) => reducer === undefined || (step === committed && !reducer.ready()),
     checkpoint: () => ({}),
     restore(options) {
       return this.create(options)

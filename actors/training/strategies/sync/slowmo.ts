@@ -22,7 +22,7 @@ export const slowmo = rounds<{ beta: number; alpha: number }>({
   }),
   momentum: true,
   update({ beta, alpha }, { anchor, mean, momentum: u, parameters, rate }) {
-    // a schedule that ended at 0 moved nobody: there is nothing to divide
+    // At a learning rate of 0 the parameters did not move, so skip the division.
     const scale = rate > 0 ? -1 / rate : 0
     return [
       { type: 'combine', into: u, from: mean, alpha: beta, beta: scale },

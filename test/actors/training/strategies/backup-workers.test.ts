@@ -161,6 +161,6 @@ t.test('options that make no sense with it are refused', async t => {
   t.throws(() => allreduce.create({ 'backup-workers': -1 }), { name: 'InvalidParametersError', message: /backup-workers.*from 0/ })
   t.throws(() => strategyNamed('gossip').create({ 'backup-workers': 1 }), {
     name: 'InvalidParametersError',
-    message: /takes no backup-workers/
+    message: /does not support option 'backup-workers'/
   })
 })

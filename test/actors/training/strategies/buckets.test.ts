@@ -100,5 +100,8 @@ t.test('stages are refused where only a whole gradient is of use, and by strateg
     t.throws(() => allreduce.create({ stages: 2, ...options }), { name: 'InvalidParametersError', message: /'stages'.*choose one/ })
   }
   t.throws(() => allreduce.create({ stages: 0 }), { name: 'InvalidParametersError', message: /stages.*from 1 to 16/ })
-  t.throws(() => strategyNamed('gossip').create({ stages: 2 }), { name: 'InvalidParametersError', message: /takes no stages/ })
+  t.throws(() => strategyNamed('gossip').create({ stages: 2 }), {
+    name: 'InvalidParametersError',
+    message: /does not support option 'stages'/
+  })
 })

@@ -65,7 +65,7 @@ function world(
 /** Runs until everybody has applied `steps`. Whoever has waits for an idle timer that is far longer than a step. */
 function run(w: World, steps: number): number[] {
   for (const x of w.alive) x.lastStep = steps
-  const through = () => w.alive.every(x => x.applied === steps && (x.state.meeting === undefined || x.state.variant.overlap))
+  const through = () => w.alive.every(x => x.applied === steps && (x.state.exchange === undefined || x.state.variant.overlap))
   if (!w.run(through)) throw new Error('the trainers never get there')
   return w.alive.map(x => x.arenas.parameters[0])
 }

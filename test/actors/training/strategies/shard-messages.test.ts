@@ -1,6 +1,6 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { decodeShard, type ShardMessage, tellShard } from '../../../../actors/training/strategies/sharded/shard-messages.ts'
+import { decodeShard, type ShardMessage, sendShardMessage } from '../../../../actors/training/strategies/sharded/shard-messages.ts'
 import type { StrategyEffect } from '../../../../actors/training/strategies/strategy.ts'
 
 const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 31)
@@ -31,7 +31,7 @@ const anything = fc.oneof(
 
 function encode(m: ShardMessage): Uint8Array {
   const effects: StrategyEffect[] = []
-  tellShard('x', m, effects)
+  sendShardMessage('x', m, effects)
   return (effects[0] as { body: Uint8Array }).body
 }
 

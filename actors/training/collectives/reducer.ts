@@ -1,0 +1,73 @@
+import type { Coding } from '../compression/coding.ts'
+import type { Matrix } from '../compression/matrices.ts'
+import type { Arena, Member, StrategyEffect } from '../strategies/strategy.ts'
+
+/**
+ * Combines one array per rank into a result that is bitwise identical on all ranks, once per round. All synchronous strategies use it,
+ * whether the result is a plain sum or goes through a codec or a robust aggregation rule. reduction.ts chooses the implementation.
+ */
+export interface Reducer {
+  round(): number
+  /** Whether this rank has contributed to the current round. */
+  ready(): boolean
+  /** Whether the array holds the result. */
+  hasResult(): boolean
+  /** Whether the array holds the result and all sends are acknowledged, so that it may be overwritten. */
+  over(): boolean
+  /** Reports that the array holds this rank's contribution: a sum over `samples` samples, or zeros if there are none. */
+  contribute(effects: StrategyEffect[], samples: number): void
+  /** Reports that the contribution is present from offset `from` on. It is absent if the reducer needs the whole array at once. */
+  contributeFrom?(from: number, effects: StrategyEffect[]): void
+  /** @returns whether the transfer belongs to this reducer */
+  landed(id: string, effects: StrategyEffect[]): boolean
+  sent(id: string, effects: StrategyEffect[]): boolean
+  /** Starts the next round. Call it only when {@link over} is true. */
+  next(effects: StrategyEffect[]): void
+}
+
+/** The round to which this rank has contributed without having its result yet, or 0. Other ranks may already have that result. */
+export const interruptedRound = (sum: Reducer): number => (sum.ready() && !sum.hasResult() ? sum.round() : 0)
+
+/** The strategy options that select and configure a reducer. */
+export interface ReductionOptions {
+  algorithm: string
+  /** The number of floats per transfer, if the job sets it. */
+  segment: number | undefined
+  /** The compression settings, if updates are encoded. */
+  coding: Coding | undefined
+  /** The robust aggregation rule that replaces the mean. */
+  rule: string | undefined
+  /** The coefficient β of the momentum that each rank keeps of its own updates. */
+  momentum: number
+  /** The rank of the PowerSGD factors, or 0 without PowerSGD, and whether it uses error feedback. */
+  power: number
+  powerFeedback: boolean
+}
+
+/** Describes the array to reduce. Codecs and rules see floats [0, size) of the arena; the `tail` floats after them are not compressed. */
+export interface ReducerInit {
+  /** The prefix of every transfer id. */
+  key: string
+  trainers: string[]
+  nodes: readonly Member[]
+  rank: number
+  arena: Arena
+  size: number
+  tail: number
+  /** The index in the tail of the sample count that weights a rank's update. */
+  samples: number
+  /** The number of floats at the end of the tail that count samples. They are summed even under a robust rule. @default 0 */
+  counts?: number
+  /** The offsets of the reducer's space in arenas `outgoing` and `state`. `reducerSizes` says how much it needs. */
+  outgoing: number
+  state: number
+  /** The previous generation's {@link interruptedRound}. If this generation starts after that round, its private state takes effect. */
+  interruptedRound: number
+  /** See {@link Group.shared}. */
+  shared?: readonly number[] | undefined
+  /** See {@link Group.lanes}. */
+  lanes?: boolean | undefined
+  matrices?: readonly Matrix[] | undefined
+  /** See {@link Group.buckets}. */
+  buckets?: readonly number[] | undefined
+}
