@@ -1,12 +1,15 @@
 import type { Multiaddr } from '@multiformats/multiaddr'
 
-/** The IP address of plain TCP; undefined for anything else. */
+/** Returns the IP address of a plain TCP multiaddr, or undefined for any other kind of address. */
 export function ipOf(address: Multiaddr | undefined): string | undefined {
   const [network, transport] = address?.getComponents() ?? []
   return (network?.name === 'ip4' || network?.name === 'ip6') && transport?.name === 'tcp' ? network.value : undefined
 }
 
-/** The IP address that a trainer listens on, where it is one alone, as with a `--listen` that names it: whatever else is opened for its channels listens there, too. */
+/**
+ * Returns the trainer's IP address if it listens on exactly one, as it does when `--listen` names one. Every other listener for its
+ * channels binds to that address too.
+ */
 export function onlyIp(listening: readonly Multiaddr[]): string | undefined {
   const [ip, ...others] = new Set(listening.map(ipOf))
   return others.length === 0 ? ip : undefined

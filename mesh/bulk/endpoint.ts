@@ -13,51 +13,49 @@ import {
 } from '../../common/index.ts'
 import { echo } from '../echo.ts'
 import { ipOf, onlyIp } from './addresses.ts'
-import type { BareLane, BulkChannel, BulkEndpoint, DataConnectionFactory } from './channel/channel.ts'
+import type { BulkChannel, BulkEndpoint, DataConnection, DataConnectionFactory } from './channel/channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
-import { greetingSink } from './channel/handshake.ts'
+import { handshakeSink } from './channel/handshake.ts'
 import { type Dialer, Link, type LinkContext, refuse } from './channel/link.ts'
 import { shield } from './channel/shield.ts'
-import { Boarding, type FastTransport, type Travels } from './channel/transport-upgrade.ts'
+import { type FastTransport, type TransportListener, TransportUpgrade } from './channel/transport-upgrade.ts'
 import { Wire, type WireOptions } from './channel/wire.ts'
 import {
   BULK_PROTOCOL,
-  CONNECT_TIMEOUT,
+  CONNECT_TIMEOUT_MS,
   MAX_CANDIDATE_LENGTH,
   MAX_CANDIDATES,
-  MAX_UNDECIDED,
-  MAX_UNDECIDED_PER_PEER,
-  PROBE_BYTES,
-  UNDECIDED_TIMEOUT
+  MAX_PENDING,
+  MAX_PENDING_PER_PEER,
+  PENDING_TIMEOUT_MS,
+  PROBE_BYTES
 } from './limits.ts'
-import { connectBareLane, connectLane, LaneListener, outgoingLane } from './transports/tcp/data-connection.ts'
+import { connectIncomingPipe, DataConnectionListener, openDataConnection, outgoingPipe } from './transports/tcp/data-connection.ts'
 import { StreamPipe } from './transports/tcp/stream-pipe.ts'
 
-/** Settings of an endpoint; the defaults are in `limits.ts`. */
+/** The settings of an endpoint. The defaults are in `limits.ts`. */
 export interface BulkEndpointOptions extends WireOptions {
-  /** Time a stream of a peer may stay undecided, ms: not yet allowed, or a dial of our own to the same peer under way. @default 15000 */
-  undecidedTimeout?: number
-  /** Time a dial may take until the peer has accepted, ms. @default 20000 */
+  /** How long an inbound stream may stay pending, in milliseconds (see {@link PENDING_TIMEOUT_MS}). @default 15000 */
+  pendingTimeoutMs?: number
+  /** How long a dial may take until the peer accepts it, in milliseconds. @default 20000 */
   connectTimeout?: number
-  /** Resolves once both ends of a dialed connection have admitted each other: `host.admission` of a mesh host. @default at once */
+  /** Resolves when both ends of a dialed connection have admitted each other. Pass a mesh host's `admission`. @default no wait */
   admitted?(connection: Connection): Promise<unknown>
-  /** Move channels from their libp2p stream to connections beside it, see `lane.ts`. @default true */
+  /** Whether channels move from their libp2p stream to data connections (see `transports/tcp/data-connection.ts`). @default true */
   lanes?: boolean
-  /** Faster ways to try before the stream, see {@link availableTransports}. @default none */
+  /** The transports to prefer to the stream (see {@link availableTransports}). @default none */
   ways?: readonly FastTransport[]
-  /** Told how the bytes to a peer travel from now on, and why not by a faster way that was tried. */
+  /** Called when a channel changes its transport. `reason` says why a faster transport was abandoned. */
   onTravel?(peer: string, kind: BulkChannel['kind'], reason?: Error): void
-  /** Warned of lanes that cannot be made. */
+  /** Receives a warning when a data connection cannot be established. */
   logger?: Logger
-  /** First and last port on which lanes are taken; any free one by default. */
+  /** The first and last port on which to accept data connections. @default any free port */
   ports?: readonly [number, number]
-  /** Where the host listens, if it announces other addresses as well: lanes listen there, too. */
+  /** The addresses that the host listens on, if it also announces others. Data connections are accepted on the same IP address. */
   listening?: readonly Multiaddr[]
 }
 
-/**
- * An endpoint on a started host. It registers the bulk protocol there; a host has one endpoint.
- */
+/** Creates an endpoint on a started host and registers the bulk protocol there. A host can have only one endpoint. */
 export function createBulkEndpoint(host: Libp2p, options: BulkEndpointOptions = {}): BulkEndpoint {
   return new StreamEndpoint(host, options)
 }
@@ -70,16 +68,16 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #registered: Promise<void>
   readonly #links = new Map<string, Link>()
   readonly #callbacks = new Set<(channel: BulkChannel) => void>()
-  /** Inbound streams not decided on, with their peers. */
-  readonly #undecided = new Map<Wire, { peer: string; timer: NodeJS.Timeout }>()
-  /** Under which connection a wire runs. */
+  /** Inbound streams that have been neither accepted nor refused. */
+  readonly #pending = new Map<Wire, { peer: string; timer: NodeJS.Timeout }>()
+  /** The libp2p connection under each wire. */
   readonly #connections = new WeakMap<Wire, Connection>()
   /** The connections that were dialed for channels. */
   readonly #dialed = new WeakSet<Connection>()
-  readonly #boardings = new Set<Boarding>()
-  /** Of the channels that may have lanes beside them, by peer. */
-  readonly #makers = new Map<string, { maker: DataConnectionFactory; boarding: Boarding }>()
-  #lanes: LaneListener | undefined
+  readonly #upgrades = new Set<TransportUpgrade>()
+  /** The data connection factory of each channel that can have data connections, by peer. */
+  readonly #factories = new Map<string, { factory: DataConnectionFactory; upgrade: TransportUpgrade }>()
+  #listener: DataConnectionListener | undefined
   #predicate: (peer: string) => boolean = () => false
   #lastAttempt = 0
   #closed = false
@@ -88,18 +86,18 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#host = host
     this.#options = options
     this.self = host.peerId.toString()
-    this.connectTimeout = options.connectTimeout ?? CONNECT_TIMEOUT
+    this.connectTimeout = options.connectTimeout ?? CONNECT_TIMEOUT_MS
     this.#registered = host.handle(BULK_PROTOCOL, (stream, connection) => this.#onStream(stream, connection), {
       maxInboundStreams: 4,
       maxOutboundStreams: 4
     })
-    // reported by connect and close
+    // dial() and close() await this promise and report its error.
     this.#registered.catch(() => {})
   }
 
   async connect(peer: string, candidates: string[], options: { signal?: AbortSignal } = {}): Promise<BulkChannel> {
     if (this.#closed) throw new UnreachableError('bulk: this endpoint was closed', { retryable: false })
-    if (peer === this.self) throw new InvalidParametersError('bulk: a trainer has no channel to itself')
+    if (peer === this.self) throw new InvalidParametersError('bulk: a trainer cannot open a channel to itself')
     if (!this.#predicate(peer)) {
       throw new InvalidParametersError(`bulk: ${peer} is not in the group this endpoint allows; call allow() for its generation first`)
     }
@@ -119,8 +117,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   }
 
   lanes(peer: string): DataConnectionFactory | undefined {
-    const beside = this.#makers.get(peer)
-    return beside?.boarding.streamAlone ? beside.maker : undefined
+    const entry = this.#factories.get(peer)
+    return entry?.upgrade.streamOnly ? entry.factory : undefined
   }
 
   async probe(peer: string, candidates: string[], { signal }: { signal: AbortSignal }): Promise<void> {
@@ -146,7 +144,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   }
 
   renew(): void {
-    for (const boarding of this.#boardings) boarding.renew()
+    for (const upgrade of this.#upgrades) upgrade.renew()
   }
 
   endpoints(): string[] {
@@ -158,7 +156,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#closed = true
     this.#callbacks.clear()
     await Promise.all([...this.#links.values()].map(link => link.close()))
-    await this.#lanes?.close()
+    await this.#listener?.close()
     await this.#registered
     await this.#host.unhandle(BULK_PROTOCOL)
   }
@@ -181,50 +179,53 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const lanes = this.#options.lanes !== false
     const ip = ipOf(this.#connections.get(wire)?.remoteAddr)
     const giveUp = () => {
-      if (this.#makers.get(peer)?.boarding === boarding) this.#makers.delete(peer)
+      if (this.#factories.get(peer)?.upgrade === upgrade) this.#factories.delete(peer)
     }
     wire.onOffer = offer => {
       if (!lanes || !ip) return
-      connectLane(ip, offer).then(wire.receiveOver.bind(wire), error => {
+      connectIncomingPipe(ip, offer).then(wire.receiveOver.bind(wire), error => {
         giveUp()
         const { logger = silentLogger } = this.#options
-        if (!wire.ended) logger.warn(`gradients from ${peer} come in slower than they could: ${error.message}`)
+        if (!wire.ended) logger.warn(`gradients from ${peer} arrive more slowly without a data connection: ${error.message}`)
       })
     }
-    if (lanes) void this.#offerLane(wire)
-    const travels: Travels = (kind, reason) => this.#options.onTravel?.(peer, kind, reason)
-    const boarding = new Boarding({ wire, peer, first: this.self < peer, ways: this.#options.ways ?? [], travels })
-    this.#boardings.add(boarding)
+    if (lanes) void this.#offerDataConnection(wire)
+    const onChange: TransportListener = (kind, reason) => this.#options.onTravel?.(peer, kind, reason)
+    const upgrade = new TransportUpgrade({ wire, peer, first: this.self < peer, transports: this.#options.ways ?? [], onChange })
+    this.#upgrades.add(upgrade)
     if (lanes && ip) {
-      const maker: DataConnectionFactory = {
+      const factory: DataConnectionFactory = {
         offer: taken => this.#offer(taken),
-        connect: (offer, signal) => connectBareLane(ip, offer, signal),
+        connect: (offer, signal) => openDataConnection(ip, offer, signal),
         giveUp
       }
-      this.#makers.set(peer, { maker, boarding })
+      this.#factories.set(peer, { factory, upgrade })
     }
     wire.onEnd(() => {
       giveUp()
-      this.#boardings.delete(boarding)
-      boarding.end()
+      this.#upgrades.delete(upgrade)
+      upgrade.end()
     })
   }
 
-  /** Each side offers a lane to send over, and the other fetches it; a direction in which that fails stays on the stream. */
-  async #offerLane(wire: Wire): Promise<void> {
-    const offer = await this.#offer(lane => wire.sendOver(outgoingLane(lane)))
-    // never by a faster way: it holds the lane's keys
-    if (offer) wire.aside(encodeFrame(FrameType.offer, 0, 0, offer))
+  /** Each side offers a data connection to send on, and the other side connects. If that fails, that direction stays on the stream. */
+  async #offerDataConnection(wire: Wire): Promise<void> {
+    const offer = await this.#offer(connection => wire.sendOver(outgoingPipe(connection)))
+    // The offer contains keys, so it must go over the encrypted stream and never over a ring.
+    if (offer) wire.sendNow(encodeFrame(FrameType.offer, 0, 0, offer))
   }
 
-  #offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined> {
-    this.#lanes ??= new LaneListener({ host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()), ports: this.#options.ports })
-    return this.#lanes.offer(taken)
+  #offer(taken: (connection: DataConnection) => void): Promise<Uint8Array | undefined> {
+    this.#listener ??= new DataConnectionListener({
+      host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()),
+      ports: this.#options.ports
+    })
+    return this.#listener.offer(taken)
   }
 
   #forget(wire: Wire): void {
-    clearTimeout(this.#undecided.get(wire)?.timer)
-    this.#undecided.delete(wire)
+    clearTimeout(this.#pending.get(wire)?.timer)
+    this.#pending.delete(wire)
   }
 
   empty(link: Link): void {
@@ -242,11 +243,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
         const wire: Wire = new Wire(
           peer,
           new StreamPipe(stream, connection),
-          greetingSink(peer, {
-            accept: voids => {
+          handshakeSink(peer, {
+            accept: staleUpTo => {
               accepted = true
               resolve()
-              dialer.accepted(wire, voids)
+              dialer.accepted(wire, staleUpTo)
             },
             refuse: reason => {
               resolve()
@@ -257,7 +258,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
           this.#options
         )
         this.#connections.set(wire, connection)
-        // the connection is the channel's own and ends with it
+        // The connection belongs to this channel and ends with it.
         wire.onEnd(error => (error ? connection.abort(error) : connection.close().catch(reason => connection.abort(reason))))
         signal.addEventListener('abort', () => accepted || wire.fail(signal.reason), { once: true })
         wire.control(encodeFrame(FrameType.hello, 0, attempt))
@@ -267,13 +268,13 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     }
   }
 
-  /** A connection of its own to `peer`: bulk never shares one with control. */
+  /** Dials a new connection to `peer`. Bulk data never shares a connection with control traffic. */
   async #open(peer: string, addresses: Multiaddr[], signal: AbortSignal): Promise<Connection> {
     try {
       const connection = await this.#host.dial(addresses, { signal, force: true })
       if (connection.remotePeer.toString() !== peer) {
         connection.abort(new Error('another peer answered'))
-        throw new UnreachableError(`bulk: another peer than ${peer} answered at its address`)
+        throw new UnreachableError(`bulk: a different peer answered at the address of ${peer}`)
       }
       return connection
     } catch (error) {
@@ -281,14 +282,14 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     }
   }
 
-  /** The bulk stream on a fresh connection, which is spoken on only once both sides have admitted each other. */
+  /** Opens the bulk stream on a new connection, after both sides have admitted each other. */
   async #newStream(peer: string, connection: Connection, signal: AbortSignal): Promise<Stream> {
     try {
       await this.#options.admitted?.(connection)
       return await connection.newStream(BULK_PROTOCOL, { signal })
     } catch (error) {
       if ((error as Error).name === 'UnsupportedProtocolError') {
-        throw new VersionError(`bulk: ${peer} does not speak ${BULK_PROTOCOL}; run the same release on both machines`, { cause: error })
+        throw new VersionError(`bulk: ${peer} does not support ${BULK_PROTOCOL}; run the same release on both machines`, { cause: error })
       }
       throw unreachable(peer, error, signal)
     }
@@ -299,7 +300,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const wire: Wire = new Wire(
       peer,
       new StreamPipe(stream, connection),
-      greetingSink(peer, {
+      handshakeSink(peer, {
         hello: attempt => {
           if (this.#closed) refuse(wire, RefuseReason.closed)
           else this.#link(peer).hello(wire, attempt)
@@ -309,22 +310,22 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       this.#options
     )
     this.#connections.set(wire, connection)
-    let ofPeer = 0
-    for (const other of this.#undecided.values()) if (other.peer === peer) ofPeer++
-    if (this.#undecided.size >= MAX_UNDECIDED || ofPeer >= MAX_UNDECIDED_PER_PEER) {
+    let fromPeer = 0
+    for (const other of this.#pending.values()) if (other.peer === peer) fromPeer++
+    if (this.#pending.size >= MAX_PENDING || fromPeer >= MAX_PENDING_PER_PEER) {
       refuse(wire, RefuseReason.overloaded)
       return
     }
     const timer = setTimeout(() => {
       const link = this.#links.get(peer)
       if (link?.holds(wire)) link.expire(wire)
-      else wire.fail(new UnreachableError(`bulk: ${peer} opened a stream and did not greet`))
-    }, this.#options.undecidedTimeout ?? UNDECIDED_TIMEOUT)
+      else wire.fail(new UnreachableError(`bulk: ${peer} opened a stream but sent no handshake`))
+    }, this.#options.pendingTimeoutMs ?? PENDING_TIMEOUT_MS)
     timer.unref()
-    this.#undecided.set(wire, { peer, timer })
+    this.#pending.set(wire, { peer, timer })
     wire.onEnd(error => {
       this.#forget(wire)
-      // an orderly end leaves the connection to its dialer
+      // After a graceful close, the dialer closes the connection.
       if (error instanceof MalformedError) connection.abort(error)
     })
   }
@@ -339,7 +340,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   }
 }
 
-/** The usable candidates as addresses that name the peer, so that the handshake proves who answers. */
+/** Returns the usable candidates as addresses that include the peer id, so that the libp2p handshake verifies who answers. */
 function parseCandidates(peer: string, candidates: string[]): Multiaddr[] {
   const addresses: Multiaddr[] = []
   for (const candidate of candidates.slice(0, MAX_CANDIDATES)) {
@@ -350,11 +351,11 @@ function parseCandidates(peer: string, candidates: string[]): Multiaddr[] {
       if (named === undefined) addresses.push(address.encapsulate(`/p2p/${peer}`))
       else if (named === peer) addresses.push(address)
     } catch {
-      // another release's kind of candidate
+      // Skip a candidate in the format of another release.
     }
   }
   if (addresses.length === 0) {
-    throw new InvalidParametersError(`bulk: none of the ${candidates.length} endpoint candidates of ${peer} is an address of it`)
+    throw new InvalidParametersError(`bulk: none of the ${candidates.length} candidate addresses is a valid address of ${peer}`)
   }
   return addresses
 }
@@ -364,5 +365,5 @@ function unreachable(peer: string, error: unknown, signal: AbortSignal): Error {
   if (error instanceof GradmeshError) return error
   const message = error instanceof Error ? error.message : String(error)
   if (signal.aborted) return new AbortedError(`bulk: connecting to ${peer} was aborted`, { cause: error })
-  return new UnreachableError(`bulk: ${peer} cannot be reached at any of its candidates: ${message}`, { cause: error })
+  return new UnreachableError(`bulk: ${peer} cannot be reached at any of its addresses: ${message}`, { cause: error })
 }

@@ -1,12 +1,12 @@
 /**
- * Copy all of `source` to `target`, from byte `at` on; the caller has checked that it fits. `TypedArray.set` falls back to a slow loop
- * where either side is shared memory; this is one `memmove` in any case.
+ * Copies all of `source` to `target` at byte `at`. The caller must check that it fits. `TypedArray.set` falls back to a slow loop if either
+ * side is shared memory, whereas this is always one `memmove`.
  */
 export function copyBytes(source: Uint8Array, target: Uint8Array, at: number): void {
   Buffer.prototype.copy.call(source, target, at)
 }
 
-/** New memory with both, one behind the other. */
+/** Concatenates two arrays into newly allocated memory. */
 export function joined(head: Uint8Array, body: Uint8Array): Uint8Array {
   const whole = Buffer.allocUnsafeSlow(head.length + body.length)
   copyBytes(head, whole, 0)

@@ -1,125 +1,130 @@
 import type { Socket } from 'node:net'
 
-/** Figures of one channel since it was opened. */
+/** The counters of one channel since it was opened. */
 export interface BulkStatistics {
   /** Bytes handed to the transport, headers included, encryption excluded. */
   bytesSent: number
-  /** Bytes taken from the transport, headers included, encryption excluded. */
+  /** Bytes received from the transport, headers included, encryption excluded. */
   bytesReceived: number
   /** Transfers that the peer acknowledged. */
   transfersSent: number
-  /** Transfers that landed whole. */
+  /** Transfers that were received completely. */
   transfersReceived: number
   messagesSent: number
   messagesReceived: number
   /** Bytes of transfers that have been received, including those of incomplete transfers. */
   payloadBytesReceived: number
-  /** Payload bytes that came for regions no longer named, and were dropped. */
+  /** Payload bytes that were dropped because their region had been revoked. */
   bytesDropped: number
 }
 
 /**
- * Ordered, reliable movement of bytes between two trainers, into regions that the receiver named in advance.
+ * An ordered, reliable channel between two trainers. Data is written into regions that the receiver has registered in advance.
  *
- * A transfer id is at most 128 bytes of UTF-8. It should hold the generation, so that `cancel` can tell generations apart.
+ * A transfer id is at most 128 bytes of UTF-8. It should include the generation, so that `cancel` can tell generations apart.
  */
 export interface BulkChannel {
   /** Peer id of the trainer at the other end. */
   readonly peer: string
   /**
-   * By which way this side sends at present. A channel begins on a stream, goes over to a faster way where both sides have one, and
-   * falls back to the next when that fails: no transfer notices.
+   * The transport on which this side currently sends. A channel starts on a stream, upgrades to a faster transport if both sides support
+   * one, and falls back to the next if that fails. Transfers in flight are not affected.
    */
   readonly kind: 'stream' | 'shm' | 'rdma'
   /**
-   * What encrypts the bytes on their way: a channel opens on a stream of libp2p and goes over to lanes of its own where they could be made; nothing
-   * within a host's memory or a fabric.
+   * How the data is encrypted: by the libp2p stream, on which a channel starts; by its data connections (`lane`), once they are
+   * established; or not at all, in shared memory and over RDMA.
    */
   readonly encryption: 'libp2p' | 'lane' | 'none'
   readonly statistics: Readonly<BulkStatistics>
 
   /**
-   * Name where transfer `id` shall land; only then may the peer send it.
+   * Registers the buffer for transfer `id`. The peer sends the transfer only after this call.
    *
-   * @param into - exactly as long as what the peer sends; may view a SharedArrayBuffer. Until the promise settles its content is
-   * undefined; after it settled, however it did, no byte of this transfer is written any more.
-   * @throws FencedError when the id was cancelled here or the transfer abandoned by the peer, UnreachableError when the channel
-   * ended, MalformedError when the peer sends another length, OverloadedError when too many regions are named
+   * @param into - must be exactly as long as the peer's data, and may view a SharedArrayBuffer. Its content is undefined until the promise
+   * settles. After that, whether it resolved or rejected, this transfer writes nothing more.
+   * @throws FencedError if the transfer was cancelled here or abandoned by the peer, UnreachableError if the channel ended, MalformedError
+   * if the peer's data has a different length, OverloadedError if too many regions are registered
    */
   receive(id: string, into: Uint8Array, options?: { signal?: AbortSignal }): Promise<void>
 
   /**
-   * Send bytes as transfer `id` once the peer has named a region of exactly that length. Resolves when the peer holds it whole.
+   * Sends transfer `id` once the peer has registered a region of exactly this length. Resolves when the peer has received all of it.
    *
-   * @param from - must stay untouched until the promise settles; after it settled, however it did, it is not read any more
-   * @throws FencedError when the id was cancelled here or abandoned by the peer, UnreachableError when the channel ended,
-   * MalformedError when the peer named another length, OverloadedError when too many transfers wait
+   * @param from - must not change until the promise settles. After that, whether it resolved or rejected, it is no longer read.
+   * @throws FencedError if the transfer was cancelled here or abandoned by the peer, UnreachableError if the channel ended, MalformedError
+   * if the peer's region has a different length, OverloadedError if too many transfers are waiting
    */
   send(id: string, from: Uint8Array, options?: { signal?: AbortSignal }): Promise<void>
 
   /**
-   * A small (at most 64 KiB) ordered message beside the transfers, held up by them for one chunk at most. The body is copied.
+   * Sends an ordered message of at most 64 KiB. Transfers delay it by at most one chunk. The body is copied.
    *
    * @throws OverloadedError when the queue is full, UnreachableError when the channel ended, TooLargeError
    */
   message(body: Uint8Array): void
 
   /**
-   * Calls back for every message in order; messages that came before the first callback was added are kept for it (bounded: the
-   * peer is then held up). @returns a function that removes the callback
+   * Calls `callback` for every message, in order. Messages that arrive before the first callback is added are queued for it. When that
+   * queue is full, the peer gets backpressure.
+   *
+   * @returns a function that removes the callback
    */
   onMessage(callback: (body: Uint8Array) => void): () => void
 
   /**
-   * Forget all transfers whose id `match` holds for, in both directions: their promises reject with FencedError, late chunks are
-   * dropped and never land.
+   * Cancels all transfers, in both directions, whose id satisfies `match`. Their promises reject with FencedError, and chunks that arrive
+   * later are dropped.
    */
   cancel(match: (id: string) => boolean): void
 
-  /** Reject what is under way, let queued messages leave, and close. */
+  /** Rejects the transfers in flight, sends the queued messages, and closes the channel. */
   close(): Promise<void>
 
-  /** Calls back once when the channel has ended, with the error if it did not end in order. @returns a function that removes it */
+  /** Calls `callback` once when the channel ends, with the error unless it closed gracefully. @returns a function that removes it */
   onClose(callback: (error?: Error) => void): () => void
 }
 
-/** A connection to or from a peer that is greeted and paused, and the key of what will go over it. Its taker destroys it. */
-export interface BareLane {
+/** A paused data connection that has completed its handshake, and the key for its data. The new owner must destroy the socket. */
+export interface DataConnection {
   socket: Socket
   key: Uint8Array
 }
 
-/** Makes lanes beside a channel, by the port and under keys like those of its own (`lane.ts`), for another protocol than the channel's. */
+/**
+ * Creates extra data connections to a channel's peer, for use by another protocol. They use the same port and key exchange as the channel's
+ * own (see `transports/tcp/data-connection.ts`).
+ */
 export interface DataConnectionFactory {
   /**
-   * Expect a lane to send over.
+   * Offers a data connection on which this side will send.
    *
-   * @returns what the peer must be told over the channel: it holds the key. Undefined where no port is free
+   * @returns the offer, which contains the key and must be sent over the channel; undefined if no port is free
    */
-  offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined>
-  /** Make the lane that the peer offered, to receive over. @throws MalformedError when it is no offer, UnreachableError */
-  connect(offer: Uint8Array, signal: AbortSignal): Promise<BareLane>
-  /** They could not be made: this channel has no maker any more. */
+  offer(taken: (connection: DataConnection) => void): Promise<Uint8Array | undefined>
+  /** Connects to the peer's offer, in order to receive. @throws MalformedError if the offer is invalid, UnreachableError */
+  connect(offer: Uint8Array, signal: AbortSignal): Promise<DataConnection>
+  /** Reports that a data connection could not be established. The endpoint no longer returns a factory for this channel. */
   giveUp(): void
 }
 
-/** Opens channels: one for a pair of trainers, whoever dials. */
+/** Opens and accepts channels. Each pair of trainers has one channel, whichever side dials. */
 export interface BulkEndpoint {
   /**
-   * The channel to `peer`: the one there is, or a new one.
+   * Returns the existing channel to `peer`, or opens one.
    *
-   * @param candidates - where the peer can be reached, in the order to try; opaque to the caller (multiaddrs now)
-   * @throws InvalidParametersError when `peer` is not allowed here or no candidate is usable, UnreachableError, AdmissionError
-   * when the peer did not allow this trainer in time
+   * @param candidates - the peer's addresses, in the order to try them. They are multiaddrs, but callers should treat them as opaque.
+   * @throws InvalidParametersError if `peer` is not allowed here or no candidate is usable, UnreachableError, AdmissionError if the peer
+   * did not allow this trainer in time
    */
   connect(peer: string, candidates: string[], options?: { signal?: AbortSignal }): Promise<BulkChannel>
-  /** Calls back for every new channel, whoever dialed. @returns a function that removes the callback */
+  /** Calls `callback` for every new channel, whichever side dialed. @returns a function that removes the callback */
   onChannel(callback: (channel: BulkChannel) => void): () => void
   /** The open channel to `peer`. */
   channel(peer: string): BulkChannel | undefined
   /**
-   * For lanes beside the channel to `peer`, once anything has come over it. Undefined where it has a faster way than its stream or may get one, and where
-   * lanes cannot be made.
+   * Returns the factory for extra data connections to `peer`. Call it after something has arrived on the channel. The result is undefined
+   * if the channel uses or may still get a faster transport, or if data connections cannot be established.
    */
   lanes(peer: string): DataConnectionFactory | undefined
   /**
@@ -129,15 +134,15 @@ export interface BulkEndpoint {
    * @throws UnreachableError if there is no answer before the signal is aborted
    */
   probe(peer: string, candidates: string[], options: { signal: AbortSignal }): Promise<void>
-  /** Who may connect, by peer id; nobody until it is called. Channels to peers it no longer holds for are closed. */
+  /** Sets which peer ids may have a channel, and closes the channels to all others. No peer is allowed before the first call. */
   allow(predicate: (peer: string) => boolean): void
   /**
-   * For the end of a generation: nothing more is read from the landing regions that peers hold keys to, and they are destroyed with their endpoints and
-   * registrations. Channels by RDMA make new ones, and go over their streams meanwhile: no transfer notices.
+   * Call this when a generation ends. It stops reading the RDMA rings that peers have keys for, and destroys them with their endpoints and
+   * registrations. RDMA channels create new rings and use their streams meanwhile. Transfers in flight are not affected.
    */
   renew(): void
-  /** Candidates under which others reach this endpoint. */
+  /** Returns the candidate addresses at which peers can reach this endpoint. */
   endpoints(): string[]
-  /** Close every channel and accept none any more. */
+  /** Closes every channel and stops accepting new ones. */
   close(): Promise<void>
 }

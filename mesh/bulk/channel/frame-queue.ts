@@ -1,10 +1,10 @@
 import { OverloadedError } from '../../../common/index.ts'
 import { MAX_QUEUED_CONTROL_BYTES, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES } from '../limits.ts'
 
-/** Small frames are joined to one write of about this size. */
+/** Small frames are batched into writes of about this size. */
 const BATCH_BYTES = 64 * 1024
 
-/** Frames that wait to leave, control frames before messages; bounded. */
+/** A bounded queue of outbound frames, in which control frames go before messages. */
 export class FrameQueue {
   readonly #peer: string
   #control: Uint8Array[] = []
@@ -20,12 +20,14 @@ export class FrameQueue {
     return this.#control.length === 0 && this.#messages.length === 0
   }
 
-  /** @throws OverloadedError when the peer reads nothing: it is to be cut off */
+  /** @throws OverloadedError if the peer is not reading, in which case the caller must disconnect it */
   control(frame: Uint8Array): void {
     this.#control.push(frame)
     this.#controlBytes += frame.length
     if (this.#controlBytes > MAX_QUEUED_CONTROL_BYTES) {
-      throw new OverloadedError(`bulk: ${this.#peer} does not read; ${this.#controlBytes} bytes of answers to it wait`)
+      throw new OverloadedError(
+        `bulk: ${this.#peer} does not read from the channel; ${this.#controlBytes} bytes of control frames are queued`
+      )
     }
   }
 
@@ -33,25 +35,27 @@ export class FrameQueue {
   message(frame: Uint8Array): void {
     const bytes = this.#messageBytes + frame.length
     if (this.#messages.length >= MAX_QUEUED_MESSAGES || bytes > MAX_QUEUED_MESSAGE_BYTES) {
-      throw new OverloadedError(`bulk: ${this.#messages.length} messages (${this.#messageBytes} bytes) to ${this.#peer} wait; slow down`)
+      throw new OverloadedError(
+        `bulk: ${this.#messages.length} messages (${this.#messageBytes} bytes) are queued for ${this.#peer}; send more slowly`
+      )
     }
     this.#messages.push(frame)
     this.#messageBytes = bytes
   }
 
-  /** Frames that are to leave before all others. */
-  first(frames: Uint8Array[]): void {
+  /** Puts frames at the front of the queue. */
+  prepend(frames: Uint8Array[]): void {
     this.#control.unshift(...frames)
     for (const frame of frames) this.#controlBytes += frame.length
   }
 
-  /** Hand frames on one by one, for as long as `take` takes them. */
+  /** Passes frames to `take`, one by one, until it returns false. */
   drain(take: (frame: Uint8Array) => boolean): void {
     this.#controlBytes -= drainTo(this.#control, take)
     if (this.#control.length === 0) this.#messageBytes -= drainTo(this.#messages, take)
   }
 
-  /** Control frames, then messages, joined. */
+  /** Removes the next batch of frames and returns them as one buffer. */
   batch(): Uint8Array | undefined {
     const taken: Uint8Array[] = []
     let bytes = 0
@@ -71,7 +75,7 @@ export class FrameQueue {
   }
 }
 
-/** @returns the bytes of the frames taken */
+/** @returns the total size of the frames that were removed */
 function drainTo(queue: Uint8Array[], take: (frame: Uint8Array) => boolean): number {
   let count = 0
   let bytes = 0

@@ -1,8 +1,8 @@
 import { MalformedError } from '../../../common/index.ts'
-import { HEADER_BYTES, MAX_CHUNK_BYTES, MAX_FIT_BYTES, MAX_ID_BYTES, MAX_MESSAGE_BYTES } from '../limits.ts'
+import { HEADER_BYTES, MAX_CHUNK_BYTES, MAX_DETAILS_BYTES, MAX_ID_BYTES, MAX_MESSAGE_BYTES } from '../limits.ts'
 
 /**
- * A frame is a header of 20 bytes, little endian, and a body:
+ * The frame types. A frame is a 20-byte little-endian header followed by a body:
  *
  * | offset | bytes | field |
  * | --- | --- | --- |
@@ -13,54 +13,54 @@ import { HEADER_BYTES, MAX_CHUNK_BYTES, MAX_FIT_BYTES, MAX_ID_BYTES, MAX_MESSAGE
  * | 12 | 8 | value: an offset, a length or a count, at most 2⁵³ − 1 |
  */
 export const FrameType = {
-  /** First frame of the dialer. value: number of its dial attempt. */
+  /** The dialer's first frame. `value` is the number of its dial attempt. */
   hello: 1,
-  /** Answer of the acceptor: this stream is the channel. value: its own latest attempt; all up to that are void. */
+  /** The acceptor makes this stream the channel. `value` is its own latest dial attempt; that one and all earlier ones are now stale. */
   accept: 2,
-  /** Answer of the acceptor: this stream is not the channel. handle: a {@link RefuseReason}. */
+  /** The acceptor rejects this stream. `handle` is a {@link RefuseReason}. */
   refuse: 3,
-  /** Nothing; shows that the sender lives. */
+  /** Shows that the sender is alive. */
   heartbeat: 4,
-  /** Receiver: `handle` is a region of `value` bytes for the transfer whose id is the body. */
+  /** From the receiver: `handle` is a region of `value` bytes for the transfer whose id is the body. */
   grant: 5,
-  /** Sender: bytes for `handle` from `value` on. */
+  /** From the sender: data for `handle`, starting at offset `value`. */
   chunk: 6,
-  /** Receiver: `handle` is whole. */
+  /** From the receiver: `handle` is complete. */
   ack: 7,
-  /** Receiver: `handle` is abandoned; answered by `done` unless a `withdraw` crosses it. */
+  /** From the receiver: `handle` is abandoned. The sender answers with `done`, unless it has already sent `withdraw`. */
   revoke: 8,
-  /** Sender: nothing follows for revoked `handle`. */
+  /** From the sender: no more chunks follow for the revoked `handle`. */
   done: 9,
-  /** Sender: the transfer into `handle` is abandoned. */
+  /** From the sender: the transfer into `handle` is abandoned. */
   withdraw: 10,
-  /** Sender: the transfer granted as `handle` has `value` bytes, not the granted number. */
+  /** From the sender: the transfer into `handle` has `value` bytes, which differs from the grant. */
   mismatch: 11,
-  /** A message: the body. */
+  /** The body is a message. */
   message: 12,
-  /** Sender: a faster connection may be made, on which frames from here then come; the body says how. */
+  /** Offers a data connection on which this side will send its frames. The body says how to connect. */
   offer: 13,
-  /** Last frame on this connection: what follows comes over the offered one. */
+  /** The last frame on this connection. Further frames come over the offered data connection. */
   moved: 14,
-  /** Once a side: which faster ways it has; the body says so. */
+  /** Each side sends this once. The body lists the faster transports that it supports. */
   proposal: 15,
-  /** Attempt `handle` at such a way: what the other side must know to make it; the body. */
-  fit: 16,
-  /** This side can read what comes by the way of attempt `handle`. */
+  /** The body is what the peer needs to set up its end of upgrade attempt `handle`. */
+  details: 16,
+  /** This side can receive on the transport of attempt `handle`. */
   ready: 17,
-  /** What follows comes by the way of attempt `handle`. */
-  boarded: 18,
-  /** Attempt `handle` is over; `value` frames were taken from it, what the sender sent after those it sends again over the stream. */
+  /** Further frames come over the transport of attempt `handle`. */
+  switched: 18,
+  /** Attempt `handle` is over, and this side received `value` frames on it. The peer resends the rest over the stream. */
   left: 19,
-  /** As `left`, but the way is to be made anew: where both say this, the next attempt is at the same way. */
+  /** Like `left`, but asks to recreate the link. If both sides send it, the next attempt uses the same transport. */
   renewed: 20
 } as const
 
 export const RefuseReason = {
-  /** Another stream between the two is the channel. */
+  /** Another stream between the two peers is the channel. */
   duplicate: 1,
   /** The acceptor does not allow this peer. */
   notAllowed: 2,
-  /** The acceptor holds too many undecided streams. */
+  /** The acceptor has too many pending streams. */
   overloaded: 3,
   /** The acceptor is closing. */
   closed: 4
@@ -70,7 +70,7 @@ const TWO_32 = 4_294_967_296
 const encoder = new TextEncoder()
 const decoder = new TextDecoder('utf-8', { fatal: true })
 
-/** UTF-8 of a transfer id. @returns undefined when it is empty or too long */
+/** Encodes a transfer id as UTF-8. @returns undefined if the id is empty or too long */
 export function encodeId(id: string): Uint8Array | undefined {
   if (id.length === 0 || id.length > MAX_ID_BYTES) return undefined
   const bytes = encoder.encode(id)
@@ -86,7 +86,7 @@ export function decodeId(bytes: Uint8Array): string {
   }
 }
 
-/** Write a header at the start of `into`. */
+/** Writes a header at the start of `into`. */
 export function writeHeader(into: Uint8Array, type: number, handle: number, value: number, bodyBytes: number): void {
   writeUint32(into, 0, bodyBytes)
   into[4] = type
@@ -98,7 +98,7 @@ export function writeHeader(into: Uint8Array, type: number, handle: number, valu
   writeUint32(into, 16, Math.floor(value / TWO_32))
 }
 
-/** A whole frame; `body` is copied. */
+/** Encodes a whole frame. The body is copied. */
 export function encodeFrame(type: number, handle = 0, value = 0, body?: Uint8Array): Uint8Array<ArrayBuffer> {
   const frame = new Uint8Array(HEADER_BYTES + (body?.length ?? 0))
   writeHeader(frame, type, handle, value, body?.length ?? 0)
@@ -106,13 +106,13 @@ export function encodeFrame(type: number, handle = 0, value = 0, body?: Uint8Arr
   return frame
 }
 
-/** What a parser tells. A chunk's bytes are passed on as they come, so that nobody has to hold a whole one. */
+/** Receives a parser's output. A chunk's bytes are passed on as they arrive, so that a whole chunk is never buffered. */
 export interface FrameSink {
-  /** Any frame but a chunk. `body` belongs to the callee. */
+  /** Receives any frame except a chunk. The callee may keep `body`. */
   frame(type: number, handle: number, value: number, body: Uint8Array): void
   /** A chunk begins; its `length` bytes follow through `chunkBytes`, then `chunkEnd`. */
   chunkStart(handle: number, offset: number, length: number): void
-  /** Memory for the next `bytes` of the chunk: `chunkBytes` may be called with what was written there. Undefined where they are not wanted. */
+  /** Returns the destination of the chunk's next `bytes`, if they are wanted. The caller may write there and pass that to `chunkBytes`. */
   chunkPlace?(bytes: number): Uint8Array | undefined
   /** `piece` is only valid during the call. */
   chunkBytes(piece: Uint8Array): void
@@ -121,12 +121,12 @@ export interface FrameSink {
 
 const EMPTY = new Uint8Array(0)
 
-/** Cuts a byte stream into frames, whatever the pieces it comes in. After an error, or `stop()`, it takes nothing any more. */
+/** Splits a byte stream into frames, however the stream is fragmented. It ignores all input after an error or `stop()`. */
 export class FrameParser {
   readonly #sink: FrameSink
   readonly #header = new Uint8Array(HEADER_BYTES)
   #headerBytes = 0
-  /** Bytes of the current body that are still to come; only meaningful when the header is whole. */
+  /** The bytes of the current body that have yet to arrive. It is valid only when the header is complete. */
   #remaining = 0
   #isChunk = false
   #body: Uint8Array = EMPTY
@@ -136,24 +136,26 @@ export class FrameParser {
     this.#sink = sink
   }
 
-  /** Between two frames. */
+  /** Whether the parser is between two frames. */
   get idle(): boolean {
     return this.#headerBytes === 0
   }
 
-  /** Where the bytes that are pushed next may lie already; undefined unless all that fit there belong to one chunk. */
+  /**
+   * The final destination of the next bytes, so that the caller can write them there directly. It is defined only inside a chunk's body.
+   */
   get place(): Uint8Array | undefined {
     const within = this.#isChunk && this.#headerBytes === HEADER_BYTES && !this.#stopped
     return within ? this.#sink.chunkPlace?.(this.#remaining) : undefined
   }
 
-  /** Take no more bytes. May be called from within the sink. */
+  /** Ignores all further input. The sink may call this. */
   stop(): void {
     this.#stopped = true
     this.#body = EMPTY
   }
 
-  /** @throws MalformedError when the bytes are not frames; whatever the sink throws */
+  /** @throws MalformedError if the bytes are not valid frames, and anything that the sink throws */
   push(piece: Uint8Array): void {
     let at = 0
     while (at < piece.length && !this.#stopped) {
@@ -192,8 +194,8 @@ export class FrameParser {
     const value = readUint32(header, 12) + readUint32(header, 16) * TWO_32
     if (value > Number.MAX_SAFE_INTEGER) throw new MalformedError('bulk: the value of a frame header is above 2^53 - 1')
     const largest = largestBody(type)
-    if (largest === undefined) throw new MalformedError(`bulk: there is no frame type ${type}`)
-    if (length > largest) throw new MalformedError(`bulk: a frame of type ${type} has ${length} bytes, at most ${largest} are allowed`)
+    if (largest === undefined) throw new MalformedError(`bulk: unknown frame type ${type}`)
+    if (length > largest) throw new MalformedError(`bulk: a frame of type ${type} has ${length} bytes, but at most ${largest} are allowed`)
     this.#remaining = length
     this.#isChunk = type === FrameType.chunk
     if (this.#isChunk) this.#sink.chunkStart(readUint32(header, 8), value, length)
@@ -218,7 +220,7 @@ function largestBody(type: number): number | undefined {
   if (type === FrameType.chunk) return MAX_CHUNK_BYTES
   if (type === FrameType.message) return MAX_MESSAGE_BYTES
   if (type === FrameType.grant || type === FrameType.offer) return MAX_ID_BYTES
-  if (type === FrameType.proposal || type === FrameType.fit) return MAX_FIT_BYTES
+  if (type === FrameType.proposal || type === FrameType.details) return MAX_DETAILS_BYTES
   return type >= FrameType.hello && type <= FrameType.renewed ? 0 : undefined
 }
 

@@ -2,18 +2,18 @@ import { type GradmeshError, MalformedError, UnreachableError } from '../../../c
 import { FrameType } from './frames.ts'
 import type { WireSink } from './wire.ts'
 
-/** What the first frames of a wire led to. Each is called within the frame, so that the next one finds its new sink in place. */
-export interface GreetingEvents {
+/** The outcomes of a handshake. Each is called synchronously, so that the callee can replace the wire's sink before the next frame. */
+export interface HandshakeEvents {
   hello?(attempt: number): void
-  accept?(voids: number): void
+  accept?(staleUpTo: number): void
   refuse?(reason: number): void
   end(error: GradmeshError): void
 }
 
-/** Takes a wire's frames until it is decided whether the wire becomes a channel; anything but a greeting is hostile. */
-export function greetingSink(peer: string, events: GreetingEvents): WireSink {
-  const unexpected = () => new MalformedError(`bulk: ${peer} sent something before the channel was accepted`)
-  let greeted = false
+/** Receives a wire's frames until it is accepted or refused. Anything other than one handshake frame is a protocol violation. */
+export function handshakeSink(peer: string, events: HandshakeEvents): WireSink {
+  const unexpected = () => new MalformedError(`bulk: ${peer} sent an unexpected frame before the channel was accepted`)
+  let handshakeSeen = false
   return {
     frame(type, handle, value) {
       const event =
@@ -24,8 +24,8 @@ export function greetingSink(peer: string, events: GreetingEvents): WireSink {
             : type === FrameType.refuse && events.refuse
               ? () => events.refuse?.(handle)
               : undefined
-      if (!event || greeted) throw unexpected()
-      greeted = true
+      if (!event || handshakeSeen) throw unexpected()
+      handshakeSeen = true
       event()
     },
     chunkStart() {
@@ -34,7 +34,7 @@ export function greetingSink(peer: string, events: GreetingEvents): WireSink {
     chunkBytes() {},
     chunkEnd() {},
     end(error) {
-      events.end((error as GradmeshError | undefined) ?? new UnreachableError(`bulk: ${peer} closed the stream before it accepted it`))
+      events.end((error as GradmeshError | undefined) ?? new UnreachableError(`bulk: ${peer} closed the stream without accepting it`))
     }
   }
 }

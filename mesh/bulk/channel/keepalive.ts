@@ -1,47 +1,50 @@
 import { type Clock, systemClock, UnreachableError } from '../../../common/index.ts'
-import { HEARTBEAT_INTERVAL, STALL_TIMEOUT_MS } from '../limits.ts'
+import { HEARTBEAT_INTERVAL_MS, STALL_TIMEOUT_MS } from '../limits.ts'
 
 /** A connection is open but has stopped delivering data. Callers that do not care see an ordinary `UnreachableError`. */
 export class StalledError extends UnreachableError {}
 
-export interface PulseOptions {
+export interface KeepaliveOptions {
   clock?: Clock
-  /** An idle wire sends a heartbeat this often, ms. @default 3000 */
+  /** How often an idle wire sends a heartbeat, in milliseconds. @default 3000 */
   heartbeatInterval?: number
-  /** A peer from which nothing came for so long is taken for gone, ms. @default 10000 */
+  /** How long a peer may be silent before it counts as unreachable, in milliseconds. @default 10000 */
   silenceTimeout?: number
 }
 
-/** Signs of life on a connection: sends them when nothing else was sent, and notices when none come. */
-export class Pulse {
+interface KeepaliveEvents {
+  /** Returns true if the lack of frames does not mean that the peer is silent, for example because this side has paused reading. */
+  isSilenceExpected(): boolean
+  sendHeartbeat(): void
+  onSilence(silenceMs: number): void
+}
+
+/** Detects a silent connection, and sends heartbeats while this side has nothing else to send. */
+export class Keepalive {
   readonly #clock: Clock
-  readonly #interval: number
-  readonly #timeout: number
-  readonly #events: { standing(): boolean; beat(): void; silent(silence: number): void }
-  #heard: number
-  #spoke: number
+  readonly #intervalMs: number
+  readonly #timeoutMs: number
+  readonly #events: KeepaliveEvents
+  #lastReceivedAt: number
+  #lastSentAt: number
   #cancel: () => void = () => {}
   #stopped = false
 
-  /**
-   * @param events - `standing`: the lack of frames is not the peer's silence; `beat`: send a sign of life; `silent`: the
-   * peer has been silent for so many ms
-   */
-  constructor(options: PulseOptions, events: { standing(): boolean; beat(): void; silent(silence: number): void }) {
+  constructor(options: KeepaliveOptions, events: KeepaliveEvents) {
     this.#clock = options.clock ?? systemClock
-    this.#interval = options.heartbeatInterval ?? HEARTBEAT_INTERVAL
-    this.#timeout = options.silenceTimeout ?? STALL_TIMEOUT_MS
+    this.#intervalMs = options.heartbeatInterval ?? HEARTBEAT_INTERVAL_MS
+    this.#timeoutMs = options.silenceTimeout ?? STALL_TIMEOUT_MS
     this.#events = events
-    this.#heard = this.#spoke = this.#clock.now()
+    this.#lastReceivedAt = this.#lastSentAt = this.#clock.now()
     this.#arm()
   }
 
-  heard(): void {
-    this.#heard = this.#clock.now()
+  received(): void {
+    this.#lastReceivedAt = this.#clock.now()
   }
 
-  spoke(): void {
-    this.#spoke = this.#clock.now()
+  sent(): void {
+    this.#lastSentAt = this.#clock.now()
   }
 
   stop(): void {
@@ -51,16 +54,16 @@ export class Pulse {
 
   #arm(): void {
     const armed = this.#clock.now()
-    this.#cancel = this.#clock.setTimer(this.#interval, () => {
+    this.#cancel = this.#clock.setTimer(this.#intervalMs, () => {
       if (this.#stopped) return
       const now = this.#clock.now()
-      // a late timer says that this process stood still, not that the peer was silent
-      if (this.#events.standing() || now - armed > 2 * this.#interval) this.#heard = now
-      if (now - this.#heard > this.#timeout) {
-        this.#events.silent(now - this.#heard)
+      // A late timer means that this process was blocked, not that the peer was silent.
+      if (this.#events.isSilenceExpected() || now - armed > 2 * this.#intervalMs) this.#lastReceivedAt = now
+      if (now - this.#lastReceivedAt > this.#timeoutMs) {
+        this.#events.onSilence(now - this.#lastReceivedAt)
         return
       }
-      if (now - this.#spoke >= this.#interval) this.#events.beat()
+      if (now - this.#lastSentAt >= this.#intervalMs) this.#events.sendHeartbeat()
       if (!this.#stopped) this.#arm()
     })
   }

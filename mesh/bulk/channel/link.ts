@@ -4,28 +4,28 @@ import { encodeFrame, FrameType, RefuseReason } from './frames.ts'
 import type { Wire } from './wire.ts'
 import { WireChannel } from './wire-channel.ts'
 
-/** What a link needs of its endpoint. */
+/** The endpoint, as its links see it. */
 export interface LinkContext {
   /** This trainer's peer id. */
   readonly self: string
-  /** Time a dial may take until the peer has accepted, ms. */
+  /** How long a dial may take until the peer accepts it, in milliseconds. */
   readonly connectTimeout: number
   /** Whether `peer` may have a channel now. */
   allowed(peer: string): boolean
-  /** A number above all that this endpoint gave before. */
+  /** Returns a number greater than any that this endpoint has returned before. */
   nextAttempt(): number
-  /** Open a stream of its own to `peer` and greet; the events come through `dialer`. */
+  /** Opens a new stream to `peer`, sends the handshake, and reports the answer to `dialer`. */
   dial(peer: string, candidates: string[], attempt: number, signal: AbortSignal, dialer: Dialer): Promise<void>
   opened(channel: BulkChannel): void
-  /** `wire` became the channel to `peer`. */
+  /** Called when `wire` has become the channel to `peer`. */
   decided(peer: string, wire: Wire): void
-  /** The link holds nothing any more. */
+  /** Called when the link has no channel, dial or pending stream left. */
   empty(link: Link): void
 }
 
-/** Told how a dial went. */
+/** Receives the peer's answer to a dial. */
 export interface Dialer {
-  accepted(wire: Wire, voids: number): void
+  accepted(wire: Wire, staleUpTo: number): void
   refused(reason: number): void
 }
 
@@ -33,32 +33,33 @@ interface Dial {
   readonly attempt: number
   readonly controller: AbortController
   readonly waiters: Set<{ resolve(channel: BulkChannel): void; reject(error: Error): void }>
-  /** The peer said that its own dial is the one; we wait for it. */
+  /** Whether this dial has given way to the peer's dial, which this side now waits for. */
   yielded: boolean
 }
 
-interface Parked {
+interface PendingStream {
   readonly wire: Wire
   readonly attempt: number
 }
 
 /**
- * The one channel to one peer.
+ * Ensures that there is only one channel to a peer, even if both sides dial at once.
  *
- * Both sides may dial at once. The dial of the side with the lower peer id wins: that side leaves the other's stream undecided while
- * its own dial runs and takes it only if that fails; the other side takes the first stream that comes and gives its own dial up.
- * An acceptance carries the acceptor's latest attempt, which voids its earlier ones: a stream from before, met later, is told from
- * one that the peer opened because it lost the channel. The latter replaces the channel.
+ * The dial of the side with the lower peer id wins. That side keeps the other's stream pending while its own dial runs, and accepts it only
+ * if the dial fails. The other side accepts the first stream that arrives and abandons its own dial.
+ *
+ * An acceptance carries the acceptor's latest attempt number, which makes its attempts so far stale. This distinguishes an old stream that
+ * arrives late from one that the peer opened because it lost the channel. The latter replaces the channel.
  */
 export class Link {
   readonly peer: string
   readonly #context: LinkContext
   #channel: WireChannel | undefined
-  /** Attempts of the peer up to this one are void while the channel lives. */
-  #voids = 0
+  /** While the channel is open, the peer's attempts up to this number are stale. */
+  #staleUpTo = 0
   #latestAttempt = 0
   #dial: Dial | undefined
-  #parked: Parked | undefined
+  #pending: PendingStream | undefined
 
   constructor(peer: string, context: LinkContext) {
     this.peer = peer
@@ -76,7 +77,8 @@ export class Link {
       const onAbort = () => {
         dial.waiters.delete(waiter)
         reject(new AbortedError(`bulk: connecting to ${this.peer} was aborted by the caller`, { cause: signal?.reason }))
-        if (dial.waiters.size === 0) this.#dialFailed(dial, new AbortedError(`bulk: nobody waits for ${this.peer} any more`))
+        if (dial.waiters.size === 0)
+          this.#dialFailed(dial, new AbortedError(`bulk: all callers have stopped waiting for a channel to ${this.peer}`))
       }
       const waiter = {
         resolve: (channel: BulkChannel) => {
@@ -94,57 +96,58 @@ export class Link {
     })
   }
 
-  /** A stream of the peer said hello. */
+  /** Handles the handshake of an inbound stream. */
   hello(wire: Wire, attempt: number): void {
-    const stale = this.channel !== undefined && attempt <= this.#voids
-    if (stale || (this.#parked && this.#parked.attempt >= attempt)) {
+    const stale = this.channel !== undefined && attempt <= this.#staleUpTo
+    if (stale || (this.#pending && this.#pending.attempt >= attempt)) {
       refuse(wire, RefuseReason.duplicate)
       return
     }
-    if (this.#parked) refuse(this.#parked.wire, RefuseReason.duplicate)
-    this.#parked = { wire, attempt }
+    if (this.#pending) refuse(this.#pending.wire, RefuseReason.duplicate)
+    this.#pending = { wire, attempt }
     this.decide()
   }
 
-  /** Whether `wire` greeted and is undecided. */
+  /** Returns whether `wire` has sent its handshake and is still pending. */
   holds(wire: Wire): boolean {
-    return this.#parked?.wire === wire
+    return this.#pending?.wire === wire
   }
 
-  /** An undecided stream of the peer has waited long enough. */
+  /** Refuses a pending stream that has timed out. */
   expire(wire: Wire): void {
-    if (this.#parked?.wire !== wire) return
-    this.#parked = undefined
+    if (this.#pending?.wire !== wire) return
+    this.#pending = undefined
     refuse(wire, this.#context.allowed(this.peer) ? RefuseReason.duplicate : RefuseReason.notAllowed)
-    this.#tidy()
+    this.#releaseIfEmpty()
   }
 
-  /** An undecided stream of the peer ended. */
+  /** Forgets a pending stream that has ended. */
   gone(wire: Wire): void {
-    if (this.#parked?.wire === wire) this.#parked = undefined
-    this.#tidy()
+    if (this.#pending?.wire === wire) this.#pending = undefined
+    this.#releaseIfEmpty()
   }
 
-  /** Look again at what is undecided: something it depends on has changed. */
+  /** Accepts the pending stream if possible, or ends the channel and the dial if the peer is no longer allowed. */
   decide(): void {
     const allowed = this.#context.allowed(this.peer)
     if (!allowed) {
-      this.#channel?.abort(new FencedError(`bulk: ${this.peer} is no longer allowed a channel here`))
-      if (this.#dial) this.#dialFailed(this.#dial, new FencedError(`bulk: ${this.peer} is no longer allowed a channel here`))
+      this.#channel?.abort(new FencedError(`bulk: ${this.peer} is no longer allowed to have a channel to this trainer`))
+      if (this.#dial)
+        this.#dialFailed(this.#dial, new FencedError(`bulk: ${this.peer} is no longer allowed to have a channel to this trainer`))
       return
     }
-    const parked = this.#parked
-    if (!parked) return
+    const pending = this.#pending
+    if (!pending) return
     if (this.#dial && !this.#dial.yielded && this.#context.self < this.peer) return
-    this.#parked = undefined
-    const { wire } = parked
+    this.#pending = undefined
+    const { wire } = pending
     wire.control(encodeFrame(FrameType.accept, 0, this.#latestAttempt))
-    this.#adopt(wire, parked.attempt)
+    this.#adopt(wire, pending.attempt)
   }
 
   async close(): Promise<void> {
-    if (this.#parked) refuse(this.#parked.wire, RefuseReason.closed)
-    this.#parked = undefined
+    if (this.#pending) refuse(this.#pending.wire, RefuseReason.closed)
+    this.#pending = undefined
     if (this.#dial) this.#dialFailed(this.#dial, new UnreachableError('bulk: this endpoint was closed', { retryable: false }))
     await this.#channel?.close()
   }
@@ -154,17 +157,17 @@ export class Link {
     this.#latestAttempt = attempt
     const dial: Dial = { attempt, controller: new AbortController(), waiters: new Set(), yielded: false }
     this.#dial = dial
-    const limit = this.#context.connectTimeout
+    const timeoutMs = this.#context.connectTimeout
     const timer = setTimeout(() => {
-      this.#dialFailed(dial, new UnreachableError(`bulk: ${this.peer} did not accept a channel within ${limit / 1000} s`))
-    }, limit)
+      this.#dialFailed(dial, new UnreachableError(`bulk: ${this.peer} did not accept a channel within ${timeoutMs / 1000} s`))
+    }, timeoutMs)
     const { signal } = dial.controller
     signal.addEventListener('abort', () => clearTimeout(timer), { once: true })
     this.#context
       .dial(this.peer, candidates, attempt, signal, {
-        accepted: (wire, voids) => {
-          if (this.#dial !== dial) wire.fail(new AbortedError(`bulk: the dial to ${this.peer} was given up`))
-          else this.#adopt(wire, voids)
+        accepted: (wire, staleUpTo) => {
+          if (this.#dial !== dial) wire.fail(new AbortedError(`bulk: the dial to ${this.peer} was abandoned`))
+          else this.#adopt(wire, staleUpTo)
         },
         refused: reason => this.#onRefused(dial, reason)
       })
@@ -185,8 +188,8 @@ export class Link {
   #dialFailed(dial: Dial, error: Error): void {
     if (this.#dial !== dial) return
     const aborted = error instanceof AbortedError || error instanceof FencedError
-    // an undecided stream of the peer serves those who wait as well as our own would have
-    if (this.#parked && !aborted && this.#context.allowed(this.peer)) {
+    // A pending inbound stream serves the waiting callers as well as our own dial would have.
+    if (this.#pending && !aborted && this.#context.allowed(this.peer)) {
       dial.yielded = true
       this.decide()
       return
@@ -194,52 +197,52 @@ export class Link {
     this.#dial = undefined
     dial.controller.abort(error)
     for (const waiter of dial.waiters) waiter.reject(error)
-    if (this.#parked) this.decide()
-    this.#tidy()
+    if (this.#pending) this.decide()
+    this.#releaseIfEmpty()
   }
 
-  /** `wire` is the channel now. */
-  #adopt(wire: Wire, voids: number): void {
+  /** Makes `wire` the channel. */
+  #adopt(wire: Wire, staleUpTo: number): void {
     const dial = this.#dial
     const old = this.#channel
     this.#dial = undefined
     const channel = new WireChannel(this.peer, wire)
     this.#channel = channel
-    this.#voids = voids
+    this.#staleUpTo = staleUpTo
     this.#context.decided(this.peer, wire)
     channel.onClose(() => {
       if (this.#channel === channel) this.#channel = undefined
-      this.#tidy()
+      this.#releaseIfEmpty()
     })
-    old?.abort(new UnreachableError(`bulk: ${this.peer} opened a new channel in place of this one`))
-    if (this.#parked) {
-      const parked = this.#parked
-      this.#parked = undefined
-      refuse(parked.wire, RefuseReason.duplicate)
+    old?.abort(new UnreachableError(`bulk: ${this.peer} replaced this channel with a new one`))
+    if (this.#pending) {
+      const pending = this.#pending
+      this.#pending = undefined
+      refuse(pending.wire, RefuseReason.duplicate)
     }
     this.#context.opened(channel)
-    dial?.controller.abort(new AbortedError('bulk: the dial is over'))
+    dial?.controller.abort(new AbortedError('bulk: the dial has finished'))
     for (const waiter of dial?.waiters ?? []) waiter.resolve(channel)
   }
 
-  #tidy(): void {
-    if (!this.#channel && !this.#dial && !this.#parked) this.#context.empty(this)
+  #releaseIfEmpty(): void {
+    if (!this.#channel && !this.#dial && !this.#pending) this.#context.empty(this)
   }
 }
 
-const deaf = { frame() {}, chunkStart() {}, chunkBytes() {}, chunkEnd() {}, end() {} }
+const discardingSink = { frame() {}, chunkStart() {}, chunkBytes() {}, chunkEnd() {}, end() {} }
 
-/** Tell the dialer why its stream is not taken, hear nothing more from it, and close it. */
+/** Tells the dialer why its stream is refused, ignores further frames, and closes the stream. */
 export function refuse(wire: Wire, reason: number): void {
-  wire.sink = deaf
+  wire.sink = discardingSink
   wire.control(encodeFrame(FrameType.refuse, reason))
   void wire.close()
 }
 
 function refusal(peer: string, reason: number): GradmeshError {
   if (reason === RefuseReason.notAllowed) {
-    return new AdmissionError(`bulk: ${peer} does not allow this trainer a channel; it may not have heard of this generation`)
+    return new AdmissionError(`bulk: ${peer} does not allow a channel from this trainer; it may not know about this generation yet`)
   }
-  if (reason === RefuseReason.overloaded) return new OverloadedError(`bulk: ${peer} holds too many undecided streams; try again`)
+  if (reason === RefuseReason.overloaded) return new OverloadedError(`bulk: ${peer} has too many pending streams; try again`)
   return new UnreachableError(`bulk: ${peer} refused a channel (reason ${reason}); its endpoint is closing`)
 }

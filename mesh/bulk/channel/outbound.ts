@@ -2,37 +2,37 @@ import { FencedError, InvalidParametersError, MalformedError, OverloadedError } 
 import { HEADER_BYTES, MAX_ID_BYTES, MAX_REGIONS } from '../limits.ts'
 import { encodeFrame, encodeId, FrameType, writeHeader } from './frames.ts'
 
-/** A transfer this side offered. */
+/** A transfer that this side wants to send. */
 interface Transfer {
   readonly id: string
   readonly from: Uint8Array
   readonly length: number
-  /** The peer's number for its region, once it named one. */
+  /** The peer's number for the region, once the peer has registered it. */
   handle: number | undefined
   sent: number
   resolve(): void
   reject(error: Error): void
 }
 
-/** What a chunk that was taken holds of which transfer. */
+/** Identifies a chunk by its transfer and position. */
 export interface Chunk {
   readonly handle: number
   readonly offset: number
 }
 
-/** Takes a chunk, a frame of `header` and `body`; neither is looked at after the call. @returns whether there was room for it */
+/** Consumes one chunk, and must not use `header` or `body` after it returns. @returns whether there was room for the chunk */
 type TakeChunk = (header: Uint8Array, body: Uint8Array) => boolean
 
-/** Where chunks come from: asked for one whenever the transport can take it. */
+/** Supplies a chunk whenever the transport has room for one. */
 export interface ChunkSource {
   readonly ready: boolean
-  /** Have `take` take the next chunk, of `most` bytes at most. @returns which it was; undefined when there was none, or no room */
-  nextChunk(most: number, take: TakeChunk): Chunk | undefined
-  /** A chunk that had left got lost on its way. */
+  /** Passes the next chunk, of at most `maxBytes`, to `take`. @returns undefined if there was no chunk or no room */
+  nextChunk(maxBytes: number, take: TakeChunk): Chunk | undefined
+  /** Reports that a chunk was lost, so that its transfer is resent from `offset`. */
   rewind(handle: number, offset: number): void
 }
 
-/** A region that the peer named and for which nothing was offered yet. */
+/** A region that the peer has registered and for which this side has not called `send` yet. */
 interface Grant {
   readonly id: string
   readonly handle: number
@@ -40,11 +40,11 @@ interface Grant {
 }
 
 /**
- * The sending half of a channel. It holds no bytes: a chunk is copied, or encrypted, out of the caller's buffer when the transport can take it,
- * so that a receiver which names no region, or reads slowly, costs nothing here. The copy is what lets the caller use its buffer
- * again the moment the promise settles, also when that is an abandonment with chunks still in the transport's hands.
+ * The sending half of a channel. It buffers no data: each chunk is copied or encrypted out of the caller's buffer when the transport has
+ * room, so a receiver that is slow or registers no region costs no memory here. Because of that copy, the caller can reuse its buffer as
+ * soon as the promise settles, even if the transfer was abandoned while the transport still holds chunks.
  */
-export class Departures {
+export class OutboundTransfers {
   readonly #peer: string
   readonly #write: (frame: Uint8Array) => void
   readonly #wake: () => void
@@ -61,7 +61,7 @@ export class Departures {
 
   /**
    * @param write - queues a control frame for the peer
-   * @param wake - tells that `nextChunk` has something
+   * @param wake - called when `nextChunk` has a chunk to give
    */
   constructor(peer: string, write: (frame: Uint8Array) => void, wake: () => void) {
     this.#peer = peer
@@ -69,13 +69,15 @@ export class Departures {
     this.#wake = wake
   }
 
-  /** Offer a transfer. @returns a function that withdraws it with an error, if it is still under way */
+  /** Starts a transfer. @returns a function that withdraws it with an error, if it is still in flight */
   offer(id: string, from: Uint8Array, resolve: () => void, reject: (error: Error) => void): (error: Error) => void {
     if (!encodeId(id))
-      throw new InvalidParametersError(`bulk: a transfer id has 1 to ${MAX_ID_BYTES} bytes, not '${id.slice(0, MAX_ID_BYTES)}'`)
-    if (this.#byId.has(id)) throw new InvalidParametersError(`bulk: transfer ${id} to ${this.#peer} is already under way`)
+      throw new InvalidParametersError(`bulk: a transfer id must have 1 to ${MAX_ID_BYTES} bytes, not '${id.slice(0, MAX_ID_BYTES)}'`)
+    if (this.#byId.has(id)) throw new InvalidParametersError(`bulk: transfer ${id} to ${this.#peer} is already in flight`)
     if (this.#byId.size >= MAX_REGIONS) {
-      throw new OverloadedError(`bulk: ${MAX_REGIONS} transfers to ${this.#peer} are under way; wait for some before sending ${id}`)
+      throw new OverloadedError(
+        `bulk: ${MAX_REGIONS} transfers to ${this.#peer} are in flight; wait for some to finish before sending ${id}`
+      )
     }
     const transfer: Transfer = { id, from, length: from.length, handle: undefined, sent: 0, resolve, reject }
     this.#byId.set(id, transfer)
@@ -109,7 +111,7 @@ export class Departures {
     return this.#ready.size > 0
   }
 
-  nextChunk(most: number, take: TakeChunk): Chunk | undefined {
+  nextChunk(maxBytes: number, take: TakeChunk): Chunk | undefined {
     for (const transfer of this.#ready) {
       if (transfer.from.length !== transfer.length) {
         this.#withdraw(transfer, new InvalidParametersError(`bulk: the buffer of transfer ${transfer.id} was detached or resized`))
@@ -117,7 +119,7 @@ export class Departures {
       }
       const { from, sent } = transfer
       const handle = transfer.handle!
-      const end = Math.min(sent + most, transfer.length)
+      const end = Math.min(sent + maxBytes, transfer.length)
       writeHeader(this.#header, FrameType.chunk, handle, sent, end - sent)
       if (!take(this.#header, from.subarray(sent, end))) return undefined
       transfer.sent = end
@@ -127,7 +129,7 @@ export class Departures {
     return undefined
   }
 
-  /** The chunk of `handle` at `offset` got lost: go on from there, if anybody still wants it. */
+  /** Resends a transfer from a lost chunk on, unless the transfer has been abandoned. */
   rewind(handle: number, offset: number): void {
     const transfer = this.#byHandle.get(handle)
     if (!transfer || offset > transfer.sent) return
@@ -137,13 +139,13 @@ export class Departures {
 
   onGrant(handle: number, length: number, id: string): void {
     if (this.#grants.has(id) || this.#byId.get(id)?.handle !== undefined) {
-      throw new MalformedError(`bulk: ${this.#peer} named two regions for transfer ${id}`)
+      throw new MalformedError(`bulk: ${this.#peer} registered two regions for transfer ${id}`)
     }
     if (this.#byHandle.has(handle) || this.#grantsByHandle.has(handle)) {
-      throw new MalformedError(`bulk: ${this.#peer} named two regions with handle ${handle}`)
+      throw new MalformedError(`bulk: ${this.#peer} registered two regions with handle ${handle}`)
     }
     if (this.#byHandle.size + this.#grantsByHandle.size >= MAX_REGIONS) {
-      throw new MalformedError(`bulk: ${this.#peer} named more than ${MAX_REGIONS} regions`)
+      throw new MalformedError(`bulk: ${this.#peer} registered more than ${MAX_REGIONS} regions`)
     }
     const transfer = this.#byId.get(id)
     if (transfer) {
@@ -155,7 +157,7 @@ export class Departures {
     this.#grantsByHandle.set(handle, grant)
   }
 
-  /** The region is whole. A handle that is not under way was withdrawn here while the acknowledgement was. */
+  /** The peer has received the whole transfer. An unknown handle was withdrawn here while the acknowledgement was in flight. */
   onAck(handle: number): void {
     const transfer = this.#byHandle.get(handle)
     if (!transfer) return
@@ -169,7 +171,7 @@ export class Departures {
     transfer.resolve()
   }
 
-  /** The peer abandoned a region. A handle that is not known was withdrawn here at the same time; that answers it. */
+  /** The peer has abandoned a region. An unknown handle was withdrawn here at the same time, and that withdrawal is the answer. */
   onRevoke(handle: number): void {
     const grant = this.#grantsByHandle.get(handle)
     if (grant) {
@@ -191,7 +193,7 @@ export class Departures {
       this.#byId.delete(transfer.id)
       this.#write(encodeFrame(FrameType.mismatch, handle, transfer.length))
       transfer.reject(
-        new MalformedError(`bulk: ${this.#peer} named ${length} bytes for transfer ${transfer.id}, which has ${transfer.length}`)
+        new MalformedError(`bulk: ${this.#peer} registered ${length} bytes for transfer ${transfer.id}, which has ${transfer.length}`)
       )
       return
     }

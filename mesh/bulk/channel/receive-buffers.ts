@@ -3,37 +3,37 @@ import { MAX_ID_BYTES, MAX_REGIONS } from '../limits.ts'
 import { copyBytes } from '../memory.ts'
 import { encodeFrame, encodeId, FrameType } from './frames.ts'
 
-/** A region named for the peer. */
+/** A buffer that is registered for one of the peer's transfers. */
 interface Region {
   readonly id: string
   readonly handle: number
   readonly into: Uint8Array
   readonly length: number
   received: number
-  /** Bytes may still land. Once false, never again true. */
+  /** Whether data may still be written. It never becomes true again. */
   open: boolean
   resolve(): void
   reject(error: Error): void
 }
 
 /**
- * The receiving half of a channel: the regions named for the peer, and nothing else that its bytes could reach.
+ * The receiving half of a channel. It holds the registered regions, which are the only memory that the peer's data can reach.
  *
- * A region is open from `name` until it is whole, withdrawn or abandoned. An abandoned one is remembered as revoked until the
- * sender said that nothing follows (`done`, `withdraw`), so that chunks which were under way are told from chunks nobody asked for.
+ * A region is open from `register` until it is complete, withdrawn or abandoned. An abandoned region is remembered as revoked until the
+ * sender confirms that no more chunks follow (`done` or `withdraw`). This distinguishes chunks that were in flight from unsolicited ones.
  */
-export class Landing {
+export class ReceiveBuffers {
   readonly #peer: string
   readonly #write: (frame: Uint8Array) => void
   readonly #byId = new Map<string, Region>()
   readonly #byHandle = new Map<number, Region>()
   readonly #revoked = new Set<number>()
   #nextHandle = 1
-  /** Where the bytes of the current chunk go; undefined when they are dropped. */
+  /** The region of the current chunk, or undefined if the chunk is dropped. */
   #current: Region | undefined
 
   transfersReceived = 0
-  bytesLanded = 0
+  payloadBytesReceived = 0
   bytesDropped = 0
 
   /** @param write - queues a control frame for the peer */
@@ -42,17 +42,18 @@ export class Landing {
     this.#write = write
   }
 
-  /** Name a region. @returns a function that abandons it with an error, if it is still open */
-  name(id: string, into: Uint8Array, resolve: () => void, reject: (error: Error) => void): (error: Error) => void {
+  /** Registers a region and grants it to the peer. @returns a function that abandons it with an error, if it is still open */
+  register(id: string, into: Uint8Array, resolve: () => void, reject: (error: Error) => void): (error: Error) => void {
     const idBytes = encodeId(id)
-    if (!idBytes) throw new InvalidParametersError(`bulk: a transfer id has 1 to ${MAX_ID_BYTES} bytes, not '${id.slice(0, MAX_ID_BYTES)}'`)
+    if (!idBytes)
+      throw new InvalidParametersError(`bulk: a transfer id must have 1 to ${MAX_ID_BYTES} bytes, not '${id.slice(0, MAX_ID_BYTES)}'`)
     if (this.#byId.has(id)) {
-      throw new InvalidParametersError(`bulk: a region for transfer ${id} of ${this.#peer} is already named; wait for it or cancel it`)
+      throw new InvalidParametersError(`bulk: a region for transfer ${id} of ${this.#peer} is already registered; wait for it or cancel it`)
     }
-    // the peer has read a revocation before it reads the next grant, so that revoked regions do not count against its bound
+    // The peer reads a revocation before the next grant, so revoked regions do not count toward its limit.
     if (this.#byHandle.size >= MAX_REGIONS || this.#byHandle.size + this.#revoked.size >= 2 * MAX_REGIONS) {
       throw new OverloadedError(
-        `bulk: too many regions are named for ${this.#peer} (${MAX_REGIONS}); wait for some before naming transfer ${id}`
+        `bulk: too many regions are registered for ${this.#peer} (${MAX_REGIONS}); wait for some to finish before receiving ${id}`
       )
     }
     const handle = this.#freeHandle()
@@ -63,14 +64,14 @@ export class Landing {
     return error => this.#abandon(region, error)
   }
 
-  /** Abandon every open region whose id `match` holds for. */
+  /** Abandons every open region whose id satisfies `match`. */
   cancel(match: (id: string) => boolean): void {
     for (const region of [...this.#byId.values()]) {
       if (match(region.id)) this.#abandon(region, new FencedError(`bulk: transfer ${region.id} from ${this.#peer} was cancelled`))
     }
   }
 
-  /** The channel ended: nothing lands any more. */
+  /** Rejects all regions because the channel has ended. Nothing is written afterwards. */
   end(error: Error): void {
     const regions = [...this.#byHandle.values()]
     this.#byId.clear()
@@ -88,10 +89,10 @@ export class Landing {
     const region = this.#byHandle.get(handle)
     if (!region) {
       if (this.#revoked.has(handle)) return
-      throw new MalformedError(`bulk: ${this.#peer} sent a chunk for handle ${handle}, which names no region`)
+      throw new MalformedError(`bulk: ${this.#peer} sent a chunk for handle ${handle}, which has no region`)
     }
     if (offset !== region.received) {
-      throw new MalformedError(`bulk: ${this.#peer} sent byte ${offset} of transfer ${region.id} where byte ${region.received} follows`)
+      throw new MalformedError(`bulk: ${this.#peer} sent byte ${offset} of transfer ${region.id}, expected byte ${region.received}`)
     }
     if (offset + length > region.length) {
       throw new MalformedError(
@@ -117,7 +118,7 @@ export class Landing {
       return
     }
     if (region.into.length !== region.length) {
-      this.#abandon(region, new InvalidParametersError(`bulk: the buffer named for transfer ${region.id} was detached or resized`))
+      this.#abandon(region, new InvalidParametersError(`bulk: the receive buffer of transfer ${region.id} was detached or resized`))
       this.bytesDropped += piece.length
       return
     }
@@ -125,7 +126,7 @@ export class Landing {
     const there = piece.buffer === into.buffer && piece.byteOffset === into.byteOffset + received
     if (!there) copyBytes(piece, into, received)
     region.received += piece.length
-    this.bytesLanded += piece.length
+    this.payloadBytesReceived += piece.length
   }
 
   chunkEnd(): void {
@@ -138,13 +139,13 @@ export class Landing {
     region.resolve()
   }
 
-  /** The sender says that nothing follows for a revoked handle. */
+  /** The sender confirms that no more chunks follow for a revoked handle. */
   onDone(handle: number): void {
     if (!this.#revoked.delete(handle))
-      throw new MalformedError(`bulk: ${this.#peer} answered a revocation of handle ${handle} that was not made`)
+      throw new MalformedError(`bulk: ${this.#peer} confirmed the revocation of handle ${handle}, which was not revoked`)
   }
 
-  /** The sender abandoned the transfer. A handle that is settled crossed the withdrawal. */
+  /** The sender has abandoned a transfer. An unknown handle was settled here while the withdrawal was in flight. */
   onWithdraw(handle: number): void {
     if (this.#revoked.delete(handle)) return
     const region = this.#byHandle.get(handle)
@@ -154,7 +155,7 @@ export class Landing {
     region.reject(new FencedError(`bulk: ${this.#peer} abandoned transfer ${region.id} ${at}`))
   }
 
-  /** The sender has another number of bytes for this transfer. */
+  /** The sender's data has a different length than the region. */
   onMismatch(handle: number, length: number): void {
     if (this.#revoked.delete(handle)) return
     const region = this.#byHandle.get(handle)
@@ -163,7 +164,7 @@ export class Landing {
     }
     this.#remove(region)
     region.reject(
-      new MalformedError(`bulk: ${this.#peer} has ${length} bytes for transfer ${region.id}, the region named has ${region.length}`)
+      new MalformedError(`bulk: ${this.#peer} has ${length} bytes for transfer ${region.id}, but its region has ${region.length}`)
     )
   }
 

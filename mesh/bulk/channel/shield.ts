@@ -1,4 +1,4 @@
-/** Run a callback of the caller's; what it throws is its own affair and surfaces as an uncaught exception, not as a broken channel. */
+/** Runs a caller's callback. If it throws, the error surfaces as an uncaught exception instead of breaking the channel. */
 export function shield(callback: () => void): void {
   try {
     callback()

@@ -1,107 +1,109 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { GradmeshError, MalformedError, UnreachableError } from '../../../common/index.ts'
-import { FIT_TIMEOUT, MAX_FIT_BYTES } from '../limits.ts'
+import { GradmeshError, invariant, MalformedError, orAborted, UnreachableError } from '../../../common/index.ts'
+import { MAX_DETAILS_BYTES, UPGRADE_TIMEOUT_MS } from '../limits.ts'
 import type { RingLink } from '../transports/ring-link.ts'
-import { Carrier } from '../transports/ring-transport.ts'
+import { RingTransport } from '../transports/ring-transport.ts'
 import { encodeFrame, FrameType } from './frames.ts'
 import type { Wire } from './wire.ts'
 
-/** One try to make a link to one peer. */
+/** One attempt to establish a link to a peer. */
 export interface LinkAttempt {
-  /** What the other side must know to make its end; at most 4 KiB. */
+  /** What the peer needs to set up its end, in at most 4 KiB. */
   readonly details: Uint8Array
   /**
-   * Make this end, from the other's details, and see that it works in both directions. Whatever it throws ends the attempt.
+   * Sets up this end from the peer's details and checks that it works in both directions. Any error ends the attempt.
    *
    * @param signal - aborted when the attempt is over
    */
   complete(theirs: Uint8Array, signal: AbortSignal): Promise<RingLink>
-  /** Nothing came of it. Not called for a completed one. */
+  /** Releases the resources of a failed attempt. It is not called after `complete` has succeeded. */
   abandon(): void
 }
 
-/** A faster way than a stream, as far as this machine has it. */
+/** A transport that is faster than the stream and is available on this machine. */
 export interface FastTransport {
   readonly kind: 'rdma' | 'shm'
-  /** Time in which a link must stand, ms. @default FIT_TIMEOUT */
+  /** How long it may take to establish a link, in milliseconds. @default UPGRADE_TIMEOUT_MS */
   readonly limit?: number
-  /** What this side says of it, at most 256 characters. */
+  /** Describes this side's support to the peer, in at most 256 characters. */
   readonly proposal: string
-  /** Whether a peer that proposes `theirs` can be reached by it. */
+  /** Returns whether this transport can reach a peer whose proposal is `theirs`. */
   suits(theirs: string): boolean
-  /** What is tried, one after the other, when this way to such a peer has failed; as many on both sides. */
+  /** Returns the transports to try, in order, after this one has failed. Both sides must return the same number of them. */
   fallbacks?(theirs: string): FastTransport[]
-  /** @param first - true on one of the two sides */
+  /** @param first - true on exactly one of the two sides */
   begin(peer: string, first: boolean): Promise<LinkAttempt>
 }
 
-/** Told how a channel's bytes travel from now on. @param reason - why not by a faster way that was tried */
-export type Travels = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
+/** Called when a channel changes its transport. @param reason - why a faster transport was abandoned */
+export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
 
-type Leaving = typeof FrameType.left | typeof FrameType.renewed
+type LeaveFrame = typeof FrameType.left | typeof FrameType.renewed
 
 interface Attempt {
   readonly number: number
-  readonly way: FastTransport
-  /** It follows a link by the same way that had not failed. */
+  readonly transport: FastTransport
+  /** Whether this attempt replaces a working link of the same transport. */
   readonly renews: boolean
   readonly details: PromiseWithResolvers<Uint8Array>
   readonly over: AbortController
-  carrier: Carrier | undefined
+  ring: RingTransport | undefined
   readySent: boolean
   peerReady: boolean
-  boarded: boolean
-  /** By which frame this side has said that it is over. */
-  left: Leaving | undefined
+  switched: boolean
+  /** The frame with which this side has ended the attempt. */
+  left: LeaveFrame | undefined
   timer: NodeJS.Timeout
 }
 
 /**
- * Finds the fastest way between two trainers and has the wire use it. Each side proposes once what it has; both then try the ways that
- * they share in the same order, one at a time, and leave one that fails for the next, the stream being last. Everything said here goes
- * over the stream, encrypted; so do tokens, by which the other side is known when it comes by the faster way.
+ * Negotiates the fastest transport between two trainers and switches the wire to it. Each side proposes its transports once. Both then try
+ * the common ones in the same order, one at a time, and fail over to the next when one fails. The stream comes last. All negotiation goes
+ * over the encrypted stream, including the tokens that authenticate the peer on the faster transport.
  */
-export class Boarding {
+export class TransportUpgrade {
   readonly #wire: Wire
   readonly #peer: string
   readonly #first: boolean
-  readonly #ways: readonly FastTransport[]
-  readonly #travels: Travels
-  /** What is tried at present, and what will be after it; the same on both sides. */
-  #shared: FastTransport[] | undefined
+  readonly #transports: readonly FastTransport[]
+  readonly #onChange: TransportListener
+  /** The current transport, followed by the remaining candidates. The list is the same on both sides. */
+  #candidates: FastTransport[] | undefined
   #attempt: Attempt | undefined
   #ended = false
 
-  /** @param ways - what this side has, the fastest first; the order must be the same on every machine */
-  constructor(init: { wire: Wire; peer: string; first: boolean; ways: readonly FastTransport[]; travels: Travels }) {
+  /** @param init.transports - this side's transports, fastest first. The order must be the same on every machine. */
+  constructor(init: { wire: Wire; peer: string; first: boolean; transports: readonly FastTransport[]; onChange: TransportListener }) {
     this.#wire = init.wire
     this.#peer = init.peer
     this.#first = init.first
-    this.#ways = init.ways
-    this.#travels = init.travels
-    this.#wire.onFit = (type, handle, value, body) => this.#frame(type, handle, value, body)
-    // behind what waits already: the acceptance itself may
-    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode(Object.fromEntries(this.#ways.map(w => [w.kind, w.proposal])))))
+    this.#transports = init.transports
+    this.#onChange = init.onChange
+    this.#wire.onUpgradeFrame = (type, handle, value, body) => this.#frame(type, handle, value, body)
+    // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
+    this.#wire.control(
+      encodeFrame(FrameType.proposal, 0, 0, encode(Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))))
+    )
   }
 
-  /** Whether frames will never go by another way than the stream. */
-  get streamAlone(): boolean {
-    return this.#shared?.length === 0
+  /** Whether it is certain that this channel will only ever use the stream. */
+  get streamOnly(): boolean {
+    return this.#candidates?.length === 0
   }
 
   /**
-   * Take from the peer the memory that it may write to, and make the way anew: its endpoints, registrations, keys and tokens. Frames go over the
-   * stream meanwhile. Nothing happens where this side has not sent by RDMA.
+   * Revokes the peer's access to this side's ring and recreates the link with new endpoints, registrations, keys and tokens. Frames use the
+   * stream meanwhile. It does nothing unless this side has switched to RDMA.
    */
   renew(): void {
     const attempt = this.#attempt
-    if (attempt?.boarded && attempt.way.kind === 'rdma') this.#leave(attempt)
+    if (attempt?.switched && attempt.transport.kind === 'rdma') this.#leave(attempt)
   }
 
-  /** The wire ended. */
+  /** Call this when the wire has ended. */
   end(): void {
     this.#ended = true
     const attempt = this.#attempt
@@ -109,62 +111,67 @@ export class Boarding {
     if (!attempt) return
     clearTimeout(attempt.timer)
     attempt.over.abort()
-    attempt.carrier?.close()
+    attempt.ring?.close()
   }
 
   #frame(type: number, handle: number, value: number, body: Uint8Array): void {
     if (type === FrameType.proposal) {
-      if (this.#shared) throw new MalformedError(`bulk: ${this.#peer} proposed twice`)
+      if (this.#candidates) throw new MalformedError(`bulk: ${this.#peer} sent its transport proposal twice`)
       const theirs = parse(this.#peer, body)
-      this.#shared = this.#ways.flatMap(way => {
-        const proposal = theirs[way.kind]
-        return proposal !== undefined && way.suits(proposal) ? [way, ...(way.fallbacks?.(proposal) ?? [])] : []
+      this.#candidates = this.#transports.flatMap(transport => {
+        const proposal = theirs[transport.kind]
+        return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       this.#next(1)
       return
     }
     const attempt = this.#attempt
-    if (attempt?.number !== handle) throw new MalformedError(`bulk: ${this.#peer} spoke of attempt ${handle}, which is not made`)
+    if (attempt?.number !== handle)
+      throw new MalformedError(`bulk: ${this.#peer} referred to transport upgrade ${handle}, which is not in progress`)
     switch (type) {
-      case FrameType.fit:
+      case FrameType.details:
         attempt.details.resolve(body)
         break
       case FrameType.ready:
         attempt.peerReady = true
-        this.#board(attempt)
+        this.#switchToRing(attempt)
         break
-      case FrameType.boarded:
-        // what this side has given up is not read any more; the peer will hear of it
+      case FrameType.switched:
+        // This side has already left the attempt and no longer reads from it. The peer is about to learn that.
         if (attempt.left) break
-        if (!attempt.readySent) throw new MalformedError(`bulk: ${this.#peer} sends by a way that this side did not call ready`)
-        attempt.carrier!.read()
+        if (!attempt.readySent) throw new MalformedError(`bulk: ${this.#peer} switched to a transport before this side was ready`)
+        invariant(attempt.ring, 'a ready attempt has a ring transport')
+        attempt.ring.read()
         break
       case FrameType.renewed:
         this.#leave(attempt)
         this.#onLeft(attempt, value, attempt.left === FrameType.renewed)
         break
       default:
-        this.#leave(attempt, new UnreachableError(`bulk: ${this.#peer} gave ${attempt.way.kind} up`))
+        this.#leave(attempt, new UnreachableError(`bulk: ${this.#peer} abandoned ${attempt.transport.kind}`))
         this.#onLeft(attempt, value, false)
     }
   }
 
   #next(number: number, renews = false): void {
-    const way = this.#shared?.[0]
-    if (!way || this.#ended) return
-    const limit = way.limit ?? FIT_TIMEOUT
+    const transport = this.#candidates?.[0]
+    if (!transport || this.#ended) return
+    const limit = transport.limit ?? UPGRADE_TIMEOUT_MS
     const attempt: Attempt = {
       number,
-      way,
+      transport,
       renews,
       details: Promise.withResolvers(),
       over: new AbortController(),
-      carrier: undefined,
+      ring: undefined,
       readySent: false,
       peerReady: false,
-      boarded: false,
+      switched: false,
       left: undefined,
-      timer: setTimeout(() => this.#leave(attempt, new UnreachableError(`bulk: no answer by ${way.kind} within ${limit / 1000} s`)), limit)
+      timer: setTimeout(
+        () => this.#leave(attempt, new UnreachableError(`bulk: no answer over ${transport.kind} within ${limit / 1000} s`)),
+        limit
+      )
     }
     attempt.timer.unref()
     this.#attempt = attempt
@@ -172,15 +179,16 @@ export class Boarding {
   }
 
   async #make(attempt: Attempt): Promise<void> {
-    const { way, number } = attempt
+    const { transport, number } = attempt
     const { signal } = attempt.over
-    const made = await way.begin(this.#peer, this.#first)
+    const made = await transport.begin(this.#peer, this.#first)
     let link: RingLink | undefined
     try {
       signal.throwIfAborted()
-      if (made.details.length > MAX_FIT_BYTES) throw new MalformedError(`bulk: the details of ${way.kind} are too long`)
-      this.#wire.aside(encodeFrame(FrameType.fit, number, 0, made.details))
-      const theirs = await Promise.race([attempt.details.promise, aborted(signal)])
+      if (made.details.length > MAX_DETAILS_BYTES)
+        throw new MalformedError(`bulk: the connection details for ${transport.kind} are too long`)
+      this.#wire.sendNow(encodeFrame(FrameType.details, number, 0, made.details))
+      const theirs = await orAborted(attempt.details.promise, 'the transport upgrade', signal)
       link = await made.complete(theirs, signal)
       signal.throwIfAborted()
     } catch (error) {
@@ -188,58 +196,58 @@ export class Boarding {
       else made.abandon()
       throw error
     }
-    const carrier = new Carrier(way.kind, this.#peer, link, {
-      frame: frame => this.#wire.carried(frame),
+    const ring = new RingTransport(transport.kind, this.#peer, link, {
+      frame: frame => this.#wire.onRingFrame(frame),
       writable: () => this.#wire.wake(),
       failed: error => this.#leave(attempt, error),
-      hostile: error => this.#wire.fail(error)
+      violated: error => this.#wire.fail(error)
     })
-    attempt.carrier = carrier
+    attempt.ring = ring
     attempt.readySent = true
-    this.#wire.carry(carrier)
-    this.#wire.aside(encodeFrame(FrameType.ready, number))
-    this.#board(attempt)
+    this.#wire.setRing(ring)
+    this.#wire.sendNow(encodeFrame(FrameType.ready, number))
+    this.#switchToRing(attempt)
   }
 
-  #board(attempt: Attempt): void {
-    if (attempt.boarded || attempt.left || !attempt.readySent || !attempt.peerReady) return
-    attempt.boarded = true
+  #switchToRing(attempt: Attempt): void {
+    if (attempt.switched || attempt.left || !attempt.readySent || !attempt.peerReady) return
+    attempt.switched = true
     clearTimeout(attempt.timer)
-    this.#wire.aside(encodeFrame(FrameType.boarded, attempt.number))
-    this.#wire.board()
-    this.#travels(attempt.way.kind)
+    this.#wire.sendNow(encodeFrame(FrameType.switched, attempt.number))
+    this.#wire.switchToRing()
+    this.#onChange(attempt.transport.kind)
   }
 
-  /** Give an attempt up, whatever came of it; the peer is told, and how many frames were taken. @param reason - none where it has not failed */
+  /** Ends an attempt at any stage and tells the peer how many frames were received. @param reason - undefined for a renewal */
   #leave(attempt: Attempt, reason?: Error): void {
     if (attempt.left || this.#ended || this.#attempt !== attempt) return
-    // A renewal has a second try: one mishap is not to cost a way that worked.
-    const again = reason === undefined || (attempt.renews && !attempt.boarded)
+    // A failed renewal is retried once, so that a single error does not disable a transport that worked.
+    const again = reason === undefined || (attempt.renews && !attempt.switched)
     attempt.left = again ? FrameType.renewed : FrameType.left
     clearTimeout(attempt.timer)
     attempt.over.abort(reason)
-    attempt.carrier?.stop()
-    if (attempt.boarded) {
+    attempt.ring?.stop()
+    if (attempt.switched) {
       this.#wire.hold()
-      // Until the peer answers nothing leaves, and it keeps its key.
-      const limit = 2 * (attempt.way.limit ?? FIT_TIMEOUT)
-      const silent = `bulk: ${this.#peer} did not leave ${attempt.way.kind} within ${limit / 1000} s; connect again or leave the peer out`
+      // Until the peer answers, no frames are sent and the peer's key stays valid.
+      const limit = 2 * (attempt.transport.limit ?? UPGRADE_TIMEOUT_MS)
+      const silent = `bulk: ${this.#peer} did not leave ${attempt.transport.kind} within ${limit / 1000} s; reconnect or exclude the peer`
       attempt.timer = setTimeout(() => this.#wire.fail(new UnreachableError(silent)), limit).unref()
     }
-    this.#wire.aside(encodeFrame(attempt.left, attempt.number, attempt.carrier?.received ?? 0))
-    this.#travels('stream', again ? undefined : reason)
+    this.#wire.sendNow(encodeFrame(attempt.left, attempt.number, attempt.ring?.received ?? 0))
+    this.#onChange('stream', again ? undefined : reason)
   }
 
-  /** Both have left. @param renewed - both to renew it: each side knows what both said, and so they go on alike */
+  /** Fails over after both sides have left. @param renewed - whether both asked to renew. Both sides compute the same value. */
   #onLeft(attempt: Attempt, received: number, renewed: boolean): void {
-    const { carrier } = attempt
+    const { ring } = attempt
     clearTimeout(attempt.timer)
-    if (!renewed) this.#shared!.shift()
-    if (attempt.boarded) this.#wire.unboard(carrier!.lost(received))
-    this.#wire.carry(undefined)
-    carrier?.close()
+    if (!renewed) this.#candidates!.shift()
+    if (attempt.switched) this.#wire.failOver(ring!.lost(received))
+    this.#wire.setRing(undefined)
+    ring?.close()
     this.#attempt = undefined
-    this.#next(attempt.number + 1, renewed && attempt.boarded)
+    this.#next(attempt.number + 1, renewed && attempt.switched)
   }
 }
 
@@ -247,13 +255,6 @@ function parse(peer: string, body: Uint8Array): Record<string, string> {
   try {
     return proposals.parse(decode(body))
   } catch (error) {
-    throw error instanceof GradmeshError ? error : new MalformedError(`bulk: ${peer} proposed something unreadable`, { cause: error })
+    throw error instanceof GradmeshError ? error : new MalformedError(`bulk: ${peer} sent a malformed transport proposal`, { cause: error })
   }
-}
-
-function aborted(signal: AbortSignal): Promise<never> {
-  return new Promise((_, reject) => {
-    if (signal.aborted) reject(signal.reason)
-    else signal.addEventListener('abort', () => reject(signal.reason), { once: true })
-  })
 }

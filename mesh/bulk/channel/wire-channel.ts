@@ -2,20 +2,20 @@ import { AbortedError, GradmeshError, MalformedError, TooLargeError, Unreachable
 import { MAX_MESSAGE_BYTES, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES } from '../limits.ts'
 import type { BulkChannel, BulkStatistics } from './channel.ts'
 import { decodeId, encodeFrame, FrameType } from './frames.ts'
-import { Departures } from './outbound.ts'
-import { Landing } from './receive-buffers.ts'
+import { OutboundTransfers } from './outbound.ts'
+import { ReceiveBuffers } from './receive-buffers.ts'
 import { shield } from './shield.ts'
 import type { Wire, WireSink } from './wire.ts'
 
-/** The implementation of BulkChannel: frames over a wire, by whichever way it sends them. Takes over an accepted wire. */
+/** Implements BulkChannel on an accepted wire, independently of the transport that the wire uses. */
 export class WireChannel implements BulkChannel, WireSink {
   readonly peer: string
   readonly #wire: Wire
-  readonly #landing: Landing
-  readonly #departures: Departures
+  readonly #inbound: ReceiveBuffers
+  readonly #outbound: OutboundTransfers
   readonly #messageCallbacks = new Set<(body: Uint8Array) => void>()
   readonly #closeCallbacks = new Set<(error?: Error) => void>()
-  /** Messages that came before anyone listened. */
+  /** Messages that arrived before the first callback was added. */
   #early: Uint8Array[] = []
   #earlyBytes = 0
   #paused = false
@@ -27,31 +27,31 @@ export class WireChannel implements BulkChannel, WireSink {
     this.peer = peer
     this.#wire = wire
     const write = (frame: Uint8Array) => wire.control(frame)
-    this.#landing = new Landing(peer, write)
-    this.#departures = new Departures(peer, write, () => wire.wake())
+    this.#inbound = new ReceiveBuffers(peer, write)
+    this.#outbound = new OutboundTransfers(peer, write, () => wire.wake())
     wire.sink = this
-    wire.source = this.#departures
+    wire.source = this.#outbound
   }
 
   get statistics(): BulkStatistics {
     return {
       bytesSent: this.#wire.bytesSent,
       bytesReceived: this.#wire.bytesReceived,
-      transfersSent: this.#departures.transfersSent,
-      transfersReceived: this.#landing.transfersReceived,
+      transfersSent: this.#outbound.transfersSent,
+      transfersReceived: this.#inbound.transfersReceived,
       messagesSent: this.#messagesSent,
       messagesReceived: this.#messagesReceived,
-      payloadBytesReceived: this.#landing.bytesLanded,
-      bytesDropped: this.#landing.bytesDropped
+      payloadBytesReceived: this.#inbound.payloadBytesReceived,
+      bytesDropped: this.#inbound.bytesDropped
     }
   }
 
   get kind(): 'rdma' | 'shm' | 'stream' {
-    return this.#wire.carrier ?? 'stream'
+    return this.#wire.ringKind ?? 'stream'
   }
 
   get encryption(): 'libp2p' | 'lane' | 'none' {
-    if (this.#wire.carrier) return 'none'
+    if (this.#wire.ringKind) return 'none'
     return this.#wire.moved ? 'lane' : 'libp2p'
   }
 
@@ -61,17 +61,17 @@ export class WireChannel implements BulkChannel, WireSink {
   }
 
   receive(id: string, into: Uint8Array, options: { signal?: AbortSignal } = {}): Promise<void> {
-    return this.#begin(id, 'receiving', options.signal, (resolve, reject) => this.#landing.name(id, into, resolve, reject))
+    return this.#begin(id, 'receiving', options.signal, (resolve, reject) => this.#inbound.register(id, into, resolve, reject))
   }
 
   send(id: string, from: Uint8Array, options: { signal?: AbortSignal } = {}): Promise<void> {
-    return this.#begin(id, 'sending', options.signal, (resolve, reject) => this.#departures.offer(id, from, resolve, reject))
+    return this.#begin(id, 'sending', options.signal, (resolve, reject) => this.#outbound.offer(id, from, resolve, reject))
   }
 
   message(body: Uint8Array): void {
     if (this.#ended) throw this.#ended
     if (body.length > MAX_MESSAGE_BYTES) {
-      throw new TooLargeError(`bulk: a message has at most ${MAX_MESSAGE_BYTES} bytes, not ${body.length}; send it as a transfer`)
+      throw new TooLargeError(`bulk: a message can have at most ${MAX_MESSAGE_BYTES} bytes, not ${body.length}; send it as a transfer`)
     }
     this.#wire.message(encodeFrame(FrameType.message, 0, 0, body))
     this.#messagesSent++
@@ -91,8 +91,8 @@ export class WireChannel implements BulkChannel, WireSink {
   }
 
   cancel(match: (id: string) => boolean): void {
-    this.#landing.cancel(match)
-    this.#departures.cancel(match)
+    this.#inbound.cancel(match)
+    this.#outbound.cancel(match)
   }
 
   async close(): Promise<void> {
@@ -101,7 +101,7 @@ export class WireChannel implements BulkChannel, WireSink {
     await this.#wire.close()
   }
 
-  /** End at once, for a reason that every transfer is told. */
+  /** Ends the channel immediately and rejects every transfer with `error`. */
   abort(error: GradmeshError): void {
     this.#wire.fail(error)
   }
@@ -115,22 +115,22 @@ export class WireChannel implements BulkChannel, WireSink {
     if (this.#ended) return
     switch (type) {
       case FrameType.grant:
-        this.#departures.onGrant(handle, value, decodeId(body))
+        this.#outbound.onGrant(handle, value, decodeId(body))
         break
       case FrameType.ack:
-        this.#departures.onAck(handle)
+        this.#outbound.onAck(handle)
         break
       case FrameType.revoke:
-        this.#departures.onRevoke(handle)
+        this.#outbound.onRevoke(handle)
         break
       case FrameType.done:
-        this.#landing.onDone(handle)
+        this.#inbound.onDone(handle)
         break
       case FrameType.withdraw:
-        this.#landing.onWithdraw(handle)
+        this.#inbound.onWithdraw(handle)
         break
       case FrameType.mismatch:
-        this.#landing.onMismatch(handle, value)
+        this.#inbound.onMismatch(handle, value)
         break
       case FrameType.message:
         this.#onMessage(body)
@@ -141,23 +141,23 @@ export class WireChannel implements BulkChannel, WireSink {
   }
 
   chunkStart(handle: number, offset: number, length: number): void {
-    if (!this.#ended) this.#landing.chunkStart(handle, offset, length)
+    if (!this.#ended) this.#inbound.chunkStart(handle, offset, length)
   }
 
   chunkPlace(bytes: number): Uint8Array | undefined {
-    return this.#landing.chunkPlace(bytes)
+    return this.#inbound.chunkPlace(bytes)
   }
 
   chunkBytes(piece: Uint8Array): void {
-    this.#landing.chunkBytes(piece)
+    this.#inbound.chunkBytes(piece)
   }
 
   chunkEnd(): void {
-    this.#landing.chunkEnd()
+    this.#inbound.chunkEnd()
   }
 
   end(error?: Error): void {
-    const closed = new UnreachableError(`bulk: ${this.peer} closed the channel; connect again or leave the peer out`)
+    const closed = new UnreachableError(`bulk: ${this.peer} closed the channel; reconnect or exclude the peer`)
     this.#settle(error instanceof GradmeshError ? error : closed)
     const callbacks = [...this.#closeCallbacks]
     this.#closeCallbacks.clear()
@@ -166,12 +166,12 @@ export class WireChannel implements BulkChannel, WireSink {
     for (const callback of callbacks) shield(() => callback(error))
   }
 
-  /** From here on nothing lands, leaves or is accepted. */
+  /** Rejects all transfers. Afterwards no data is written, sent or accepted. */
   #settle(error: GradmeshError): void {
     if (this.#ended) return
     this.#ended = error
-    this.#landing.end(error)
-    this.#departures.end(error)
+    this.#inbound.end(error)
+    this.#outbound.end(error)
   }
 
   #begin(

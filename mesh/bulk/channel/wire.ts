@@ -1,55 +1,58 @@
 import { GradmeshError, MalformedError, UnreachableError } from '../../../common/index.ts'
-import { CLOSE_TIMEOUT, TURN_BYTES } from '../limits.ts'
-import type { Carrier, Sent } from '../transports/ring-transport.ts'
+import { CLOSE_TIMEOUT_MS, TURN_BYTES } from '../limits.ts'
+import type { RingTransport, Sent } from '../transports/ring-transport.ts'
 import type { Pipe } from '../transports/tcp/stream-pipe.ts'
 import { FrameQueue } from './frame-queue.ts'
 import { encodeFrame, FrameParser, type FrameSink, FrameType } from './frames.ts'
-import { Pulse, type PulseOptions, StalledError } from './keepalive.ts'
+import { Keepalive, type KeepaliveOptions, StalledError } from './keepalive.ts'
 import type { ChunkSource } from './outbound.ts'
 
 export interface WireSink extends FrameSink {
-  /** The wire ended. Called once. */
+  /** Called once, when the wire has ended. */
   end(error?: Error): void
 }
 
-export type WireOptions = PulseOptions
+export type WireOptions = KeepaliveOptions
 
 /**
- * Frames over a pipe. Control frames and messages go before chunks; a turn of the event loop sends one batch of the former and one
- * chunk, so that neither starves the other and nothing else in the process waits longer than a chunk takes to encrypt.
+ * Sends and receives frames over a channel's current transport. Control frames and messages go before chunks. Each turn of the event loop
+ * sends one batch of them and one chunk, so neither starves the other, and the event loop is never blocked for longer than it takes to
+ * encrypt a chunk.
  */
 export class Wire {
-  /** Who takes the frames; may be replaced between two frames. */
+  /** Receives the frames. It may be replaced between two frames. */
   sink: WireSink
-  /** Who has chunks to send. */
+  /** Supplies the chunks to send. */
   source: ChunkSource | undefined
-  /** Whom to tell of the offer of a lane, once; an offer without it is hostile. */
+  /** Receives the peer's one offer of a data connection. While it is unset, an offer is a protocol violation. */
   onOffer: ((offer: Uint8Array) => void) | undefined
-  /** Who takes the frames by which both sides agree on a faster way; without, they are hostile. */
-  onFit: ((type: number, handle: number, value: number, body: Uint8Array) => void) | undefined
+  /** Receives the frames of the transport upgrade. While it is unset, they are a protocol violation. */
+  onUpgradeFrame: ((type: number, handle: number, value: number, body: Uint8Array) => void) | undefined
 
   readonly #peer: string
-  readonly #pulse: Pulse
+  readonly #keepalive: Keepalive
   readonly #parser: FrameParser
   #bytesSent = 0
   #bytesReceived = 0
   #socketBytesRead: number | undefined
   readonly #first: Pipe
   /** The pipes that replaced the first one, one for each direction. */
-  #outLane: Pipe | undefined
-  #inLane: Pipe | undefined
-  /** Ends the wire because of a lane that ended before the peer moved to it: when it does, frames are lost. */
-  #inLaneLost: (() => void) | undefined
-  /** Where frames go, unless a carrier takes them. */
+  #outgoing: Pipe | undefined
+  #incoming: Pipe | undefined
+  /**
+   * Set if the inbound data connection ended before the peer moved to it. If the peer still moves, frames are lost and this ends the wire.
+   */
+  #onIncomingLost: (() => void) | undefined
+  /** The pipe for outbound frames that do not use the ring. */
   #output: Pipe
-  /** Where frames come from, and what a carrier does not carry. */
+  /** The pipe for inbound frames that do not use the ring. */
   #input: Pipe
-  /** A faster way beside the stream. */
-  #carrier: Carrier | undefined
-  readonly #carried: FrameParser
-  /** Frames leave by the stream, by the carrier, or wait until it is known what got lost. */
-  #leaving: 'stream' | 'carrier' | 'held' = 'stream'
-  /** The peer has said that what follows comes over the lane. */
+  /** The shared-memory or RDMA transport, if there is one. */
+  #ring: RingTransport | undefined
+  readonly #ringParser: FrameParser
+  /** The route of outbound frames. They are held during a failover, until it is known which frames were lost. */
+  #route: 'stream' | 'ring' | 'held' = 'stream'
+  /** Whether the peer has announced that its further frames come over the data connection. */
   #inputMoved = false
   readonly #queue: FrameQueue
   #microtaskPending = false
@@ -64,10 +67,10 @@ export class Wire {
     this.#peer = peer
     this.#first = this.#output = this.#input = pipe
     this.sink = sink
-    this.#pulse = new Pulse(options, {
-      standing: () => this.#isReceiving() || this.#paused,
-      beat: () => this.aside(encodeFrame(FrameType.heartbeat)),
-      silent: silence => this.fail(new StalledError(lost(peer, `nothing came for ${Math.round(silence / 1000)} s`)))
+    this.#keepalive = new Keepalive(options, {
+      isSilenceExpected: () => this.#isReceiving() || this.#paused,
+      sendHeartbeat: () => this.sendNow(encodeFrame(FrameType.heartbeat)),
+      onSilence: silenceMs => this.fail(new StalledError(brokenMessage(peer, `nothing was received for ${Math.round(silenceMs / 1000)} s`)))
     })
     this.#queue = new FrameQueue(peer)
     const chunks = {
@@ -77,7 +80,7 @@ export class Wire {
       chunkEnd: () => this.sink.chunkEnd()
     }
     this.#parser = new FrameParser({ ...chunks, frame: (type, handle, value, body) => this.#onFrame(type, handle, value, body) })
-    this.#carried = new FrameParser({ ...chunks, frame: (type, handle, value, body) => this.sink.frame(type, handle, value, body) })
+    this.#ringParser = new FrameParser({ ...chunks, frame: (type, handle, value, body) => this.sink.frame(type, handle, value, body) })
     this.#start(pipe)
   }
 
@@ -85,61 +88,59 @@ export class Wire {
     return this.#ended
   }
 
-  /** Whether frames go and come over lanes. */
+  /** Whether both directions use data connections. */
   get moved(): boolean {
     return this.#output !== this.#first && this.#input !== this.#first
   }
 
-  /** Bytes handed to the stream or a carrier. */
+  /** Bytes handed to a pipe or a ring. */
   get bytesSent(): number {
-    return this.#bytesSent + (this.#carrier?.bytesSent ?? 0)
+    return this.#bytesSent + (this.#ring?.bytesSent ?? 0)
   }
 
   get bytesReceived(): number {
-    return this.#bytesReceived + (this.#carrier?.bytesReceived ?? 0)
+    return this.#bytesReceived + (this.#ring?.bytesReceived ?? 0)
   }
 
-  /** By which faster way frames leave. */
-  get carrier(): 'rdma' | 'shm' | undefined {
-    return this.#leaving === 'carrier' ? this.#carrier?.kind : undefined
+  /** The kind of ring on which frames are currently sent, if any. */
+  get ringKind(): 'rdma' | 'shm' | undefined {
+    return this.#route === 'ring' ? this.#ring?.kind : undefined
   }
 
-  /** Call `callback` when the wire has ended, after its sink was told. */
+  /** Calls `callback` when the wire has ended, after the sink has been notified. */
   onEnd(callback: (error?: Error) => void): void {
     this.#onEnded.push(callback)
   }
 
-  /**
-   * Send over `lane` from the next frame on: `moved` is the last one on the first pipe, which stays open, and idle in this direction.
-   */
-  sendOver(lane: Pipe): void {
-    if (this.#ended || this.#closing || this.#outLane) {
-      lane.abort(new Error('not wanted any more'))
+  /** Sends all further frames over `pipe`. `moved` is the last frame on the first pipe, which stays open but is idle in this direction. */
+  sendOver(pipe: Pipe): void {
+    if (this.#ended || this.#closing || this.#outgoing) {
+      pipe.abort(new Error('the data connection is no longer needed'))
       return
     }
-    this.aside(encodeFrame(FrameType.moved))
-    this.#outLane = this.#output = lane
-    this.#start(lane)
-    // nothing comes, but the end is seen only by who reads
-    lane.resume()
+    this.sendNow(encodeFrame(FrameType.moved))
+    this.#outgoing = this.#output = pipe
+    this.#start(pipe)
+    // No data arrives in this direction, but only a reader notices that the connection has ended.
+    pipe.resume()
     this.wake()
   }
 
-  /** Read from `lane` what follows the peer's `moved`, be that here already or still to come. */
-  receiveOver(lane: Pipe): void {
-    const drop = () => lane.abort(new Error('not wanted any more'))
-    if (this.#ended || this.#inLane) drop()
-    // the peer would take the lane's end for that of the wire, and read no further
+  /** Reads the frames that follow the peer's `moved` from `pipe`, whether or not `moved` has arrived yet. */
+  receiveOver(pipe: Pipe): void {
+    const drop = () => pipe.abort(new Error('the data connection is no longer needed'))
+    if (this.#ended || this.#incoming) drop()
+    // If the pipe were dropped now, the peer would take that for the end of the wire and stop reading.
     else if (this.#closing) this.onEnd(drop)
     else {
-      this.#inLane = lane
-      lane.pause()
-      this.#start(lane)
-      if (this.#inputMoved) this.#readLane()
+      this.#incoming = pipe
+      pipe.pause()
+      this.#start(pipe)
+      if (this.#inputMoved) this.#switchInput()
     }
   }
 
-  /** Queue a control frame. */
+  /** Queues a control frame. */
   control(frame: Uint8Array): void {
     if (this.#ended || this.#closing) return
     try {
@@ -157,48 +158,49 @@ export class Wire {
     this.wake()
   }
 
-  /** Send a frame over the stream at once, whatever waits. */
-  aside(frame: Uint8Array): void {
+  /** Sends a frame over the encrypted pipe immediately, bypassing the queue and the ring. */
+  sendNow(frame: Uint8Array): void {
     if (!this.#ended) this.#write(frame)
   }
 
-  /** Have a carrier beside the stream, or none any more. */
-  carry(carrier: Carrier | undefined): void {
-    this.#bytesSent += this.#carrier?.bytesSent ?? 0
-    this.#bytesReceived += this.#carrier?.bytesReceived ?? 0
-    this.#carrier = carrier
-    if (this.#paused) carrier?.pause()
+  /** Attaches a ring transport, or detaches it if `ring` is undefined. */
+  setRing(ring: RingTransport | undefined): void {
+    this.#bytesSent += this.#ring?.bytesSent ?? 0
+    this.#bytesReceived += this.#ring?.bytesReceived ?? 0
+    this.#ring = ring
+    if (this.#paused) ring?.pause()
   }
 
-  /** A frame came by the carrier. */
-  carried(frame: Uint8Array): void {
+  /** Handles a frame that arrived through the ring. */
+  onRingFrame(frame: Uint8Array): void {
     if (this.#ended) return
-    this.#pulse.heard()
-    this.#carried.push(frame)
-    if (!this.#carried.idle && !this.#ended) throw new MalformedError(`bulk: ${this.#peer} sent part of a frame, or more than one, as one`)
+    this.#keepalive.received()
+    this.#ringParser.push(frame)
+    if (!this.#ringParser.idle && !this.#ended)
+      throw new MalformedError(`bulk: ${this.#peer} sent a ring entry that is not exactly one frame`)
   }
 
-  /** Send by the carrier from the next frame on. */
-  board(): void {
-    this.#leaving = 'carrier'
+  /** Sends all further frames through the ring. */
+  switchToRing(): void {
+    this.#route = 'ring'
     this.wake()
   }
 
-  /** Send nothing until `unboard`. */
+  /** Holds all queued frames and chunks until `failOver`. */
   hold(): void {
-    this.#leaving = 'held'
+    this.#route = 'held'
   }
 
-  /** Send over the stream again, and first of all what the carrier lost. */
-  unboard(lost: Sent[]): void {
-    this.#leaving = 'stream'
-    this.#queue.first(lost.flatMap(({ frame }) => frame ?? []))
-    // the first chunk lost of a transfer comes last, and is where it goes on
+  /** Switches back to the stream, starting with the frames that the ring lost. */
+  failOver(lost: Sent[]): void {
+    this.#route = 'stream'
+    this.#queue.prepend(lost.flatMap(({ frame }) => frame ?? []))
+    // In reverse order, each transfer ends up rewound to its earliest lost chunk.
     for (const { frame, handle, offset } of lost.toReversed()) if (!frame) this.source?.rewind(handle, offset)
     this.wake()
   }
 
-  /** There is something to send. */
+  /** Schedules sending. Call it when there is something new to send. */
   wake(): void {
     if (this.#microtaskPending || this.#ended) return
     this.#microtaskPending = true
@@ -211,39 +213,39 @@ export class Wire {
   pause(): void {
     this.#paused = true
     this.#input.pause()
-    this.#carrier?.pause()
+    this.#ring?.pause()
   }
 
   resume(): void {
     this.#paused = false
-    this.#pulse.heard()
+    this.#keepalive.received()
     this.#input.resume()
-    this.#carrier?.resume()
+    this.#ring?.resume()
   }
 
-  /** Send what is queued, chunks excepted, then close. Waits a bounded time. */
+  /** Sends the queued frames, but no more chunks, and closes the wire. It waits for at most {@link CLOSE_TIMEOUT_MS}. */
   async close(): Promise<void> {
     if (this.#ended || this.#closing) return
     this.#closing = true
     this.source = undefined
-    const signal = AbortSignal.timeout(CLOSE_TIMEOUT)
+    const signal = AbortSignal.timeout(CLOSE_TIMEOUT_MS)
     try {
       await new Promise<void>((resolve, reject) => {
         this.#onIdle = resolve
         signal.addEventListener('abort', () => reject(signal.reason), { once: true })
         this.wake()
       })
-      // what carries our frames first: the peer must have read them before it sees the others end
+      // The outbound pipe closes first, because the peer must read its frames before it sees the other pipes end.
       await this.#output.close({ signal })
-      await this.#inLane?.close({ signal })
-      if (this.#outLane) await this.#first.close({ signal })
+      await this.#incoming?.close({ signal })
+      if (this.#outgoing) await this.#first.close({ signal })
     } catch (error) {
       this.#abortPipes(error as Error)
     }
     this.#finish(undefined)
   }
 
-  /** End at once with `error`. */
+  /** Ends the wire immediately with `error`. */
   fail(error: Error): void {
     if (this.#ended) return
     this.#abortPipes(error)
@@ -269,10 +271,10 @@ export class Wire {
   #onData(piece: Uint8Array, from: Pipe): void {
     if (this.#ended) return
     this.#bytesReceived += piece.length
-    this.#pulse.heard()
+    this.#keepalive.received()
     try {
       if (from !== this.#input || (from === this.#first && this.#inputMoved)) {
-        throw new MalformedError(`bulk: ${this.#peer} sent more over a connection that it had left`)
+        throw new MalformedError(`bulk: ${this.#peer} sent data on an inactive connection`)
       }
       this.#parser.push(piece)
     } catch (error) {
@@ -283,30 +285,30 @@ export class Wire {
   #onFrame(type: number, handle: number, value: number, body: Uint8Array): void {
     if (type === FrameType.heartbeat) return
     if (type === FrameType.moved) {
-      if (this.#inputMoved) throw new MalformedError(`bulk: ${this.#peer} moved to another lane twice`)
+      if (this.#inputMoved) throw new MalformedError(`bulk: ${this.#peer} moved to a data connection twice`)
       this.#inputMoved = true
-      if (this.#inLane) this.#readLane()
+      if (this.#incoming) this.#switchInput()
     } else if (type === FrameType.offer) {
       const { onOffer } = this
       this.onOffer = undefined
-      if (!onOffer) throw new MalformedError(`bulk: ${this.#peer} offered a lane that it was not asked for`)
+      if (!onOffer) throw new MalformedError(`bulk: ${this.#peer} offered a data connection unexpectedly`)
       onOffer(body)
     } else if (type >= FrameType.proposal) {
-      if (!this.onFit) throw new MalformedError(`bulk: ${this.#peer} proposed a faster way before the channel was accepted`)
-      this.onFit(type, handle, value, body)
+      if (!this.onUpgradeFrame) throw new MalformedError(`bulk: ${this.#peer} proposed a transport upgrade before the channel was accepted`)
+      this.onUpgradeFrame(type, handle, value, body)
     } else {
       this.sink.frame(type, handle, value, body)
     }
   }
 
-  #readLane(): void {
-    this.#input = this.#inLane!
-    if (this.#inLaneLost) this.#inLaneLost()
+  #switchInput(): void {
+    this.#input = this.#incoming!
+    if (this.#onIncomingLost) this.#onIncomingLost()
     else if (!this.#paused) this.#input.resume()
   }
 
   #pipes(): Pipe[] {
-    return [this.#first, this.#outLane, this.#inLane].filter(pipe => pipe !== undefined)
+    return [this.#first, this.#outgoing, this.#incoming].filter(pipe => pipe !== undefined)
   }
 
   #abortPipes(error: Error): void {
@@ -314,17 +316,17 @@ export class Wire {
   }
 
   #onPipeEnd(error: Error | undefined, ended: Pipe): void {
-    if (ended === this.#inLane && ended !== this.#input) {
-      // the peer gave up a lane that came too late, and stays on the stream
-      this.#inLaneLost = () => this.#onPipeEnd(error, ended)
+    if (ended === this.#incoming && ended !== this.#input) {
+      // The peer abandoned a data connection that was established too late, and stays on the stream.
+      this.#onIncomingLost = () => this.#onPipeEnd(error, ended)
       return
     }
     const foreign = error && !(error instanceof GradmeshError)
-    const reason = foreign ? new UnreachableError(lost(this.#peer, error.message), { cause: error }) : error
+    const reason = foreign ? new UnreachableError(brokenMessage(this.#peer, error.message), { cause: error }) : error
     for (const pipe of this.#pipes()) {
       if (pipe === ended) continue
       if (reason) pipe.abort(reason)
-      else pipe.close({ signal: AbortSignal.timeout(CLOSE_TIMEOUT) }).catch(late => pipe.abort(late))
+      else pipe.close({ signal: AbortSignal.timeout(CLOSE_TIMEOUT_MS) }).catch(late => pipe.abort(late))
     }
     this.#finish(reason)
   }
@@ -333,8 +335,8 @@ export class Wire {
     if (this.#ended) return
     this.#ended = true
     this.#parser.stop()
-    this.#carried.stop()
-    this.#pulse.stop()
+    this.#ringParser.stop()
+    this.#keepalive.stop()
     this.#queue.clear()
     this.#onIdle?.()
     this.sink.end(error)
@@ -342,13 +344,13 @@ export class Wire {
   }
 
   #pump(): void {
-    if (this.#ended || this.#leaving === 'held') return
-    if (this.#leaving === 'carrier') {
-      this.#pumpCarrier(this.#carrier!)
+    if (this.#ended || this.#route === 'held') return
+    if (this.#route === 'ring') {
+      this.#pumpRing(this.#ring!)
       return
     }
     if (!this.#output.writable) return
-    // Small frames leave with the chunk that is due in this turn: a write of their own would cost both sides a call of the system.
+    // Small frames go out with this turn's chunk, because a separate write would cost both sides a system call.
     if (this.#immediatePending && this.source?.ready) return
     const batch = this.#queue.batch()
     const chunk = this.source?.nextChunk(this.#output.chunkBytes, (header, body) => {
@@ -360,25 +362,25 @@ export class Wire {
     else this.#onIdle?.()
   }
 
-  /** A carrier takes more in a turn than a stream: nothing is encrypted. */
-  #pumpCarrier(carrier: Carrier): void {
-    const start = carrier.bytesSent
+  /** Sends more per turn than on a stream, because a ring needs no encryption. */
+  #pumpRing(ring: RingTransport): void {
+    const start = ring.bytesSent
     let room = true
     this.#queue.drain(frame => {
-      room = carrier.write(frame)
+      room = ring.write(frame)
       return room
     })
-    while (room && this.source?.ready && carrier.bytesSent - start < TURN_BYTES) {
-      room = carrier.writeChunk(this.source)
-      // the other side copies this one while the next is written
-      carrier.flush()
+    while (room && this.source?.ready && ring.bytesSent - start < TURN_BYTES) {
+      room = ring.writeChunk(this.source)
+      // Flushing now lets the peer copy this chunk while the next one is written.
+      ring.flush()
     }
-    carrier.flush()
-    if (this.#ended || this.#leaving !== 'carrier') return
+    ring.flush()
+    if (this.#ended || this.#route !== 'ring') return
     if (room && this.source?.ready) this.#pumpSoon()
     else if (this.#closing) {
-      carrier.watch()
-      if (carrier.underway === 0 && this.#queue.empty) this.#onIdle?.()
+      ring.watch()
+      if (ring.inFlight === 0 && this.#queue.empty) this.#onIdle?.()
     }
   }
 
@@ -393,7 +395,7 @@ export class Wire {
 
   #write(frame: Uint8Array, body?: Uint8Array): void {
     this.#bytesSent += frame.length + (body?.length ?? 0)
-    this.#pulse.spoke()
+    this.#keepalive.sent()
     try {
       this.#output.write(frame, body)
     } catch (error) {
@@ -403,6 +405,6 @@ export class Wire {
   }
 }
 
-function lost(peer: string, why: string): string {
-  return `bulk: the channel to ${peer} broke: ${why}; connect again or leave the peer out`
+function brokenMessage(peer: string, why: string): string {
+  return `bulk: the channel to ${peer} broke: ${why}; reconnect or exclude the peer`
 }

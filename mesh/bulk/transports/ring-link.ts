@@ -1,32 +1,32 @@
-/** What a link tells of its other side. */
+/** The events of a ring link. */
 export interface RingEvents {
-  /** The other side published, or consumed while this one starves. May be called for nothing. */
+  /** The peer has published data, or has consumed data while this side waits for space. Spurious calls are possible. */
   moved(): void
-  /** Nothing comes or goes any more. Called once. */
+  /** Called once, when the link has failed in both directions. */
   failed(error: Error): void
 }
 
 /**
- * Two rings of bytes between two processes, one for each direction: what this side writes to `out` and publishes appears at the same
- * offset of the other's `in`. Positions count bytes modulo 2³². How the bytes get there is the link's affair: the same memory mapped
- * twice (`shm`), or one-sided writes over a fabric (`rdma`).
+ * A pair of ring buffers between two processes, one for each direction. Data that this side writes to `out` and publishes appears at the
+ * same offset of the peer's `in`. Positions count bytes modulo 2³². An implementation either maps the same memory twice (`shm`) or uses
+ * one-sided writes over a fabric (`rdma`).
  */
 export interface RingLink {
-  /** A power of two bytes long, as `in`. */
+  /** Its length is a power of two, as is that of `in`. */
   readonly out: Uint8Array
-  /** Only ever read; the other side may change it at any time, so that nothing in it is looked at twice. */
+  /** Read-only. The peer can change it at any time, so each value must be read only once. */
   readonly in: Uint8Array
   start(events: RingEvents): void
-  /** Everything before `head` is written. */
+  /** Announces that everything before `head` has been written. */
   publish(head: number): void
-  /** Everything before `position` of `in` was taken. */
+  /** Announces that everything before `position` in `in` has been read. */
   consume(position: number): void
-  /** How far the other side published, as it says. */
+  /** Returns the position up to which the peer claims to have published. */
   peerHead(): number
-  /** How much of `out` the other side took, as it says. */
+  /** Returns the position up to which the peer claims to have read `out`. */
   peerConsumed(): number
-  /** Whether `moved` shall tell of what the other side consumes. */
+  /** Sets whether this side waits for space, in which case `moved` is also called when the peer consumes data. */
   starve(yes: boolean): void
-  /** Let go of everything; no event follows. */
+  /** Releases all resources. No events follow. */
   close(): void
 }

@@ -4,24 +4,24 @@ import { CHUNK_BYTES, HEADER_BYTES, TURN_BYTES } from '../limits.ts'
 import { copyBytes } from '../memory.ts'
 import type { RingLink } from './ring-link.ts'
 
-/** Says that what follows is at the start of the ring. */
+/** In place of a length, this marks that the next frame is at the start of the ring. */
 const WRAP = 0xffffffff
-/** Before each frame, its length. */
-const PREFIX = 4
-const LARGEST = HEADER_BYTES + CHUNK_BYTES
+/** Each frame is preceded by its length. */
+const PREFIX_BYTES = 4
+const MAX_FRAME_BYTES = HEADER_BYTES + CHUNK_BYTES
 
-export interface CarrierEvents {
-  /** A whole frame; only valid during the call. */
+export interface RingTransportEvents {
+  /** Receives a whole frame, which is valid only during the call. */
   frame(bytes: Uint8Array): void
   /** There may be room again. */
   writable(): void
-  /** The carrier is of no use any more, for a reason that is nobody's bad will. Called once. */
+  /** Called once if the link fails for a reason other than a protocol violation. */
   failed(error: Error): void
-  /** The other side broke the rules. */
-  hostile(error: Error): void
+  /** The peer has violated the protocol. */
+  violated(error: Error): void
 }
 
-/** A frame that the other side may not have taken: its bytes, or of a chunk only what it was. */
+/** A frame that the peer may not have received. A chunk is recorded by its position, and any other frame by its bytes. */
 export interface Sent {
   frame?: Uint8Array
   handle: number
@@ -29,22 +29,22 @@ export interface Sent {
 }
 
 /**
- * Frames over a {@link RingLink}: whole, in order, each once, or not at all. What was sent stays known until the other side has taken
- * it, so that all that was lost can be sent another way when the link fails: frames by their bytes, chunks by where they came from.
+ * Sends frames over a {@link RingLink}. Frames arrive whole, in order and at most once. Each frame is logged until the peer has received
+ * it, so that lost frames can be resent over another transport if the link fails.
  */
-export class Carrier {
+export class RingTransport {
   readonly kind: 'rdma' | 'shm'
-  /** Frames taken in so far. */
+  /** The number of frames received so far. */
   received = 0
   bytesSent = 0
   bytesReceived = 0
   readonly #peer: string
   readonly #link: RingLink
-  readonly #events: CarrierEvents
+  readonly #events: RingTransportEvents
   readonly #view: DataView
   readonly #outView: DataView
   readonly #log: (Sent & { end: number })[] = []
-  /** Frames that left the log: the other side has them. */
+  /** The number of frames that were removed from the log because the peer has received them. */
   #taken = 0
   #head = 0
   #published = 0
@@ -57,7 +57,7 @@ export class Carrier {
   #stopped = false
   #turnPending = false
 
-  constructor(kind: 'rdma' | 'shm', peer: string, link: RingLink, events: CarrierEvents) {
+  constructor(kind: 'rdma' | 'shm', peer: string, link: RingLink, events: RingTransportEvents) {
     this.kind = kind
     this.#peer = peer
     this.#link = link
@@ -67,12 +67,12 @@ export class Carrier {
     link.start({ moved: () => this.#moved(), failed: error => this.#fail(error) })
   }
 
-  /** Frames sent that the other side has not taken yet, as it says. */
-  get underway(): number {
+  /** The number of sent frames that the peer has not yet reported as received. */
+  get inFlight(): number {
     return this.#log.length
   }
 
-  /** Begin to take frames. */
+  /** Starts reading frames. */
   read(): void {
     this.#reading = true
     this.#moved()
@@ -87,7 +87,7 @@ export class Carrier {
     if (this.#reading) this.#soon()
   }
 
-  /** Write a frame. @returns false when there is no room; `writable` is called when there is */
+  /** Writes a frame. @returns false if the ring is full, in which case `writable` is called when there is space */
   write(frame: Uint8Array): boolean {
     const place = this.#reserve(frame.length)
     if (!place) return false
@@ -96,7 +96,7 @@ export class Carrier {
     return true
   }
 
-  /** Write the next chunk of `source`. @returns false when there was none or no room */
+  /** Writes the next chunk of `source`. @returns false if there was no chunk or no space */
   writeChunk(source: ChunkSource): boolean {
     let bytes = 0
     const chunk = source.nextChunk(CHUNK_BYTES, (header, body) => {
@@ -111,27 +111,27 @@ export class Carrier {
     return chunk !== undefined
   }
 
-  /** Let the other side see what was written. */
+  /** Publishes the written frames to the peer. */
   flush(): void {
     if (this.#published === this.#head || this.#stopped) return
     this.#published = this.#head
     this.#guard(() => this.#link.publish(this.#head))
   }
 
-  /** Hear of it when the other side has taken what was sent. */
+  /** Requests a `writable` event for when the peer consumes data. */
   watch(): void {
     if (!this.#starving) this.#guard(() => this.#link.starve(true))
     this.#starving = true
     this.#trim()
   }
 
-  /** No event follows and nothing is taken any more. */
+  /** Stops all events and reading. */
   stop(): void {
     this.#stopped = true
     this.#reading = false
   }
 
-  /** Let go of the link. */
+  /** Stops and releases the link. */
   close(): void {
     this.stop()
     this.#link.close()
@@ -139,19 +139,21 @@ export class Carrier {
   }
 
   /**
-   * What the other side did not take, in the order in which it was sent.
+   * Returns the frames that the peer did not receive, in the order in which they were sent.
    *
-   * @param received - how many frames it says it took
+   * @param received - the number of frames that the peer claims to have received
    */
   lost(received: number): Sent[] {
     if (received < this.#taken || received > this.#taken + this.#log.length) {
       const sent = this.#taken + this.#log.length
-      throw new MalformedError(`bulk: ${this.#peer} says that it took ${received} frames, of ${sent} sent and ${this.#taken} taken`)
+      throw new MalformedError(
+        `bulk: ${this.#peer} claims to have received ${received} frames, but ${sent} were sent and ${this.#taken} were confirmed`
+      )
     }
     return this.#log.slice(received - this.#taken)
   }
 
-  /** Memory for a frame in the ring itself. */
+  /** Reserves space for a frame directly in the ring. */
   #reserve(bytes: number): Uint8Array | undefined {
     if (this.#stopped) return undefined
     const { out } = this.#link
@@ -162,7 +164,7 @@ export class Carrier {
     if (distance(this.#tail, this.#head) + total > out.length) {
       this.#trim()
       if (distance(this.#tail, this.#head) + total > out.length) {
-        // looked at once more after saying so: it may have been consumed meanwhile
+        // watch() checks again after it requests the event, because the peer may have consumed data in between.
         this.watch()
         if (distance(this.#tail, this.#head) + total > out.length) return undefined
       }
@@ -174,7 +176,7 @@ export class Carrier {
       start = 0
     }
     this.#outView.setUint32(start, bytes, true)
-    return out.subarray(start + PREFIX, start + PREFIX + bytes)
+    return out.subarray(start + PREFIX_BYTES, start + PREFIX_BYTES + bytes)
   }
 
   #commit(bytes: number, sent: Sent): void {
@@ -183,13 +185,13 @@ export class Carrier {
     this.#log.push({ ...sent, end: this.#head })
   }
 
-  /** Forget what the other side has taken. */
+  /** Removes the frames that the peer has received from the log. */
   #trim(): void {
     if (this.#stopped) return
     this.#guard(() => {
       const consumed = this.#link.peerConsumed()
       if (distance(this.#tail, consumed) > distance(this.#tail, this.#published)) {
-        throw new MalformedError(`bulk: ${this.#peer} says that it took more than was sent`)
+        throw new MalformedError(`bulk: ${this.#peer} claims to have received more than was sent`)
       }
       let count = 0
       while (count < this.#log.length && distance(this.#tail, this.#log[count].end) <= distance(this.#tail, consumed)) count++
@@ -210,23 +212,23 @@ export class Carrier {
     this.#take()
   }
 
-  /** Take frames, for one turn of the event loop. */
+  /** Reads frames for one turn of the event loop. */
   #take(): void {
     if (!this.#reading || this.#paused || this.#turnPending) return
     this.#guard(() => {
       const ring = this.#link.in
       const head = this.#link.peerHead()
-      if (distance(this.#position, head) > ring.length) throw this.#lie()
+      if (distance(this.#position, head) > ring.length) throw this.#invalidFrame()
       let budget = TURN_BYTES
       while (this.#position !== head && this.#reading && !this.#paused && budget > 0) {
         const at = this.#position & (ring.length - 1)
         const left = distance(this.#position, head)
-        const length = left < 8 || (at & 7) !== 0 ? LARGEST + 1 : this.#view.getUint32(at, true)
+        const length = left < 8 || (at & 7) !== 0 ? MAX_FRAME_BYTES + 1 : this.#view.getUint32(at, true)
         const need = length === WRAP ? ring.length - at : sizeOf(length)
-        if (need > left || need > ring.length - at) throw this.#lie()
+        if (need > left || need > ring.length - at) throw this.#invalidFrame()
         if (length !== WRAP) {
-          if (length < HEADER_BYTES || length > LARGEST) throw this.#lie()
-          if (!this.#pass(ring.subarray(at + PREFIX, at + PREFIX + length))) return
+          if (length < HEADER_BYTES || length > MAX_FRAME_BYTES) throw this.#invalidFrame()
+          if (!this.#pass(ring.subarray(at + PREFIX_BYTES, at + PREFIX_BYTES + length))) return
           this.received++
           this.bytesReceived += length
           budget -= length
@@ -235,19 +237,19 @@ export class Carrier {
         if (distance(this.#consumed, this.#position) >= ring.length / 4) this.#consume()
       }
       this.#consume()
-      // a head that moved meanwhile is told of by an event of its own
+      // If the head has moved in the meantime, a separate event reports that.
       if (this.#position !== head) this.#soon()
     })
   }
 
-  /** @returns whether the frame was taken */
+  /** @returns whether the frame was accepted */
   #pass(frame: Uint8Array): boolean {
     try {
       this.#events.frame(frame)
       return true
     } catch (error) {
       this.stop()
-      this.#events.hostile(error as Error)
+      this.#events.violated(error as Error)
       return false
     }
   }
@@ -267,8 +269,8 @@ export class Carrier {
     })
   }
 
-  #lie(): MalformedError {
-    return new MalformedError(`bulk: ${this.#peer} published something that is no frame`)
+  #invalidFrame(): MalformedError {
+    return new MalformedError(`bulk: ${this.#peer} wrote an invalid frame to its ring`)
   }
 
   #guard(action: () => void): void {
@@ -277,7 +279,7 @@ export class Carrier {
     } catch (error) {
       if (error instanceof MalformedError) {
         this.stop()
-        this.#events.hostile(error)
+        this.#events.violated(error)
       } else this.#fail(error as Error)
     }
   }
@@ -289,9 +291,9 @@ export class Carrier {
   }
 }
 
-/** Bytes in the ring of a frame of `bytes`, its prefix included. */
+/** Returns the space that a frame of `bytes` takes in the ring, including its prefix and padding. */
 function sizeOf(bytes: number): number {
-  return (bytes + PREFIX + 7) & ~7
+  return (bytes + PREFIX_BYTES + 7) & ~7
 }
 
 /** Bytes from `from` to `to`, positions modulo 2³². */

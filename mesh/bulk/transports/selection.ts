@@ -6,51 +6,53 @@ import { ucxReport } from '../../../native/index.ts'
 import { type Fabric, findFabrics } from '../../capabilities/index.ts'
 import { onlyIp } from '../addresses.ts'
 import type { FastTransport } from '../channel/transport-upgrade.ts'
-import { shortOfLockedMemory } from './rdma/locked-memory.ts'
+import { lockedMemoryProblem } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
-import { lockedBy, rdmaWay } from './rdma/rdma.ts'
-import { shmWay } from './shm.ts'
+import { createRdmaTransport, lockedBytesPerChannel } from './rdma/rdma.ts'
+import { createShmTransport } from './shm.ts'
 
-/** `infiniband` and `roce` are `rdma`, with the link layer stated in place of what the system reports. */
+/** `infiniband` and `roce` mean `rdma`, but override the link layer that the system reports. */
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 
-/** A link on which something is owed and nothing moves has failed after so long, ms: on hardware, and where software plays the part. */
-const WATCHDOG = 700
-const WATCHDOG_EMULATED = 8_000
+/** How long an RDMA link with outstanding work may make no progress before it fails, on hardware and on an emulated device. */
+const WATCHDOG_MS = 700
+const EMULATED_WATCHDOG_MS = 8_000
 
 const NO_ADDRESS = 'its network interface has no IP address, which rdma_cm needs'
 
-/** Datagram transports (ud, dc) take packets of anybody on the fabric, and UCX does what these say: see docs/rdma.md. */
-const CONNECTED = 'rc_mlx5,rc_verbs'
+/** Datagram transports (ud, dc) accept packets from any host on the fabric, and UCX executes those packets. See docs/rdma.md. */
+const CONNECTED_TRANSPORTS = 'rc_mlx5,rc_verbs'
 
 /**
- * The faster ways than a stream that this machine has, the fastest first: the memory of one host, then RDMA.
+ * Returns this machine's transports that are faster than the stream, fastest first: shared memory, then RDMA.
  *
- * @param allowed - what the user allows. What was named and is absent is logged as a warning, and so is a device that cannot be used
- * @param listening - where the trainer listens: if that is one address alone, and on the fabric, RDMA keeps to it
+ * @param allowed - the transports that the user allows. A warning is logged if a named one is unavailable or a device is unusable.
+ * @param listening - the trainer's listen addresses. If they have a single IP address and it is on the fabric, RDMA uses only that one.
  */
 export async function availableTransports(
   allowed?: readonly FabricChoice[],
   logger?: Logger,
   listening: readonly Multiaddr[] = []
 ): Promise<FastTransport[]> {
-  const ways: FastTransport[] = []
+  const transports: FastTransport[] = []
   const stated = (['infiniband', 'roce'] as const).filter(kind => allowed?.includes(kind))
-  const found = { shm: async () => shmWay(), rdma: () => rdmaHere(stated, logger, onlyIp(listening)) }
+  const found = { shm: async () => createShmTransport(), rdma: () => detectRdma(stated, logger, onlyIp(listening)) }
   for (const name of ['shm', 'rdma'] as const) {
     const named = allowed?.includes(name) || (name === 'rdma' && stated.length > 0)
     if (allowed !== undefined && !named) continue
-    const way = await found[name]()
-    if (!('absent' in way)) ways.push(way)
+    const transport = await found[name]()
+    if (!('absent' in transport)) transports.push(transport)
     else if (named)
-      logger?.warn(`--fabric names ${name === 'rdma' && stated.length > 0 ? stated.join(', ') : name}, which is absent: ${way.absent}`)
-    else if ('device' in way) logger?.warn(`the device ${way.device} is not used for RDMA: ${way.absent}`)
-    else logger?.debug(`no ${name} here: ${way.absent}`)
+      logger?.warn(
+        `--fabric names ${name === 'rdma' && stated.length > 0 ? stated.join(', ') : name}, which is not available: ${transport.absent}`
+      )
+    else if ('device' in transport) logger?.warn(`the device ${transport.device} is not used for RDMA: ${transport.absent}`)
+    else logger?.debug(`${name} is not available: ${transport.absent}`)
   }
-  return ways
+  return transports
 }
 
-/** Those of a machine's fabrics that gradients may take, as the others are told. */
+/** Returns the fabrics of a machine that `--fabric` allows, as they are announced to other nodes. */
 export function allowedFabrics(fabrics: readonly Fabric[], choices: readonly FabricChoice[] | undefined): Fabric[] {
   const stated = (['infiniband', 'roce'] as const).find(kind => choices?.includes(kind))
   return fabrics.flatMap(fabric => {
@@ -61,16 +63,16 @@ export function allowedFabrics(fabrics: readonly Fabric[], choices: readonly Fab
   })
 }
 
-/** Why trainers of this machine do not exchange by RDMA over a port, `device:port`, where they do not. */
+/** Returns why this machine's trainers cannot use RDMA over `port` (`device:port`), or undefined if they can. */
 export async function rdmaProblem(port: string): Promise<string | undefined> {
-  const found = await rdmaHere([])
+  const found = await detectRdma([])
   if ('absent' in found) return found.absent
-  if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return 'UCX_NET_DEVICES leaves it out'
+  if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return 'UCX_NET_DEVICES excludes it'
   return addressesOf(port).length === 0 ? NO_ADDRESS : undefined
 }
 
-/** RDMA as this machine has it: InfiniBand or RoCE devices that are up, with an address, and UCX. */
-async function rdmaHere(
+/** Creates the RDMA transport if this machine has UCX and an active InfiniBand or RoCE device with an IP address. */
+async function detectRdma(
   stated: readonly string[],
   logger?: Logger,
   only?: string
@@ -81,25 +83,25 @@ async function rdmaHere(
   const report = ucxReport()
   if ('problem' in report) return { absent: report.problem, device }
   const opened = openedByUcx(fabrics, process.env['UCX_NET_DEVICES'])
-  if (opened.length === 0) return { absent: `UCX_NET_DEVICES leaves out ${device}`, device }
-  const addressed = fastest(keepTo(only, withAddress(opened, addressesOf, logger), logger))
-  if (addressed.length === 0) return { absent: `${device}: no network address, which rdma_cm needs`, device }
-  const lacking = closedConnector() ?? shortOfLockedMemory(lockedBy())
-  if (lacking !== undefined) return { absent: lacking, device }
+  if (opened.length === 0) return { absent: `UCX_NET_DEVICES excludes ${device}`, device }
+  const addressed = fastest(restrictToAddress(only, withAddress(opened, addressesOf, logger), logger))
+  if (addressed.length === 0) return { absent: `${device}: no IP address, which rdma_cm needs`, device }
+  const missing = connectionManagerProblem() ?? lockedMemoryProblem(lockedBytesPerChannel())
+  if (missing !== undefined) return { absent: missing, device }
   const ports = addressed.map(port => port.addresses)
   const emulated = addressed.every(({ device }) => /^(rxe|siw)/.test(device))
-  return rdmaWay({
+  return createRdmaTransport({
     kinds: (stated.length > 0 ? stated : [...new Set(addressed.map(({ kind }) => kind))]).join(','),
-    transports: CONNECTED,
+    transports: CONNECTED_TRANSPORTS,
     priority: 'rdmacm',
     ports,
     listen: ports.flat().some(address => isAt(only, address)) ? only : undefined,
-    watchdog: emulated ? WATCHDOG_EMULATED : WATCHDOG
+    watchdog: emulated ? EMULATED_WATCHDOG_MS : WATCHDOG_MS
   })
 }
 
-/** Why connections cannot be made, which go through a device of the kernel's: containers see the adapters without it. */
-export function closedConnector(path = '/dev/infiniband/rdma_cm'): string | undefined {
+/** Returns why the kernel's rdma_cm device cannot be opened, if so. A container can see the adapters without having this device. */
+export function connectionManagerProblem(path = '/dev/infiniband/rdma_cm'): string | undefined {
   try {
     closeSync(openSync(path, 'r+'))
     return undefined
@@ -109,63 +111,63 @@ export function closedConnector(path = '/dev/infiniband/rdma_cm'): string | unde
 }
 
 /**
- * Those of the ports that UCX opens: a rail over another would fail, and with it all of its channel.
+ * Returns the ports that UCX opens. A rail over any other port would fail, and the channel's other rails with it.
  *
- * @param listed - UCX_NET_DEVICES: `all`, ports with commas between them, or `^` before those to leave out
+ * @param listed - the value of UCX_NET_DEVICES: `all`, a comma-separated list of ports, or `^` followed by the ports to exclude
  */
 export function openedByUcx<T extends Pick<Fabric, 'device'>>(ports: readonly T[], listed = 'all'): T[] {
   const names = listed.replace(/^\^/, '').split(',')
   return ports.filter(({ device }) => listed === 'all' || names.includes(device) !== listed.startsWith('^'))
 }
 
-/** Those of the ports that have an address. Where there are some, the others are logged as a warning. */
+/** Returns the ports that have an IP address. If there are any, a warning is logged for each of the others. */
 export function withAddress<T extends Pick<Fabric, 'device'>>(
   fabrics: readonly T[],
   find: (device: string) => string[],
   logger?: Logger
 ): (T & { addresses: string[] })[] {
   const all = fabrics.map(fabric => ({ ...fabric, addresses: find(fabric.device) }))
-  const [found, lacking] = [all.filter(({ addresses }) => addresses.length > 0), all.filter(({ addresses }) => addresses.length === 0)]
-  if (found.length > 0) for (const { device } of lacking) logger?.warn(`the port ${device} is not used for RDMA: ${NO_ADDRESS}`)
+  const [found, missing] = [all.filter(({ addresses }) => addresses.length > 0), all.filter(({ addresses }) => addresses.length === 0)]
+  if (found.length > 0) for (const { device } of missing) logger?.warn(`the port ${device} is not used for RDMA: ${NO_ADDRESS}`)
   return found
 }
 
-/** Gradients keep off a slower port beside the fabric, such as that of management. */
+/** Returns the fastest ports, so that gradients stay off slower ones such as a management port. */
 export function fastest<T extends Pick<Fabric, 'rate'>>(ports: T[]): T[] {
   const most = Math.max(...ports.map(({ rate = 0 }) => rate))
   return ports.filter(({ rate = 0 }) => rate === most)
 }
 
-/** The port that has the address `only`, with that one alone, where there is such a port. */
-export function keepTo<T extends { addresses: string[] }>(only: string | undefined, ports: T[], logger?: Logger): T[] {
+/** Returns just the port that has the address `only`, reduced to that address. If there is no such port, it returns all ports. */
+export function restrictToAddress<T extends { addresses: string[] }>(only: string | undefined, ports: T[], logger?: Logger): T[] {
   const port = ports.find(({ addresses }) => addresses.some(address => isAt(only, address)))
   if (port === undefined) return ports
   if (ports.length > 1)
-    logger?.info(`RDMA keeps to ${only}, the one address that --listen names; name those of the other ports to use them`)
+    logger?.info(`RDMA uses only ${only}, the only address in --listen; add the addresses of the other ports to use them`)
   return [{ ...port, addresses: port.addresses.filter(address => isAt(only, address)) }]
 }
 
-/** @param address - with the length of its prefix */
+/** @param address - includes the prefix length */
 function isAt(ip: string | undefined, address: string): boolean {
   return ipOf(address) === ip
 }
 
-/** IP addresses of the network interfaces behind `device:port`, with the lengths of their prefixes. */
+/** Returns the IP addresses, with prefix lengths, of the network interfaces of `device:port`. */
 function addressesOf(device: string): string[] {
   const [name, port] = device.split(':')
   const root = `/sys/class/infiniband/${name}`
   const names = new Set<string>()
   const ndevs = `${root}/ports/${port}/gid_attrs/ndevs`
-  // entries without an interface cannot be read
+  // Entries without an interface cannot be read.
   for (const entry of list(ndevs)) names.add(read(`${ndevs}/${entry}`))
   for (const entry of list(`${root}/device/net`)) {
-    // An adapter with several ports has the interfaces of all; they count from 0, its ports from 1.
+    // A multi-port adapter lists the interfaces of all its ports. Interfaces are numbered from 0 and ports from 1.
     const own = list(`${root}/ports`).length === 1 || Number(read(`${root}/device/net/${entry}/dev_port`)) + 1 === Number(port)
     if (own) names.add(entry)
   }
   const interfaces = networkInterfaces()
   const all = [...names].flatMap(entry => interfaces[entry] ?? []).filter(info => !info.internal)
-  // link-local ones need a scope, which another host cannot know
+  // Link-local addresses need a scope, which another host cannot know.
   const usable = all.map(info => info.cidr ?? info.address).filter(address => !address.startsWith('fe80:'))
   return usable.toSorted((a, b) => Number(a.includes(':')) - Number(b.includes(':')))
 }

@@ -21,16 +21,16 @@ const schema = z.object({
 })
 
 /**
- * Shared memory between trainers of one host. Each side makes a ring of its own that only it can write, and tells the other process
- * number, descriptor and token over the encrypted stream; the other opens it for reading, and the token in it proves that it is the
- * right one. No name is left in any file system, and the memory goes with its last user.
+ * Creates the shared-memory transport for trainers on one host. Each side creates a ring that only it can write, and sends its process id,
+ * file descriptor and token over the encrypted stream. The peer opens the ring read-only and checks the token in it. The memory has no name
+ * in any file system and is freed with its last user.
  *
- * @param identity - stands for the host; another one in tests
- * @returns why there is none here, in one line
+ * @param identity - identifies the host. Tests pass other values.
+ * @returns the transport, or a one-line reason why it is unavailable
  */
-export function shmWay(identity = hostIdentity(), ringBytes = RING_BYTES): FastTransport | { absent: string } {
+export function createShmTransport(identity = hostIdentity(), ringBytes = RING_BYTES): FastTransport | { absent: string } {
   if (shmProblem !== undefined) return { absent: shmProblem }
-  if (identity === undefined) return { absent: 'the kernel does not say which host this is' }
+  if (identity === undefined) return { absent: 'the kernel does not provide a host identity' }
   return {
     kind: 'shm',
     proposal: identity,
@@ -55,7 +55,7 @@ class MemoryLink implements RingLink {
   readonly in: Uint8Array
   readonly #link: ShmLink
   #events: RingEvents | undefined
-  /** Something happened before anybody listened. */
+  /** Whether an event occurred before `start`. */
   #early = false
 
   constructor(link: ShmLink, pid: number, fd: number, bytes: number, token: Uint8Array) {
@@ -104,6 +104,6 @@ function parse(details: Uint8Array): z.infer<typeof schema> {
   try {
     return schema.parse(decode(details))
   } catch (error) {
-    throw new MalformedError('bulk: the details of a shared memory are malformed', { cause: error })
+    throw new MalformedError("bulk: the peer's shared-memory details are malformed", { cause: error })
   }
 }

@@ -5,7 +5,7 @@ import { runInNewContext } from 'node:vm'
 import t from 'tap'
 import { encodeFrame, FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
-import { Carrier } from '../../../mesh/bulk/transports/ring-transport.ts'
+import { RingTransport } from '../../../mesh/bulk/transports/ring-transport.ts'
 import { createShmLink, shmProblem } from '../../../native/index.ts'
 import { until } from './hosts.ts'
 
@@ -34,11 +34,11 @@ function hostile() {
   }
   const seen: number[] = []
   const errors: Error[] = []
-  const carrier = new Carrier('shm', 'mallory', link, {
+  const carrier = new RingTransport('shm', 'mallory', link, {
     frame: bytes => seen.push(bytes.length),
     writable() {},
     failed: error => errors.push(error),
-    hostile: error => errors.push(error)
+    violated: error => errors.push(error)
   })
   carrier.read()
   return {
@@ -83,7 +83,7 @@ t.test('a peer that says it took more than was sent is refused', t => {
   h.carrier.flush()
   h.state.consumed = 64
   h.carrier.watch()
-  t.match(h.errors, [{ name: 'MalformedError', message: /took more than was sent/ }])
+  t.match(h.errors, [{ name: 'MalformedError', message: /received more than was sent/ }])
   const honest = hostile()
   honest.carrier.write(encodeFrame(FrameType.heartbeat))
   for (const count of [2, -1]) t.throws(() => honest.carrier.lost(count), { name: 'MalformedError' })
@@ -101,7 +101,7 @@ t.test('a full ring takes nothing until it was consumed', t => {
   h.carrier.flush()
   h.state.consumed = h.state.published
   t.ok(h.carrier.write(frame), 'there is room again')
-  t.equal(h.carrier.underway, 1)
+  t.equal(h.carrier.inFlight, 1)
   t.same(h.errors, [])
   t.end()
 })

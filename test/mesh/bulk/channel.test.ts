@@ -318,8 +318,8 @@ t.test('two ends that disagree on a length both learn it, and the channel goes o
   const { left, right } = channelPair()
   const sent = left.send('x', new Uint8Array(11))
   const received = right.receive('x', new Uint8Array(10))
-  await t.rejects(sent, { name: 'MalformedError', message: /named 10 bytes for transfer x, which has 11/ })
-  await t.rejects(received, { name: 'MalformedError', message: /has 11 bytes for transfer x, the region named has 10/ })
+  await t.rejects(sent, { name: 'MalformedError', message: /registered 10 bytes for transfer x, which has 11/ })
+  await t.rejects(received, { name: 'MalformedError', message: /has 11 bytes for transfer x, but its region has 10/ })
   await Promise.all([left.send('x', new Uint8Array(10)), right.receive('x', new Uint8Array(10))])
 })
 

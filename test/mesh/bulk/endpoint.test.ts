@@ -92,7 +92,7 @@ t.test('when only one of two simultaneous dials can work, it serves both', async
 
 t.test('a peer that is not allowed waits until it is, and is refused when that takes too long', async t => {
   const [a, b] = await trainers(t, 2)
-  const [strict] = await trainers(t, 1, { undecidedTimeout: 200 })
+  const [strict] = await trainers(t, 1, { pendingTimeoutMs: 200 })
   strict.endpoint.allow(() => false)
   await t.rejects(a.endpoint.connect(strict.peer, strict.endpoint.endpoints()), { name: 'AdmissionError', message: /does not allow/ })
   b.endpoint.allow(() => false)
@@ -146,7 +146,7 @@ t.test('what cannot be connected says why', async t => {
   const plain = await createTestHost()
   t.teardown(() => plain.stop())
   const addresses = plain.getMultiaddrs().map(address => address.toString())
-  await t.rejects(a.endpoint.connect(plain.peerId.toString(), addresses), { name: 'VersionError', message: /does not speak/ })
+  await t.rejects(a.endpoint.connect(plain.peerId.toString(), addresses), { name: 'VersionError', message: /does not support/ })
   await t.rejects(a.endpoint.connect(b.peer, ['/ip4/127.0.0.1/tcp/1']), { name: 'UnreachableError', message: /cannot be reached/ })
   const elsewhere = addresses.map(address => address.replace(/\/p2p\/.*/, ''))
   await t.rejects(a.endpoint.connect(b.peer, elsewhere), { name: 'UnreachableError' }, 'another peer answers there')
@@ -192,7 +192,7 @@ t.test('on hosts with admission, members get a channel and strangers none', asyn
 })
 
 t.test('streams that do not greet are few and short-lived', async t => {
-  const [a] = await trainers(t, 1, { undecidedTimeout: 4000 })
+  const [a] = await trainers(t, 1, { pendingTimeoutMs: 4000 })
   const stranger = await createTestHost()
   t.teardown(() => stranger.stop())
   const heard: number[][] = []

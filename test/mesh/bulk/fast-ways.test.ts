@@ -1,18 +1,18 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import { Boarding, type FastTransport } from '../../../mesh/bulk/channel/transport-upgrade.ts'
+import { type FastTransport, TransportUpgrade } from '../../../mesh/bulk/channel/transport-upgrade.ts'
 import { allowedFabrics, availableTransports, type FabricChoice } from '../../../mesh/bulk/index.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
-import { shmWay } from '../../../mesh/bulk/transports/shm.ts'
+import { createShmTransport } from '../../../mesh/bulk/transports/shm.ts'
 import type { Fabric } from '../../../mesh/capabilities/index.ts'
 import { boarded, createPair, pattern, until } from './hosts.ts'
 import { channelPair } from './memory-pipe.ts'
 
-const here = shmWay()
+const here = createShmTransport()
 const skip = 'absent' in here && `no shared memory here: ${here.absent}`
 
 function shm(identity?: string): FastTransport {
-  const way = shmWay(identity, 1 << 20)
+  const way = createShmTransport(identity, 1 << 20)
   if ('absent' in way) throw new Error(way.absent)
   // a busy machine takes its time
   return { ...way, limit: 120_000 }
@@ -188,7 +188,7 @@ t.test('a transfer goes on over the stream from the first frame that was not tak
         await exercise(t, pair, [400_000, 3_000_000, 17, 0, 2_000_000], 1)
         await until(() => fails.length === 2)
         t.match(fails[0], call === 'complete' ? /probe failed/ : /the link broke/)
-        t.match(fails[1], /gave shm up/)
+        t.match(fails[1], /abandoned shm/)
         await exercise(t, pair, [100_000], 2)
         t.same([pair.left.kind, pair.right.kind], ['stream', 'stream'])
         t.equal(pair.left.statistics.transfersSent, 6, 'each transfer counts once')
@@ -272,10 +272,10 @@ t.test('a peer that does not give its link up loses the channel, and the link is
     }),
     kind: 'rdma' as const
   }
-  const sides = [left, right].map((wire, i) => new Boarding({ wire, peer: 'p', first: i === 0, ways: [way], travels() {} }))
+  const sides = [left, right].map((wire, i) => new TransportUpgrade({ wire, peer: 'p', first: i === 0, transports: [way], onChange() {} }))
   for (const [i, wire] of [left, right].entries()) wire.onEnd(() => sides[i]!.end())
-  await until(() => left.carrier === 'rdma' && right.carrier === 'rdma')
-  right.onFit = () => {}
+  await until(() => left.ringKind === 'rdma' && right.ringKind === 'rdma')
+  right.onUpgradeFrame = () => {}
   Object.assign(way, { limit: 10 })
   let why: Error | undefined
   left.onEnd(error => {

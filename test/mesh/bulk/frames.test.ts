@@ -142,7 +142,7 @@ t.test('lengths beyond a limit are refused on the header alone, before any memor
   t.throws(() => new FrameParser(collector()).push(header), { name: 'MalformedError', message: /reserved/ })
   for (const type of [0, FrameType.renewed + 1, 255]) {
     writeHeader(header, type, 1, 0, 0)
-    t.throws(() => new FrameParser(collector()).push(header), { name: 'MalformedError', message: /no frame type/ })
+    t.throws(() => new FrameParser(collector()).push(header), { name: 'MalformedError', message: /unknown frame type/ })
   }
   t.end()
 })

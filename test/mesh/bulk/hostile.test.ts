@@ -43,38 +43,38 @@ t.test('whatever a peer writes beyond what was named for it ends the channel, an
       says: /sent 101 bytes/,
       landed: 60
     },
-    'a chunk not in order': { attack: h => h.say(FrameType.chunk, 1, 50, bytes(10)), says: /byte 50 .* where byte 0 follows/ },
+    'a chunk not in order': { attack: h => h.say(FrameType.chunk, 1, 50, bytes(10)), says: /byte 50 .* expected byte 0$/ },
     'the same bytes twice': {
       attack: h => {
         h.say(FrameType.chunk, 1, 0, bytes(10))
         h.say(FrameType.chunk, 1, 0, bytes(10))
       },
-      says: /byte 0 .* where byte 10 follows/,
+      says: /byte 0 .* expected byte 10$/,
       landed: 10
     },
-    'an offset beyond 2^52': { attack: h => h.say(FrameType.chunk, 1, 2 ** 52, bytes(10)), says: /where byte 0 follows/ },
-    'a handle that was never given': { attack: h => h.say(FrameType.chunk, 2, 0, bytes(10)), says: /handle 2, which names no region/ },
+    'an offset beyond 2^52': { attack: h => h.say(FrameType.chunk, 1, 2 ** 52, bytes(10)), says: /expected byte 0$/ },
+    'a handle that was never given': { attack: h => h.say(FrameType.chunk, 2, 0, bytes(10)), says: /handle 2, which has no region/ },
     'an empty chunk': { attack: h => h.say(FrameType.chunk, 1, 0), says: /empty chunk/ },
     'a chunk announced as 4 GiB': {
       attack: h => h.sayHeader(FrameType.chunk, 1, 0, 0xffffffff),
-      says: /4294967295 bytes, at most 1048576/
+      says: /4294967295 bytes, but at most 1048576/
     },
     'a message announced as 64 KiB + 1': { attack: h => h.sayHeader(FrameType.message, 0, 0, 65_537), says: /at most 65536/ },
-    'a frame of no type': { attack: h => h.say(99), says: /no frame type 99/ },
+    'a frame of no type': { attack: h => h.say(99), says: /unknown frame type 99/ },
     'a second greeting': { attack: h => h.say(FrameType.hello, 0, 1), says: /type 1 on an open channel/ },
-    'an offer of a lane that nobody asked for': { attack: h => h.say(FrameType.offer), says: /offered a lane/ },
+    'an offer of a lane that nobody asked for': { attack: h => h.say(FrameType.offer), says: /offered a data connection/ },
     'two moves to a lane': {
       attack: h => h.raw(Buffer.concat([encodeFrame(FrameType.moved), encodeFrame(FrameType.moved)])),
-      says: /moved to another lane twice/
+      says: /moved to a data connection twice/
     },
     'bytes over a connection it has left': {
       attack: h => {
         h.say(FrameType.moved)
         h.say(FrameType.chunk, 1, 0, bytes(10))
       },
-      says: /over a connection that it had left/
+      says: /on an inactive connection/
     },
-    'an answer to no revocation': { attack: h => h.say(FrameType.done, 1), says: /revocation of handle 1 that was not made/ },
+    'an answer to no revocation': { attack: h => h.say(FrameType.done, 1), says: /revocation of handle 1, which was not revoked/ },
     'another length after it began': {
       attack: h => {
         h.say(FrameType.chunk, 1, 0, bytes(10))
@@ -156,7 +156,7 @@ t.test('chunks of a cancelled region are dropped until the peer says it stopped;
   say(FrameType.done, 1)
   say(FrameType.chunk, 1, 10, new Uint8Array(10).fill(3))
   await until(() => closed !== undefined)
-  t.match(closed, { name: 'MalformedError', message: /names no region/ })
+  t.match(closed, { name: 'MalformedError', message: /has no region/ })
   t.equal(memory[10], 0)
 })
 
@@ -227,6 +227,6 @@ t.test('a peer that falls silent is taken for gone; one that only has nothing to
   t.equal(closed, undefined)
   const waiting = settled(channel.send('x', new Uint8Array(1)))
   for (let i = 0; i < 6; i++) advance(1000)
-  t.match(closed, { name: 'UnreachableError', message: /nothing came for 6 s/ })
+  t.match(closed, { name: 'UnreachableError', message: /nothing was received for 6 s/ })
   t.equal(await waiting, 'UnreachableError')
 })

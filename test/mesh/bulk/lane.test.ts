@@ -5,19 +5,24 @@ import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
 import { onlyIp } from '../../../mesh/bulk/addresses.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import { MAX_UNDECIDED } from '../../../mesh/bulk/limits.ts'
-import { connectLane, LaneListener, OFFER_BYTES, outgoingLane } from '../../../mesh/bulk/transports/tcp/data-connection.ts'
+import { MAX_PENDING } from '../../../mesh/bulk/limits.ts'
+import {
+  connectIncomingPipe,
+  DataConnectionListener,
+  OFFER_BYTES,
+  outgoingPipe
+} from '../../../mesh/bulk/transports/tcp/data-connection.ts'
 import type { Pipe } from '../../../mesh/bulk/transports/tcp/stream-pipe.ts'
 import { CIPHER_KEY_BYTES, createCipher } from '../../../native/index.ts'
 import { createPair, createTrainer, pattern, until } from './hosts.ts'
 
 /** The end that sends, and the end that receives. */
 async function lane(t: { teardown(callback: () => unknown): void }): Promise<[Pipe, Pipe]> {
-  const listener = new LaneListener({ host: '127.0.0.1' })
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = await listener.offer(lane => taken.resolve(outgoingLane(lane)))
-  return Promise.all([taken.promise, connectLane('127.0.0.1', offer!)])
+  const offer = await listener.offer(lane => taken.resolve(outgoingPipe(lane)))
+  return Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer!)])
 }
 
 const quiet = { data() {}, writable() {}, end() {} }
@@ -73,10 +78,10 @@ t.test('a lane that breaks says so', async t => {
 })
 
 t.test('what was changed on its way ends a lane before it counts as received', async t => {
-  const listener = new LaneListener({ host: '127.0.0.1' })
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingLane(lane))))!)
+  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingPipe(lane))))!)
   const port = offer.readUInt16LE()
   const changed = 200_000
   const between = createTcpServer(receiver => {
@@ -96,7 +101,7 @@ t.test('what was changed on its way ends a lane before it counts as received', a
   await once(between, 'listening')
   t.teardown(() => between.close())
   offer.writeUInt16LE((between.address() as { port: number }).port)
-  const [left, right] = await Promise.all([taken.promise, connectLane('127.0.0.1', offer)])
+  const [left, right] = await Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer)])
   const sent = pattern(300_000, 1)
   const into = new Uint8Array(sent.length)
   let received = 0
@@ -113,26 +118,26 @@ t.test('what was changed on its way ends a lane before it counts as received', a
 })
 
 t.test('an offer serves once, with its own key, and nobody else gets in', async t => {
-  const listener = new LaneListener({ host: '127.0.0.1' })
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   let taken = 0
   const offer = (await listener.offer(bare => {
-    const lane = outgoingLane(bare)
+    const lane = outgoingPipe(bare)
     taken++
     lane.start(quiet)
     lane.resume()
   }))!
   const wrongKey = Uint8Array.from(offer)
   wrongKey[OFFER_BYTES - 1] ^= 1
-  await t.rejects(connectLane('127.0.0.1', wrongKey))
+  await t.rejects(connectIncomingPipe('127.0.0.1', wrongKey))
   const wrongToken = Uint8Array.from(offer)
   wrongToken[5] ^= 1
-  await t.rejects(connectLane('127.0.0.1', wrongToken))
+  await t.rejects(connectIncomingPipe('127.0.0.1', wrongToken))
   t.equal(taken, 0)
-  const first = await connectLane('127.0.0.1', offer)
+  const first = await connectIncomingPipe('127.0.0.1', offer)
   await until(() => taken === 1)
   // the key is used up: whether the handshake fails or the socket is dropped after it, no second lane comes of it
-  const second = connectLane('127.0.0.1', offer).then(
+  const second = connectIncomingPipe('127.0.0.1', offer).then(
     lane =>
       new Promise(resolve => {
         lane.start({ ...quiet, end: resolve })
@@ -172,11 +177,11 @@ t.test('a server without the key is refused, whatever it answers', async t => {
   t.teardown(() => server.close())
   const offer = Buffer.alloc(OFFER_BYTES, 1)
   offer.writeUInt16LE((server.address() as { port: number }).port)
-  for (const [, error] of answers) await t.rejects(connectLane('127.0.0.1', offer), error)
+  for (const [, error] of answers) await t.rejects(connectIncomingPipe('127.0.0.1', offer), error)
 })
 
 t.test('a malformed offer, a port where nobody is, one that never answers', async t => {
-  await t.rejects(connectLane('127.0.0.1', new Uint8Array(3)), { name: 'MalformedError' })
+  await t.rejects(connectIncomingPipe('127.0.0.1', new Uint8Array(3)), { name: 'MalformedError' })
   const dead = createTcpServer()
   dead.listen(0, '127.0.0.1')
   await once(dead, 'listening')
@@ -185,23 +190,23 @@ t.test('a malformed offer, a port where nobody is, one that never answers', asyn
   await once(dead, 'close')
   const offer = Buffer.alloc(OFFER_BYTES, 1)
   offer.writeUInt16LE(port)
-  const message = `bulk: 127.0.0.1 port ${port} does not answer (ECONNREFUSED): a firewall has to let it through, see --bulk-ports; the channel goes on without the lane`
-  await t.rejects(connectLane('127.0.0.1', offer), { name: 'UnreachableError', message })
+  const message = `bulk: 127.0.0.1 port ${port} does not answer (ECONNREFUSED): open the port in the firewall (see --bulk-ports); the channel continues without the data connection`
+  await t.rejects(connectIncomingPipe('127.0.0.1', offer), { name: 'UnreachableError', message })
 })
 
 t.test('a direction that has no lane is told of, where its bytes come in', async t => {
   const warnings: string[] = []
   const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
   // neither is told the key that the other expects
-  const { offer } = LaneListener.prototype
-  t.capture(LaneListener.prototype, 'offer', async function (this: LaneListener, taken: Parameters<typeof offer>[0]) {
+  const { offer } = DataConnectionListener.prototype
+  t.capture(DataConnectionListener.prototype, 'offer', async function (this: DataConnectionListener, taken: Parameters<typeof offer>[0]) {
     return (await offer.call(this, taken))?.fill(0, OFFER_BYTES - CIPHER_KEY_BYTES)
   })
   const { a, b, left, stop } = await createPair({ logger })
   t.teardown(stop)
   await until(() => warnings.length === 2)
   for (const { peer } of [a, b])
-    t.ok(warnings.some(line => line.startsWith(`gradients from ${peer} come in slower`) && /127\.0\.0\.1 port \d+/.test(line)))
+    t.ok(warnings.some(line => line.startsWith(`gradients from ${peer} arrive more slowly`) && /127\.0\.0\.1 port \d+/.test(line)))
   t.equal(left.encryption, 'libp2p')
 })
 
@@ -219,7 +224,7 @@ t.test('lanes are taken on the ports that were given; without a free one the cha
   await once(taken, 'listening')
   t.teardown(() => taken.close())
   const { port } = taken.address() as { port: number }
-  const none = new LaneListener({ host: '127.0.0.1', ports: [port, port] })
+  const none = new DataConnectionListener({ host: '127.0.0.1', ports: [port, port] })
   t.teardown(() => none.close())
   t.equal(await none.offer(() => {}), undefined)
   const { left, right, stop } = await createPair({ ports: [port, port] })
@@ -237,13 +242,13 @@ t.test('lanes are taken on the ports that were given; without a free one the cha
 })
 
 t.test('connections that do not greet are bounded, and lanes in use are none of them', async t => {
-  const listener = new LaneListener({ host: '127.0.0.1' })
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = (await listener.offer(lane => taken.resolve(outgoingLane(lane))))!
-  const [lane] = await Promise.all([taken.promise, connectLane('127.0.0.1', offer)])
+  const offer = (await listener.offer(lane => taken.resolve(outgoingPipe(lane))))!
+  const [lane] = await Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer)])
   const port = Buffer.from(offer).readUInt16LE()
-  const most = 4 * MAX_UNDECIDED
+  const most = 4 * MAX_PENDING
   const strangers: Socket[] = []
   t.teardown(() => {
     for (const socket of strangers) socket.destroy()
@@ -263,10 +268,10 @@ t.test('connections that do not greet are bounded, and lanes in use are none of 
 })
 
 t.test('bytes against the direction of a lane end it', async t => {
-  const listener = new LaneListener({ host: '127.0.0.1' })
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
-  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingLane(lane))))!)
+  const offer = Buffer.from((await listener.offer(lane => taken.resolve(outgoingPipe(lane))))!)
   const greeting = Buffer.alloc(34)
   offer.copy(greeting, 0, 2, 18)
   createCipher(offer.subarray(-32)).seal(new Uint8Array(0), greeting, 16)
@@ -276,7 +281,7 @@ t.test('bytes against the direction of a lane end it', async t => {
   const lane = await taken.promise
   const ended = new Promise<Error | undefined>(resolve => lane.start({ ...quiet, end: resolve }))
   socket.write('more')
-  t.match(await ended, { name: 'MalformedError', message: /against the direction/ })
+  t.match(await ended, { name: 'MalformedError', message: /on the sending end/ })
 })
 
 t.test('messages queued before a close arrive where only the other side has a lane to send over', async t => {

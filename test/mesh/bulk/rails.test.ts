@@ -1,8 +1,8 @@
 import t from 'tap'
-import { type Port, railsBetween, type Share } from '../../../mesh/bulk/transports/rdma/rails.ts'
+import { type Port, type RailSubset, railsBetween } from '../../../mesh/bulk/transports/rdma/rails.ts'
 
 const ports = (...addresses: string[]): Port[] => addresses.map(address => [address])
-const rails = (from: Port[], to: Port[], share: Share = 'all', draw = 0) =>
+const rails = (from: Port[], to: Port[], share: RailSubset = 'all', draw = 0) =>
   railsBetween(from, to, share, draw).map(r => `${r.from} ${r.to}`)
 
 t.test('ports that share a network are joined, and no others', async t => {

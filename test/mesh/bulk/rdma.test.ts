@@ -2,8 +2,8 @@ import { spawnSync } from 'node:child_process'
 import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
-import { lockedBy, rdmaWay } from '../../../mesh/bulk/transports/rdma/rdma.ts'
-import { closedConnector, fastest, keepTo, openedByUcx, withAddress } from '../../../mesh/bulk/transports/selection.ts'
+import { createRdmaTransport, lockedBytesPerChannel } from '../../../mesh/bulk/transports/rdma/rdma.ts'
+import { connectionManagerProblem, fastest, openedByUcx, restrictToAddress, withAddress } from '../../../mesh/bulk/transports/selection.ts'
 import { ucxReport } from '../../../native/index.ts'
 import { settings } from '../../rdma/end.ts'
 
@@ -12,7 +12,7 @@ import { settings } from '../../rdma/end.ts'
 const report = ucxReport()
 
 t.test('details that are none are refused', { skip: 'problem' in report && `no UCX here: ${report.problem}` }, async t => {
-  const way = rdmaWay(settings)
+  const way = createRdmaTransport(settings)
   t.teardown(() => way.close())
   // UCX keeps no process alive
   const timer = setInterval(() => {}, 1000)
@@ -44,24 +44,29 @@ t.test("what 'ulimit -l' leaves is read from the system, and the setting to chan
     const { stdout, stderr } = spawnSync(tool!, args, { encoding: 'utf8' })
     return stdout + stderr
   }
-  t.match(told(65_536), /needs 4096 KiB.*'ulimit -l' leaves 64: raise it \('memlock'/)
+  t.match(told(65_536), /needs 4096 KiB.*'ulimit -l' leaves 64 KiB: raise it \('memlock'/)
   t.match(told(4_194_304), /^enough/)
   t.end()
 })
 
 t.test('RDMA is absent where no connection could be made: by default the kernel lets a process lock 8 MiB', t => {
-  t.ok(lockedBy() > 8 * 1024 * 1024)
-  t.match(closedConnector('/dev/infiniband/absent'), /^ENOENT.*infiniband\/absent.*: load the kernel module rdma_ucm, and give a container/)
-  t.equal(closedConnector('/dev/null'), undefined)
+  t.ok(lockedBytesPerChannel() > 8 * 1024 * 1024)
+  t.match(
+    connectionManagerProblem('/dev/infiniband/absent'),
+    /^ENOENT.*infiniband\/absent.*: load the kernel module rdma_ucm, and give a container/
+  )
+  t.equal(connectionManagerProblem('/dev/null'), undefined)
   t.end()
 })
 
 t.test('two sides make equally many further attempts, whatever ports each has', t => {
-  const [one, two, three] = [1, 2, 3].map(length => rdmaWay({ ...settings, ports: Array.from({ length }, (_, i) => [`10.0.${i}.1/24`]) }))
+  const [one, two, three] = [1, 2, 3].map(length =>
+    createRdmaTransport({ ...settings, ports: Array.from({ length }, (_, i) => [`10.0.${i}.1/24`]) })
+  )
   const attempts = (a = one!, b = one!) => [a.fallbacks!(b.proposal).length, b.fallbacks!(a.proposal).length]
   t.same(attempts(one, two), [0, 0])
   t.same(attempts(two, three), [2, 2])
-  t.notOk(two!.suits(rdmaWay({ ...settings, kinds: 'other', ports: [['10.0.0.1'], ['10.0.0.2']] }).proposal))
+  t.notOk(two!.suits(createRdmaTransport({ ...settings, kinds: 'other', ports: [['10.0.0.1'], ['10.0.0.2']] }).proposal))
   t.end()
 })
 
@@ -91,9 +96,9 @@ t.test('ports that UCX_NET_DEVICES leaves out carry no rail', t => {
 
 t.test('where a trainer listens on one address of the fabric, RDMA keeps to it', t => {
   const ports = [{ addresses: ['10.0.1.7/24', 'fd00::7/64'] }, { addresses: ['203.0.113.7/24'] }]
-  t.same(keepTo('10.0.1.7', ports), [{ addresses: ['10.0.1.7/24'] }])
-  t.equal(keepTo('192.168.0.7', ports), ports)
-  t.equal(keepTo(undefined, ports), ports)
+  t.same(restrictToAddress('10.0.1.7', ports), [{ addresses: ['10.0.1.7/24'] }])
+  t.equal(restrictToAddress('192.168.0.7', ports), ports)
+  t.equal(restrictToAddress(undefined, ports), ports)
   t.same(
     fastest([{ rate: 25 }, { rate: 200 }, {}, { rate: 200 }]),
     [{ rate: 200 }, { rate: 200 }],

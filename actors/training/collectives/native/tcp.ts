@@ -1,5 +1,5 @@
 import { type Clock, orAborted, UnreachableError } from '../../../../common/index.ts'
-import type { BareLane, DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
+import type { DataConnection, DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
 import { createLaneSum, type LaneSum, laneSumsAvailable, MOST_SUM_RANKS } from '../../../../native/index.ts'
 import { type SumsInit, swap } from './all-to-all.ts'
 
@@ -15,8 +15,9 @@ export interface LaneSumsInit extends SumsInit {
 }
 
 /**
- * Makes, at the beginning of a generation, a lane to and from each of this rank's `partners`, and hands them to the native layer. The generation sums over
- * them if every rank has all of its own; otherwise none does. Keys travel over channels that have no other way than their encrypted stream.
+ * Makes, at the beginning of a generation, a lane to and from each of this rank's `partners`, and hands them to the native layer. The
+ * generation sums over them if every rank has all of its own; otherwise none does. Keys travel over channels that have no other way than
+ * their encrypted stream.
  *
  * @returns undefined where the generation sums over its channels; `sum` is absent where this rank has no partners
  * @throws what a channel throws when it breaks meanwhile
@@ -50,15 +51,19 @@ export async function joinLaneSums(init: LaneSumsInit, partners: readonly number
 interface Offer {
   maker: DataConnectionFactory
   told: Uint8Array
-  taken: Promise<BareLane>
+  taken: Promise<DataConnection>
 }
 
-/** @param over - a lane that has not been handed on by then is closed @returns fewer than `partners` where this rank cannot have lanes to all */
+/**
+ * @param over - a lane that has not been handed on by then is closed
+ *
+ * @returns fewer than `partners` where this rank cannot have lanes to all
+ */
 async function offer(init: LaneSumsInit, partners: readonly number[], over: AbortSignal): Promise<Map<number, Offer>> {
   const offers = new Map<number, Offer>()
   for (const rank of laneSumsAvailable ? partners : []) {
     const maker = init.lanes(init.members[rank]!.trainer)
-    const { promise: taken, resolve } = Promise.withResolvers<BareLane>()
+    const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
     const told = await maker?.offer(lane => {
       if (over.aborted) lane.socket.destroy()
       else over.addEventListener('abort', () => lane.socket.destroy())
@@ -76,7 +81,7 @@ async function makeLanes(init: LaneSumsInit, offers: Map<number, Offer>, sum: La
   const late = new AbortController()
   const cancel = init.clock.setTimer(PATIENCE, () => late.abort())
   const signal = AbortSignal.any([init.signal, late.signal])
-  const attach = async (rank: number, role: 'send' | 'receive', lane: Promise<BareLane>) => {
+  const attach = async (rank: number, role: 'send' | 'receive', lane: Promise<DataConnection>) => {
     const { socket, key } = await orAborted(lane, 'making a lane', signal)
     sum.attach(rank, role, socket, init.plain ? null : key)
   }

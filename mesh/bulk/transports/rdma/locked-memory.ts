@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs'
 
 const CAP_IPC_LOCK = 14n
 
-/** Bytes of locked memory that this process may still have for RDMA; infinite without a bound, or with the capability to pass it. */
+/** Returns the bytes that this process can still lock for RDMA. That is infinite if there is no limit or the process has CAP_IPC_LOCK. */
 function lockableMemory(): number {
   const status = read('/proc/self/status')
   const effective = /^CapEff:\s*([0-9a-f]+)/m.exec(status)?.[1]
@@ -13,13 +13,13 @@ function lockableMemory(): number {
   return Math.max(0, Number(limit) - pinned)
 }
 
-/** @returns in words for a user which setting to change when `needed` bytes are more than may be locked; undefined when they are not */
-export function shortOfLockedMemory(needed: number): string | undefined {
+/** Returns a message that tells the user which setting to change if `needed` bytes cannot be locked, or undefined if they can. */
+export function lockedMemoryProblem(needed: number): string | undefined {
   const free = lockableMemory()
   if (free >= needed) return undefined
   return (
-    `RDMA needs ${needed / 1024} KiB of locked memory for a channel, 'ulimit -l' leaves ${Math.floor(free / 1024)}: raise it ('memlock' in ` +
-    '/etc/security/limits.conf, LimitMEMLOCK= of a systemd unit), or leave RDMA out with --fabric shm,stream'
+    `RDMA needs ${needed / 1024} KiB of locked memory per channel, but 'ulimit -l' leaves ${Math.floor(free / 1024)} KiB: raise it ('memlock' in ` +
+    '/etc/security/limits.conf, or LimitMEMLOCK= in a systemd unit), or disable RDMA with --fabric shm,stream'
   )
 }
 

@@ -4,18 +4,18 @@ import { z } from 'zod'
 import { AbortedError, MalformedError, UnreachableError } from '../../../../common/index.ts'
 import { MAX_RAILS, type UcxOptions } from '../../../../native/index.ts'
 import type { FastTransport, LinkAttempt } from '../../channel/transport-upgrade.ts'
-import { FIT_TIMEOUT, RING_BYTES } from '../../limits.ts'
-import { shortOfLockedMemory } from './locked-memory.ts'
-import { type Port, type Rail, railsBetween, type Share } from './rails.ts'
+import { RING_BYTES, UPGRADE_TIMEOUT_MS } from '../../limits.ts'
+import { lockedMemoryProblem } from './locked-memory.ts'
+import { type Port, type Rail, type RailSubset, railsBetween } from './rails.ts'
 import { TOKEN_BYTES, UcxHub, UcxLink } from './ucx-link.ts'
 
-/** Ports that a side tells of, and addresses of each: with the rest they fit into a frame. */
+/** The number of ports that a side announces, and of addresses per port. These limits make the details fit into one frame. */
 const MAX_PORTS = 16
 const MAX_ADDRESSES = 3
-/** Rails of a channel unless the user says otherwise: each costs locked memory, and one thread feeds them all. */
-const RAILS = 2
-/** Among the kinds of a proposal: this side has several ports. */
-const SEVERAL = 'ports'
+/** The default number of rails per channel. Each rail costs locked memory, and one thread serves them all. */
+const DEFAULT_RAILS = 2
+/** A proposal includes this marker among its link layers if the side has several ports. */
+const MULTI_PORT = 'ports'
 
 const end = z.object({
   link: z.int().min(1).max(0xffffffff),
@@ -31,62 +31,63 @@ const schema = z.object({
 })
 
 export interface RdmaOptions extends Omit<UcxOptions, 'address'> {
-  /** What both sides must have: `roce`, `infiniband`, comma-separated. */
+  /** The link layers, comma-separated: `roce`, `infiniband`. The two sides must have one in common. */
   kinds: string
-  /** Where others reach this side's fabric. */
+  /** The ports at which peers reach this side. */
   ports: readonly Port[]
-  /** The one of their addresses to listen on. @default all */
+  /** The address to listen on, which must belong to one of the ports. @default all */
   listen?: string | undefined
   /** Bytes of each ring. @default RING_BYTES */
   ringBytes?: number
 }
 
-/** What UCX locks of its own for each packet of a rail's receive queue (native/ucx.ts): 8 KiB, and what belongs to them, bytes. */
-const PACKET = 10 * 1024
+/** The memory that UCX locks for each entry of a rail's receive queue (see native/ucx.ts): an 8 KiB buffer plus overhead. */
+const QUEUE_ENTRY_BYTES = 10 * 1024
 
-/** Locked memory that a channel takes: both rings, and UCX's own, bytes. */
-export function lockedBy(ringBytes = RING_BYTES, rails = 1): number {
-  return 2 * ringBytes + rails * PACKET * (Number(process.env['UCX_RC_RX_QUEUE_LEN']) || 1024)
+/** Returns the bytes of locked memory that a channel needs for its two rings and UCX's queues. */
+export function lockedBytesPerChannel(ringBytes = RING_BYTES, rails = 1): number {
+  return 2 * ringBytes + rails * QUEUE_ENTRY_BYTES * (Number(process.env['UCX_RC_RX_QUEUE_LEN']) || 1024)
 }
 
 /**
- * RDMA through UCX. Each side registers a landing ring for this one link and tells its key over the encrypted stream, with a token for each rail; the
- * one with the lower peer id connects through rdma_cm. It gets an endpoint for the first half of a token, which opens once, and nothing is taken
- * from that before its first message has shown the whole. Both then write 4 KiB into one another's ring and check them, before a frame goes this way.
+ * Creates the RDMA transport, which uses UCX. Each side registers a receive ring for the link and sends its key over the encrypted stream,
+ * with one token per rail. The side with the lower peer id connects through rdma_cm. The first half of a token gets it an endpoint, once,
+ * and nothing is accepted from that endpoint until its first message presents the whole token. Before any frame is sent, both sides write 4
+ * KiB into each other's ring and verify it.
  */
-export function rdmaWay(options: RdmaOptions): FastTransport & { close(): void; readonly held: number } {
+export function createRdmaTransport(options: RdmaOptions): FastTransport & { close(): void; readonly held: number } {
   const { ringBytes = RING_BYTES } = options
   const kinds = options.kinds.split(',')
   const ports = options.ports.slice(0, MAX_PORTS).map(port => port.slice(0, MAX_ADDRESSES))
-  const wanted = Math.max(1, Number.parseInt(process.env['UCX_MAX_RMA_RAILS'] ?? '', 10) || RAILS)
+  const wanted = Math.max(1, Number.parseInt(process.env['UCX_MAX_RMA_RAILS'] ?? '', 10) || DEFAULT_RAILS)
   let hub: UcxHub | undefined
 
-  async function begin(first: boolean, share: Share): Promise<LinkAttempt> {
-    hub ??= new UcxHub({ ...options, address: options.listen ?? everywhere(ports.flat()) })
+  async function begin(first: boolean, subset: RailSubset): Promise<LinkAttempt> {
+    hub ??= new UcxHub({ ...options, address: options.listen ?? listenAddressFor(ports.flat()) })
     const { node } = hub
     const link = new UcxLink(hub)
-    // The locked memory of links that have ended may be what this one needs.
+    // This link may need the locked memory that closed links are still releasing.
     const until = performance.now() + options.watchdog
     while (node.releasing && performance.now() < until) await setTimeout(1)
     let rails = Math.min(wanted, ports.length, MAX_RAILS)
-    while (rails > 1 && shortOfLockedMemory(lockedBy(ringBytes, rails)) !== undefined) rails--
+    while (rails > 1 && lockedMemoryProblem(lockedBytesPerChannel(ringBytes, rails)) !== undefined) rails--
     const made = await link.make(ringBytes, rails).catch(error => {
       link.close()
-      // UCX's own errors do not say what they lack. It registers with every adapter, and the kernel counts each.
-      const short = shortOfLockedMemory(ports.length * lockedBy(ringBytes, rails))
+      // UCX's errors do not say which resource ran out. UCX registers memory with every adapter, and the kernel counts each registration.
+      const short = lockedMemoryProblem(ports.length * lockedBytesPerChannel(ringBytes, rails))
       throw short === undefined ? error : new UnreachableError(short, { cause: error })
     })
     const own = { ...made, bytes: ringBytes, address: made.address.toString(16), ports, port: node.port }
     return {
       details: encode(own),
       async complete(details, signal) {
-        const told = parse(details)
-        if (told.bytes !== ringBytes) throw new UnreachableError(`rdma: the other side's rings have ${told.bytes} bytes, not ${ringBytes}`)
-        const agreed = first ? railsOf(own, told, share) : railsOf(told, own, share).map(() => ({ from: '', to: '' }))
-        const onAbort = () => link.fail(new AbortedError('rdma: the attempt was given up', { cause: signal.reason }))
+        const peer = parse(details)
+        if (peer.bytes !== ringBytes) throw new UnreachableError(`rdma: the peer's rings have ${peer.bytes} bytes, not ${ringBytes}`)
+        const agreed = first ? railsOf(own, peer, subset) : railsOf(peer, own, subset).map(() => ({ from: '', to: '' }))
+        const onAbort = () => link.fail(new AbortedError('rdma: the attempt was abandoned', { cause: signal.reason }))
         signal.addEventListener('abort', onAbort, { once: true })
         try {
-          await link.open({ ends: told.ends, address: BigInt(`0x${told.address}`), key: told.key, port: told.port }, agreed)
+          await link.open({ ends: peer.ends, address: BigInt(`0x${peer.address}`), key: peer.key, port: peer.port }, agreed)
         } finally {
           signal.removeEventListener('abort', onAbort)
         }
@@ -96,18 +97,18 @@ export function rdmaWay(options: RdmaOptions): FastTransport & { close(): void; 
     }
   }
 
-  const over = (share: Share): FastTransport => ({
+  const over = (subset: RailSubset): FastTransport => ({
     kind: 'rdma',
-    // an emulated device is slow in all it does
-    limit: Math.max(FIT_TIMEOUT, 6 * options.watchdog),
-    proposal: (ports.length > 1 ? [...kinds, SEVERAL] : kinds).join(','),
+    // An emulated device is slow at everything, so the timeout scales with the watchdog.
+    limit: Math.max(UPGRADE_TIMEOUT_MS, 6 * options.watchdog),
+    proposal: (ports.length > 1 ? [...kinds, MULTI_PORT] : kinds).join(','),
     suits: theirs => theirs.split(',').some(kind => kinds.includes(kind)),
-    begin: (_peer, first) => begin(first, share)
+    begin: (_peer, first) => begin(first, subset)
   })
 
   return {
     ...over('all'),
-    fallbacks: theirs => (ports.length > 1 && theirs.split(',').includes(SEVERAL) ? [over('even'), over('odd')] : []),
+    fallbacks: theirs => (ports.length > 1 && theirs.split(',').includes(MULTI_PORT) ? [over('even'), over('odd')] : []),
     get held() {
       return hub?.node.held ?? 0
     },
@@ -119,24 +120,24 @@ export function rdmaWay(options: RdmaOptions): FastTransport & { close(): void; 
   }
 }
 
-/** What of a side's details decides on the rails. */
+/** The part of a side's details that determines the rails. */
 interface Side {
   ports: readonly Port[]
   ends: readonly { token: Uint8Array }[]
 }
 
-/** The same on both sides. @throws UnreachableError when there are none */
-function railsOf(caller: Side, called: Side, share: Share): Rail[] {
-  const rails = railsBetween(caller.ports, called.ports, share, called.ends[0]!.token[0]!)
-  if (rails.length === 0) throw new UnreachableError(`rdma: no ${share === 'all' ? '' : 'other '}port of one side reaches one of the other`)
-  // With several ports on one network the system would leave by the same one for all.
+/** Chooses the rails. Both sides get the same result. @throws UnreachableError if there are none */
+function railsOf(caller: Side, called: Side, subset: RailSubset): Rail[] {
+  const rails = railsBetween(caller.ports, called.ports, subset, called.ends[0]!.token[0]!)
+  if (rails.length === 0) throw new UnreachableError(`rdma: no ${subset === 'all' ? '' : 'other '}pair of ports connects the two hosts`)
+  // With several ports in one subnet, the kernel would route all rails through the same one unless the source address is given.
   return rails
     .slice(0, Math.min(caller.ends.length, called.ends.length))
     .map(rail => (caller.ports.length > 1 ? rail : { ...rail, from: '' }))
 }
 
-/** What to listen on, to be reached at all of `addresses`. */
-function everywhere(addresses: string[]): string {
+/** Returns a listen address that covers all of `addresses`. */
+function listenAddressFor(addresses: string[]): string {
   if (addresses.some(address => address.includes(':'))) return '::'
   return addresses.every(address => address.startsWith('127.')) ? '127.0.0.1' : '0.0.0.0'
 }
@@ -145,6 +146,6 @@ function parse(details: Uint8Array): z.infer<typeof schema> {
   try {
     return schema.parse(decode(details))
   } catch (error) {
-    throw new MalformedError('bulk: the details of a landing region are malformed', { cause: error })
+    throw new MalformedError("bulk: the peer's RDMA connection details are malformed", { cause: error })
   }
 }

@@ -6,25 +6,25 @@ import type { Rail } from './rails.ts'
 
 export const TOKEN_BYTES = 16
 
-/** One side's end of a rail: its number there, and what the other side has to show. */
+/** One side's end of a rail: its link number on that side, and the token that the peer must present. */
 export interface RailEnd {
   link: number
   token: Uint8Array
 }
 
-/** A trainer's thread of UCX, and who hears of what happens to each of its links. */
+/** Owns a trainer's UCX thread and dispatches its events to the links. */
 export class UcxHub {
   readonly node: UcxNode
   readonly #listeners = new Map<number, (event: UcxEvent, message: string) => void>()
   #lastLink = 0
 
-  /** @throws GradmeshError when UCX is absent */
+  /** @throws GradmeshError if UCX is not installed */
   constructor(options: UcxOptions) {
     this.node = createUcxNode(options, (link, event, message) => this.#listeners.get(link)?.(event, message))
   }
 
-  /** A new end, for {@link UcxNode.make}. */
-  enter(listener: (event: UcxEvent, message: string) => void): RailEnd {
+  /** Allocates a rail end for {@link UcxNode.make} and subscribes `listener` to its events. */
+  addEnd(listener: (event: UcxEvent, message: string) => void): RailEnd {
     this.#listeners.set(++this.#lastLink, listener)
     return { link: this.#lastLink, token: randomBytes(TOKEN_BYTES) }
   }
@@ -36,15 +36,15 @@ export class UcxHub {
 
   close(): void {
     this.node.close()
-    // nobody else will tell them
-    for (const tell of [...this.#listeners.values()]) tell('failed', 'rdma: this side has closed it')
+    // The closed node sends no more events, so the links are notified here.
+    for (const notify of [...this.#listeners.values()]) notify('failed', 'rdma: this side closed the transport')
     this.#listeners.clear()
   }
 }
 
 /**
- * Two rings over one or more rails. Each rail is a link of the native layer, with an endpoint, a token, a probe and a watchdog of its own; all have
- * the same rings, and each puts its stripe of whatever is published. When one fails, all have.
+ * A pair of rings over one or more RDMA rails. Each rail is a link in the native addon with its own endpoint, token, probe and watchdog.
+ * All rails share the rings, and each writes its stripe of the published data. If one rail fails, the whole link fails.
  */
 export class UcxLink implements RingLink {
   /** Both are empty until `make`. */
@@ -52,7 +52,7 @@ export class UcxLink implements RingLink {
   out = new Uint8Array(0)
   readonly #hub: UcxHub
   readonly #ends: RailEnd[] = []
-  /** Who waits for so many more events `made`, or `open`. */
+  /** Resolves after `left` more `made` or `open` events. */
   #awaited: (PromiseWithResolvers<void> & { left: number }) | undefined
   #events: RingEvents | undefined
   #failure: Error | undefined
@@ -61,11 +61,11 @@ export class UcxLink implements RingLink {
     this.#hub = hub
   }
 
-  /** Registers the rings. @returns what the other side must know of them @throws UnreachableError */
+  /** Registers the rings. @returns the details that the peer needs @throws UnreachableError */
   async make(ringBytes: number, rails: number): Promise<{ ends: RailEnd[]; address: bigint; key: Uint8Array }> {
     const { node } = this.#hub
     for (let i = 0; i < rails; i++) {
-      const end = this.#hub.enter((event, message) => this.#told(event, message))
+      const end = this.#hub.addEnd((event, message) => this.#onEvent(event, message))
       this.#ends.push(end)
       if (i === 0) node.make(end.link, ringBytes, end.token)
       else node.makeBeside(end.link, this.#first, end.token)
@@ -78,22 +78,22 @@ export class UcxLink implements RingLink {
   }
 
   /**
-   * Opens as many rails as are given, and lets go of the ends that are left over.
+   * Opens the given rails and releases the unused ends.
    *
-   * @param rails - with an empty `to`, the other side connects; with an empty `from`, the system chooses
-   * @throws UnreachableError, or what {@link fail} was given meanwhile
+   * @param rails - if `to` is empty, the peer connects. If `from` is empty, the kernel chooses the source address.
+   * @throws UnreachableError, or the error passed to {@link fail} in the meantime
    */
   async open(theirs: { ends: RailEnd[]; address: bigint; key: Uint8Array; port: number }, rails: Rail[]): Promise<void> {
     if (this.#failure) throw this.#failure
     for (const { link } of this.#ends.splice(rails.length)) this.#hub.release(link)
-    const { ends, ...landing } = theirs
+    const { ends, ...ring } = theirs
     for (const [rail, { link }] of this.#ends.entries()) {
-      this.#hub.node.meet(link, { ...ends[rail]!, ...landing, ...rails[rail]!, rail, rails: rails.length })
+      this.#hub.node.meet(link, { ...ends[rail]!, ...ring, ...rails[rail]!, rail, rails: rails.length })
     }
     await this.#all()
   }
 
-  /** It is of no use any more; the first reason counts. */
+  /** Marks the link as failed. Only the first error is reported. */
   fail(error: Error): void {
     if (this.#failure) return
     this.#failure = error
@@ -104,7 +104,7 @@ export class UcxLink implements RingLink {
   start(events: RingEvents): void {
     const earlier = this.#failure
     this.#events = events
-    // later: nobody expects an event in the middle of starting
+    // The event is deferred, because the caller is still being constructed.
     queueMicrotask(() => (earlier ? this.#events?.failed(earlier) : this.#events?.moved()))
   }
 
@@ -116,7 +116,7 @@ export class UcxLink implements RingLink {
     this.#hub.node.consume(this.#first, position)
   }
 
-  /** That of the rail which is furthest behind. */
+  /** Returns the head of the rail that is furthest behind. */
   peerHead(): number {
     return this.#ends.map(({ link }) => this.#hub.node.peerHead(link)).reduce((a, b) => (((a - b) | 0) < 0 ? a : b))
   }
@@ -138,13 +138,13 @@ export class UcxLink implements RingLink {
     return this.#ends[0]!.link
   }
 
-  /** Until every rail has told of what it was asked for. */
+  /** Waits until every rail has confirmed the last request. */
   #all(): Promise<void> {
     this.#awaited = { ...Promise.withResolvers<void>(), left: this.#ends.length }
     return this.#awaited.promise
   }
 
-  #told(event: UcxEvent, message: string): void {
+  #onEvent(event: UcxEvent, message: string): void {
     if (event === 'failed') this.fail(new UnreachableError(message))
     else if (event === 'moved') this.#events?.moved()
     else if (--this.#awaited!.left === 0) this.#awaited!.resolve()

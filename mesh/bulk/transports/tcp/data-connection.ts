@@ -3,75 +3,76 @@ import { once } from 'node:events'
 import { type AddressInfo, connect, createServer, type Server, type Socket } from 'node:net'
 import { GradmeshError, MalformedError, UnreachableError } from '../../../../common/index.ts'
 import { CIPHER_KEY_BYTES, createCipher, SEALING_BYTES } from '../../../../native/index.ts'
-import type { BareLane } from '../../channel/channel.ts'
-import { LANE_TIMEOUT, MAX_UNDECIDED } from '../../limits.ts'
-import { IncomingLane, OutgoingLane } from './data-pipes.ts'
+import type { DataConnection } from '../../channel/channel.ts'
+import { DATA_CONNECTION_TIMEOUT_MS, MAX_PENDING } from '../../limits.ts'
+import { IncomingPipe, OutgoingPipe } from './data-pipes.ts'
 import type { Pipe } from './stream-pipe.ts'
 
 /*
- * Lanes: TCP connections beside a libp2p stream, each for one direction, that carry the same frames at a fraction of the processor time: messages are encrypted
- * out of the sender's array and decrypted into the receiver's, where Noise and yamux in JavaScript copy and allocate for every 64 KiB, and TLS in Node for every 16.
+ * A data connection is a one-way TCP connection next to a libp2p stream. It carries the same frames for a fraction of the CPU time, because
+ * messages are encrypted straight out of the sender's array and decrypted straight into the receiver's. Noise and yamux in JavaScript copy
+ * and allocate for every 64 KiB, and Node's TLS for every 16 KiB.
  *
- * A lane continues the Noise session of its stream: the two keys of its messages are random, made for this lane alone by the side that will send over it, and travel over
- * the stream, which the handshake has authenticated and for which it has made ephemeral keys. So the lane is bound to the two peer ids, and keys that leak later
- * open nothing. The listening port takes nobody without such a key, and each key once.
+ * A data connection continues the Noise session of its stream. The sending side generates two random keys for this connection alone and
+ * sends them over the stream, which is authenticated and has ephemeral keys. So the connection is bound to the two peer ids and has forward
+ * secrecy. The listener accepts only peers that have such a key, and each key only once.
  */
 
 const TOKEN_BYTES = 16
-/** port, token, key of the sender, key of the receiver */
+/** An offer consists of the port, the token, the sender's key and the receiver's key. */
 export const OFFER_BYTES = 2 + TOKEN_BYTES + 2 * CIPHER_KEY_BYTES
-/** The receiver's first and only bytes: the token, and an empty message. */
-const GREETING_BYTES = TOKEN_BYTES + SEALING_BYTES
+/** The handshake is all that the receiver ever sends: the token and an empty encrypted message. */
+const HANDSHAKE_BYTES = TOKEN_BYTES + SEALING_BYTES
 
 interface Expected {
-  /** What the greeting must be. */
-  readonly greeting: Buffer
+  /** The exact bytes that the peer must send. */
+  readonly handshake: Buffer
   readonly key: Buffer
   readonly timer: NodeJS.Timeout
-  taken(lane: BareLane): void
+  taken(connection: DataConnection): void
 }
 
-export interface LaneListenerOptions {
-  /** Address to listen on; all by default. */
+export interface DataConnectionListenerOptions {
+  /** The address to listen on. @default all */
   host?: string
-  /** First and last port that may be used, none where the last is below the first; any free one by default. */
+  /** The first and last port that may be used. The range is empty if the last is below the first. @default any free port */
   ports?: readonly [number, number]
 }
 
-/** Takes lanes from peers that were offered one. Listens from the first offer on. */
-export class LaneListener {
-  readonly #options: LaneListenerOptions
+/** Accepts data connections from peers that were offered one. It starts listening with the first offer. */
+export class DataConnectionListener {
+  readonly #options: DataConnectionListenerOptions
   readonly #expected = new Map<string, Expected>()
-  /** Connections that have not greeted. */
-  readonly #strangers = new Set<Socket>()
+  /** Connections that have not completed the handshake. */
+  readonly #unauthenticated = new Set<Socket>()
   #server: Promise<Server | undefined> | undefined
   #closed = false
 
-  constructor(options: LaneListenerOptions) {
+  constructor(options: DataConnectionListenerOptions) {
     this.#options = options
   }
 
   /**
-   * Expect one lane.
+   * Offers one data connection, on which this side will send.
    *
-   * @param taken - called with the lane, to send over, if the peer makes it within {@link LANE_TIMEOUT}
-   * @returns what the peer must be told, over an encrypted stream; undefined when this machine cannot listen
+   * @param taken - receives the connection if the peer establishes it within {@link DATA_CONNECTION_TIMEOUT_MS}
+   * @returns the offer, which must be sent over an encrypted stream; undefined if this machine cannot listen or has too many open offers
    */
-  async offer(taken: (lane: BareLane) => void): Promise<Uint8Array | undefined> {
-    if (this.#closed || this.#expected.size >= MAX_UNDECIDED) return undefined
+  async offer(taken: (connection: DataConnection) => void): Promise<Uint8Array | undefined> {
+    if (this.#closed || this.#expected.size >= MAX_PENDING) return undefined
     this.#server ??= this.#listen()
     const listening = this.#server
     const server = await listening
-    // The next offer looks again: ports come free.
+    // The next offer tries again, because a port may have become free.
     if (!server && this.#server === listening) this.#server = undefined
     if (!server || this.#closed) return undefined
     const offer = randomBytes(OFFER_BYTES)
     offer.writeUInt16LE((server.address() as AddressInfo).port)
     const { token, sender, receiver } = parse(offer)
     const name = token.toString('hex')
-    const timer = setTimeout(() => this.#expected.delete(name), LANE_TIMEOUT)
+    const timer = setTimeout(() => this.#expected.delete(name), DATA_CONNECTION_TIMEOUT_MS)
     timer.unref()
-    this.#expected.set(name, { greeting: greet(token, receiver), key: sender, timer, taken })
+    this.#expected.set(name, { handshake: handshakeOf(token, receiver), key: sender, timer, taken })
     return offer
   }
 
@@ -79,7 +80,7 @@ export class LaneListener {
     this.#closed = true
     for (const { timer } of this.#expected.values()) clearTimeout(timer)
     this.#expected.clear()
-    for (const socket of this.#strangers) socket.destroy()
+    for (const socket of this.#unauthenticated) socket.destroy()
     const server = await this.#server
     server?.close()
   }
@@ -88,40 +89,41 @@ export class LaneListener {
   async #listen(): Promise<Server | undefined> {
     const [first, last] = this.#options.ports ?? [0, 0]
     for (let port = first; port <= last; port++) {
-      const server = createServer({ noDelay: true }, socket => this.#greeted(socket))
+      const server = createServer({ noDelay: true }, socket => this.#authenticate(socket))
       try {
         server.listen(port, this.#options.host)
         await once(server, 'listening')
+        // A failed accept affects only one connection, whose direction then stays on the stream.
         server.on('error', () => {})
         server.unref()
         return server
       } catch {
-        // taken, or not for this process: the next one
+        // The port is in use or not permitted, so try the next one.
       }
     }
     return undefined
   }
 
-  /** Hands a connection to who expects it when its greeting has come, and ends it when that is wrong or late. */
-  #greeted(socket: Socket): void {
-    let greeting = Buffer.alloc(0)
+  /** Hands a connection to its offer's callback after a valid handshake, and closes it if the handshake is wrong or late. */
+  #authenticate(socket: Socket): void {
+    let handshake = Buffer.alloc(0)
     const refuse = () => socket.destroy()
-    // strangers hold a socket until they are late with their greeting
-    if (this.#strangers.size >= 4 * MAX_UNDECIDED) {
+    // An unauthenticated peer can hold a socket until its handshake times out, so their number is limited.
+    if (this.#unauthenticated.size >= 4 * MAX_PENDING) {
       refuse()
       return
     }
-    this.#strangers.add(socket)
-    const timer = setTimeout(refuse, LANE_TIMEOUT)
+    this.#unauthenticated.add(socket)
+    const timer = setTimeout(refuse, DATA_CONNECTION_TIMEOUT_MS)
     const read = (piece: Buffer) => {
-      greeting = Buffer.concat([greeting, piece])
-      if (greeting.length < GREETING_BYTES) return
+      handshake = Buffer.concat([handshake, piece])
+      if (handshake.length < HANDSHAKE_BYTES) return
       clearTimeout(timer)
-      this.#strangers.delete(socket)
+      this.#unauthenticated.delete(socket)
       socket.off('data', read)
-      const name = greeting.toString('hex', 0, TOKEN_BYTES)
+      const name = handshake.toString('hex', 0, TOKEN_BYTES)
       const expected = this.#expected.get(name)
-      if (!expected || greeting.length > GREETING_BYTES || !timingSafeEqual(greeting, expected.greeting)) {
+      if (!expected || handshake.length > HANDSHAKE_BYTES || !timingSafeEqual(handshake, expected.handshake)) {
         refuse()
         return
       }
@@ -134,30 +136,31 @@ export class LaneListener {
     socket.on('error', refuse)
     socket.on('close', () => {
       clearTimeout(timer)
-      this.#strangers.delete(socket)
+      this.#unauthenticated.delete(socket)
     })
   }
 }
 
 /**
- * Make the lane that `offer` describes, to receive over it.
+ * Establishes the data connection that `offer` describes, in order to receive on it.
  *
- * @throws MalformedError when it is no offer, or who answers says something else; UnreachableError when that one does not have the key, or nobody answers
+ * @throws MalformedError if the offer or the answer is invalid, UnreachableError if the listener does not answer or lacks the key
  */
-export function connectLane(host: string, offer: Uint8Array): Promise<Pipe> {
-  return take(host, offer, (address, greeting, key) =>
-    IncomingLane.connect(address, greeting, createCipher(key), AbortSignal.timeout(LANE_TIMEOUT))
+export function connectIncomingPipe(host: string, offer: Uint8Array): Promise<Pipe> {
+  return connectToOffer(host, offer, (address, handshake, key) =>
+    IncomingPipe.connect(address, handshake, createCipher(key), AbortSignal.timeout(DATA_CONNECTION_TIMEOUT_MS))
   )
 }
 
-/** As {@link connectLane}, but nothing is read: whether who answered has the key shows with its first message. */
-export function connectBareLane(host: string, offer: Uint8Array, signal: AbortSignal): Promise<BareLane> {
-  return take(host, offer, async (address, greeting, key) => {
+/** Like {@link connectIncomingPipe}, but reads nothing. Only the first message shows whether the listener has the key. */
+export function openDataConnection(host: string, offer: Uint8Array, signal: AbortSignal): Promise<DataConnection> {
+  return connectToOffer(host, offer, async (address, handshake, key) => {
     const socket = connect(address).pause()
+    // The awaits below report errors during the handshake, and the new owner detects later ones.
     socket.on('error', () => {})
     try {
       await once(socket, 'connect', { signal })
-      await new Promise<void>((resolve, reject) => socket.write(greeting, error => (error ? reject(error) : resolve())))
+      await new Promise<void>((resolve, reject) => socket.write(handshake, error => (error ? reject(error) : resolve())))
       signal.throwIfAborted()
       return { socket, key }
     } catch (error) {
@@ -167,28 +170,29 @@ export function connectBareLane(host: string, offer: Uint8Array, signal: AbortSi
   })
 }
 
-/** The end that sends, of a lane that was taken. */
-export function outgoingLane({ socket, key }: BareLane): Pipe {
-  return new OutgoingLane(socket, createCipher(key))
+/** Wraps an accepted data connection as the sending pipe. */
+export function outgoingPipe({ socket, key }: DataConnection): Pipe {
+  return new OutgoingPipe(socket, createCipher(key))
 }
 
-async function take<T>(
+async function connectToOffer<T>(
   host: string,
   offer: Uint8Array,
-  make: (address: { host: string; port: number }, greeting: Buffer, key: Buffer) => Promise<T>
+  make: (address: { host: string; port: number }, handshake: Buffer, key: Buffer) => Promise<T>
 ): Promise<T> {
-  if (offer.length !== OFFER_BYTES) throw new MalformedError(`bulk: an offer of a lane has ${OFFER_BYTES} bytes, not ${offer.length}`)
+  if (offer.length !== OFFER_BYTES)
+    throw new MalformedError(`bulk: a data connection offer must have ${OFFER_BYTES} bytes, not ${offer.length}`)
   const { port, token, sender, receiver } = parse(Buffer.from(offer))
   try {
-    return await make({ host, port }, greet(token, receiver), sender)
+    return await make({ host, port }, handshakeOf(token, receiver), sender)
   } catch (error) {
     if (error instanceof GradmeshError) throw error
     const { syscall, code, name } = error as NodeJS.ErrnoException
     const silent = syscall === 'connect' || name === 'TimeoutError'
     const problem = silent
-      ? `does not answer (${code ?? name}): a firewall has to let it through, see --bulk-ports`
-      : 'refuses the lane that was offered there, or does not have its key'
-    throw new UnreachableError(`bulk: ${host} port ${port} ${problem}; the channel goes on without the lane`, { cause: error })
+      ? `does not answer (${code ?? name}): open the port in the firewall (see --bulk-ports)`
+      : 'refused the offered data connection or does not have its key'
+    throw new UnreachableError(`bulk: ${host} port ${port} ${problem}; the channel continues without the data connection`, { cause: error })
   }
 }
 
@@ -202,10 +206,10 @@ function parse(offer: Buffer): { port: number; token: Buffer; sender: Buffer; re
   }
 }
 
-/** The token, and an empty message that only who has the key can write. */
-function greet(token: Buffer, key: Buffer): Buffer {
-  const greeting = Buffer.alloc(GREETING_BYTES)
-  token.copy(greeting)
-  createCipher(key).seal(new Uint8Array(0), greeting, TOKEN_BYTES)
-  return greeting
+/** Builds the handshake: the token, and an empty message that proves possession of the key. */
+function handshakeOf(token: Buffer, key: Buffer): Buffer {
+  const handshake = Buffer.alloc(HANDSHAKE_BYTES)
+  token.copy(handshake)
+  createCipher(key).seal(new Uint8Array(0), handshake, TOKEN_BYTES)
+  return handshake
 }

@@ -2,19 +2,22 @@ import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { MalformedError } from '../../../../common/index.ts'
 import { type Cipher, MAX_TEXT_BYTES, SEALING_BYTES, sealedBytes } from '../../../../native/index.ts'
-import { CHUNK_BYTES, CLOSE_TIMEOUT, MAX_CHUNK_BYTES, SPARE_CHUNKS } from '../../limits.ts'
+import { CHUNK_BYTES, CLOSE_TIMEOUT_MS, MAX_CHUNK_BYTES, SPARE_CHUNKS } from '../../limits.ts'
 import type { Pipe, PipeEvents } from './stream-pipe.ts'
 
 const EMPTY: Uint8Array = new Uint8Array(0)
-/** A chunk, and the small frames before it. */
-const SEALED_CHUNK = sealedBytes(MAX_TEXT_BYTES) + sealedBytes(MAX_CHUNK_BYTES)
-/** What is read in a turn of the event loop, at most. */
-const READ_BYTES = SEALED_CHUNK
-/** Memory of sealed chunks that have left, by whichever lane: the one used last is still in the cache. */
+/** The encrypted size of a chunk and the small frames before it. */
+const SEALED_CHUNK_BYTES = sealedBytes(MAX_TEXT_BYTES) + sealedBytes(MAX_CHUNK_BYTES)
+/** The most that is read in one turn of the event loop. */
+const READ_BYTES = SEALED_CHUNK_BYTES
+/** Reusable buffers for encrypted chunks, shared by all connections. The most recent one is reused first, because it is still cached. */
 const spare: Uint8Array[] = []
 
-/** The two ends of a lane: bytes go from an {@link OutgoingLane} to an {@link IncomingLane}; an empty message is the first one, and the last. */
-abstract class Lane {
+/**
+ * One end of a data connection. Data flows from an {@link OutgoingPipe} to an {@link IncomingPipe}. The first and the last message are
+ * empty.
+ */
+abstract class DataPipe {
   readonly chunkBytes = MAX_CHUNK_BYTES
   protected readonly socket: Socket
   protected events: PipeEvents | undefined
@@ -28,14 +31,14 @@ abstract class Lane {
     let left = false
     socket.on('end', () => {
       left = true
-      this.left()
+      this.onPeerClose()
     })
     socket.on('close', () => left || this.end(new Error('the connection was reset')))
   }
 
-  /** The other end has closed, and no last message has announced it. */
-  protected left(): void {
-    this.end(new Error('the connection was cut'))
+  /** Called when the peer closes its end. That is an error unless the final empty message onRead first. */
+  protected onPeerClose(): void {
+    this.end(new Error('the connection was closed unexpectedly'))
   }
 
   async close(options: { signal?: AbortSignal } = {}): Promise<void> {
@@ -43,7 +46,7 @@ abstract class Lane {
     if (this.socket.closed) return
     const closed = once(this.socket, 'close', options)
     this.socket.end()
-    // what still comes is for nobody; it must be read for the end behind it to be seen
+    // Remaining data is discarded, but it must be read before the end of the connection can be seen.
     this.socket.resume()
     await closed
   }
@@ -66,11 +69,11 @@ abstract class Lane {
   }
 }
 
-/** The end that sends. */
-export class OutgoingLane extends Lane implements Pipe {
+/** The sending end of a data connection. */
+export class OutgoingPipe extends DataPipe implements Pipe {
   readonly #cipher: Cipher
-  /** Nobody receives any more. */
-  #deserted = false
+  /** Whether the receiver has closed its end. */
+  #receiverClosed = false
 
   constructor(socket: Socket, cipher: Cipher) {
     super(socket)
@@ -79,7 +82,7 @@ export class OutgoingLane extends Lane implements Pipe {
   }
 
   get writable(): boolean {
-    return !this.ended && !this.#deserted && this.buffered < CHUNK_BYTES
+    return !this.ended && !this.#receiverClosed && this.buffered < CHUNK_BYTES
   }
 
   get buffered(): number {
@@ -89,16 +92,16 @@ export class OutgoingLane extends Lane implements Pipe {
   start(events: PipeEvents): void {
     this.socket.on('drain', () => events.writable())
     this.socket.on('data', () => {
-      this.end(new MalformedError('bulk: bytes came against the direction of a lane'))
+      this.end(new MalformedError('bulk: received data on the sending end of a data connection'))
       this.socket.destroy()
     })
-    // its end is seen only by who reads
+    // Only a reader notices that the connection has ended.
     this.socket.resume()
     this.begin(events)
   }
 
   write(frame: Uint8Array, body?: Uint8Array): void {
-    if (!this.ended && !this.#deserted) this.#send(frame, body)
+    if (!this.ended && !this.#receiverClosed) this.#send(frame, body)
   }
 
   pause(): void {}
@@ -106,21 +109,21 @@ export class OutgoingLane extends Lane implements Pipe {
   resume(): void {}
 
   override close(options?: { signal?: AbortSignal }): Promise<void> {
-    if (!this.ended && !this.#deserted) this.#send(EMPTY)
+    if (!this.ended && !this.#receiverClosed) this.#send(EMPTY)
     return super.close(options)
   }
 
-  /** A peer that closes in order says so where it sends, perhaps behind much that is still to be read. */
-  protected override left(): void {
-    this.#deserted = true
-    setTimeout(() => super.left(), 2 * CLOSE_TIMEOUT).unref()
+  /** Delays the error, because a peer that closes gracefully says so on its own sending connection, possibly after much unread data. */
+  protected override onPeerClose(): void {
+    this.#receiverClosed = true
+    setTimeout(() => super.onPeerClose(), 2 * CLOSE_TIMEOUT_MS).unref()
   }
 
-  /** A body has messages of its own: the other end, which then knows the header, decrypts them to where they belong. */
+  /** The body gets its own messages, so that the receiver can read the header first and decrypt the body directly into its region. */
   #send(frame: Uint8Array, body = EMPTY): void {
     const length = sealedBytes(frame.length) + (body.length > 0 ? sealedBytes(body.length) : 0)
-    const chunk = length > MAX_TEXT_BYTES && length <= SEALED_CHUNK
-    const sealed = chunk ? (spare.pop() ?? Buffer.allocUnsafeSlow(SEALED_CHUNK)) : Buffer.allocUnsafe(length)
+    const chunk = length > MAX_TEXT_BYTES && length <= SEALED_CHUNK_BYTES
+    const sealed = chunk ? (spare.pop() ?? Buffer.allocUnsafeSlow(SEALED_CHUNK_BYTES)) : Buffer.allocUnsafe(length)
     const at = this.#cipher.seal(frame, sealed, 0)
     if (body.length > 0) this.#cipher.seal(body, sealed, at)
     this.socket.write(sealed.subarray(0, length), error => {
@@ -129,18 +132,18 @@ export class OutgoingLane extends Lane implements Pipe {
   }
 }
 
-/** The end that receives; paused until `resume`. */
-export class IncomingLane extends Lane implements Pipe {
+/** The receiving end of a data connection. It is paused until `resume`. */
+export class IncomingPipe extends DataPipe implements Pipe {
   readonly writable = false
   readonly buffered = 0
   readonly #cipher: Cipher
-  /** What is read comes to lie behind room for the part of a message that was left over before. */
+  /** The socket reads into the end of this buffer. The space before that holds the incomplete message from the previous read. */
   readonly #memory: Uint8Array
   #from = MAX_TEXT_BYTES + SEALING_BYTES
   #to = this.#from
   #paused = true
-  #greeted = false
-  #onGreeted: (() => void) | undefined
+  #authenticated = false
+  #onAuthenticated: (() => void) | undefined
 
   private constructor(socket: Socket, memory: Uint8Array, cipher: Cipher) {
     super(socket)
@@ -148,32 +151,32 @@ export class IncomingLane extends Lane implements Pipe {
     this.#cipher = cipher
   }
 
-  /** Connect to a lane's other end, and say `greeting`. @returns the lane once the other end has shown that it has the key */
+  /** Connects to the sender and sends `handshake`. Resolves when the sender has proved that it has the key. */
   static async connect(
     address: { host: string; port: number },
-    greeting: Uint8Array,
+    handshake: Uint8Array,
     cipher: Cipher,
     signal: AbortSignal
-  ): Promise<IncomingLane> {
+  ): Promise<IncomingPipe> {
     const memory = Buffer.allocUnsafeSlow(MAX_TEXT_BYTES + SEALING_BYTES + READ_BYTES)
-    let lane: IncomingLane | undefined
-    const onread = { buffer: memory.subarray(-READ_BYTES), callback: (length: number) => lane!.#came(length) }
+    let pipe: IncomingPipe | undefined
+    const onread = { buffer: memory.subarray(-READ_BYTES), callback: (length: number) => pipe!.#onRead(length) }
     const socket = connect({ ...address, onread })
-    lane = new IncomingLane(socket, memory, cipher)
-    const greeted = new Promise<void>((resolve, reject) => {
-      lane.#onGreeted = resolve
-      lane.events = { data() {}, writable() {}, end: error => reject(error ?? new Error('the connection was closed')) }
+    pipe = new IncomingPipe(socket, memory, cipher)
+    const authenticated = new Promise<void>((resolve, reject) => {
+      pipe.#onAuthenticated = resolve
+      pipe.events = { data() {}, writable() {}, end: error => reject(error ?? new Error('the connection was closed')) }
       signal.addEventListener('abort', () => reject(signal.reason), { once: true })
     })
-    socket.write(greeting)
+    socket.write(handshake)
     try {
-      await greeted
+      await authenticated
     } catch (error) {
-      lane.abort()
+      pipe.abort()
       throw error
     }
-    lane.events = undefined
-    return lane
+    pipe.events = undefined
+    return pipe
   }
 
   get socketBytesRead(): number {
@@ -185,7 +188,7 @@ export class IncomingLane extends Lane implements Pipe {
   }
 
   write(): void {
-    throw new Error('a lane goes one way')
+    throw new Error('cannot write to the receiving end of a data connection')
   }
 
   pause(): void {
@@ -198,25 +201,25 @@ export class IncomingLane extends Lane implements Pipe {
     if (this.#take()) this.socket.resume()
   }
 
-  /** So much was read. @returns whether more may be */
-  #came(length: number): boolean {
+  /** Handles a read of `length` bytes. @returns whether the socket may continue reading */
+  #onRead(length: number): boolean {
     if (this.ended) return true
     this.#to = this.#memory.length - READ_BYTES + length
     const more = this.#take()
     if (!more || length < READ_BYTES) return more
-    // libuv would go on reading, 32 times as much, while all else waits
+    // Otherwise libuv would read up to 32 times in a row and block the event loop.
     setImmediate(() => this.#paused || this.socket.resume())
     return false
   }
 
-  /** Passes on the messages that are whole. @returns whether more may be read */
+  /** Decrypts and delivers the complete messages. @returns whether the socket may continue reading */
   #take(): boolean {
     const memory = this.#memory
-    while (!this.ended && !(this.#paused && this.#greeted)) {
+    while (!this.ended && !(this.#paused && this.#authenticated)) {
       const from = this.#from
       let end = this.#endOf(from)
       if (end > this.#to) {
-        // the rest comes behind it
+        // Move the incomplete message so that the next read continues it.
         const start = memory.length - READ_BYTES
         memory.copyWithin(start - (this.#to - from), from, this.#to)
         this.#from = start - (this.#to - from)
@@ -227,7 +230,7 @@ export class IncomingLane extends Lane implements Pipe {
       const place = bytes > 0 ? this.events?.place?.() : undefined
       const fits = place !== undefined && bytes <= place.length
       if (fits) {
-        // those behind it that fit there too; an empty one is the last of all
+        // Include the following messages that also fit. An empty message marks the end and is handled separately.
         for (let next = this.#endOf(end); next <= this.#to; next = this.#endOf(end)) {
           const more = next - end - SEALING_BYTES
           if (more <= 0 || bytes + more > place.length) break
@@ -237,24 +240,24 @@ export class IncomingLane extends Lane implements Pipe {
       }
       this.#from = end
       const [into, at] = fits ? [place, 0] : [memory, from + 2]
-      if (!this.#cipher.open(memory, from, end, into, at)) this.#fail('what came was not encrypted with the key of this lane')
+      if (!this.#cipher.open(memory, from, end, into, at)) this.#fail('a message was not encrypted with the key of this data connection')
       else this.#pass(into.subarray(at, at + bytes))
     }
     return this.ended
   }
 
-  /** Where the message that begins at `from` ends; past all memory when its length has not come. */
+  /** Returns the end of the message that starts at `from`, or Infinity if its length has not arrived yet. */
   #endOf(from: number): number {
     return from + 2 > this.#to ? Number.POSITIVE_INFINITY : from + 2 + ((this.#memory[from]! << 8) | this.#memory[from + 1]!)
   }
 
   #pass(text: Uint8Array): void {
-    if (this.#greeted && text.length > 0) this.events?.data(text)
-    else if (this.#greeted) this.end()
-    else if (text.length > 0) this.#fail('a lane began with something else than its greeting')
+    if (this.#authenticated && text.length > 0) this.events?.data(text)
+    else if (this.#authenticated) this.end()
+    else if (text.length > 0) this.#fail('a data connection did not begin with a handshake')
     else {
-      this.#greeted = true
-      this.#onGreeted?.()
+      this.#authenticated = true
+      this.#onAuthenticated?.()
     }
   }
 

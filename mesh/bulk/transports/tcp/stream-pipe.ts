@@ -1,54 +1,54 @@
 import { once } from 'node:events'
 import type { Connection, Stream } from '@libp2p/interface'
 import { socketBytesRead } from '../../../echo.ts'
-import { CHUNK_BYTES, CLOSE_TIMEOUT } from '../../limits.ts'
+import { CHUNK_BYTES, CLOSE_TIMEOUT_MS } from '../../limits.ts'
 import { joined } from '../../memory.ts'
 
-/** What a pipe tells its owner. */
+/** The events of a pipe. */
 export interface PipeEvents {
-  /** Memory where the next bytes may be put, to be handed over by `data` from there; undefined where that is of no use. */
+  /** Returns memory into which the pipe may write the next bytes before it passes them to `data`, or undefined if that saves no copy. */
   place?(): Uint8Array | undefined
-  /** A piece of what came, in order; only valid during the call. */
+  /** Receives the next piece of data, which is valid only during the call. */
   data(piece: Uint8Array): void
   /** `writable` may have become true. */
   writable(): void
-  /** Nothing comes or goes any more. Without an error, the other side closed in order. Called once. */
+  /** Called once, when the pipe has ended in both directions. There is no error if the peer closed it gracefully. */
   end(error?: Error): void
 }
 
-/** An encrypted, ordered connection of bytes with backpressure: what the frames of a stream channel move over. */
+/** An encrypted, ordered byte stream with backpressure, which carries a channel's frames. */
 export interface Pipe {
-  /** The transport can take another write; when it is false, `writable()` is called later. */
+  /** Whether the transport can take another write. If it cannot, the `writable` event follows later. */
   readonly writable: boolean
   /** Bytes written but not yet taken by the transport. */
   readonly buffered: number
-  /** Payload of the chunks that suit it. */
+  /** The preferred payload size of a chunk. */
   readonly chunkBytes: number
   /** Bytes that the socket has read, including those of an incomplete message. It is absent if the pipe has no socket to read from. */
   readonly socketBytesRead?: number
   start(events: PipeEvents): void
-  /** Send `frame`, which now belongs to the pipe; or, where there is a `body`, both behind one another: these are the caller's again when the call returns. */
+  /** Sends `frame`, followed by `body` if given. Without a body, the pipe keeps `frame`. With one, the caller may reuse both afterwards. */
   write(frame: Uint8Array, body?: Uint8Array): void
-  /** Stop and go on reading. */
+  /** Stops reading until `resume`. */
   pause(): void
   resume(): void
-  /** Close in order, what was written first. */
+  /** Sends the buffered data and closes gracefully. */
   close(options?: { signal?: AbortSignal }): Promise<void>
-  /** Drop everything at once. */
+  /** Closes immediately and discards the buffered data. */
   abort(error: Error): void
 }
 
-/** The connection below libp2p's, which the interface hides and whose queue must be looked at for backpressure to reach the sender. */
+/** Exposes the transport under a libp2p connection. The interface hides it, but backpressure depends on the length of its queue. */
 interface WithTransport {
   maConn?: { writeBufferLength?: number }
 }
 
 /**
- * A libp2p stream as a pipe.
+ * Adapts a libp2p stream to a pipe.
  *
- * libp2p signals `drain` on every layer for every write that the socket took, also while more waits further down; so a write is
- * allowed only when both the stream and the socket's queue are below one chunk, and is looked at again after the layers had their
- * turn (`setImmediate`).
+ * Every layer of libp2p emits `drain` for every write that the socket accepts, even while more data is queued further down. So a write is
+ * allowed only when the stream and the socket together buffer less than one chunk. That is checked again in `setImmediate`, after all
+ * layers have run.
  */
 export class StreamPipe implements Pipe {
   readonly chunkBytes = CHUNK_BYTES
@@ -63,7 +63,7 @@ export class StreamPipe implements Pipe {
     this.#stream = stream
     this.#connection = connection
     this.#transport = (connection as WithTransport).maConn
-    // a paused reader may still be sent a whole yamux window, 16 MiB at most
+    // A paused reader can still receive a whole yamux window of up to 16 MiB.
     stream.maxReadBufferLength = Math.max(stream.maxReadBufferLength, 17 * 1024 * 1024)
   }
 
@@ -83,12 +83,12 @@ export class StreamPipe implements Pipe {
     this.#events = events
     const stream = this.#stream
     stream.addEventListener('drain', () => this.#check())
-    // a transport that closed in order may have left something to read
+    // After a graceful close there may still be data to read.
     stream.addEventListener('close', event => (event.error || stream.readBufferLength === 0) && this.#end(event.error))
     stream.addEventListener('end', () => {
-      // the event that says why follows
+      // A `close` event with the reason follows.
       if (stream.status === 'aborted' || stream.status === 'reset') return
-      stream.close({ signal: AbortSignal.timeout(CLOSE_TIMEOUT) }).catch(error => stream.abort(error))
+      stream.close({ signal: AbortSignal.timeout(CLOSE_TIMEOUT_MS) }).catch(error => stream.abort(error))
       this.#end()
     })
     stream.addEventListener('message', event => {
@@ -115,16 +115,17 @@ export class StreamPipe implements Pipe {
     try {
       this.#stream.resume()
     } catch (error) {
-      // All that was left is read by now, but it also tells the peer, whose connection may be gone.
+      // resume() has delivered the buffered data by now. It also notifies the peer, which fails if the connection is gone.
       this.#end(error as Error)
     }
   }
 
   async close(options?: { signal?: AbortSignal }): Promise<void> {
     const closed = once(this.#stream, 'close', options)
+    // The promise is awaited below if its result matters.
     closed.catch(() => {})
     await this.#stream.close(options)
-    // The peer closes once it has read all. Who ended the connection before would take from it what is still under way.
+    // The peer closes after it has read everything. Ending the connection earlier would discard data that is still in flight.
     if (this.#stream.status === 'open' || this.#stream.status === 'closing') await closed
     this.#ended = true
   }
