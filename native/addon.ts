@@ -3,62 +3,34 @@ import { createRequire } from 'node:module'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { artifactOf, root } from './artifact.mjs'
-import type { Cipher } from './cipher.ts'
 import type { Kernels } from './kernels/kernels.ts'
-import { twins } from './kernels/twins.ts'
-import type { NativeSession } from './session.ts'
-import type { NativeHostSum } from './shm-allreduce.ts'
-import type { NativeLaneSum } from './tcp-allreduce.ts'
+import { referenceKernels } from './kernels/reference.ts'
 
-/** Which implementation of the kernels: TypeScript, C++ that runs anywhere, or C++ for an instruction set. */
+/** An implementation of the kernels: TypeScript, portable C++, or C++ for one instruction set. */
 export type Level = 'typescript' | 'portable' | 'avx2' | 'avx512' | 'neon'
 
-/** How a part of the addon stands. */
+/** The result of loading one part of the addon. */
 export interface Part<T> {
   module?: T
-  /** Why it is not there, in words for a user. */
+  /** Why the part is unavailable, as a message for the user. */
   problem?: string
 }
 
-/** The part that needs nothing but a compiler. */
-export interface Core {
+/** The exports of the addon's core part, which needs only a compiler. Its optional classes are typed by the modules that wrap them. */
+interface Core extends Partial<Record<CoreClass, unknown>> {
   createArena(bytes: number, id: string, huge: boolean): MappedArena
   openArena(path: string, bytes: number, id: string): MappedArena
   closeArena(handle: object, buffer: ArrayBuffer): void
-  /** Mappings of this process that are not unmapped yet. */
+  /** Returns the number of arenas that this process still has mapped. */
   liveMappings(): number
   /** Sets a variable in the real environment of the process unless it has a non-empty value, and returns the value in effect. */
   setEnvironmentDefault(name: string, value: string): string
-  /** Those that this processor can run, best first. */
+  /** The implementations that this processor can run, fastest first. */
   kernels: Partial<Record<Level, Kernels>>
-  /** On Linux only. */
-  Session?: {
-    new (model: Uint8Array, threads: number, provider: string): NativeSession
-    possible(): boolean
-  }
-  /** Where this Node lets an addon find its OpenSSL. */
-  Cipher?: new (
-    key: Uint8Array,
-    rekey: number
-  ) => Cipher
-  /** Sums over arenas of several processes; on Linux only. */
-  HostSum?: new (
-    arena: object,
-    level: Level,
-    floats: number,
-    rank: number,
-    world: number,
-    token: Uint8Array,
-    onEnd: (outcome: number) => void
-  ) => NativeHostSum
-  /** Sums over TCP connections; on Linux only, and where there is a `Cipher`. */
-  LaneSum?: new (
-    arena: object,
-    level: Level,
-    floats: number,
-    onEnd: (sent: number, problem: string, peer: number) => void
-  ) => NativeLaneSum
 }
+
+/** The names that native/src/core gives to the classes that exist only on some systems. */
+type CoreClass = 'Session' | 'Cipher' | 'HostSum' | 'LaneSum'
 
 export interface MappedArena {
   buffer: ArrayBuffer
@@ -68,10 +40,10 @@ export interface MappedArena {
   page: number
 }
 
-/** What the user wants of the addon: environment variable `GRADMESH_NATIVE`, `off` or the name of a level. */
+/** The user's choice: `off`, `on` or the name of a level. */
 const wanted = process.env['GRADMESH_NATIVE'] ?? ''
 
-/** Loads a part of the addon, once a thread. `mend` says how it comes to be. */
+/** Loads a part of the addon, once per thread. If that fails, `problem` says why. */
 export function loadPart<T>(part: string): Part<T> {
   if (wanted === 'off') return { problem: 'GRADMESH_NATIVE=off' }
   try {
@@ -85,7 +57,7 @@ export function loadPart<T>(part: string): Part<T> {
 
 const core = loadPart<Core>('core')
 
-/** @throws InvalidParametersError when GRADMESH_NATIVE names a level that is not there */
+/** @throws InvalidParametersError if GRADMESH_NATIVE names a level that this machine does not have */
 function choose(): { level: Level; kernels: Kernels } {
   const levels = core.module?.kernels ?? {}
   const there = [...(Object.keys(levels) as Level[]), 'typescript']
@@ -93,32 +65,37 @@ function choose(): { level: Level; kernels: Kernels } {
     throw new InvalidParametersError(`GRADMESH_NATIVE=${wanted.slice(0, 40)}: this machine has off, ${there.join(', ')}`)
   }
   const level = (wanted in levels || wanted === 'typescript' ? wanted : there[0]) as Level
-  return { level, kernels: levels[level] ?? twins }
+  return { level, kernels: levels[level] ?? referenceKernels }
 }
 
 const chosen = choose()
 
-/** The kernels that do the work here. */
+/** The kernels that this process uses. */
 export const active: Kernels = chosen.kernels
 
-/** The part with arenas, where it is built. */
+/** The addon's core part, or undefined if it is not built or is turned off. */
 export const coreModule: Core | undefined = core.module
 
-/** What does the work in this process. */
+/** Returns one of the core part's optional classes, or undefined if this system does not have it. The caller supplies its type. */
+export function coreClass<T>(name: CoreClass): T | undefined {
+  return coreModule?.[name] as T | undefined
+}
+
+/** Describes which native features this process uses. */
 export interface NativeReport {
   level: Level
   /** Whether memory can be shared with other threads and processes. */
   arenas: boolean
-  /** Why the addon is not used, in words for a user. */
+  /** Why the addon is not used, as a message for the user. */
   problem?: string
 }
 
-/** What does the work in this process, and why it is not the addon. */
+/** Reports which kernels this process uses and, if the addon is not used, why. */
 export function nativeReport(): NativeReport {
   return { level: chosen.level, arenas: core.module !== undefined, ...(core.problem === undefined ? {} : { problem: core.problem }) }
 }
 
-/** Every level that this machine can run, best first, with its kernels; unchecked: for tests and benchmarks. */
+/** Returns every level that this machine can run, fastest first, for tests and benchmarks. These kernels do not check their arguments. */
 export function kernelLevels(): [Level, Kernels][] {
-  return [...(Object.entries(core.module?.kernels ?? {}) as [Level, Kernels][]), ['typescript', twins]]
+  return [...(Object.entries(core.module?.kernels ?? {}) as [Level, Kernels][]), ['typescript', referenceKernels]]
 }

@@ -3,12 +3,12 @@ import { GradmeshError, InvalidParametersError, MAX_PARAMETERS, NotFoundError, T
 import { coreModule, type MappedArena, nativeReport } from './addon.ts'
 import { availableMemory, memoryLimit } from './resource-limits.ts'
 
-/** Largest arena, bytes: a model's parameters with five times as much beside them. */
+/** The largest arena: six times the size of the largest model's parameters. */
 const MAX_BYTES = MAX_PARAMETERS * 4 * 6
 
 /**
- * Where an arena can be opened again: by any thread of this process and, on Linux, by any process of this user on this host. It is
- * plain data, valid while `pid` has the arena open.
+ * Plain data with which an arena can be opened by any thread of this process and, on Linux, by any process of the same user on this host.
+ * It is valid while process `pid` has the arena open.
  */
 export interface SharedArena {
   id: string
@@ -18,44 +18,44 @@ export interface SharedArena {
 }
 
 /**
- * Memory that threads and processes share, as this thread maps it: page-aligned, zeros at first, with no name in any file system. Each
- * `createArena` and `openArena` is a mapping of its own, at an address of its own: V8 wants no two buffers at one address. The memory
- * goes with its last mapping, also when processes are killed.
+ * One thread's mapping of memory that threads and processes share. The memory is page-aligned, starts zeroed, and has no name in any file
+ * system. Each `createArena` and `openArena` maps it at a new address, because V8 does not allow two buffers at one address. The memory is
+ * freed with its last mapping, even if processes are killed.
  */
 export interface Arena {
   readonly id: string
-  /** Whole pages, at least what was asked for. */
+  /** The requested size, rounded up to whole pages. */
   readonly bytes: number
-  /** Page size, bytes: 2 MiB where the kernel had huge pages in reserve. */
+  /** The page size in bytes, which is 2 MiB if the kernel had reserved huge pages available. */
   readonly page: number
-  /** This mapping's memory. ONNX Runtime takes tensors over it, as feeds and as pre-allocated fetches. It cannot be transferred. */
+  /** The mapped memory. ONNX Runtime accepts tensors in it as inputs and as preallocated outputs. It cannot be transferred. */
   readonly buffer: ArrayBuffer
-  /** For other parts of the addon: an external with a `GradmeshArena` of native/src/arena.h, which they retain while they use it. */
+  /** A Node-API external that holds a `GradmeshArena` (native/src/arena.h). Native code retains it while using it. */
   readonly handle: object
-  /** `length` floats from float `offset` on. @throws InvalidParametersError when they are not all inside */
+  /** Returns a view of `length` floats, starting at float `offset`. @throws InvalidParametersError if the range is outside the arena */
   floats(offset?: number, length?: number): Float32Array<ArrayBuffer>
-  /** What other threads and processes open it by. @throws InvalidParametersError when it is closed */
+  /** Returns what other threads and processes pass to {@link openArena}. @throws InvalidParametersError if the arena is closed */
   share(): SharedArena
   /** Detaches every view of this mapping. The memory stays as long as native code retains it or others have it open. */
   close(): void
 }
 
-/** Whether {@link createArena} works here; else memory is shared by SharedArrayBuffer, and ONNX Runtime gets copies. */
+/** Whether {@link createArena} works here. If not, memory is shared through SharedArrayBuffer and ONNX Runtime gets copies. */
 export const arenasAvailable: boolean = coreModule !== undefined
 
 /**
- * New shared memory of at least `bytes`.
+ * Allocates at least `bytes` of shared memory.
  *
- * @param options.hugePages - take the kernel's reserve of huge pages where it has enough; transparent ones are always asked for. @default true
- * @throws InvalidParametersError for a wrong size
- * @throws TooLargeError when there is not that much memory
- * @throws GradmeshError when there is no addon
+ * @param options.hugePages - use reserved huge pages if there are enough. Transparent huge pages are always requested. @default true
+ * @throws InvalidParametersError if the size is invalid
+ * @throws TooLargeError if there is not enough memory
+ * @throws GradmeshError if the addon is unavailable
  */
 export function createArena(bytes: number, options: { hugePages?: boolean } = {}): Arena {
   if (!(Number.isSafeInteger(bytes) && bytes >= 1 && bytes <= MAX_BYTES)) {
-    throw new InvalidParametersError(`an arena has 1 to ${MAX_BYTES} bytes, not ${bytes}`)
+    throw new InvalidParametersError(`an arena must have 1 to ${MAX_BYTES} bytes, not ${bytes}`)
   }
-  // The kernel would rather kill a process than refuse it.
+  // The kernel overcommits: it would grant the memory now and kill the process later.
   const available = availableMemory()
   if (bytes > available) {
     throw new TooLargeError(
@@ -71,11 +71,11 @@ export function createArena(bytes: number, options: { hugePages?: boolean } = {}
 }
 
 /**
- * Maps shared memory once more.
+ * Maps an existing arena.
  *
- * @param shared - what {@link Arena.share} gave, in this or another process; checked
- * @throws InvalidParametersError when `shared` has not that form
- * @throws NotFoundError when the arena is closed, its process gone, or of another user
+ * @param shared - the result of {@link Arena.share} in this or another process. It is validated.
+ * @throws InvalidParametersError if `shared` is malformed
+ * @throws NotFoundError if the arena is closed, or its process has exited or belongs to another user
  */
 export function openArena(shared: SharedArena): Arena {
   const { id, pid, descriptor, bytes } = shared
@@ -83,7 +83,7 @@ export function openArena(shared: SharedArena): Arena {
   if (
     !(typeof id === 'string' && /^[0-9a-f]{32}$/.test(id) && natural(pid) && natural(descriptor) && natural(bytes) && bytes <= MAX_BYTES)
   ) {
-    throw new InvalidParametersError('an arena is opened by what share() gave: { id, pid, descriptor, bytes }')
+    throw new InvalidParametersError('openArena requires the result of share(): { id, pid, descriptor, bytes }')
   }
   if (process.platform !== 'linux' && pid !== process.pid) {
     throw new InvalidParametersError('arenas of other processes can be opened on Linux only')
@@ -97,18 +97,18 @@ export function openArena(shared: SharedArena): Arena {
 
 const known = new WeakMap<ArrayBufferLike, Arena>()
 
-/** The open arena of this thread that `buffer` is the memory of, if it is one's. */
+/** Returns this thread's open arena whose memory is `buffer`, if there is one. */
 export function arenaOf(buffer: ArrayBufferLike): Arena | undefined {
   return known.get(buffer)
 }
 
-/** Mappings of this process that are not unmapped yet; 0 without the addon. */
+/** Returns the number of arenas that this process still has mapped, which is 0 without the addon. */
 export function liveMappings(): number {
   return coreModule?.liveMappings() ?? 0
 }
 
 function mapped(Refusal: typeof GradmeshError, map: (core: NonNullable<typeof coreModule>) => MappedArena): MappedArena {
-  if (coreModule === undefined) throw new GradmeshError(`there are no arenas without the native layer: ${nativeReport().problem}`)
+  if (coreModule === undefined) throw new GradmeshError(`arenas require the native addon: ${nativeReport().problem}`)
   try {
     return map(coreModule)
   } catch (error) {
@@ -128,7 +128,7 @@ function wrap(id: string, { buffer, handle, descriptor, bytes, page }: MappedAre
       if (!open) throw new InvalidParametersError(`arena ${id} is closed`)
       const natural = (x: number) => Number.isSafeInteger(x) && x >= 0
       if (!(natural(offset) && natural(length) && (offset + length) * 4 <= bytes)) {
-        throw new InvalidParametersError(`floats ${offset} to ${offset + length} lie outside an arena of ${Math.floor(bytes / 4)}`)
+        throw new InvalidParametersError(`floats ${offset} to ${offset + length} are outside an arena of ${Math.floor(bytes / 4)} floats`)
       }
       return new Float32Array(buffer, offset * 4, length)
     },

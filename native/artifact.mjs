@@ -1,13 +1,14 @@
-// Where a part of the addon lies once it is built, and for which sources. Plain JavaScript: an old Node builds it on installation.
+// Locates the sources and the built file of each part of the addon. This is plain JavaScript, because an old Node.js may run it on
+// installation.
 import { createHash } from 'node:crypto'
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 
-/** The package's root: of the source tree, or the one above `dist/`. */
+/** The package's root folder: the root of the source tree, or the folder above `dist/`. */
 export const root = findRoot()
 
-/** The C++ sources of a part; what parts share lies beside their folders. */
+/** Lists a part's C++ sources, including the shared files directly in native/src. */
 export function sourcesOf(part) {
   const shared = join(root, 'native', 'src')
   const own = join(shared, part)
@@ -15,7 +16,7 @@ export function sourcesOf(part) {
   return [...files(shared).map(name => join(shared, name)), ...files(own).map(name => join(own, name))].sort()
 }
 
-/** Path of the built part. Its name holds a hash of the sources and of how they are built, so that what was built otherwise is never loaded. */
+/** Returns the path of a built part. The name includes a hash of the sources and the build script, so a stale build is never loaded. */
 export function artifactOf(part) {
   const hash = createHash('sha256').update(`${process.platform} ${process.arch}`)
   for (const file of [...sourcesOf(part), join(root, 'native', 'build.mjs')])
@@ -23,7 +24,7 @@ export function artifactOf(part) {
   return join(root, 'build', 'native', `${part}-${hash.digest('hex').slice(0, 16)}.node`)
 }
 
-/** Whether the part is wanted and not there. */
+/** Returns whether the addon is enabled and the part has not been built. */
 export function needsBuilding(part) {
   return process.env.GRADMESH_NATIVE !== 'off' && !existsSync(artifactOf(part))
 }

@@ -1,9 +1,9 @@
 /**
  * @packageDocumentation
  *
- * What runs at the machine's own speed: kernels on flat float32 memory, memory that threads and processes share, sums over it. An addon in C++
- * (native/src, built by native/build.mjs where there is a compiler) does the work; without it, or with `GRADMESH_NATIVE=off`, the
- * kernels run in TypeScript with the same bits, and there are no arenas.
+ * The performance-critical code: kernels on flat float32 arrays, memory shared between threads and processes (arenas), and allreduce over
+ * that memory. A C++ addon implements it (native/src, built by native/build.mjs if there is a compiler). Without the addon, or with
+ * `GRADMESH_NATIVE=off`, the kernels run in TypeScript with bit-identical results, and there are no arenas.
  *
  * @example
  * import { add, arenasAvailable, createArena, nativeReport, openArena } from './native/index.ts'
@@ -13,7 +13,7 @@
  * console.log(sum) // 11, 22
  * if (arenasAvailable) {
  *   const arena = createArena(1 << 20)
- *   const again = openArena(arena.share()) // in another thread or process just as well
+ *   const again = openArena(arena.share()) // also works in another thread or process
  *   arena.floats()[5] = 7
  *   console.log(again.floats()[5]) // 7
  *   again.close()
@@ -36,16 +36,23 @@ export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export {
   ADD,
   createHostSum,
-  type HostSum,
   hostSumsAvailable,
-  MOST_SUM_RANKS,
-  type SharedSum,
+  MAX_ALLREDUCE_RANKS,
+  type ShmAllreduce,
+  type ShmAllreduceDetails,
   type SumSlice
 } from './shm-allreduce.ts'
-export { createLaneSum, type LaneAction, type LaneBreak, type LaneSlice, type LaneSum, laneSumsAvailable } from './tcp-allreduce.ts'
+export {
+  createTcpAllreduce,
+  type LaneAction,
+  type LaneSlice,
+  laneSumsAvailable,
+  type TcpAllreduce,
+  type TcpAllreduceFailure
+} from './tcp-allreduce.ts'
 export { createUcxNode, MAX_RAILS, type UcxEvent, type UcxNode, type UcxOptions, ucxReport } from './ucx.ts'
 
-/** The kernels; {@link Kernels} documents each. Wrong arguments throw InvalidParametersError. */
+/** The kernels, which {@link Kernels} documents. They throw InvalidParametersError for invalid arguments. */
 export const {
   add,
   addScaled,

@@ -1,34 +1,36 @@
-import { coreModule } from './addon.ts'
+import { coreClass } from './addon.ts'
 
-/** A tensor as ONNX Runtime's package has it, in the memory of its typed array `data`. */
+/** A tensor in the format of onnxruntime-node. `data` is a typed array. */
 export interface NativeTensor {
   type: string
   dims: readonly number[]
   data: unknown
 }
 
-/** A model on ONNX Runtime. */
+/** An ONNX Runtime inference session that the addon runs. */
 export interface NativeSession {
   readonly inputNames: readonly string[]
   readonly outputNames: readonly string[]
   /**
    * Runs on the calling thread.
    *
-   * @param fetches - where each output shall lie; null for memory of its own
-   * @returns the outputs whose place was null
+   * @param fetches - the tensor to write each output into, or null to allocate one
+   * @returns the outputs that were allocated
    * @throws Error with ONNX Runtime's message
    */
   run(feeds: Record<string, NativeTensor>, fetches: Record<string, NativeTensor | null>): Record<string, NativeTensor>
 }
 
+/** The addon's session class, which exists only on Linux. */
+const Session = coreClass<{ new (model: Uint8Array, threads: number, provider: string): NativeSession; possible(): boolean }>('Session')
+
 /**
- * Opens a session whose outputs land where they shall. That of the package onnxruntime-node, which has to be loaded, copies each output into new memory
- * besides: with the gradients of large layers that takes as long as the step, since the system has to find the pages anew.
+ * Creates a session that writes its outputs directly into the caller's tensors. onnxruntime-node, which must already be loaded, also copies
+ * each output into new memory. For the gradients of large layers that takes as long as the step itself, because of page faults.
  *
- * @param provider - `cpu`, `cuda` or `webgpu`; inputs and outputs are in the host's memory with all
- * @returns undefined without the addon, where the package has not loaded an ONNX Runtime that the addon knows, and on other systems than Linux
+ * @param provider - `cpu`, `cuda` or `webgpu`. With every provider, inputs and outputs are in host memory.
+ * @returns undefined without the addon, on systems other than Linux, or if no ONNX Runtime that the addon supports is loaded
  */
 export function createSession(model: Uint8Array, threads: number, provider = 'cpu'): NativeSession | undefined {
-  const { Session } = coreModule ?? {}
   return Session?.possible() ? new Session(model, threads, provider) : undefined
 }

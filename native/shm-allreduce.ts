@@ -1,57 +1,57 @@
 import { randomBytes } from 'node:crypto'
 import { FencedError, GradmeshError, InvalidParametersError, UnreachableError } from '../common/index.ts'
-import { coreModule, nativeReport } from './addon.ts'
+import { coreClass, type Level, nativeReport } from './addon.ts'
 import { arenaOf, type SharedArena } from './arena.ts'
 
-/** In a {@link SumSlice}'s order: the two terms before it are added. */
+/** The operator in a {@link SumSlice}'s `order`: it adds the two preceding terms. */
 export const ADD = -1
 
-/** Part of a sum that one rank makes for all. */
+/** A slice of an allreduce that one rank reduces for all. */
 export interface SumSlice {
-  /** Who adds it up. */
+  /** The rank that reduces the slice. */
   owner: number
   /** Floats [start, end) of each rank's array. */
   start: number
   end: number
-  /** In which order: a reverse Polish term of ranks and {@link ADD}. */
+  /** The order of the additions, as a reverse Polish expression of ranks and {@link ADD}. */
   order: number[]
 }
 
-/** Where a rank's part in sums can be attached to, by processes of this user on this host: plain data, valid while it is open. */
-export interface SharedSum {
+/** Plain data with which other processes of this user on this host attach to a rank's allreduce. It is valid while that is open. */
+export interface ShmAllreduceDetails {
   pid: number
   descriptor: number
-  /** 16 bytes that prove to others that they opened the right memory. */
+  /** 16 bytes with which a peer verifies that it opened the right memory. */
   token: Uint8Array
   arena: SharedArena
 }
 
 /**
- * One rank's part in sums of arrays that lie in arenas of several processes of one host, in place. Each rank adds up its slices, reading
- * the others' arrays where they lie and writing to its own alone, and takes the other slices from their owners: nothing else is copied.
- * Small sums are made within the call where the others are there, large ones by a thread of the native layer.
+ * One rank's end of an in-place allreduce over the arenas of several processes on one host. Each rank reduces its own slices, reading the
+ * other ranks' arrays directly and writing only to its own, and then copies the other slices from their owners. Nothing else is copied. A
+ * small allreduce finishes within the call if the other ranks are ready, and a large one runs on a native thread.
  *
- * It keeps no process alive. All ranks make the same sums in the same order. Arrays may change again when a sum has ended, and in a peer that gives up at any time:
- * then it ends with FencedError on all that need it.
+ * It does not keep the process alive. All ranks must run the same allreduces in the same order. An array may be modified again once its
+ * allreduce has ended. A rank may also abort at any time, and the allreduce then ends with FencedError on every rank that still needs it.
  */
-export interface HostSum {
-  share(): SharedSum
-  /** Maps another rank's array, for reading only. @throws UnreachableError when it cannot be opened here or is not what was said */
-  attach(rank: number, theirs: SharedSum): void
+export interface ShmAllreduce {
+  share(): ShmAllreduceDetails
+  /** Maps another rank's array read-only. @throws UnreachableError if it cannot be opened here or does not match `theirs` */
+  attach(rank: number, theirs: ShmAllreduceDetails): void
   /**
-   * Begins a sum; the array holds this rank's floats and is not touched until `ended`.
+   * Starts an allreduce. The array holds this rank's contribution and must not be touched until `ended` is called.
    *
-   * @param slices - no float in two of them; the same object again for the same sum
-   * @param ended - called once, within this call or later: the array holds the sum, and nobody reads it any more. Not called after `close`
-   * @throws InvalidParametersError when not all ranks are attached, a sum is under way, or the slices do not fit
+   * @param slices - must not overlap. Pass the same object for repeated runs, so that the plan is reused.
+   * @param ended - called once, during this call or later, but not after `close`. On success, the array holds the sum and no rank reads it.
+   * @throws InvalidParametersError if not all ranks are attached, an allreduce is in progress, or the slices are invalid
    */
   run(slices: readonly SumSlice[], ended: (error?: Error) => void): void
-  /** Ends everything: when this returns the array is written to no more, and what it holds from then on gets into no sum. */
+  /** Aborts and releases everything. Afterwards the array is no longer written, and its later content never enters another rank's sum. */
   close(): void
 }
 
-/** What native/src/core/host-sum-binding.cc offers. */
-export interface NativeHostSum {
+/** The interface of native/src/core/host-sum-binding.cc. */
+interface Binding {
   readonly fd: number
   attach(rank: number, pid: number, descriptor: number, token: Uint8Array, arena: number, arenaBytes: number, arenaId: string): void
   plan(slices: readonly SumSlice[]): number
@@ -59,43 +59,59 @@ export interface NativeHostSum {
   close(): void
 }
 
-const WORKING = 0
-const WHOLE = 1
+/** The addon's class, which exists only on Linux. */
+const Binding =
+  coreClass<
+    new (
+      arena: object,
+      level: Level,
+      floats: number,
+      rank: number,
+      world: number,
+      token: Uint8Array,
+      onEnd: (outcome: number) => void
+    ) => Binding
+  >('HostSum')
 
-/** Most ranks of one sum. */
-export const MOST_SUM_RANKS = 256
+const IN_PROGRESS = 0
+const COMPLETE = 1
+
+/** The largest world size of a native allreduce. */
+export const MAX_ALLREDUCE_RANKS = 256
 
 /** Whether {@link createHostSum} works here. */
-export const hostSumsAvailable: boolean = coreModule?.HostSum !== undefined && nativeReport().level !== 'typescript'
+export const hostSumsAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
 
 /**
- * @param array - from the beginning of an open arena of this thread
- * @param rank - of `world`, 2 to {@link MOST_SUM_RANKS}
- * @throws InvalidParametersError for wrong arguments, GradmeshError where there is no native layer or the system refuses
+ * Creates this rank's end of a shared-memory allreduce.
+ *
+ * @param array - must start at the beginning of an open arena of this thread
+ * @param world - the number of ranks, from 2 to {@link MAX_ALLREDUCE_RANKS}
+ * @throws InvalidParametersError for invalid arguments, GradmeshError if the addon is unavailable or a system call fails
  */
-export function createHostSum(array: Float32Array, rank: number, world: number): HostSum {
+export function createHostSum(array: Float32Array, rank: number, world: number): ShmAllreduce {
   const arena = arenaOf(array.buffer)
   if (arena === undefined || array.byteOffset !== 0) {
-    throw new InvalidParametersError("a sum's array lies at the beginning of an open arena")
+    throw new InvalidParametersError('the array of an allreduce must start at the beginning of an open arena')
   }
   const natural = (x: number) => Number.isSafeInteger(x) && x >= 0
-  if (!(natural(rank) && natural(world) && rank < world && world >= 2 && world <= MOST_SUM_RANKS)) {
-    throw new InvalidParametersError(`a sum has 2 to ${MOST_SUM_RANKS} ranks, not rank ${rank} of ${world}`)
+  if (!(natural(rank) && natural(world) && rank < world && world >= 2 && world <= MAX_ALLREDUCE_RANKS)) {
+    throw new InvalidParametersError(`an allreduce must have 2 to ${MAX_ALLREDUCE_RANKS} ranks, but got rank ${rank} of ${world}`)
   }
-  if (!hostSumsAvailable) throw new GradmeshError('there are no sums over shared memory here: they need Linux and the native layer')
+  if (!hostSumsAvailable) throw new GradmeshError('the shared-memory allreduce requires Linux and the native addon')
   const token = randomBytes(16)
   const plans = new WeakMap<readonly SumSlice[], number>()
   let waiting: ((error?: Error) => void) | undefined
   const end = (outcome: number) => {
     const ended = waiting
     waiting = undefined
-    ended?.(outcome === WHOLE ? undefined : new FencedError('a sum over shared memory: another rank gave it up'))
+    ended?.(outcome === COMPLETE ? undefined : new FencedError('shared-memory allreduce: another rank aborted it'))
   }
-  let native: NativeHostSum
+  let native: Binding
   try {
-    native = new coreModule!.HostSum!(arena.handle, nativeReport().level, array.length, rank, world, token, end)
+    native = new Binding!(arena.handle, nativeReport().level, array.length, rank, world, token, end)
   } catch (error) {
-    throw new GradmeshError(`a sum over shared memory cannot be made: ${(error as Error).message}`)
+    throw new GradmeshError(`cannot create the shared-memory allreduce: ${(error as Error).message}`)
   }
   return {
     share: () => ({ pid: process.pid, descriptor: native.fd, token, arena: arena.share() }),
@@ -108,18 +124,18 @@ export function createHostSum(array: Float32Array, rank: number, world: number):
       }
     },
     run(slices, ended) {
-      // also when it is over and has not been told of yet
-      if (waiting !== undefined) throw new InvalidParametersError('a sum over shared memory: one is under way; wait for its end')
+      // This includes an allreduce that has finished but whose callback has not run yet.
+      if (waiting !== undefined) throw new InvalidParametersError('a shared-memory allreduce is already in progress; wait for it to end')
       let outcome: number
       try {
         const plan = plans.get(slices) ?? native.plan(slices)
         plans.set(slices, plan)
         outcome = native.begin(plan)
       } catch (error) {
-        throw new InvalidParametersError(`a sum over shared memory: ${(error as Error).message}`)
+        throw new InvalidParametersError(`shared-memory allreduce: ${(error as Error).message}`)
       }
       waiting = ended
-      if (outcome !== WORKING) end(outcome)
+      if (outcome !== IN_PROGRESS) end(outcome)
     },
     close() {
       waiting = undefined

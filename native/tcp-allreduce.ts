@@ -1,32 +1,32 @@
 import type { Socket } from 'node:net'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
-import { coreModule, nativeReport } from './addon.ts'
+import { coreClass, type Level, nativeReport } from './addon.ts'
 import { arenaOf } from './arena.ts'
 import { REKEY_MESSAGES } from './cipher.ts'
 
-/** What a rank does with a slice: hands it to `peer`, adds that one's to it, or puts that one's in its place. */
+/** One operation on a slice: send it to `peer`, add the peer's slice to it, or replace it with the peer's slice. */
 export interface LaneAction {
   kind: 'send' | 'reduce' | 'place'
   peer: number
-  /** Of the algorithm, and the same at both ends of a transfer. None is lower than the one before it, and what follows a receipt is higher. */
+  /** The algorithm's step, which is the same at both ends of a transfer. Steps never decrease, and they increase after a receive. */
   step: number
 }
 
-/** Floats [start, end) of the array, and what this rank does with them, in order. */
+/** Floats [start, end) of the array, and this rank's schedule for them. */
 export interface LaneSlice {
   start: number
   end: number
   actions: readonly LaneAction[]
 }
 
-/** Why a sum broke off. */
-export interface LaneBreak {
+/** Why an allreduce failed. */
+export interface TcpAllreduceFailure {
   peer: number
   problem: string
 }
 
 /** The kernel's view of one connection of a native allreduce. */
-export interface LaneTraffic {
+export interface ConnectionTraffic {
   peer: number
   /** The bytes that the peer has acknowledged, or that have arrived from it. */
   bytes: number
@@ -35,65 +35,74 @@ export interface LaneTraffic {
 }
 
 /**
- * One rank's part in sums over TCP connections, in place, by a thread of the native layer. Slices move in pieces of 64 KiB, each a message under
- * AES-256-GCM, and a piece goes through its actions while later ones are still at the first. A piece is added only when it is whole and genuine.
+ * One rank's end of an in-place allreduce over TCP, which runs on a native thread. Slices are pipelined in pieces of 64 KiB, each encrypted
+ * as one AES-256-GCM message. A piece is added only after it has arrived completely and has been authenticated.
  *
- * It keeps no process alive. All ranks make the same sums in the same order.
+ * It does not keep the process alive. All ranks must run the same allreduces in the same order.
  */
-export interface LaneSum {
-  /** Bytes written for the sums that have ended. */
+export interface TcpAllreduce {
+  /** The bytes sent by all allreduces that have ended. */
   readonly bytesSent: number
   /**
-   * Takes over a connection on which nothing more has been read or written, before the first sum. `socket` is destroyed; the connection lasts until `close`.
+   * Takes over a connection on which nothing has been read or written since its handshake. Call it before the first allreduce. `socket` is
+   * destroyed, but the connection stays open until `close`.
    *
-   * @param key - 32 bytes that serve nothing else; null, for benchmarks: the bytes travel as they are
-   * @throws GradmeshError when the socket is closed, there is such a lane already, or the system refuses
+   * @param key - 32 bytes that are used for nothing else. Benchmarks pass null to turn off encryption.
+   * @throws GradmeshError if the socket is closed, this peer and role already have a connection, or a system call fails
    */
   attach(peer: number, role: 'send' | 'receive', socket: Socket, key: Uint8Array | null): void
   /**
-   * Begins a sum; the array holds this rank's floats and is not touched until `ended`.
+   * Starts an allreduce. The array holds this rank's contribution and must not be touched until `ended` is called.
    *
-   * @param slices - no float in two of them; the same object again for the same sum
-   * @param ended - called once, later, and not after `stop` or `close`: the array holds the sum and the system has all that others are owed; or it broke off,
-   * the array holds nothing of use, and there is no further sum
-   * @throws InvalidParametersError when a sum is under way or one broke off, a lane is missing, or the slices do not fit
+   * @param slices - must not overlap. Pass the same object for repeated runs, so that the plan is reused.
+   * @param ended - called once, asynchronously, but not after `stop` or `close`. On success, the array holds the sum and all outbound data
+   * has been handed to the kernel. After a failure, the array's content is undefined and no further allreduce can run.
+   * @throws InvalidParametersError if an allreduce is in progress or has failed, a connection is missing, or the slices are invalid
    */
-  run(slices: readonly LaneSlice[], ended: (broken?: LaneBreak) => void): void
+  run(slices: readonly LaneSlice[], ended: (broken?: TcpAllreduceFailure) => void): void
   /** Returns the traffic of each connection, in the order of `attach`. It may be called at any time before `close`. */
-  traffic(): LaneTraffic[]
-  /** Ends sums for good: when this returns the array is touched no more. Other ranks notice nothing, and wait. */
+  traffic(): ConnectionTraffic[]
+  /** Stops permanently. Afterwards the array is no longer touched. The other ranks are not notified and keep waiting. */
   stop(): void
-  /** Stops, and closes the connections; what the system has been handed still leaves. */
+  /** Stops and closes the connections. Data that the kernel already has is still sent. */
   close(): void
 }
 
-/** What native/src/core/lane-sum-binding.cc offers. */
-export interface NativeLaneSum {
+/** The interface of native/src/core/lane-sum-binding.cc. */
+interface Binding {
   attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number): void
   plan(slices: readonly LaneSlice[]): number
   begin(plan: number): void
-  traffic(): LaneTraffic[]
+  traffic(): ConnectionTraffic[]
   stop(): void
   close(): void
 }
 
-/** Whether {@link createLaneSum} works here. */
-export const laneSumsAvailable: boolean = coreModule?.LaneSum !== undefined && nativeReport().level !== 'typescript'
+/** The addon's class, which exists only on Linux and only if the addon has its cipher. */
+const Binding =
+  coreClass<new (arena: object, level: Level, floats: number, onEnd: (sent: number, problem: string, peer: number) => void) => Binding>(
+    'LaneSum'
+  )
+
+/** Whether {@link createTcpAllreduce} works here. */
+export const laneSumsAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
 
 /**
- * @param array - from the beginning of an open arena of this thread
- * @throws InvalidParametersError for another array, GradmeshError where there is no native layer
+ * Creates this rank's end of a native TCP allreduce.
+ *
+ * @param array - must start at the beginning of an open arena of this thread
+ * @throws InvalidParametersError for any other array, GradmeshError if the addon is unavailable
  */
-export function createLaneSum(array: Float32Array): LaneSum {
+export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
   const arena = arenaOf(array.buffer)
   if (arena === undefined || array.byteOffset !== 0) {
-    throw new InvalidParametersError("a sum's array lies at the beginning of an open arena")
+    throw new InvalidParametersError('the array of an allreduce must start at the beginning of an open arena')
   }
-  if (!laneSumsAvailable) throw new GradmeshError('there are no native sums over lanes here: they need Linux and the native layer')
+  if (!laneSumsAvailable) throw new GradmeshError('the native TCP allreduce requires Linux and the native addon')
   const plans = new WeakMap<readonly LaneSlice[], number>()
-  let waiting: ((broken?: LaneBreak) => void) | undefined
+  let waiting: ((broken?: TcpAllreduceFailure) => void) | undefined
   let bytesSent = 0
-  const native = new coreModule!.LaneSum!(arena.handle, nativeReport().level, array.length, (sent, problem, peer) => {
+  const native = new Binding!(arena.handle, nativeReport().level, array.length, (sent, problem, peer) => {
     const ended = waiting
     waiting = undefined
     bytesSent += sent
@@ -105,24 +114,24 @@ export function createLaneSum(array: Float32Array): LaneSum {
     },
     attach(peer, role, socket, key) {
       try {
-        // Node has no public way to a socket's descriptor.
+        // Node.js has no public API for a socket's file descriptor.
         const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
         native.attach(peer, role === 'send', descriptor, key, REKEY_MESSAGES)
       } catch (error) {
-        throw new GradmeshError(`the lane with rank ${peer} cannot be taken over: ${(error as Error).message}`)
+        throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {
         socket.destroy()
       }
     },
     run(slices, ended) {
-      // also when it is over and has not been told of yet
-      if (waiting !== undefined) throw new InvalidParametersError('a sum over lanes: one is under way; wait for its end')
+      // This includes an allreduce that has finished but whose callback has not run yet.
+      if (waiting !== undefined) throw new InvalidParametersError('a native TCP allreduce is already in progress; wait for it to end')
       try {
         const plan = plans.get(slices) ?? native.plan(slices)
         plans.set(slices, plan)
         native.begin(plan)
       } catch (error) {
-        throw new InvalidParametersError(`a sum over lanes: ${(error as Error).message}`)
+        throw new InvalidParametersError(`native TCP allreduce: ${(error as Error).message}`)
       }
       waiting = ended
     },

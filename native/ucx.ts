@@ -1,49 +1,49 @@
 import { GradmeshError } from '../common/index.ts'
 import { loadPart } from './addon.ts'
 
-/** What happened to a link: its rings are there; it works in both directions; the other side published or consumed; it is of no use any more. */
+/** A link's events: its rings are registered; it works in both directions; the peer has published or consumed data; it has failed. */
 export type UcxEvent = 'made' | 'open' | 'moved' | 'failed'
 
-/** Links that may have the same rings. */
+/** The number of links that may share one pair of rings. */
 export const MAX_RAILS = 8
 
-/** What the other side said of its end of a link, and how the two come together. */
-export interface UcxMeeting {
+/** The peer's end of a link, and how to connect to it. */
+export interface UcxPeerDetails {
   link: number
   token: Uint8Array
-  /** Of its landing ring. */
+  /** The memory address of the peer's receive ring. `key` is the ring's remote key. */
   address: bigint
   key: Uint8Array
-  /** IP address and port to connect to; an empty address: wait to be connected. */
+  /** The IP address to connect to, at `port`. If it is empty, this side waits for the peer to connect. */
   to: string
   port: number
-  /** IP address to connect from; empty: any. */
+  /** The IP address to connect from, or empty for any. */
   from: string
-  /** Which one this is, from 0, of so many links that have the same rings: it puts that stripe of what is published, and checks that of what comes. */
+  /** This link's index among the `rails` links that share the rings. It writes and verifies the stripe with that index. */
   rail: number
   rails: number
 }
 
-/** A worker of UCX on a thread of its own, listening for other workers; see src/ucx/worker.h. Links are numbered by the caller. */
+/** A UCX worker that runs on its own thread and listens for other workers (see src/ucx/worker.h). The caller numbers the links. */
 export interface UcxNode {
-  /** Known once a link is made. */
+  /** The listening port, which is known after the first `made` event. */
   readonly port: number
-  /** Registrations, endpoints and their workers that are not given back yet. */
+  /** The number of registrations, endpoints and their workers that have not been released yet. */
   readonly held: number
-  /** Whether something of a link that has ended is still to be given back. */
+  /** Whether resources of a closed link are still being released. */
   readonly releasing: boolean
   /**
-   * Register two rings, and start UCX with the first of them: then comes `made` or `failed`.
+   * Registers a pair of rings. The first call also starts UCX. A `made` or `failed` event follows.
    *
-   * @param token - 16 random bytes; who connects without having been told of them is turned away
+   * @param token - 16 random bytes. A peer that connects without them is rejected.
    */
   make(link: number, ringBytes: number, token: Uint8Array): void
-  /** Likewise, with the rings and registrations of link `first`: a further rail. */
+  /** Like `make`, but adds a rail that shares the rings and registrations of link `first`. */
   makeBeside(link: number, first: number, token: Uint8Array): void
-  /** The rings of a link that is made. `in` is written by the other side, into its copy of which `out` is put. */
+  /** Returns a link's rings after `made`. The peer writes into `in`, and `out` is written into the peer's `in`. */
   rings(link: number): { out: ArrayBuffer; in: ArrayBuffer; address: bigint; key: Uint8Array }
-  /** Then comes `open` or `failed`. */
-  meet(link: number, meeting: UcxMeeting): void
+  /** Connects a link to the peer. An `open` or `failed` event follows. */
+  meet(link: number, peer: UcxPeerDetails): void
   publish(link: number, head: number): void
   consume(link: number, position: number): void
   peerHead(link: number): number
@@ -54,13 +54,13 @@ export interface UcxNode {
 }
 
 export interface UcxOptions {
-  /** UCX_TLS, whatever the environment says. */
+  /** The value of UCX_TLS. It overrides the environment. */
   transports: string
-  /** UCX_SOCKADDR_TLS_PRIORITY, where the environment does not set it. */
+  /** The value of UCX_SOCKADDR_TLS_PRIORITY, unless the environment sets it. */
   priority: string
   /** Address to listen on. */
   address: string
-  /** A link on which something is owed and nothing moves for so long has failed, ms. */
+  /** How long a link with outstanding work may make no progress before it fails, in milliseconds. */
   watchdog: number
 }
 
@@ -71,30 +71,30 @@ interface UcxPart {
 
 const part = loadPart<UcxPart>('ucx')
 
-/** UCX as it is here. Its libraries are looked for at the first call. @returns its version, or in words for a user what is missing */
+/** Returns UCX's version, or a message that tells the user what is missing. The first call loads UCX's libraries. */
 export function ucxReport(): { version: string } | { problem: string } {
   if (part.module === undefined) {
-    return { problem: `${part.problem}; where UCX's headers are absent, install them first (Debian: apt-get install libucx-dev)` }
+    return { problem: `${part.problem}; if UCX's headers are missing, install them first (Debian: apt-get install libucx-dev)` }
   }
-  // A library in somebody's process prints nothing, catches no signals and replaces no functions.
+  // Inside the user's process, UCX must not print, catch signals or hook memory functions.
   process.env['UCX_LOG_LEVEL'] ??= 'fatal'
   process.env['UCX_HANDLE_ERRORS'] ??= 'none'
   process.env['UCX_MEM_EVENTS'] ??= 'no'
   process.env['UCX_WARN_UNUSED_ENV_VARS'] ??= 'no'
-  // Buffers of 8 KiB, locked, for each link that this side connects. What fits into a ring is announced by far fewer.
+  // Each outbound link locks this many 8 KiB buffers. Far fewer are enough to announce a full ring.
   process.env['UCX_RC_RX_QUEUE_LEN'] ??= '1024'
-  // Likewise for what is sent: a queue pair has no more under way at a time.
+  // This limits the send buffers too. A queue pair never has more than this in flight.
   process.env['UCX_RC_TX_BUFS_GROW'] ??= '256'
   // With a second path, as on NDR and on bonded ports, an endpoint's address no longer fits into rdma_cm's request.
   process.env['UCX_IB_NUM_PATHS'] ??= '1'
-  // A packet that is lost is sent again several times before the watchdog ends its link, which UCX's own second would not allow once.
+  // This allows several retransmissions before the watchdog ends the link. UCX's default of one second would allow none.
   process.env['UCX_RC_TIMEOUT'] ??= '130ms'
   return part.module.load()
 }
 
-/** @throws GradmeshError when UCX is absent */
+/** @throws GradmeshError if UCX is not installed */
 export function createUcxNode(options: UcxOptions, onEvent: (link: number, event: UcxEvent, message: string) => void): UcxNode {
   const report = ucxReport()
-  if ('problem' in report) throw new GradmeshError(`RDMA is absent: ${report.problem}`)
+  if ('problem' in report) throw new GradmeshError(`RDMA is not available: ${report.problem}`)
   return new part.module!.UcxNode(options, onEvent)
 }

@@ -1,10 +1,10 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { int8Bytes, type Kernels, SGD_FORMS } from './kernels.ts'
 
-/** Scalars that each rule reads. */
+/** The number of scalars that each update rule reads. */
 const SCALARS = { sgd: 6, adagrad: 5, adadelta: 7, rmsprop: 8, adam: 11, lamb: 12 }
 
-/** `kernels` behind checks of their arguments: a wrong one is named, and never reaches memory that is not its own. */
+/** Wraps `kernels` with argument checks, so that an invalid argument causes an error and never an out-of-bounds access. */
 export function checked(kernels: Kernels): Kernels {
   return {
     add(into, from) {
@@ -92,7 +92,8 @@ export function checked(kernels: Kernels): Kernels {
     encodeThreshold(residual, threshold, words) {
       floats('encodeThreshold', residual)
       unsigned('encodeThreshold', words)
-      if (residual.length > 2 ** 31) throw new InvalidParametersError(`encodeThreshold names elements by 31 bits, not ${residual.length}`)
+      if (residual.length > 2 ** 31)
+        throw new InvalidParametersError(`encodeThreshold uses 31-bit indices and cannot encode ${residual.length} elements`)
       positive('encodeThreshold', threshold)
       return kernels.encodeThreshold(residual, threshold, words)
     },
@@ -159,7 +160,7 @@ function same(kernel: string, first: Float32Array, ...others: (Float32Array | un
   for (const other of others) {
     floats(kernel, other)
     if (other.length !== first.length) {
-      throw new InvalidParametersError(`${kernel} takes arrays of one length, not ${first.length} and ${other.length} floats`)
+      throw new InvalidParametersError(`${kernel} takes arrays of equal length, not ${first.length} and ${other.length} floats`)
     }
   }
 }
@@ -194,10 +195,10 @@ function update(rule: keyof typeof SCALARS, scalars: Float32Array, first: Float3
   if (scalars.length < SCALARS[rule]) throw new InvalidParametersError(`${rule} takes ${SCALARS[rule]} scalars, not ${scalars.length}`)
 }
 
-/** A detached buffer has no bytes left; without this a call on one would pass as a call on nothing. */
+/** A detached buffer has length 0, so without this check it would pass as an empty array. */
 function attached(kernel: string, x: ArrayBufferView): void {
   if (x.byteLength === 0 && (x.buffer as ArrayBuffer & { detached?: boolean }).detached === true) {
-    throw new InvalidParametersError(`${kernel}: the memory of an argument was given away or closed`)
+    throw new InvalidParametersError(`${kernel}: an argument's buffer is detached, because it was transferred or closed`)
   }
 }
 

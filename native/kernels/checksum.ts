@@ -1,4 +1,4 @@
-/** CRC-32C by eight tables, polynomial 0x82f63b78 (reflected). */
+/** The slicing-by-8 tables of CRC-32C, with the reflected polynomial 0x82f63b78. */
 let tables: Uint32Array[] | undefined
 
 function build(): Uint32Array[] {

@@ -1,4 +1,4 @@
-import { maxAbs } from './elementwise.ts'
+import { bitsOf, maxAbs } from './elementwise.ts'
 import { INT8_BLOCK } from './kernels.ts'
 
 const f = Math.fround
@@ -7,14 +7,14 @@ const INFINITE = 0x7f800000
 const scratch = new Float32Array(1)
 const scratchBits = new Uint32Array(scratch.buffer)
 
-/** A half's bits of a float's bits, rounded to nearest even. */
+/** Converts float32 bits to float16 bits, rounding to nearest even. */
 function halfOf(bits: number): number {
   const sign = (bits >>> 16) & 0x8000
   const magnitude = bits & 0x7fffffff
   if (magnitude > INFINITE) return sign | 0x7e00 | ((magnitude >>> 13) & 0x3ff)
   if (magnitude >= 0x47800000) return sign | 0x7c00
   if (magnitude < 0x38800000) {
-    // Below 2⁻¹⁴ the unit of a half is 2⁻²⁴, that of a float at one half: the sum rounds as it must.
+    // Below 2⁻¹⁴, float16 values are 2⁻²⁴ apart, as are float32 values at 0.5. So adding 0.5 rounds correctly.
     scratchBits[0] = magnitude
     scratch[0] = scratch[0]! + 0.5
     return sign | (scratchBits[0] - 0x3f000000)
@@ -22,7 +22,7 @@ function halfOf(bits: number): number {
   return sign | ((magnitude - 0x38000000 + 0xfff + ((magnitude >>> 13) & 1)) >>> 13)
 }
 
-/** A float's bits of a half's. */
+/** Converts float16 bits to float32 bits. */
 function fromHalf(half: number): number {
   const sign = (half & 0x8000) << 16
   const exponent = half & 0x7c00
@@ -35,14 +35,10 @@ function fromHalf(half: number): number {
   return sign | (((half & 0x7fff) << 13) + 0x38000000)
 }
 
-/** Every half's float, as bits. */
+/** A lookup table of the float32 bits of every float16 value. */
 let halves: Uint32Array | undefined
 
-function bitsOf(x: Float32Array): Uint32Array {
-  return new Uint32Array(x.buffer, x.byteOffset, x.length)
-}
-
-/** Packed 16-bit words, which a Uint16Array can view only at even addresses. */
+/** Views bytes as 16-bit words. They are copied if they start at an odd address, which a Uint16Array cannot view. */
 function read16(bytes: Uint8Array): Uint16Array {
   if (bytes.byteOffset % 2 === 0) return new Uint16Array(bytes.buffer, bytes.byteOffset, bytes.length / 2)
   return new Uint16Array(bytes.slice().buffer)
@@ -92,7 +88,7 @@ export function packInt8(from: Float32Array, into: Uint8Array): void {
     const x = from.subarray(start, start + INT8_BLOCK)
     const unit = f(maxAbs(x) / 127)
     const reciprocal = f(1 / unit)
-    // A unit so small that its reciprocal overflows carries nothing; 0 has none.
+    // If the scale is 0 or so small that its reciprocal overflows, the block is encoded as zeros.
     const factor = reciprocal < Infinity ? reciprocal : 0
     head.setFloat32(at, unit, true)
     for (let i = 0; i < x.length; i++) {
@@ -100,7 +96,7 @@ export function packInt8(from: Float32Array, into: Uint8Array): void {
       if (Number.isNaN(t)) t = 0
       if (t > 127) t = 127
       if (t < -127) t = -127
-      // Adding 1.5·2²³ leaves no bits for a fraction: rounds to the nearest integer, halves to even.
+      // Adding 1.5·2²³ leaves no bits for a fraction, which rounds to the nearest integer with ties to even.
       codes[at + 4 + i] = f(f(t + 12582912) - 12582912)
     }
   }

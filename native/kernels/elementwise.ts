@@ -1,5 +1,10 @@
 const f = Math.fround
 
+/** Views the bit patterns of `x`. */
+export function bitsOf(x: Float32Array): Uint32Array {
+  return new Uint32Array(x.buffer, x.byteOffset, x.length)
+}
+
 export function add(into: Float32Array, from: Float32Array): void {
   const n = into.length
   for (let i = 0; i < n; i++) into[i] = from[i]! + into[i]!
@@ -40,7 +45,7 @@ export function average(into: Float32Array, from: readonly Float32Array[]): void
   }
 }
 
-/** Joins the 16 lanes of a reduction in place: 16 → 8 → 4 → 2 → 1. */
+/** Sums the 16 SIMD lanes of a reduction pairwise and in place: 16 → 8 → 4 → 2 → 1. */
 export function join(lanes: Float64Array): number {
   for (let width = 8; width >= 1; width /= 2) for (let j = 0; j < width; j++) lanes[j] = lanes[j]! + lanes[j + width]!
   return lanes[0]!

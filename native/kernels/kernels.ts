@@ -1,8 +1,8 @@
-/** Elements of one block of 8-bit codes, behind the block's own scale. */
+/** The number of 8-bit codes that share one scale. */
 export const INT8_BLOCK = 4096
 
 /**
- * The forms of SGD, by where the rate stands. With g' the decayed mean gradient, α the rate, m the momentum:
+ * The forms of SGD, which differ in where the learning rate α is applied. g' is the mean gradient with weight decay, and m the momentum:
  *
  *     plain:             w ← w − α·g'
  *     caffe:             v ← m·v + α·g';  w ← w − v
@@ -13,12 +13,12 @@ export const INT8_BLOCK = 4096
 export const SGD_FORMS = ['plain', 'caffe', 'caffe-nesterov', 'pytorch', 'pytorch-nesterov'] as const
 
 /**
- * Kernels on flat float32 memory. Every product, sum, quotient and root is rounded to float32 and nothing is contracted; a reduction
- * adds float64 over 16 lanes (element i to lane i mod 16) that a tree joins (16 → 8 → 4 → 2 → 1). So all implementations give the
- * same bits, except that a NaN is a NaN whatever its payload.
+ * Kernels on flat float32 arrays. Every product, sum, quotient and root is rounded to float32, and there are no fused multiply-adds. A
+ * reduction accumulates in float64 over 16 lanes (element i goes to lane i mod 16) and sums the lanes pairwise (16 → 8 → 4 → 2 → 1). So all
+ * implementations are bit-identical, except for the payload of a NaN.
  *
- * Arrays of one call have the same length, and do not overlap unless they are the same array. Scalars of an update, float32, in this
- * order; g' = (g·scale + decay·w) + l1·sign(w) everywhere:
+ * The arrays of one call must have the same length, and must not overlap unless they are the same array. Every update rule uses
+ * g' = (g·scale + decay·w) + l1·sign(w) and takes its scalars as float32 in this order, where `rate` is the learning rate:
  *
  *     sgd       scale decay l1 rate momentum 1+momentum
  *     adagrad   scale decay l1 rate ε
@@ -38,48 +38,54 @@ export interface Kernels {
   addScaled(into: Float32Array, from: Float32Array, factor: number): void
   /** into[i] = factor · into[i] */
   scale(into: Float32Array, factor: number): void
-  /** into[i] = (from[0][i] + from[1][i] + …) ÷ their number; `into` may be one of them */
+  /** into[i] = (from[0][i] + from[1][i] + …) ÷ from.length; `into` may be one of the inputs */
   average(into: Float32Array, from: readonly Float32Array[]): void
 
-  /** Σ x[i]·y[i] in float64, products exact */
+  /** Σ x[i]·y[i] in float64, with exact products */
   dot(x: Float32Array, y: Float32Array): number
   /** Σ x[i]² in float64: the square of the L2 norm; it cannot overflow */
   sumSquares(x: Float32Array): number
   /** Σ |x[i]| in float64: the L1 norm */
   sumAbs(x: Float32Array): number
-  /** max |x[i]|, NaNs left out; 0 of nothing */
+  /** max |x[i]|, ignoring NaNs; 0 for an empty array */
   maxAbs(x: Float32Array): number
 
-  /** IEEE half precision, little-endian, rounded to nearest even; `into` has 2 bytes a float, at any address */
+  /** Converts to little-endian IEEE half precision, rounding to nearest even. `into` has 2 bytes per float and need not be aligned. */
   packHalf(from: Float32Array, into: Uint8Array): void
   unpackHalf(from: Uint8Array, into: Float32Array): void
-  /** The upper half of a float32, rounded to nearest even; else as {@link packHalf} */
+  /** Like {@link packHalf}, but converts to bfloat16, the upper half of a float32. */
   packBfloat(from: Float32Array, into: Uint8Array): void
   unpackBfloat(from: Uint8Array, into: Float32Array): void
   /**
-   * Blocks of {@link INT8_BLOCK} floats (the last may be shorter), each as its unit u = max|x| ÷ 127, float32 little-endian, then an
-   * int8 for each: x·(1÷u) to the nearest integer, halves to even, NaN to 0. `into` has `int8Bytes(n)` bytes.
+   * Quantizes blocks of {@link INT8_BLOCK} floats (the last may be shorter). A block is stored as its scale u = max|x| ÷ 127, a
+   * little-endian float32, followed by one int8 per float: x·(1÷u) rounded to nearest even, or 0 for NaN. `into` has `int8Bytes(n)` bytes.
    */
   packInt8(from: Float32Array, into: Uint8Array): void
   /** into[i] = u · code[i] */
   unpackInt8(from: Uint8Array, into: Float32Array): void
 
-  /** The `indices.length` elements of largest magnitude (NaN above all, of equals the first), by ascending index, and their values. */
+  /** Selects the `indices.length` elements of largest magnitude, in index order. NaN counts as largest, and ties go to the lower index. */
   topK(x: Float32Array, indices: Uint32Array, values: Float32Array): void
-  /** into[indices[j]] += values[j], in order. @returns false, with nothing written, when an index is outside */
+  /** into[indices[j]] += values[j], in order. @returns false, with nothing written, if an index is out of range */
   scatterAdd(into: Float32Array, indices: Uint32Array, values: Float32Array): boolean
   /**
-   * Where |r| > threshold: writes the index, with bit 31 set for a negative r, and takes the threshold from |r|. At most
-   * `words.length` of them, by ascending index. @returns how many
+   * For each element with |r| > threshold, writes its index, with bit 31 set if r is negative, and subtracts the threshold from |r|. It
+   * proceeds in index order and stops when `words` is full.
+   *
+   * @returns the number of indices written
    */
   encodeThreshold(residual: Float32Array, threshold: number, words: Uint32Array): number
-  /** into[index] ± threshold for each word, in order. @returns false, with nothing written, when an index is outside */
+  /** into[index] ± threshold for each word, in order. @returns false, with nothing written, if an index is out of range */
   decodeThreshold(words: Uint32Array, threshold: number, into: Float32Array): boolean
-  /** As {@link encodeThreshold}, for many: 2 bits a float, lowest first (1: +threshold, 2: −threshold). @returns how many are not 0 */
+  /**
+   * The dense form of {@link encodeThreshold}: 2 bits per float, low bits first (1 is +threshold, 2 is −threshold).
+   *
+   * @returns the number of nonzero codes
+   */
   encodeBitmap(residual: Float32Array, threshold: number, bytes: Uint8Array): number
   decodeBitmap(bytes: Uint8Array, threshold: number, into: Float32Array): void
 
-  /** @param form - index into {@link SGD_FORMS}; `v` is left alone by `plain` */
+  /** @param form - an index into {@link SGD_FORMS}. The `plain` form does not use `v`. */
   sgd(form: number, w: Float32Array, g: Float32Array, v: Float32Array | undefined, scalars: Float32Array): void
   /** h ← h + g'²; w ← w − α·g' ÷ (√h + ε) */
   adagrad(w: Float32Array, g: Float32Array, h: Float32Array, scalars: Float32Array): void
@@ -89,16 +95,19 @@ export interface Kernels {
   rmsprop(w: Float32Array, g: Float32Array, h: Float32Array, b: Float32Array | undefined, scalars: Float32Array): void
   /** m ← β₁m + (1−β₁)g'; v ← β₂v + (1−β₂)g'²; w ← keep·w − α·m ÷ (√v·root + ε) */
   adam(w: Float32Array, g: Float32Array, m: Float32Array, v: Float32Array, scalars: Float32Array): void
-  /** Moments as {@link adam}'s; u = m·mean ÷ (√v·root + ε) + decay·w. @returns Σ w² and Σ u², as {@link sumSquares} */
+  /**
+   * Updates the moments like {@link adam}. With u = m·mean ÷ (√v·root + ε) + decay·w, it returns Σ w² and Σ u², summed like {@link
+   * sumSquares}.
+   */
   lambMoments(w: Float32Array, g: Float32Array, m: Float32Array, v: Float32Array, scalars: Float32Array): [number, number]
   /** w ← w − α·u */
   lambApply(w: Float32Array, m: Float32Array, v: Float32Array, scalars: Float32Array): void
 
-  /** CRC-32C, unsigned. @param seed - the checksum of what lies before. @default 0 */
+  /** Returns the unsigned CRC-32C. @param seed - the checksum of the preceding data. @default 0 */
   checksum(bytes: Uint8Array, seed?: number): number
 }
 
-/** Bytes of `n` floats as {@link Kernels.packInt8} packs them: 3.996 times fewer. */
+/** Returns the size of `n` floats after {@link Kernels.packInt8}, which is 3.996 times smaller. */
 export function int8Bytes(n: number): number {
   return n + 4 * Math.ceil(n / INT8_BLOCK)
 }

@@ -1,11 +1,9 @@
+import { bitsOf } from './elementwise.ts'
+
 const f = Math.fround
 const MAGNITUDE = 0x7fffffff
 
-function bitsOf(x: Float32Array): Uint32Array {
-  return new Uint32Array(x.buffer, x.byteOffset, x.length)
-}
-
-/** The bin in which the k-th from above lies, and its place within the bin. */
+/** Returns the histogram bin that holds the k-th largest element, and the element's rank within that bin. */
 function binOf(counts: Uint32Array, k: number): { bin: number; rank: number } {
   let bin = counts.length - 1
   let rank = k
@@ -17,7 +15,7 @@ export function topK(x: Float32Array, indices: Uint32Array, values: Float32Array
   const k = indices.length
   if (k === 0) return
   const bits = bitsOf(x)
-  // The k-th magnitude's bits, which order as the magnitudes do, by three histograms of 11, 10 and 10 bits.
+  // Radix select: magnitudes sort like their bit patterns, so three histograms of 11, 10 and 10 bits find the k-th largest.
   let threshold = 0
   let rank = k
   for (const [shift, width] of [
@@ -35,7 +33,7 @@ export function topK(x: Float32Array, indices: Uint32Array, values: Float32Array
     threshold |= found.bin << shift
     rank = found.rank
   }
-  // All above the threshold, and of those that equal it the first `rank`.
+  // Select every element above the threshold, and the first `rank` elements that equal it.
   for (let i = 0, at = 0; at < k; i++) {
     const b = bits[i]! & MAGNITUDE
     if (b < threshold || (b === threshold && rank === 0)) continue

@@ -3,7 +3,7 @@ import { join } from './elementwise.ts'
 const f = Math.fround
 const { sqrt } = Math
 
-/** The gradient as every rule takes it: the mean, with L2 and L1 decay. */
+/** Returns the gradient that every rule uses: the mean gradient plus L2 and L1 weight decay. */
 function gradient(g: number, w: number, scale: number, decay: number, l1: number): number {
   return f(f(f(g * scale) + f(decay * w)) + ((w > 0 ? l1 : 0) - (w < 0 ? l1 : 0)))
 }
@@ -96,7 +96,7 @@ export function adam(w: Float32Array, g: Float32Array, m: Float32Array, v: Float
   }
 }
 
-/** LAMB's direction, from moments that are already this step's. */
+/** Returns LAMB's update direction. The moments must already be updated for this step. */
 function direction(w: number, m: number, v: number, mean: number, root: number, epsilon: number, decay: number): number {
   return f(f(f(m * mean) / f(f(f(sqrt(v)) * root) + epsilon)) + f(decay * w))
 }

@@ -4,7 +4,7 @@ import { toldOfSums } from '../../actors/training/collectives/native/shared-memo
 import { algorithmNamed } from '../../actors/training/collectives/schedules.ts'
 import { hostSums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
-import { ADD, createArena, createHostSum, type HostSum, hostSumsAvailable, liveMappings, type SumSlice } from '../../native/index.ts'
+import { ADD, createArena, createHostSum, hostSumsAvailable, liveMappings, type ShmAllreduce, type SumSlice } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
@@ -25,7 +25,7 @@ function group(world: number, floats: number) {
 const bytesOf = (array: Float32Array) => new Uint8Array(array.buffer, 0, array.byteLength)
 
 /** An ended sum; the timer keeps the process alive, which a sum does not. */
-function run(sum: HostSum, slices: SumSlice[]): Promise<void> {
+function run(sum: ShmAllreduce, slices: SumSlice[]): Promise<void> {
   const timer = setInterval(() => {}, 1000)
   return new Promise<void>((resolve, reject) => {
     sum.run(slices, error => (error === undefined ? resolve() : reject(error)))
@@ -130,7 +130,7 @@ t.test('another sum is refused while one is under way, and harms it not', { skip
   for (let i = 0; i < 100; i++) {
     t.throws(() => sums[0].run([{ owner: 0, start: 0, end: i, order: [1, 0, ADD] }], () => {}), {
       name: 'InvalidParametersError',
-      message: /under way/
+      message: /already in progress/
     })
   }
   await Promise.all(all)

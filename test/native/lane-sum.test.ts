@@ -8,12 +8,12 @@ import { algorithmNamed, ring } from '../../actors/training/collectives/schedule
 import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
   createArena,
-  createLaneSum,
-  type LaneBreak,
+  createTcpAllreduce,
   type LaneSlice,
-  type LaneSum,
   laneSumsAvailable,
-  liveMappings
+  liveMappings,
+  type TcpAllreduce,
+  type TcpAllreduceFailure
 } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
 import { seeded } from './cases.ts'
@@ -33,7 +33,7 @@ async function connection(): Promise<[Socket, Socket]> {
   return [near.on('error', () => {}), far.on('error', () => {})]
 }
 
-async function link(sums: LaneSum[], from: number, to: number, key: Uint8Array | null = randomBytes(32)): Promise<void> {
+async function link(sums: TcpAllreduce[], from: number, to: number, key: Uint8Array | null = randomBytes(32)): Promise<void> {
   const [near, far] = await connection()
   try {
     sums[from].attach(to, 'send', near, key)
@@ -45,7 +45,7 @@ async function link(sums: LaneSum[], from: number, to: number, key: Uint8Array |
 
 const arrayOf = (floats: number) => createArena(Math.max(1, floats) * 4).floats(0, floats)
 const same = (a: Float32Array, b: Float32Array) => Buffer.from(a.buffer, 0, a.byteLength).equals(Buffer.from(b.buffer, 0, b.byteLength))
-const run = (sum: LaneSum, slices: LaneSlice[]) => new Promise<LaneBreak | undefined>(resolve => sum.run(slices, resolve))
+const run = (sum: TcpAllreduce, slices: LaneSlice[]) => new Promise<TcpAllreduceFailure | undefined>(resolve => sum.run(slices, resolve))
 const ringOf = (rank: number, length: number) => laneParts({ algorithm: ring, rank, world: 2, length })[0].slices
 const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): LaneSlice[] => [
   { start: 0, end, actions: [{ kind, peer, step: 0 }] }
@@ -88,7 +88,7 @@ t.test("sums have the bits of their algorithm's order, whole or by buckets, roun
     ] as const) {
       const algorithm = algorithmNamed(name, { nodes: Array.from({ length: world }, (_, rank) => `n${rank % 2}`), length })
       const arrays = Array.from({ length: world }, () => arrayOf(length))
-      const sums = arrays.map(array => createLaneSum(array))
+      const sums = arrays.map(array => createTcpAllreduce(array))
       const plain = rng.int(4) === 0
       for (const rank of sums.keys()) {
         for (const peer of partnersOf({ algorithm, rank, world, length })) await link(sums, rank, peer, plain ? null : randomBytes(32))
@@ -116,7 +116,7 @@ t.test("sums have the bits of their algorithm's order, whole or by buckets, roun
 t.test('what travels is encrypted and counted; a piece that is changed, repeated or cut short is not added', { skip }, async t => {
   const [PIECE, TAG] = [16_384, 16]
   const key = randomBytes(32)
-  const sender = createLaneSum(arrayOf(2 * PIECE).fill(1))
+  const sender = createTcpAllreduce(arrayOf(2 * PIECE).fill(1))
   const [near, far] = await connection()
   sender.attach(1, 'send', near, key)
   const [pieces] = await Promise.all([far.toArray(), run(sender, whole('send', 1, 2 * PIECE)).then(() => sender.close())])
@@ -135,7 +135,7 @@ t.test('what travels is encrypted and counted; a piece that is changed, repeated
     ['noise', randomBytes(sealed.length), /not encrypted with the key/, 0]
   ] as const) {
     const array = arrayOf(2 * PIECE + 1)
-    const receiver = createLaneSum(array)
+    const receiver = createTcpAllreduce(array)
     const [near, far] = await connection()
     receiver.attach(7, 'receive', far, key)
     near.end(bytes)
@@ -152,9 +152,9 @@ t.test('what travels is encrypted and counted; a piece that is changed, repeated
 })
 
 t.test('bad input is refused with the input named', { skip }, async t => {
-  t.throws(() => createLaneSum(new Float32Array(8)), /beginning of an open arena/)
-  t.throws(() => createLaneSum(arrayOf(8).subarray(1)), /beginning of an open arena/)
-  const sums = [createLaneSum(arrayOf(8)), createLaneSum(arrayOf(8))]
+  t.throws(() => createTcpAllreduce(new Float32Array(8)), /beginning of an open arena/)
+  t.throws(() => createTcpAllreduce(arrayOf(8).subarray(1)), /beginning of an open arena/)
+  const sums = [createTcpAllreduce(arrayOf(8)), createTcpAllreduce(arrayOf(8))]
   const [sum] = sums
   await link(sums, 0, 1)
   await t.rejects(link(sums, 0, 1), /such a lane already/)
@@ -172,7 +172,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   refused([{ start: -1, end: 8, actions: [] }], /not an offset/)
   refused([null], /an array of slices/)
   const running = run(sum, whole('send', 1, 8))
-  refused([], /one is under way/)
+  refused([], /already in progress/)
   t.equal(await running, undefined)
   await t.rejects(link(sums, 0, 5), /before the first sum/)
   for (const sum of sums) sum.close()
@@ -182,7 +182,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
 t.test('who gives up writes no more, and the other ends without a sum', { skip }, async t => {
   const length = 3_000_000
   const arrays = [arrayOf(length).fill(1), arrayOf(length).fill(2)]
-  const sums = arrays.map(array => createLaneSum(array))
+  const sums = arrays.map(array => createTcpAllreduce(array))
   await link(sums, 0, 1)
   await link(sums, 1, 0)
   sums[0].run(ringOf(0, length), () => t.fail('told after its end'))
@@ -202,7 +202,7 @@ t.test('a thousand aborted generations leave no mapping, descriptor or thread', 
   const arrays = [arrayOf(length), arrayOf(length)]
   const held = () => ({ descriptors: readdirSync('/proc/self/fd').length, threads: readdirSync('/proc/self/task').length })
   const generation = async () => {
-    const sums = arrays.map(array => createLaneSum(array))
+    const sums = arrays.map(array => createTcpAllreduce(array))
     await link(sums, 0, 1)
     await link(sums, 1, 0)
     for (const [rank, sum] of sums.slice(0, rng.int(3)).entries()) sum.run(ringOf(rank, length), () => {})
@@ -219,7 +219,7 @@ t.test('a thousand aborted generations leave no mapping, descriptor or thread', 
 
 t.test('traffic counts the bytes that got through, also in the middle of a sum', { skip }, async t => {
   const floats = 2 ** 23
-  const sums = [0, 1].map(() => createLaneSum(arrayOf(floats)))
+  const sums = [0, 1].map(() => createTcpAllreduce(arrayOf(floats)))
   t.teardown(() => {
     for (const sum of sums) sum.close()
   })

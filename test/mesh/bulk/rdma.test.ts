@@ -117,7 +117,7 @@ t.test('missing libraries are reported with the package to install', t => {
   const built = 'version' in report || /libucx0/.test(report.problem)
   t.match(
     stdout,
-    built ? /absent \(Debian: apt-get install libucx0\)/ : /absent, install them first \(Debian: apt-get install libucx-dev\)/
+    built ? /absent \(Debian: apt-get install libucx0\)/ : /missing, install them first \(Debian: apt-get install libucx-dev\)/
   )
   t.end()
 })

@@ -2,21 +2,21 @@ import { type Logger, UnreachableError } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { transferName } from '../../trainer/loops/strategy-executor.ts'
 
-/** A rank of a generation that is about to agree with the others on how sums are made. */
-export interface SumsInit {
+/** What a rank needs to negotiate the native allreduce with the other ranks of its generation. */
+export interface NegotiationInit {
   generation: number
   members: readonly { trainer: string; node: string }[]
   rank: number
   channel(trainer: string): BulkChannel | undefined
-  /** From the beginning of an arena. */
+  /** The gradients, which must start at the beginning of an arena. */
   array: Float32Array
   logger: Logger
   signal: AbortSignal
 }
 
-/** Gives each of `ranks` what is meant for it, and takes as many bytes of each. */
-export async function swap(
-  init: SumsInit,
+/** Sends `mine(rank)` to each of `ranks`, and receives the same number of bytes from each. `what` is part of the transfer id. */
+export async function allToAll(
+  init: NegotiationInit,
   what: string,
   ranks: readonly number[],
   mine: (rank: number) => Uint8Array
@@ -28,7 +28,7 @@ export async function swap(
     ranks.map(async r => {
       const { trainer } = init.members[r]!
       const channel = init.channel(trainer)
-      if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} is gone`)
+      if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
       const from = mine(r)
       const into = Buffer.alloc(from.length)
       got.set(r, into)

@@ -1,67 +1,72 @@
 import { type Clock, UnreachableError } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
-import type { LaneSum } from '../../../../native/index.ts'
+import type { TcpAllreduce } from '../../../../native/index.ts'
 import type { Group } from '../../strategies/index.ts'
 import type { ExchangePorts } from '../../trainer/loops/strategy-executor.ts'
-import { joinSharedSums, type SharedSumsInit } from './shared-memory.ts'
-import { joinLaneSums, type LaneSumsInit } from './tcp.ts'
+import { joinShmAllreduce, type ShmAllreduceInit } from './shared-memory.ts'
+import { joinTcpAllreduce, type TcpAllreduceInit } from './tcp.ts'
 
-/** A lane also ends when its other end begins the next generation, or dies: this one hears of either within so many ms. */
-const GRACE = 3_000
+/**
+ * How long to wait before a broken connection is reported as a fault. A connection also ends when the peer starts the next generation or
+ * dies, and this rank learns of either within this time.
+ */
+const FAULT_GRACE_MS = 3_000
 const WATCH_INTERVAL_MS = 1000
 
-/** What the native layer sums of a generation: in memory that ranks share, over lanes, both or nothing. */
+/** The native allreduce of one generation. It may use shared memory, TCP, both or neither. */
 export interface NativeAllreduce extends Required<Pick<ExchangePorts, 'sum' | 'allreduce'>> {
-  /** What the strategy is told of it. */
+  /** Tells the strategy which native implementations are available. */
   group: Pick<Group, 'shared' | 'lanes'>
   /** Whether data has moved over a native TCP connection within the last second or two. */
   readonly transferring: boolean
-  /** When this returns, the array is touched no more. Lanes stay: a rank that is not told of the generation's end would take theirs for a fault. */
+  /**
+   * Stops using the array. Connections stay open, because a rank that does not know yet that the generation has ended would report a fault.
+   */
   stop(): void
-  /** Stops, and closes the lanes. */
+  /** Stops and closes the connections. */
   close(): void
 }
 
-export interface NativeSumsInit extends SharedSumsInit, LaneSumsInit {
-  /** As of the strategy. */
+export interface NativeAllreduceInit extends ShmAllreduceInit, TcpAllreduceInit {
+  /** Returns the ranks that the strategy exchanges with, or undefined if it cannot use the native TCP allreduce. */
   partners(group: Pick<Group, 'shared'>): number[] | undefined
-  /** So many bytes have left over lanes. */
+  /** Called with the number of bytes that each TCP allreduce has sent. */
   sent?(bytes: number): void
-  /** A lane to this trainer broke, and the generation has not ended. */
+  /** Called when a connection to `trainer` breaks or stalls before the generation has ended. */
   fault(trainer: string, error: Error): void
 }
 
 /**
- * Agrees with the other ranks on what the native layer sums.
+ * Negotiates with the other ranks which native allreduce implementations the generation uses.
  *
- * @throws what a channel throws when it breaks meanwhile, the signal's reason
+ * @throws the error of a channel that breaks in the meantime, or the signal's reason
  */
-export async function joinNativeAllreduce(init: NativeSumsInit): Promise<NativeAllreduce> {
-  const host = await joinSharedSums(init)
-  const shared = host && { shared: host.ranks }
-  let lanes: Awaited<ReturnType<typeof joinLaneSums>>
+export async function joinNativeAllreduce(init: NativeAllreduceInit): Promise<NativeAllreduce> {
+  const shm = await joinShmAllreduce(init)
+  const shared = shm && { shared: shm.ranks }
+  let tcp: Awaited<ReturnType<typeof joinTcpAllreduce>>
   let watch: TrafficWatch | undefined
   let cancel = () => {}
   const stop = () => {
     watch?.stop()
     cancel()
-    host?.sum.close()
-    lanes?.sum?.stop()
+    shm?.sum.close()
+    tcp?.sum?.stop()
   }
   const close = () => {
     stop()
-    lanes?.sum?.close()
+    tcp?.sum?.close()
   }
   try {
-    const partners = host?.ranks.length === init.members.length ? undefined : init.partners({ ...shared })
-    if (partners !== undefined) lanes = await joinLaneSums(init, partners)
+    const partners = shm?.ranks.length === init.members.length ? undefined : init.partners({ ...shared })
+    if (partners !== undefined) tcp = await joinTcpAllreduce(init, partners)
     init.signal.throwIfAborted()
   } catch (error) {
     close()
     throw error
   }
-  if (lanes?.sum !== undefined) {
-    watch = new TrafficWatch(lanes.sum, init.clock, rank => {
+  if (tcp?.sum !== undefined) {
+    watch = new TrafficWatch(tcp.sum, init.clock, rank => {
       const { trainer } = init.members[rank]!
       init.fault(trainer, new StalledError(`${trainer} has acknowledged no gradients for ${STALL_TIMEOUT_MS / 1000} s`))
     })
@@ -70,17 +75,17 @@ export async function joinNativeAllreduce(init: NativeSumsInit): Promise<NativeA
     get transferring() {
       return watch?.transferring ?? false
     },
-    group: { ...shared, ...(lanes && { lanes: true }) },
-    sum: (_, slices, ended) => host!.sum.run(slices, ended),
+    group: { ...shared, ...(tcp && { lanes: true }) },
+    sum: (_, slices, ended) => shm!.sum.run(slices, ended),
     allreduce(slices, ended) {
-      const sum = lanes!.sum!
+      const sum = tcp!.sum!
       const before = sum.bytesSent
       sum.run(slices, broken => {
         init.sent?.(sum.bytesSent - before)
         if (broken === undefined) return ended()
         const { trainer } = init.members[broken.peer]!
-        const error = new UnreachableError(`a lane that gradients are summed over broke: ${broken.problem}`)
-        cancel = init.clock.setTimer(GRACE, () => init.fault(trainer, error))
+        const error = new UnreachableError(`a connection of the native TCP allreduce broke: ${broken.problem}`)
+        cancel = init.clock.setTimer(FAULT_GRACE_MS, () => init.fault(trainer, error))
         ended(error)
       })
     },
@@ -97,14 +102,14 @@ export async function joinNativeAllreduce(init: NativeSumsInit): Promise<NativeA
 export class TrafficWatch {
   /** Whether any connection moved data between the last two samples. */
   transferring = false
-  readonly #sum: Pick<LaneSum, 'traffic'>
+  readonly #sum: Pick<TcpAllreduce, 'traffic'>
   readonly #clock: Clock
   readonly #onStall: (rank: number) => void
   readonly #connections: { bytes: number; stalledMs: number }[]
   #cancel: () => void
 
   /** @param onStall - called once per stall with the rank that does not acknowledge */
-  constructor(sum: Pick<LaneSum, 'traffic'>, clock: Clock, onStall: (rank: number) => void) {
+  constructor(sum: Pick<TcpAllreduce, 'traffic'>, clock: Clock, onStall: (rank: number) => void) {
     this.#sum = sum
     this.#clock = clock
     this.#onStall = onStall

@@ -2,10 +2,16 @@ import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { type Logger, MalformedError } from '../../../../common/index.ts'
 import { hostIdentity } from '../../../../mesh/index.ts'
-import { createHostSum, type HostSum, hostSumsAvailable, MOST_SUM_RANKS, type SharedSum } from '../../../../native/index.ts'
-import { type SumsInit, swap } from './all-to-all.ts'
+import {
+  createHostSum,
+  hostSumsAvailable,
+  MAX_ALLREDUCE_RANKS,
+  type ShmAllreduce,
+  type ShmAllreduceDetails
+} from '../../../../native/index.ts'
+import { allToAll, type NegotiationInit } from './all-to-all.ts'
 
-/** What trainers tell one another, padded, since a transfer's length is known beforehand. */
+/** The sizes to which the negotiation messages are padded, because the receiver must know a transfer's length in advance. */
 const IDENTITY_BYTES = 32
 const DETAILS_BYTES = 256
 
@@ -17,50 +23,51 @@ const schema = z.object({
   arena: z.object({ id: z.string().regex(/^[0-9a-f]{32}$/), pid: natural, descriptor: natural.max(0x7fffffff), bytes: natural })
 })
 
-/** A generation's ranks that sum in one another's memory. */
-export interface SharedSums {
-  /** Their ranks, this one among them. */
+/** The ranks of a generation that reduce in each other's memory. */
+export interface ShmGroup {
+  /** The participating ranks, including this one. */
   ranks: number[]
-  sum: HostSum
+  sum: ShmAllreduce
 }
 
-export interface SharedSumsInit extends SumsInit {
-  /** Whether the user lets this trainer share memory. */
+export interface ShmAllreduceInit extends NegotiationInit {
+  /** Whether `--fabric` allows this trainer to share memory. */
   allowed: boolean
 }
 
 /**
- * Finds out, at the beginning of a generation, which ranks sum in one another's memory: all, where one host runs all of them, or else those of this
- * rank's node. Each tells the others which host it is on, and those of one host where their memory is; when each of them could open every
- * other's, they share it, otherwise none does. All of this goes over the channels, which are encrypted until they are within a host.
+ * Sets up the shared-memory allreduce at the start of a generation. It covers all ranks if they are on one host, and otherwise the ranks of
+ * this node. The ranks exchange their host identities, and those on one host then exchange the locations of their memory. They share memory
+ * only if every one of them can open that of all the others. The negotiation uses the channels, which are encrypted unless they use shared
+ * memory or RDMA.
  *
- * @returns undefined where nobody shares memory with this rank
- * @throws what a channel throws when it breaks meanwhile
+ * @returns undefined if no other rank shares memory with this one
+ * @throws the error of a channel that breaks in the meantime
  */
-export async function joinSharedSums(init: SharedSumsInit): Promise<SharedSums | undefined> {
+export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup | undefined> {
   const { members, rank, logger } = init
   if (members.length < 2) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
   const able = init.allowed && hostSumsAvailable && init.array.length > 0
   const identity = (able && hostIdentity()) || ''
-  const theirs = await swap(init, 'host', others, () => Buffer.alloc(IDENTITY_BYTES, identity, 'latin1'))
+  const theirs = await allToAll(init, 'host', others, () => Buffer.alloc(IDENTITY_BYTES, identity, 'latin1'))
   const here = others.filter(r => identity !== '' && theirs.get(r)!.equals(Buffer.alloc(IDENTITY_BYTES, identity, 'latin1')))
   const near = here.length === others.length ? here : here.filter(r => members[r]!.node === members[rank]!.node)
   const ranks = [...near, rank].sort((a, b) => a - b)
-  if (ranks.length < 2 || ranks.length > MOST_SUM_RANKS) return undefined
-  let sum: HostSum | undefined
+  if (ranks.length < 2 || ranks.length > MAX_ALLREDUCE_RANKS) return undefined
+  let sum: ShmAllreduce | undefined
   let details: object = {}
   try {
     sum = createHostSum(init.array, ranks.indexOf(rank), ranks.length)
     details = sum.share()
   } catch (error) {
-    logger.warn(`shares no memory with others: ${(error as Error).message}`)
+    logger.warn(`cannot share memory with other trainers: ${(error as Error).message}`)
   }
   let shared = false
   try {
-    const told = await swap(init, 'memory', near, () => pad(encode(details)))
-    const opened = sum !== undefined && near.every(r => attach(sum!, ranks.indexOf(r), told.get(r)!, logger))
-    const votes = await swap(init, 'shared', near, () => Uint8Array.of(opened ? 1 : 0))
+    const peerDetails = await allToAll(init, 'memory', near, () => pad(encode(details)))
+    const opened = sum !== undefined && near.every(r => attach(sum!, ranks.indexOf(r), peerDetails.get(r)!, logger))
+    const votes = await allToAll(init, 'shared', near, () => Uint8Array.of(opened ? 1 : 0))
     shared = opened && near.every(r => votes.get(r)![0] === 1)
   } finally {
     if (!shared) sum?.close()
@@ -68,14 +75,14 @@ export async function joinSharedSums(init: SharedSumsInit): Promise<SharedSums |
   return shared ? { ranks, sum: sum! } : undefined
 }
 
-/** What the log says of them. Memory that not all ranks share is of use to hierarchical sums alone, which nobody has who did not ask for them. */
+/** Returns the log line about shared memory. If only some ranks share it, only the hierarchical algorithm uses it, and that is opt-in. */
 export function toldOfSums(ranks: readonly number[], world: number, algorithm: unknown): string {
   const others = `memory shared with ${ranks.length - 1} of ${world - 1} others`
   if (ranks.length === world || algorithm === 'hierarchical') return `sums gradients in ${others}`
-  return `could sum gradients in ${others}, and send them on once for all: --strategy-option algorithm=hierarchical`
+  return `could sum gradients in ${others}, and send them over the network once per node: use --strategy-option algorithm=hierarchical`
 }
 
-function attach(sum: HostSum, rank: number, details: Uint8Array, logger: Logger): boolean {
+function attach(sum: ShmAllreduce, rank: number, details: Uint8Array, logger: Logger): boolean {
   try {
     sum.attach(rank, parse(details))
     return true
@@ -92,11 +99,11 @@ function pad(bytes: Uint8Array): Uint8Array {
   return padded
 }
 
-function parse(details: Uint8Array): SharedSum {
+function parse(details: Uint8Array): ShmAllreduceDetails {
   try {
     const length = new DataView(details.buffer, details.byteOffset).getUint16(0)
     return schema.parse(decode(details.subarray(2, 2 + length)))
   } catch (error) {
-    throw new MalformedError('what a trainer told of its memory is malformed', { cause: error })
+    throw new MalformedError('a trainer sent malformed shared-memory details', { cause: error })
   }
 }

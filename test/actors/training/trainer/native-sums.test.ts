@@ -1,6 +1,6 @@
 // Ranks in one process, on real channels: what they agree to leave to the native layer, and that allreduce has the same bits whatever it is.
 import t, { type Test } from 'tap'
-import { joinNativeAllreduce, type NativeSumsInit, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { joinNativeAllreduce, type NativeAllreduceInit, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
 import { algorithmNamed, reductionOf } from '../../../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
 import { type Arenas, type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
@@ -44,7 +44,7 @@ async function generation(
   t: Test,
   trainers: Trainer[],
   options: StrategyOptions = {},
-  more = (_rank: number): Partial<NativeSumsInit> => ({})
+  more = (_rank: number): Partial<NativeAllreduceInit> => ({})
 ) {
   const members = trainers.map(({ peer }, rank) => ({ trainer: peer, node: `n${rank >> 1}` }))
   const common = { generation: ++generations, members, size, tail: TAIL, optimizer: 0 }
@@ -152,7 +152,7 @@ t.test('all sum over their channels where two have a faster way, or one has no l
 
 t.test('a lane that cannot be made is told of, and no later generation waits for it', { skip }, async t => {
   const cases: [RegExp, Partial<DataConnectionFactory>][] = [
-    [/not made within 5 s: a firewall/, { connect: () => new Promise(() => {}) }],
+    [/not established within 5 s: open their ports in the firewall/, { connect: () => new Promise(() => {}) }],
     [/port 1 does not answer \(ECONNREFUSED\)/, { offer: async () => Buffer.alloc(OFFER_BYTES, 1).fill(0, 1, 2) }]
   ]
   for (const [told, fault] of cases) {

@@ -5,8 +5,8 @@ import type { Kernels } from './kernels.ts'
 import * as sparse from './sparse.ts'
 import * as updates from './updates.ts'
 
-/** The kernels in TypeScript: what the addon's must equal bit by bit, and what does the work where there is no addon. */
-export const twins: Kernels = {
+/** The reference implementation of the kernels. The addon must match it bit for bit, and it is the fallback if there is no addon. */
+export const referenceKernels: Kernels = {
   ...{ add, addScaled, average, blend, combine, dot, maxAbs, scale, sumAbs, sumSquares, checksum },
   ...codecs,
   ...sparse,
