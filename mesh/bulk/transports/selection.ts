@@ -6,7 +6,7 @@ import { ucxReport } from '../../../native/index.ts'
 import { type Fabric, findFabrics } from '../../capabilities/index.ts'
 import { onlyIp } from '../addresses.ts'
 import type { FastTransport } from '../channel/transport-upgrade.ts'
-import { lockedMemoryProblem } from './rdma/locked-memory.ts'
+import { shortOfLockedMemory } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
 import { createRdmaTransport, lockedBytesPerChannel } from './rdma/rdma.ts'
 import { createShmTransport } from './shm.ts'
@@ -86,7 +86,7 @@ async function detectRdma(
   if (opened.length === 0) return { absent: `UCX_NET_DEVICES excludes ${device}`, device }
   const addressed = fastest(restrictToAddress(only, withAddress(opened, addressesOf, logger), logger))
   if (addressed.length === 0) return { absent: `${device}: no IP address, which rdma_cm needs`, device }
-  const missing = connectionManagerProblem() ?? lockedMemoryProblem(lockedBytesPerChannel())
+  const missing = connectionManagerProblem() ?? shortOfLockedMemory(lockedBytesPerChannel())
   if (missing !== undefined) return { absent: missing, device }
   const ports = addressed.map(port => port.addresses)
   const emulated = addressed.every(({ device }) => /^(rxe|siw)/.test(device))

@@ -14,7 +14,7 @@ function lockableMemory(): number {
 }
 
 /** Returns a message that tells the user which setting to change if `needed` bytes cannot be locked, or undefined if they can. */
-export function lockedMemoryProblem(needed: number): string | undefined {
+export function shortOfLockedMemory(needed: number): string | undefined {
   const free = lockableMemory()
   if (free >= needed) return undefined
   return (

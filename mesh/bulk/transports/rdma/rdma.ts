@@ -5,7 +5,7 @@ import { AbortedError, MalformedError, UnreachableError } from '../../../../comm
 import { MAX_RAILS, type UcxOptions } from '../../../../native/index.ts'
 import type { FastTransport, LinkAttempt } from '../../channel/transport-upgrade.ts'
 import { RING_BYTES, UPGRADE_TIMEOUT_MS } from '../../limits.ts'
-import { lockedMemoryProblem } from './locked-memory.ts'
+import { shortOfLockedMemory } from './locked-memory.ts'
 import { type Port, type Rail, type RailSubset, railsBetween } from './rails.ts'
 import { TOKEN_BYTES, UcxHub, UcxLink } from './ucx-link.ts'
 
@@ -70,11 +70,11 @@ export function createRdmaTransport(options: RdmaOptions): FastTransport & { clo
     const until = performance.now() + options.watchdog
     while (node.releasing && performance.now() < until) await setTimeout(1)
     let rails = Math.min(wanted, ports.length, MAX_RAILS)
-    while (rails > 1 && lockedMemoryProblem(lockedBytesPerChannel(ringBytes, rails)) !== undefined) rails--
+    while (rails > 1 && shortOfLockedMemory(lockedBytesPerChannel(ringBytes, rails)) !== undefined) rails--
     const made = await link.make(ringBytes, rails).catch(error => {
       link.close()
       // UCX's errors do not say which resource ran out. UCX registers memory with every adapter, and the kernel counts each registration.
-      const short = lockedMemoryProblem(ports.length * lockedBytesPerChannel(ringBytes, rails))
+      const short = shortOfLockedMemory(ports.length * lockedBytesPerChannel(ringBytes, rails))
       throw short === undefined ? error : new UnreachableError(short, { cause: error })
     })
     const own = { ...made, bytes: ringBytes, address: made.address.toString(16), ports, port: node.port }
