@@ -187,7 +187,7 @@ t.test('a lane that breaks is a fault, unless the generation ends soon after', {
   t.same(faults, [])
   ranks[2].sums.stop()
   for (const timer of [...timers]) if (timers.delete(timer)) timer()
-  t.same(faults, ['1 with 0: a lane that gradients are summed over broke: the other end has closed the connection'])
+  t.same(faults, ['1 with 0: a connection of the native TCP allreduce broke: the other end has closed the connection'])
 })
 
 t.test('a connection stalls only when its retransmissions go unanswered for ten seconds', async t => {
