@@ -84,8 +84,7 @@ async function serve(steps: number): Promise<void> {
       resume: { step: 0, epoch: 0, position: 0, hash: '', from: [] }
     }
     const reporter = {
-      epochOver: undefined,
-      initial: async () => run.fromSeed(),
+      loadInitialState: async () => run.fromSeed(),
       applied: ({ step, loss }: AppliedStep) => say({ step, loss, kind: peers.channel(other.peer)?.kind ?? 'none' }),
       failed: (error: Error) => say({ failed: error.message }),
       epoch() {},

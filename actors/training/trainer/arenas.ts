@@ -3,29 +3,36 @@ import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
 
 /**
- * Floats behind the gradients that travel with them: the loss's sum, its denominator, the correct answers, and the samples, which are not
- * the denominator where some have no label. Their sum is exact up to 2^24 samples a step.
+ * The number of step statistics that are appended to the gradients and reduced with them: the loss sum, the loss denominator, the number of
+ * correct predictions and the number of samples. The last differs from the denominator when some samples have no label. Counts are exact up
+ * to 2^24 samples per step.
  */
 export const TAIL = 4
 
 /**
- * The flat float32 arenas of one trainer, in memory that its two threads share. `parameters` and `gradients` have one view per
- * tensor at the layout's offsets. Behind the parameters lie the model's running statistics, and at the same place of `gradients` what a
- * step changes in them, times the loss's denominator; then the tail {@link TAIL}: so one reduction carries all, and whoever mixes
- * parameters mixes statistics with them.
+ * The flat float32 buffers of one trainer, in memory that its two threads share.
+ *
+ * `parameters` and `gradients` hold each tensor at its offset in the layout. The model's running statistics follow the parameters. At the
+ * same offsets, `gradients` holds the step's change to those statistics, multiplied by the loss denominator, followed by {@link TAIL}. One
+ * reduction therefore covers everything, and a strategy that averages parameters also averages the statistics.
  */
 export interface TrainerArenas {
   parameters: Float32Array
   gradients: Float32Array
-  /** Optimizer state. */
+  /** The optimizer's state. */
   optimizer: Float32Array
-  /** What the strategy keeps across steps. */
+  /** The state that the strategy keeps between steps. */
   state: Float32Array
+  /** The strategy's send buffer. */
   outgoing: Float32Array
+  /** The strategy's receive buffer. */
   landing: Float32Array
 }
 
-/** Gives the strategy the scratch it asks for; what `state` held is kept where its size stays. */
+/** The arenas that make up the state of a run at one step. */
+export type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'state'>
+
+/** Allocates the buffers that a strategy needs. A buffer whose size does not change keeps its contents. */
 export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; landing: number; state: number }): void {
   for (const name of ['outgoing', 'landing', 'state'] as const) {
     if (arenas[name].length !== sizes[name]) arenas[name] = floats(sizes[name])
@@ -34,7 +41,7 @@ export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; l
 
 export function createArenas(sizes: { parameters: number; statistics: number; optimizer: number }): TrainerArenas {
   if (sizes.parameters > MAX_PARAMETERS) {
-    throw new InvalidParametersError(`a model of ${sizes.parameters} parameters is over the limit of ${MAX_PARAMETERS}`)
+    throw new InvalidParametersError(`the model has ${sizes.parameters} parameters, which exceeds the limit of ${MAX_PARAMETERS}`)
   }
   return {
     parameters: floats(sizes.parameters + sizes.statistics),
@@ -47,51 +54,50 @@ export function createArenas(sizes: { parameters: number; statistics: number; op
 }
 
 /**
- * Zeros that another thread can share: an arena's where there are arenas, which ONNX Runtime takes tensors over; else of a
- * SharedArrayBuffer, which it refuses. They are given back when nobody refers to them any more, since a transfer may still read them.
+ * Allocates zeroed floats that another thread can share. It prefers a native arena, because ONNX Runtime can create tensors over an arena
+ * but not over a SharedArrayBuffer. The memory is freed by the garbage collector, because a transfer may still be reading it.
  */
 function floats(length: number): Float32Array {
   if (length === 0 || !arenasAvailable) return sharedFloats(length)
   return createArena(length * 4).floats(0, length)
 }
 
-/** Zeros in a SharedArrayBuffer: what travels to another thread as it is. */
+/** Allocates zeroed floats in a SharedArrayBuffer, which can be passed to another thread without copying. */
 export function sharedFloats(length: number): Float32Array<SharedArrayBuffer> {
   return new Float32Array(new SharedArrayBuffer(length * 4))
 }
 
-/** Floats of {@link TrainerArenas} on their way to another thread. */
+/** A reference to one of the {@link TrainerArenas} that can be posted to another thread. */
 export type FloatsForThread = { arena: SharedArena; length: number } | { shared: Float32Array<SharedArrayBuffer> }
 
-/** @throws InvalidParametersError when the memory cannot be shared */
+/** @throws InvalidParametersError if the memory cannot be shared */
 export function forThread(view: Float32Array): FloatsForThread {
   const arena = arenaOf(view.buffer)
   if (arena !== undefined && view.byteOffset === 0) return { arena: arena.share(), length: view.length }
   if (view.buffer instanceof SharedArrayBuffer) return { shared: view as Float32Array<SharedArrayBuffer> }
-  throw new InvalidParametersError('the engine takes whole arenas, or floats of a SharedArrayBuffer')
+  throw new InvalidParametersError('the engine needs a whole arena or a view of a SharedArrayBuffer')
 }
 
-/** The same memory in this thread, and whether ONNX Runtime takes tensors over it. */
+/** Opens the same memory in this thread. `direct` is true if ONNX Runtime can create tensors over it. */
 export function fromThread(floats: FloatsForThread): { view: Float32Array; direct: boolean } {
   if ('shared' in floats) return { view: floats.shared, direct: false }
   return { view: openArena(floats.arena).floats(0, floats.length), direct: true }
 }
 
-/** The bytes of a float view. */
 export function bytesOf(view: Float32Array): Uint8Array {
   return new Uint8Array(view.buffer, view.byteOffset, view.byteLength)
 }
 
-/** Bytes hashed at a time: without the native layer that takes about 10 ms. */
-const PIECE = 8 * 1024 * 1024
+/** Hashing one chunk takes about 10 ms without the native addon. */
+const HASH_CHUNK_BYTES = 8 * 1024 * 1024
 
-/** CRC-32C of float bits: replicas in the same state give the same text. The thread does other work in between: many gigabytes take seconds. */
+/** Returns the CRC-32C of the floats' bits, to compare replicas. It yields to the event loop, because many gigabytes take seconds. */
 export async function stateHash(...views: Float32Array[]): Promise<string> {
   let crc = 0
   for (const bytes of views.map(bytesOf)) {
-    for (let at = 0; at < bytes.length; at += PIECE) {
+    for (let at = 0; at < bytes.length; at += HASH_CHUNK_BYTES) {
       if (at > 0) await setImmediate()
-      crc = checksum(bytes.subarray(at, at + PIECE), crc)
+      crc = checksum(bytes.subarray(at, at + HASH_CHUNK_BYTES), crc)
     }
   }
   return crc.toString(16).padStart(8, '0')

@@ -4,36 +4,36 @@ import type { Progress } from '../job/records.ts'
 import type { EventLoopDelay, FabricChoice, JobEvent } from '../service-types.ts'
 import type { BulkPorts } from './network/bulk-ports.ts'
 
-/** What a node hands to the process of a trainer. Plain data: it crosses a process channel. */
+/** The arguments that a node passes to a trainer process. They must be plain data, because they are sent over IPC. */
 export interface TrainerInit {
-  /** The job's record, encoded. */
+  /** The encoded job record. */
   job: Uint8Array
   slot: string
-  /** Execution provider of the device. */
+  /** The ONNX Runtime execution provider of the device. */
   provider: string
-  /** The vendor's own id of the device, where it is a GPU. */
+  /** The vendor's UUID of the device, if it is a GPU. */
   gpu?: string
   data: DataFolders
-  /** Folder of this job's files on the node; the trainer writes below it. */
+  /** The job's folder on this node, where the trainer writes its files. */
   folder: string
-  /** Where the bulk endpoint listens: multiaddrs with port 0. */
+  /** The multiaddrs that the bulk endpoint listens on, with port 0. */
   listen: string[]
-  /** Multiaddrs by which others reach this machine, with port 0: the endpoint's own stands there. */
+  /** The multiaddrs at which others reach this machine, with port 0 as a placeholder for the endpoint's port. */
   announce?: string[]
-  /** Ports that bulk bytes may come in by; any free ones when absent. */
+  /** The ports for incoming gradient traffic. By default any free port is used. */
   bulkPorts?: BulkPorts
-  /** Ways that bulk bytes may take besides streams; all when absent. */
+  /** The transports that may be used in addition to libp2p streams. By default all are allowed. */
   fabrics?: FabricChoice[]
-  /** Checkpoint files to begin from, paths on this node. */
+  /** The local paths of the checkpoint to resume from. */
   resume?: { state: string; manifest: string }
 }
 
-/** What a trainer tells a voter that froze it. */
+/** What a frozen trainer reports to its node, which includes the report in its vote on the next generation. */
 export interface FrozenState {
   trainer: string
-  /** Generation it had joined last; 0 before the first. */
+  /** The latest generation whose record the trainer has accepted, or 0 if there is none. */
   generation: number
-  /** Whether parameters and progress hold a state of the run. */
+  /** Whether the parameters and the progress hold a complete state of the run. */
   initialised: boolean
   hash: string
   progress: Progress
@@ -44,62 +44,64 @@ export interface TrainerState {
   phase: string
   generation: number
   progress: Progress
-  /** How many channels travel by which way. */
+  /** The number of open channels for each transport. */
   channels: Record<string, number>
   eventLoopDelay: EventLoopDelay
 }
 
-/** What a trainer wrote when it was stopped. */
+/** The checkpoint that a trainer wrote when it was stopped. */
 export interface LastCheckpoint {
   name: string
   step: number
-  /** Committed by then, over all epochs. */
+  /** The samples committed up to this checkpoint, over all epochs. */
   samples: number
 }
 
-/** Calls of a trainer. */
+/** The calls that a trainer accepts from its node. The methods of the same names in trainer.ts state their contracts. */
 export type TrainerCalls = {
-  /** A generation was decided; its record, encoded. Older ones are ignored. */
+  /** Delivers the encoded record of a generation that was decided. Older generations are ignored. */
   group(record: Uint8Array): void
-  /** Stop everything of generations below this one for good. */
+  /** Permanently stops all work of the generations below this one. */
   freeze(generation: number): void
-  /** How far it came, once it is frozen. A large state takes a while to hash. */
+  /** Returns the state of a frozen trainer. A large state takes a while to hash. */
   frozen(argument: null): FrozenState
-  /** Freeze and write a checkpoint. */
+  /** Permanently stops training and writes a checkpoint. */
   checkpoint(argument: null): LastCheckpoint
-  /** Train no more, and hand on to the others what would go with this trainer. */
+  /** Stops taking new work and hands over the state that only this trainer holds. */
   leave(argument: null): void
   status(argument: null): TrainerState
 }
 
-/** One trainer holds one device; key: `job/node/device`. */
+/** The actor that trains on one device, in its own process. Its key is `job/node/device`. */
 export const Trainer = processActor<TrainerCalls>('trainer', {
   process: moduleUrl(import.meta.url, './process'),
-  // Its node alone freezes it, gives it groups and stops it: a member of the mesh may be wrong, or worse.
+  // Only its own node may freeze it, assign it a group or stop it, because another member of the mesh may be faulty or malicious.
   remote: false,
   restart: { intensity: 5, window: 60_000, backoff: 100 }
 })
 
-/** What an evaluation found. */
+/** The result of evaluating the model on the test set. */
 export interface Evaluation {
-  /** In [0, 1]; absent where the loss knows no hits. */
+  /** A fraction in [0, 1]. It is absent if the loss has no notion of a correct prediction. */
   accuracy?: number
-  /** Mean over the test samples. */
+  /** The mean over the test samples. */
   loss: number
 }
 
-/** What a trainer tells its node. */
+/** A message from a trainer to its node. */
 export type TrainerNotice =
   | { type: 'events'; events: JobEvent[] }
-  /** Files below the job's folder that are complete and may be fetched, by name. */
+  /** These files, named relative to the job's folder, are complete and may be fetched. */
   | { type: 'files'; names: string[] }
-  /** The run is over and its model written. */
+  /** Training has finished and the model has been written. */
   | { type: 'finished'; accuracy?: number; loss: number; samples: number; step: number }
-  /** The trainer cannot work. */
+  /** The trainer cannot continue. `mends` says what may fix that. */
   | { type: 'failed'; message: string; mends: Remedy }
 
 /**
- * What may help a trainer that cannot work: to be started again; another device or node, since this one never can; or nothing, since
- * what is wrong is the job's own, and would stop every trainer.
+ * What may fix a trainer's failure:
+ * - `restart`: restarting the trainer.
+ * - `elsewhere`: using another device or node, because this one cannot run the job.
+ * - `nothing`: the job itself is at fault and would fail on every trainer.
  */
 export type Remedy = 'restart' | 'elsewhere' | 'nothing'

@@ -1,31 +1,31 @@
 import { InUseError, pause, systemClock } from '../../../common/index.ts'
 import { acquireHostLock, tryHostLock } from '../../../datasets/index.ts'
 
-/** A trainer whose node was killed is gone within so long, ms. */
-const PATIENCE = 3000
+/** A trainer whose node was killed exits, and so releases its GPU, within this time. */
+const RELEASE_TIMEOUT_MS = 3000
 
 /**
- * Holds a GPU for this process among all of its host: several nodes of one machine offer the same.
+ * Locks a GPU for this process. The lock covers the whole host, because several nodes on one machine offer the same GPUs.
  *
- * @param uuid - the vendor's own id of the device
- * @param options.patience - how long another holder may take to go, ms
- * @returns gives it back
- * @throws InUseError when another process holds it
+ * @param uuid - the vendor's UUID of the device
+ * @param options.timeoutMs - how long to wait for another process to release the GPU
+ * @returns a function that releases the lock
+ * @throws InUseError if another process holds the lock
  */
-export async function holdDevice(uuid: string, options: { patience?: number; signal?: AbortSignal } = {}): Promise<() => void> {
-  const { patience = PATIENCE, signal = new AbortController().signal } = options
-  const end = performance.now() + patience
+export async function holdDevice(uuid: string, options: { timeoutMs?: number; signal?: AbortSignal } = {}): Promise<() => void> {
+  const { timeoutMs = RELEASE_TIMEOUT_MS, signal = new AbortController().signal } = options
+  const end = performance.now() + timeoutMs
   for (;;) {
     const release = await acquireHostLock(nameOf(uuid))
     if (release !== undefined) return release
     if (performance.now() >= end) {
-      throw new InUseError(`another node on this machine holds ${uuid}; start nodes that share it with --gpus 0, or one alone`)
+      throw new InUseError(`another node on this machine holds ${uuid}; run only one node per machine, or start the others with --gpus 0`)
     }
     await pause(systemClock, 100, signal)
   }
 }
 
-/** The same at once, for an actor or a program of this node; undefined when another process holds it. */
+/** Locks a GPU for an actor or program of this node without waiting. Returns undefined if another process holds the lock. */
 export function holdDeviceNow(uuid: string): (() => void) | undefined {
   return tryHostLock(nameOf(uuid))
 }

@@ -1,9 +1,7 @@
 import { GradmeshError } from '../../../common/index.ts'
 import { sumSquares } from '../../../native/index.ts'
 import { divergenceMessage } from '../failure-message.ts'
-import type { TrainerArenas } from './arenas.ts'
-
-type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'state'>
+import type { StateArenas } from './arenas.ts'
 
 /** Each step checks this many floats of each arena, or a 64th of the arena if that is more. */
 const MIN_FLOATS_PER_STEP = 8192
@@ -22,11 +20,11 @@ export function firstNonFinite(values: Float32Array): number {
  * its loss has exploded.
  *
  * The loss is checked in every step. It does not reveal everything, because ReLU and max pooling can hide a NaN and Adam turns an infinite
- * second moment into a zero update. Each step therefore also checks a slice of the state, and the whole state is checked before it is written.
+ * second moment into a zero update. Each step therefore also checks a slice of the state, and all of it is checked before it is written.
  *
- * Robust aggregation outvotes a faulty trainer, so one trainer's values must not fail such a job. With allreduce this needs no special case,
- * because the loss and the gradients of a step are already aggregated. With local steps, a step whose loss is not finite is skipped, and the
- * run has diverged only if the round then fails to produce new, finite parameters.
+ * Robust aggregation outvotes a faulty trainer, so one trainer's values must not fail such a job. With allreduce this needs no special
+ * case, because the loss and the gradients of a step are already aggregated. With local steps, a step whose loss is not finite is skipped,
+ * and the run has diverged only if the round then fails to produce new, finite parameters.
  */
 export class DivergenceDetector {
   /** Set when the run has diverged. Nothing may be computed or written after that. */

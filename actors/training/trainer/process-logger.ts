@@ -1,6 +1,6 @@
 import type { Logger } from '../../../common/index.ts'
 
-/** Lines on standard error become the supervising node's log. */
+/** Returns a logger that writes to standard error, which the supervising node copies to its own log. */
 export function processLogger(): Logger {
   const write = (level: string, message: string) => process.stderr.write(`${level} ${message}\n`)
   const logger: Logger = {

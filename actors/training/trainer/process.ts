@@ -2,10 +2,10 @@ import { type Handlers, type ProcessContext, serve } from '../../runtime/index.t
 import type { TrainerCalls, TrainerInit } from './definition.ts'
 import { Trainer } from './trainer.ts'
 
-/** The process of one trainer. */
+/** The entry point of a trainer process. */
 serve((context: ProcessContext<TrainerInit>) => ({
   create: () => Trainer.open(context),
-  // It can be frozen while it hashes a large state, or writes it.
+  // A freeze must get through while another call hashes or writes a large state.
   reentrant: true,
   calls: {
     group: ({ state }, record) => state.group(record),

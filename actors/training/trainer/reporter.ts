@@ -8,35 +8,35 @@ import type { EvaluatorCalls } from './evaluator.ts'
 import type { TrainingRun } from './run.ts'
 import { SerialQueue } from './serial-queue.ts'
 
-/** Most events kept while the node does not take them. */
-const MAX_WAITING = 4096
+/** When more events than this wait to be sent to the node, the oldest are dropped. */
+const MAX_QUEUED_EVENTS = 4096
 /** A test loss of this many times the first training loss gives a warning. */
 const SUSPICIOUS_GROWTH = 10
 
-/** Figures of one applied step. */
+/** The metrics of one applied step. */
 export interface AppliedStep {
   rank: number
   epoch: number
   step: number
-  /** Samples of the whole job committed so far, as this trainer knows. */
+  /** The samples that the whole job has committed, as far as this trainer knows. */
   samples: number
   loss: number
-  /** Samples this trainer trained in this step. */
+  /** The samples that this trainer processed in this step. */
   trained: number
   computeMs: number
-  /** From the end of the backward pass on. */
+  /** The time spent on the exchange after the backward pass ended. */
   exchangeMs: number
-  /** What the optimizer took after it, where that is known apart. */
+  /** The time that the optimizer took, if it is measured separately. */
   updateMs?: number
-  /** For how long the exchange had been under way when the backward pass ended. */
+  /** How long the exchange overlapped with the backward pass. */
   aheadMs?: number
   bytesSent: number
   staleness?: number
-  /** Whether an epoch or the run ends with it, as this trainer knows: told whatever `logEvery` says, or short runs would tell nothing. */
+  /** Whether the step ends an epoch, a ledger range or the run. It is logged regardless of `logEvery`, so that short runs log something. */
   last: boolean
 }
 
-/** Turns what happens in a trainer into events for its node, in batches, and writes what the job leaves behind. */
+/** Reports a trainer's metrics, results and failures to its node, and writes its checkpoints and final model. Events are batched. */
 export class Reporter {
   readonly #run: TrainingRun
   readonly #evaluator: Handle<EvaluatorCalls>
@@ -44,16 +44,16 @@ export class Reporter {
   readonly #node: string
   readonly #channels: () => Record<string, number>
   readonly #send: (notice: TrainerNotice) => Promise<unknown>
-  readonly #initial: (checkpoint?: string, signal?: AbortSignal) => Promise<void>
+  readonly #loadInitialState: (checkpoint?: string, signal?: AbortSignal) => Promise<void>
   readonly #logger: Logger
-  #waiting: JobEvent[] = []
+  #queued: JobEvent[] = []
   #warnedOfLoss = false
   #flushing: Promise<void> | undefined
-  #failedForGood = false
+  #failedPermanently = false
   readonly #writing = new SerialQueue()
   #window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
-  /** What the job's crew is told with each sign of life, once there is any. */
-  readonly told: { work?: Work; score?: Score } = {}
+  /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
+  readonly latest: { work?: Work; score?: Score } = {}
 
   constructor(init: {
     run: TrainingRun
@@ -61,11 +61,10 @@ export class Reporter {
     self: string
     /** The node that supervises this trainer. */
     node: string
-    /** How many channels travel by which way. */
+    /** Returns the number of open channels for each transport. */
     channels(): Record<string, number>
     send(notice: TrainerNotice): Promise<unknown>
-    /** Brings the run to the state its job begins with, or that of a checkpoint it wrote. */
-    initial(checkpoint?: string, signal?: AbortSignal): Promise<void>
+    loadInitialState(checkpoint?: string, signal?: AbortSignal): Promise<void>
     logger: Logger
   }) {
     this.#run = init.run
@@ -74,18 +73,18 @@ export class Reporter {
     this.#node = init.node
     this.#channels = init.channels
     this.#send = init.send
-    this.#initial = init.initial
+    this.#loadInitialState = init.loadInitialState
     this.#logger = init.logger
     init.run.divergence.onDiverged = error => this.failed(error)
     init.run.divergence.onSkipped = message => this.warn(message)
   }
 
-  /** @param checkpoint - one of this very job; else where the job began */
-  initial(checkpoint?: string, signal?: AbortSignal): Promise<void> {
-    return this.#initial(checkpoint, signal)
+  /** Loads the given checkpoint of this job or, by default, the state that the job started from. */
+  loadInitialState(checkpoint?: string, signal?: AbortSignal): Promise<void> {
+    return this.#loadInitialState(checkpoint, signal)
   }
 
-  /** Scores parameters on the test split. */
+  /** Evaluates parameters on the test set. */
   evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation> {
     return this.#evaluator.call('evaluate', parameters, { signal })
   }
@@ -101,7 +100,7 @@ export class Reporter {
     if (step.step % this.#run.job.spec.logEvery !== 0 && !step.last) return
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
-    this.told.work = work
+    this.latest.work = work
     this.event({
       type: 'metrics',
       job: this.#run.job.job,
@@ -133,7 +132,7 @@ export class Reporter {
       const growth = `the test loss at step ${step} is ${evaluation.loss.toPrecision(3)}, but training began at ${first.toPrecision(3)}`
       this.warn(`${growth}; the run may be diverging, so consider a lower --lr and an earlier checkpoint`)
     }
-    if (evaluation.accuracy !== undefined) this.told.score = { step, accuracy: evaluation.accuracy }
+    if (evaluation.accuracy !== undefined) this.latest.score = { step, accuracy: evaluation.accuracy }
     this.event({
       type: 'evaluation',
       job: this.#run.job.job,
@@ -145,20 +144,20 @@ export class Reporter {
     })
   }
 
-  /** Says something in the job's log. */
+  /** Adds a warning to the job's log. */
   warn(message: string): void {
     this.event({ type: 'log', level: 'warn', message, node: this.#node })
   }
 
   event(event: JobEvent): void {
-    if (this.#waiting.length >= MAX_WAITING) this.#waiting.shift()
-    this.#waiting.push(event)
+    if (this.#queued.length >= MAX_QUEUED_EVENTS) this.#queued.shift()
+    this.#queued.push(event)
     this.#flushing ??= this.#flush().finally(() => {
       this.#flushing = undefined
     })
   }
 
-  /** Writes a checkpoint and announces it; one after the other, since two of one step are the same files. */
+  /** Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. */
   checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
     return this.#writing.do(async () => {
       const { name, step, files } = await this.#run.checkpoint(extra)
@@ -168,7 +167,7 @@ export class Reporter {
     })
   }
 
-  /** Writes the trained model and tells the node that the run is over. */
+  /** Writes the trained model and notifies the node that the run has finished. */
   async finish(parameters: Float32Array, evaluation: Evaluation, samples = this.#run.samples): Promise<void> {
     const names = await this.#evaluator.call('exportModel', { parameters, evaluation })
     await this.#send({ type: 'files', names })
@@ -177,14 +176,14 @@ export class Reporter {
     await this.#send({ type: 'finished', ...evaluation, samples, step })
   }
 
-  /** Reports that the trainer cannot continue. An error that every trainer would run into fails the job; any other restarts this trainer. */
+  /** Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. */
   failed(error: Error): void {
-    if (this.#failedForGood) return
+    if (this.#failedPermanently) return
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
-    this.#failedForGood = permanent !== undefined
+    this.#failedPermanently = permanent !== undefined
     const sending =
       permanent === undefined ? this.#send({ type: 'failed', message: error.message, mends: 'restart' }) : this.#failJob(permanent)
-    sending.catch(cause => this.#logger.error(`the node could not be told that this trainer failed (${cause.message}): ${error.message}`))
+    sending.catch(cause => this.#logger.error(`could not report this trainer's failure to its node (${cause.message}): ${error.message}`))
   }
 
   async #failJob({ message }: Error): Promise<void> {
@@ -195,10 +194,10 @@ export class Reporter {
   }
 
   async #flush(): Promise<void> {
-    // One turn later, so that events of the same moment travel together.
+    // Waiting for one turn of the event loop puts simultaneous events into the same batch.
     await new Promise(resolve => setImmediate(resolve))
-    while (this.#waiting.length > 0) {
-      const events = this.#waiting.splice(0, 256)
+    while (this.#queued.length > 0) {
+      const events = this.#queued.splice(0, 256)
       try {
         await this.#send({ type: 'events', events })
       } catch (error) {

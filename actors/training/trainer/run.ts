@@ -29,12 +29,12 @@ export interface RunInit extends DataFolders {
   job: JobRecord
   provider: string
   threads: number
-  /** Folder that checkpoints and the trained model are written to, and that holds the files of the model. */
+  /** The job's folder, which holds the model's files and receives the checkpoints and the trained model. */
   folder: string
   signal?: AbortSignal
 }
 
-/** The state of one training run on one device: data, model, arenas, engine, optimizer, progress. It knows nothing of peers. */
+/** The local state of a training run on one device: data, model, arenas, engine, optimizer and progress. It does no communication. */
 export class TrainingRun {
   readonly job: JobRecord
   readonly dataset: Dataset
@@ -44,22 +44,21 @@ export class TrainingRun {
   readonly engine: Engine
   readonly divergence: DivergenceDetector
   readonly #optimizer: Optimizer
-  /** Where the strategy has rules of its own. */
-  readonly #shape: ReturnType<typeof createGradientRule> | undefined
-  /** Where it writes, and where the files of its model lie. */
+  /** Adjusts the gradients before the exchange, for a strategy that applies its own update rule instead of the optimizer. */
+  readonly #gradientRule: ReturnType<typeof createGradientRule> | undefined
   readonly folder: string
   readonly #schedule: Schedule
-  /** Of the last step that was taken here. */
-  #rate: number | undefined
+  /** The learning rate of the last update that this trainer applied. */
+  #lastRate: number | undefined
   readonly #labels: WriteLabels
-  /** Labels as the data set gives them. */
-  #classes = new Int32Array(0)
+  /** A buffer for the labels as the dataset stores them, before they are converted for the model. */
+  #rawLabels = new Int32Array(0)
   progress: Progress = { step: 0, epoch: 0, position: 0 }
-  /** Whether the arenas hold a state of the run. */
+  /** Whether the arenas hold a complete state of the run. */
   initialised = false
   readonly #orders: EpochOrders
-  #spare: Batch[] = []
-  #sums: Float32Array | undefined
+  #spareBatches: Batch[] = []
+  #gradientSums: Float32Array | undefined
   readonly #computing = new SerialQueue()
   /** The first sample ids of the training batches that were read before `#probe` was set. */
   readonly #idsOf = new WeakMap<Batch, Uint32Array>()
@@ -83,19 +82,19 @@ export class TrainingRun {
     const strategy = strategyNamed(init.job.spec.strategy)
     const outvoted = strategy.rounds === true && init.job.spec.strategyOptions?.['aggregate'] !== undefined
     this.divergence = new DivergenceDetector(this.#tensors(), outvoted)
-    if (strategy.ownRules) this.#shape = createGradientRule(init.job.spec.optimizer, model.training.layout)
+    if (strategy.ownRules) this.#gradientRule = createGradientRule(init.job.spec.optimizer, model.training.layout)
   }
 
   /**
    * Opens the data, builds the model and starts the engine.
    *
-   * @throws InvalidParametersError when the data is not what the job was submitted with
+   * @throws MalformedError if the data differs from the data that the job was submitted with
    */
   static async open(init: RunInit): Promise<TrainingRun> {
     const { spec, fingerprint } = init.job
     const dataset = await openDataset(spec.data, { dataRoots: init.dataRoots, cache: init.cache, signal: init.signal })
     if (dataset.fingerprint.digest !== fingerprint.digest) {
-      throw new MalformedError(`${spec.data}: this node finds other data than the job was submitted with; make the copies equal`)
+      throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)
     }
     const model = join(init.folder, 'model')
     const strategy = strategyNamed(spec.strategy)
@@ -116,16 +115,16 @@ export class TrainingRun {
       threads: init.threads,
       parameters: arenas.parameters,
       gradients: arenas.gradients,
-      // Without steps in common others' parameters come in at any time.
+      // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       snapshot: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0
     })
     const run = new TrainingRun(init, dataset, opened, arenas, engine, optimizer)
-    // What a newcomer takes up of the others may be weights alone.
+    // A joining trainer may receive only the weights from the others, so it needs initial running statistics.
     initialise(training.state, spec.seed, run.#statistics(arenas.parameters))
     return run
   }
 
-  /** Begins at step 0 with the seed's parameters, equal on every trainer. */
+  /** Resets the run to step 0 with initial weights derived from the seed, which are the same on every trainer. */
   fromSeed(): void {
     initialise(this.training.layout, this.job.spec.seed, this.arenas.parameters)
     initialise(this.training.state, this.job.spec.seed, this.#statistics(this.arenas.parameters))
@@ -136,41 +135,41 @@ export class TrainingRun {
   }
 
   /**
-   * Hash of parameters and optimizer state: equal for replicas in the same state.
+   * Hashes the parameters and the optimizer state. Replicas in the same state have the same hash.
    *
-   * @param parametersOnly - where optimizers of replicas differ
+   * @param parametersOnly - leaves out the optimizer state, for strategies in which it differs between replicas
    */
   hash(parametersOnly = false): Promise<string> {
     const { parameters, optimizer } = this.arenas
     return parametersOnly ? stateHash(parameters) : stateHash(parameters, optimizer)
   }
 
-  /** Whether the job's epochs or its steps are over. */
+  /** Whether the job has reached its limit of epochs or steps. */
   get finished(): boolean {
     const { epochs, steps = Number.POSITIVE_INFINITY } = this.job.spec
     return this.progress.epoch >= epochs || this.progress.step >= steps
   }
 
-  /** Whether the next step ends the job. @param epochEnds - whether it ends its epoch */
+  /** Whether the next step is the job's last, given whether that step ends its epoch. */
   isLast(epochEnds: boolean): boolean {
     const { epochs, steps = Number.POSITIVE_INFINITY } = this.job.spec
     return (epochEnds && this.progress.epoch + 1 >= epochs) || this.progress.step + 1 >= steps
   }
 
-  /** Samples committed so far, over all epochs. */
+  /** The samples committed so far, over all epochs. */
   get samples(): number {
     return samplesOf(this.progress, this.dataset.train.count)
   }
 
-  /** Learning rate of the next step. */
+  /** Returns the learning rate of the next step. */
   rate(): number {
     return rateAt(this.#schedule, this.job.spec.lr, this.progress.step)
   }
 
-  /** Positions of an epoch's order as a batch. */
+  /** Reads the samples at positions [start, end) of an epoch's shuffled order. */
   read(epoch: number, start: number, end: number): Batch {
     const ids = this.#orders.get(epoch).subarray(start, end)
-    const batch = this.#fill(this.dataset.train, ids, epoch)
+    const batch = this.#readBatch(this.dataset.train, ids, epoch)
     if (this.#probe === undefined) this.#idsOf.set(batch, ids.slice(0, PROBE_SAMPLES))
     return batch
   }
@@ -181,13 +180,13 @@ export class TrainingRun {
   }
 
   /**
-   * Gradients of the summed loss over positions [start, end) of an epoch, into arena `gradients`; zeros when there are none.
+   * Runs the forward and backward pass and writes the gradients of the summed loss to the `gradients` arena. An empty batch gives zeros.
    *
-   * @param onReady - the arena holds them from a float on: see {@link Engine.forwardBackward}
-   * @param signal - nobody wants them any more
+   * @param onReady - called when the gradients from an offset onwards are complete; see {@link Engine.forwardBackward}
+   * @param signal - aborted when the gradients are no longer needed
    */
   compute(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal): Promise<Outcome> {
-    // What an ended generation has under way still writes to the same arena.
+    // Computations are serialized, because one that an ended generation started still writes to the same arena.
     return this.#computing.do(() => this.#compute(batch, onReady, signal))
   }
 
@@ -200,38 +199,38 @@ export class TrainingRun {
     const pieces = Math.min(this.job.spec.accumulate ?? 1, batch.count)
     const outcome =
       pieces === 1 ? await this.engine.forwardBackward(batch, { onReady }) : await this.#accumulate(batch, pieces, onReady, signal)
-    this.#spare.push(outcome.batch)
+    this.#spareBatches.push(outcome.batch)
     const ids = this.#idsOf.get(batch)
     const loss = outcome.lossSum / outcome.denominator
     if (ids !== undefined && Number.isFinite(loss)) {
       this.#probe ??= ids
       this.initialLoss ??= loss
     }
-    this.#shape?.(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
+    this.#gradientRule?.(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
     return outcome
   }
 
-  /** Gradients of `batch` in pieces; the activations in memory are those of one piece. */
+  /** Accumulates gradients over micro-batches, so that only one micro-batch's activations are in memory at a time. */
   async #accumulate(batch: Batch, pieces: number, onReady?: (from: number) => void, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
-    this.#sums ??= new Float32Array(gradients.length)
+    this.#gradientSums ??= new Float32Array(gradients.length)
     const part = (piece: number) => {
       const [start, end] = [piece, piece + 1].map(i => Math.floor((batch.count * i) / pieces))
-      return this.#part(batch, start!, end!)
+      return this.#microBatch(batch, start!, end!)
     }
     const total = { lossSum: 0, denominator: 0, correct: 0, computeMs: 0, batch }
     const onOutcome = (outcome: Outcome) => {
-      this.#spare.push(outcome.batch)
+      this.#spareBatches.push(outcome.batch)
       for (const key of ['lossSum', 'denominator', 'correct', 'computeMs'] as const) total[key] += outcome[key]
     }
-    await accumulate(this.engine, { pieces, part, gradients, sums: this.#sums, onOutcome, onReady, signal })
+    await accumulate(this.engine, { pieces, part, gradients, sums: this.#gradientSums, onOutcome, onReady, signal })
     return total
   }
 
-  /** Samples [start, end) of a batch, copied: the engine is given its buffers. */
-  #part(batch: Batch, start: number, end: number): Batch {
+  /** Copies samples [start, end) of a batch, because a batch's buffers are transferred to the engine. */
+  #microBatch(batch: Batch, start: number, end: number): Batch {
     const count = end - start
-    const part = this.#buffers(count)
+    const part = this.#allocateBatch(count)
     const size = this.dataset.shape.reduce((a, b) => a * b, 1)
     const labels = this.#labels.size
     part.data.set(batch.data.subarray(start * size, end * size))
@@ -240,7 +239,7 @@ export class TrainingRun {
     return { ...part, count }
   }
 
-  /** Sums behind the gradients: of this trainer before the exchange, of all after it. */
+  /** Returns the step statistics after the gradients. They are this trainer's before the exchange and the sum over all ranks after it. */
   tail(gradients = this.arenas.gradients): { lossSum: number; denominator: number; correct: number; samples: number } {
     const { parameters } = this.arenas
     const [lossSum, denominator, correct, samples] = gradients.subarray(parameters.length, parameters.length + TAIL)
@@ -251,8 +250,8 @@ export class TrainingRun {
    * Takes one optimizer step with the gradients, divided by their tail's denominator. A step whose loss is not finite changes nothing and
    * is reported through {@link TrainingRun.divergence}.
    *
-   * @param scale - of the rate; 0: the weights stay, the running statistics take the step all the same
-   * @param gradients - as long as the arena that stands for them
+   * @param scale - multiplies the learning rate; with 0 the weights do not change, but the running statistics are still updated
+   * @param gradients - a buffer with the same layout as the `gradients` arena
    */
   apply(scale: number, gradients = this.arenas.gradients): void {
     const { lossSum, denominator } = this.tail(gradients)
@@ -260,7 +259,7 @@ export class TrainingRun {
     this.progress = { ...this.progress, step: this.progress.step + 1 }
     if (denominator === 0 || !this.divergence.checkLoss(this.progress.step, lossSum, denominator)) return
     if (scale !== 0) {
-      this.#rate = rate
+      this.#lastRate = rate
       this.#optimizer.apply({
         parameters: this.arenas.parameters,
         gradients,
@@ -276,7 +275,7 @@ export class TrainingRun {
   }
 
   /**
-   * Evaluates parameters on the test set, or on the part of it that the job uses. They are copied first, so training may continue meanwhile.
+   * Evaluates parameters on the test set, or on the part of it that the job uses. They are copied first, so training may continue.
    *
    * @throws GradmeshError if the run has diverged, which a test loss that is not finite also shows
    */
@@ -287,12 +286,12 @@ export class TrainingRun {
     const { test } = this.dataset
     const count = Math.min(test.count, this.job.spec.evaluateSamples ?? test.count)
     let [lossSum, denominator, correct] = [0, 0, 0]
-    const most = evaluationBatchSize(this.job.spec)
-    for (let start = 0; start < count; start += most) {
+    const batchSize = evaluationBatchSize(this.job.spec)
+    for (let start = 0; start < count; start += batchSize) {
       signal?.throwIfAborted()
-      const ids = Array.from({ length: Math.min(most, count - start) }, (_, i) => start + i)
-      const outcome = await this.engine.forward(this.#fill(test, ids), copy)
-      this.#spare.push(outcome.batch)
+      const ids = Array.from({ length: Math.min(batchSize, count - start) }, (_, i) => start + i)
+      const outcome = await this.engine.forward(this.#readBatch(test, ids), copy)
+      this.#spareBatches.push(outcome.batch)
       lossSum += outcome.lossSum
       denominator += outcome.denominator
       correct += outcome.correct
@@ -305,7 +304,7 @@ export class TrainingRun {
   }
 
   /**
-   * Writes a checkpoint of the present state.
+   * Writes a checkpoint of the current state. The state is copied before anything is awaited, so training may continue meanwhile.
    *
    * @returns its name and its files, relative to the job's folder
    * @throws GradmeshError if the run has diverged; nothing is written then
@@ -317,7 +316,7 @@ export class TrainingRun {
     const parameters = sharedCopy(this.arenas.parameters)
     const optimizer = this.arenas.optimizer.slice()
     const state = this.arenas.state.slice()
-    const trained = { step, rate: this.#rate ?? this.rate(), parameters, optimizer }
+    const trained = { step, rate: this.#lastRate ?? this.rate(), parameters, optimizer }
     const manifest = {
       format: CHECKPOINT_FORMAT,
       job: this.job.job,
@@ -350,22 +349,22 @@ export class TrainingRun {
     const [ids, first] = [this.#probe, this.initialLoss]
     if (ids === undefined || first === undefined) return
     try {
-      const { lossSum, denominator, batch } = await this.engine.forward(this.#fill(this.dataset.train, ids), parameters)
-      this.#spare.push(batch)
+      const { lossSum, denominator, batch } = await this.engine.forward(this.#readBatch(this.dataset.train, ids), parameters)
+      this.#spareBatches.push(batch)
       if (denominator !== 0) this.divergence.checkProbe(step, lossSum / denominator, first, this.training.state.total > 0)
     } catch (error) {
-      // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
+      // The state is finite, and it is batchSize worth saving when the engine has failed. The next step or evaluation reports that failure.
       if (!(error instanceof GradmeshError)) throw error
     }
     this.divergence.throwIfDiverged()
   }
 
   /**
-   * Takes up a checkpoint.
+   * Loads a checkpoint.
    *
-   * @param sameStrategy - whether the strategy that wrote it is the job's: another begins with nothing of its own
-   * @param signal - aborted when others' state may have taken its place meanwhile
-   * @throws InvalidParametersError when it does not fit the model or the optimizer
+   * @param sameStrategy - whether the job uses the strategy that wrote the checkpoint; otherwise the strategy's state starts as zeros
+   * @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten
+   * @throws InvalidParametersError if the checkpoint does not match the model or the optimizer
    */
   async restore(path: string, progress: Progress, sameStrategy: boolean, signal?: AbortSignal): Promise<void> {
     const { tensors } = await readSafetensors(path)
@@ -380,7 +379,7 @@ export class TrainingRun {
     this.initialised = true
   }
 
-  /** Writes the trained model. @returns the names of its files below the job's folder: see {@link writeModel} */
+  /** Writes the trained model and returns the names of its files relative to the job's folder; see {@link writeModel}. */
   async exportModel(parameters: Float32Array, evaluation: Evaluation): Promise<string[]> {
     this.divergence.checkState(this.progress.step, { parameters })
     const metadata = {
@@ -397,12 +396,12 @@ export class TrainingRun {
     await this.engine.close()
   }
 
-  /** The running statistics behind the parameters of an arena. */
+  /** Returns the running statistics, which follow the parameters in an arena. */
   #statistics(arena: Float32Array): Float32Array {
     return arena.subarray(this.training.layout.total, this.training.layout.total + this.training.state.total)
   }
 
-  /** Everything of an arena of parameters by name. */
+  /** Lists the parameters and running statistics with their offsets in the `parameters` arena. */
   #tensors(): (ParameterInfo & { start: number })[] {
     const { layout, state } = this.training
     return [
@@ -411,23 +410,23 @@ export class TrainingRun {
     ]
   }
 
-  /** @param epoch - that the samples are trained in; undefined where they are only scored */
-  #fill(split: Split, ids: ArrayLike<number>, epoch?: number): Batch {
+  /** @param epoch - the epoch in which the samples are trained, or undefined for evaluation */
+  #readBatch(split: Split, ids: ArrayLike<number>, epoch?: number): Batch {
     const count = ids.length
-    const batch = this.#buffers(count)
+    const batch = this.#allocateBatch(count)
     const given = count * (this.dataset.positions ?? 1)
-    if (this.#classes.length < given) this.#classes = new Int32Array(given)
-    split.read(ids, batch.data, this.#classes)
-    this.#labels.write(this.#classes.subarray(0, given), batch.labels)
+    if (this.#rawLabels.length < given) this.#rawLabels = new Int32Array(given)
+    split.read(ids, batch.data, this.#rawLabels)
+    this.#labels.write(this.#rawLabels.subarray(0, given), batch.labels)
     if (batch.samples !== undefined) writeSampleNumbers(batch.samples, this.job.spec.seed, epoch, ids)
     return { ...batch, count }
   }
 
-  #buffers(count: number): Batch {
-    const i = this.#spare.findIndex(b => b.labels.length >= count * this.#labels.size)
-    const spare = i >= 0 ? this.#spare.splice(i, 1)[0]! : undefined
+  #allocateBatch(count: number): Batch {
+    const i = this.#spareBatches.findIndex(b => b.labels.length >= count * this.#labels.size)
+    const spare = i >= 0 ? this.#spareBatches.splice(i, 1)[0]! : undefined
     // Two buffers circulate while training, one more while evaluating.
-    if (this.#spare.length > 4) this.#spare.shift()
+    if (this.#spareBatches.length > 4) this.#spareBatches.shift()
     if (spare !== undefined) return spare
     const size = this.dataset.shape.reduce((a, b) => a * b, count)
     return {

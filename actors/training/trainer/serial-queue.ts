@@ -1,16 +1,16 @@
-/** Carries out asynchronous work one piece after another: at once where none is under way. */
+/** Runs asynchronous tasks one after another. If the queue is idle, a task starts synchronously. */
 export class SerialQueue {
-  #underway: Promise<void> | undefined
+  #last: Promise<void> | undefined
 
   async do<T>(work: () => Promise<T>): Promise<T> {
-    const before = this.#underway
+    const before = this.#last
     const { promise, resolve } = Promise.withResolvers<void>()
-    this.#underway = promise
+    this.#last = promise
     try {
       if (before !== undefined) await before
       return await work()
     } finally {
-      if (this.#underway === promise) this.#underway = undefined
+      if (this.#last === promise) this.#last = undefined
       resolve()
     }
   }

@@ -1,10 +1,10 @@
 import type { Clock } from '../../../common/index.ts'
 
-/** A trainer that was stopped by a checkpoint is dismissed; if nobody does, whoever stopped it has died, and it begins anew after so long, ms. */
-export const DISMISSAL = 20_000
+/** A stopped trainer is normally shut down by its node. If that takes longer than this, the process that stopped it is presumed dead. */
+export const STOP_TIMEOUT_MS = 20_000
 
-/** Ends a trainer that has written its last checkpoint and is not dismissed, but never while it writes: that takes as long as its disk does. */
-export class Dismissal {
+/** Exits a trainer that was not shut down after its last checkpoint, so that it restarts. It never interrupts a write, however slow. */
+export class StopTimeout {
   readonly #clock: Clock
   readonly #end: () => void
   #writing = 0
@@ -20,7 +20,7 @@ export class Dismissal {
       return await write()
     } finally {
       this.#writing--
-      this.#clock.setTimer(DISMISSAL, () => {
+      this.#clock.setTimer(STOP_TIMEOUT_MS, () => {
         if (this.#writing === 0) this.#end()
       })
     }

@@ -18,24 +18,33 @@ import { evaluatorOn } from './evaluator.ts'
 import { AsynchronousSession } from './loops/asynchronous.ts'
 import { offerRoundCounts, type RoundCountsProbe } from './loops/round-counts.ts'
 import { type SessionInit, SynchronousSession } from './loops/synchronous.ts'
-import { onFreePort, onThoseLeft } from './network/bulk-ports.ts'
+import { onFreePort, withIpv4Fallback } from './network/bulk-ports.ts'
 import { keepCertified } from './network/certificate-renewal.ts'
 import { type Diagnosis, type JobPeer, PeerFaults } from './network/peer-faults.ts'
 import { Peers } from './network/peers.ts'
 import { processLogger } from './process-logger.ts'
 import { Reporter } from './reporter.ts'
 import { TrainingRun } from './run.ts'
-import { Dismissal } from './stop-timeout.ts'
+import { StopTimeout } from './stop-timeout.ts'
 
-/** Between two signs of life to the job, ms. */
-const ENROL_INTERVAL = 500
-/** While the job has not begun, or a generation is awaited, trainers ask more often, ms. */
-const IDLE_INTERVAL = 100
-/** Its node reads files whole before it offers them, and may have to fetch them first, ms. */
-const FILES_DEADLINE = 300_000
+const HEARTBEAT_INTERVAL_MS = 500
+/** Heartbeats are more frequent while a trainer waits for the job to start or for a new generation, which the reply delivers. */
+const WAITING_HEARTBEAT_INTERVAL_MS = 100
+/** The timeout of calls about files. The node reads whole files before it offers them, and may have to fetch them first. */
+const FILES_TIMEOUT_MS = 300_000
 const STALL_REASON = `a transfer made no progress for ${STALL_TIMEOUT_MS / 1000} s`
 
-/** One trainer: holds a device, a training run, and its part in the group. */
+/**
+ * Trains one job on one device. It sends heartbeats to the job's coordinator and runs the training loop that the replies ask for: one
+ * {@link SynchronousSession} per generation, or a single {@link AsynchronousSession}.
+ *
+ * A synchronous job changes generation in three steps:
+ * 1. Before a node votes on generation g, it calls {@link freeze} with g and then {@link frozen} on its trainers.
+ * 2. The proposer chooses the state to resume from among those reports (`composeGroup` in job/group.ts).
+ * 3. Once g is decided, {@link group} delivers its record, and each member loads the chosen state and continues.
+ *
+ * This is safe because a report stays true. After step 1, the trainer never applies another step of an earlier generation.
+ */
 export class Trainer {
   readonly #context: ProcessContext<TrainerInit>
   readonly #record: JobRecord
@@ -43,15 +52,15 @@ export class Trainer {
   readonly #self: string
   readonly #endpoint: BulkEndpoint
   readonly #sharesMemory: boolean
-  readonly #crew: Handle<CoordinatorCalls>
+  readonly #coordinator: Handle<CoordinatorCalls>
   readonly #node: Handle<NodeCalls>
   readonly #closed = new AbortController()
   readonly #delay = new RecentDelay()
-  readonly #dismissal = new Dismissal(systemClock, () => process.exit(1))
+  readonly #stopTimeout = new StopTimeout(systemClock, () => process.exit(1))
   readonly #activity = new Activity()
   readonly #faults: PeerFaults
   readonly #synchronous: boolean
-  /** Replicas in the same state may differ in their optimizers. */
+  /** Whether the strategy averages in rounds. Replicas in the same state may then have different optimizer states. */
   readonly #rounds: boolean
   #run: TrainingRun | undefined
   #reporter: Reporter | undefined
@@ -59,19 +68,20 @@ export class Trainer {
   #roundCounts: RoundCountsProbe | undefined
   #session: SynchronousSession | undefined
   #asynchronous: AsynchronousSession | undefined
-  #group: { record: GroupRecord } | undefined
-  /** The generation in which a channel broke last. */
-  #broken = 0
-  /** Generations below this one are over for this trainer. */
+  /** The latest generation that this trainer has accepted. It need not be a member. */
+  #group: GroupRecord | undefined
+  /** The latest generation that this trainer has reported as unable to continue. */
+  #brokenGeneration = 0
+  /** This trainer never takes part in a generation below this one again. The fence only rises. */
   #fence = 0
-  /** Of the state that it stands still with, since the fence was raised. */
+  /** The cached hash of the model state. It is cleared whenever the fence rises. */
   #hash: Promise<string> | undefined
   #phase = 'opening'
   /** Whether the initial weights or a checkpoint are being loaded. */
   #loading = false
-  /** What the job's crew last said of an asynchronous job. */
-  #told: HeartbeatReply = {}
-  /** The checkpoint this job goes on from. */
+  /** The coordinator's latest description of an asynchronous job. A reply omits what has not changed since `version`. */
+  #lastReply: HeartbeatReply = {}
+  /** The checkpoint that this job resumes from. */
   #resume: SavedRun | undefined
 
   private constructor(
@@ -88,7 +98,7 @@ export class Trainer {
     this.#self = host.peer
     this.#endpoint = endpoint
     this.#sharesMemory = sharesMemory
-    this.#crew = context.at(Coordinator, record.job)
+    this.#coordinator = context.at(Coordinator, record.job)
     this.#node = context.at(Node, context.self, { node: context.self })
     const { synchronous, rounds } = strategyNamed(record.spec.strategy)
     this.#synchronous = synchronous
@@ -98,16 +108,16 @@ export class Trainer {
       clock: systemClock,
       node: context.self,
       peers: () => this.#otherTrainers(),
-      complain: diagnosis => this.#sendComplaint(diagnosis),
+      requestEviction: diagnosis => this.#sendFaultReport(diagnosis),
       signal: this.#closed.signal
     })
   }
 
-  /** Brings the trainer's endpoint up and lets the rest follow in the background. */
+  /** Starts the trainer's bulk endpoint and returns. The data and the model load in the background, and a failure is sent to the node. */
   static async open(context: ProcessContext<TrainerInit>): Promise<Trainer> {
     const record = jobRecord.decode(context.argument.job)
     const logger = processLogger()
-    logger.debug(`kernels for ${nativeReport().level}`)
+    logger.debug(`using the ${nativeReport().level} kernels`)
     const identity = createIdentity()
     const node = context.at(Node, context.self, { node: context.self })
     const certify = () => node.call('certify', { job: record.job, slot: context.argument.slot, peer: identity.peer })
@@ -115,7 +125,7 @@ export class Trainer {
     const { listen: addresses, announce = [], bulkPorts, fabrics } = context.argument
     const authority = savedAuthority(identity, mesh, certificate)
     keepCertified(authority, async () => (await certify()).certificate, { clock: systemClock, logger })
-    const listening = (listen: string[]) => onThoseLeft(listen, all => createHost({ authority, listen: all, announce, logger }))
+    const listening = (listen: string[]) => withIpv4Fallback(listen, all => createHost({ authority, listen: all, announce, logger }))
     const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
     const bound = host.listening().map(address => multiaddr(address))
     const ways = await availableTransports(fabrics, logger, bound)
@@ -131,24 +141,42 @@ export class Trainer {
         logger,
         onTravel: (peer, kind, reason) => {
           if (reason === undefined) logger.info(`exchanges with ${peer} by ${kind}`)
-          else logger.warn(`a fast way to ${peer} failed: ${reason.message}`)
+          else logger.warn(`a faster transport to ${peer} failed: ${reason.message}`)
         },
         ...(bulkPorts === undefined ? {} : { ports: bulkPorts.lanes })
       }),
       ways.some(way => way.kind === 'shm')
     )
     trainer.#roundCounts = await offerRoundCounts(host)
-    void trainer.#work().catch(error => trainer.#fail(error, trainer.#run === undefined ? 'elsewhere' : 'restart'))
+    void trainer.#start().catch(error => trainer.#fail(error, trainer.#run === undefined ? 'elsewhere' : 'restart'))
     return trainer
   }
 
+  /**
+   * Accepts a new generation. Call it only with a record that consensus has decided. Duplicates, older generations and generations below
+   * the fence are ignored, so records may arrive in any order.
+   *
+   * The previous session ends before the new one starts. If the model is still loading, the new session starts when it has loaded. A
+   * trainer that is not a member keeps its state and waits.
+   */
   group(bytes: Uint8Array): void {
     const record = groupRecord.decode(bytes)
-    if (record.generation <= (this.#group?.record.generation ?? 0) || record.generation < this.#fence) return
-    this.#group = { record }
-    this.#enter()
+    if (record.generation <= (this.#group?.generation ?? 0) || record.generation < this.#fence) return
+    this.#group = record
+    this.#enterGeneration()
   }
 
+  /**
+   * Permanently stops all generations below `generation` on this trainer. The node must call it, and wait for it, before it votes on
+   * `generation`.
+   *
+   * When it returns, no step of those generations is applied any more, their transfers are cancelled, and local steps that no averaging
+   * round has committed are rolled back. A backward pass in progress may finish, but its gradients are discarded. {@link group} ignores
+   * those generations from then on, so even if the vote fails, the trainer waits until `generation` or a later one is decided.
+   *
+   * It is idempotent and synchronous, and it does not affect an asynchronous job. The fence need not be stored, because a restarted process
+   * has a new identity and is not a member of any earlier generation.
+   */
   freeze(generation: number): void {
     if (generation > this.#fence) {
       this.#fence = generation
@@ -160,19 +188,31 @@ export class Trainer {
     }
   }
 
+  /**
+   * Reports the trainer's progress and the hash of its state, from which the next generation's starting point is chosen.
+   *
+   * Call it only after {@link freeze}, because the state must not change while it is hashed. The report holds until the trainer enters a
+   * generation at or above the fence. Hashing a large model takes seconds, so a slow answer does not mean that the trainer has hung.
+   */
   async frozen(): Promise<FrozenState> {
     const run = this.#run
     const state = {
       trainer: this.#self,
-      generation: this.#group?.record.generation ?? 0,
+      generation: this.#group?.generation ?? 0,
       initialised: run?.initialised ?? false,
       progress: this.#progress()
     }
-    // Who asks again because it takes long waits for the same one.
+    // A caller that times out and retries waits for the same computation.
     if (run?.initialised) this.#hash ??= run.hash(this.#rounds)
     return { ...state, hash: state.initialised ? await this.#hash! : '' }
   }
 
+  /**
+   * Permanently stops training and writes a checkpoint of the state that it stopped in. Call it when the job is stopped or preempted, and
+   * shut the trainer down afterwards. It never enters another generation, and it exits by itself after `STOP_TIMEOUT_MS`.
+   *
+   * @throws GradmeshError if the trainer has no state yet, in which case it is not stopped, or if the run has diverged
+   */
   async checkpoint(): Promise<LastCheckpoint> {
     if (this.#run?.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     this.#fence = Number.MAX_SAFE_INTEGER
@@ -180,13 +220,13 @@ export class Trainer {
     this.#session?.end()
     this.#asynchronous?.end()
     this.#phase = 'stopped'
-    const record = this.#group?.record
+    const record = this.#group
     const extra = this.#asynchronous?.checkpoint() ?? (record ? extraOf(record) : { strategy: { name: this.#record.spec.strategy } })
-    const written = await this.#dismissal.after(() => this.#reporter!.checkpoint(extra))
+    const written = await this.#stopTimeout.after(() => this.#reporter!.checkpoint(extra))
     return { ...written, samples: this.#asynchronous?.samples ?? this.#run.samples }
   }
 
-  /** Of a synchronous job every rank holds the same. */
+  /** Hands over what only this trainer holds. Call it before a planned shutdown. In a synchronous job, every rank has the same state. */
   async leave(): Promise<void> {
     await this.#asynchronous?.leave()
   }
@@ -195,9 +235,9 @@ export class Trainer {
     return {
       trainer: this.#self,
       phase: this.#phase,
-      generation: this.#group?.record.generation ?? 0,
+      generation: this.#group?.generation ?? 0,
       progress: this.#progress(),
-      channels: this.#peers?.ways() ?? {},
+      channels: this.#peers?.transportCounts() ?? {},
       eventLoopDelay: this.#delay.read()
     }
   }
@@ -212,9 +252,9 @@ export class Trainer {
     return finishing || this.#loading || (this.#session ?? this.#asynchronous)?.busy === true
   }
 
-  async #work(): Promise<void> {
+  async #start(): Promise<void> {
     const { argument } = this.#context
-    void this.#enrol()
+    void this.#heartbeatLoop()
     if (argument.gpu !== undefined) await holdDevice(argument.gpu, { signal: this.#closed.signal })
     if (argument.resume !== undefined) this.#resume = await readSavedRun(argument.resume)
     const run = await TrainingRun.open({
@@ -231,11 +271,11 @@ export class Trainer {
       self: this.#self,
       node: this.#context.self,
       logger: this.#logger,
-      channels: () => this.#peers?.ways() ?? {},
-      send: notice => this.#notice(notice),
-      initial: (checkpoint, signal) => {
+      channels: () => this.#peers?.transportCounts() ?? {},
+      send: notice => this.#notifyNode(notice),
+      loadInitialState: (checkpoint, signal) => {
         this.#loading = true
-        return this.#initial(run, checkpoint, signal).finally(() => {
+        return this.#loadInitialState(run, checkpoint, signal).finally(() => {
           this.#loading = false
         })
       }
@@ -249,7 +289,7 @@ export class Trainer {
         this.#asynchronous?.message(from, message)
       },
       onChange: (peer, connected) => {
-        this.#asynchronous?.channelChanged(peer, connected)
+        this.#asynchronous?.channelChanged(peer)
         if (!connected) this.#session?.channelLost(peer)
       },
       onAlone: () => this.#cannotConnect(this.#otherTrainers().map(peer => peer.trainer)),
@@ -258,23 +298,23 @@ export class Trainer {
     this.#run = run
     this.#phase = 'ready'
     this.#delay.reset()
-    this.#enter()
+    this.#enterGeneration()
   }
 
-  /** Signs of life, and what the job answers to them. */
-  async #enrol(): Promise<void> {
+  async #heartbeatLoop(): Promise<void> {
     const { signal } = this.#closed
     while (!signal.aborted) {
       await this.#sendHeartbeat()
       const waits = this.#phase === 'ready' || this.#phase === 'frozen' || this.#phase === 'opening'
-      await pause(systemClock, waits ? IDLE_INTERVAL : ENROL_INTERVAL, signal).catch(() => {})
+      // The pause rejects only when the trainer closes, which also ends the loop.
+      await pause(systemClock, waits ? WAITING_HEARTBEAT_INTERVAL_MS : HEARTBEAT_INTERVAL_MS, signal).catch(() => {})
     }
   }
 
   async #sendHeartbeat(): Promise<void> {
     const { signal } = this.#closed
     try {
-      const reply = await this.#crew.call(
+      const reply = await this.#coordinator.call(
         'enrol',
         {
           member: {
@@ -283,40 +323,40 @@ export class Trainer {
             slot: this.#context.argument.slot,
             endpoints: this.#endpoint.endpoints().slice(0, MAX_ENDPOINTS)
           },
-          generation: this.#synchronous ? (this.#group?.record.generation ?? 0) : this.#asynchronous?.holdsState === true ? 1 : 0,
+          generation: this.#synchronous ? (this.#group?.generation ?? 0) : this.#asynchronous?.holdsState === true ? 1 : 0,
           ...(this.#phase === 'frozen' && { fence: this.#fence }),
-          ...(this.#broken === this.#group?.record.generation && { broken: true }),
+          ...(this.#brokenGeneration === this.#group?.generation && { broken: true }),
           progress: this.#progress(),
           ready: this.#run !== undefined && this.#phase !== 'failed',
-          ...(this.#told.version === undefined ? {} : { version: this.#told.version }),
+          ...(this.#lastReply.version === undefined ? {} : { version: this.#lastReply.version }),
           probed: this.#faults.probationPassed,
-          ...this.#reporter?.told,
+          ...this.#reporter?.latest,
           ...this.#activity.report(systemClock.now(), {
             step: this.#progress().step,
             working: this.#isWorking(),
             bytesReceived: this.#peers?.payloadBytesReceived() ?? 0,
-            ...this.#reporter?.told
+            ...this.#reporter?.latest
           })
         },
         { signal, deadline: 2000 }
       )
-      this.#follow(reply)
+      this.#handleHeartbeatReply(reply)
     } catch (error) {
-      this.#logger.debug(`the job's actor did not answer: ${error instanceof Error ? error.message : error}`)
+      this.#logger.debug(`a heartbeat to the coordinator failed: ${error instanceof Error ? error.message : error}`)
     }
   }
 
-  #follow(news: HeartbeatReply): void {
-    this.#faults.followProbation(news.probe)
-    if (news.group !== undefined) this.group(news.group)
-    const reply = news.version === this.#told.version ? { ...this.#told, ...news } : news
-    if (reply.version !== undefined) this.#told = reply
+  #handleHeartbeatReply(update: HeartbeatReply): void {
+    this.#faults.followProbation(update.probe)
+    if (update.group !== undefined) this.group(update.group)
+    const reply = update.version === this.#lastReply.version ? { ...this.#lastReply, ...update } : update
+    if (reply.version !== undefined) this.#lastReply = reply
     if (this.#synchronous || reply.founders === undefined || this.#run === undefined || this.#phase === 'stopped') return
     const session = this.#asynchronous
-    // A newcomer whose donors all died before they gave it anything is made a founder: what it waited for never comes.
-    const refounded = session !== undefined && !session.holdsState && !session.founder && reply.founders.includes(this.#self)
-    if (session !== undefined && !refounded) session.peers(reply.peers ?? [], reply.step ?? 0)
-    else if (this.#phase === 'ready' || refounded) {
+    // If all trainers with a state died before this one received it, the coordinator makes it an initial member, and it starts over.
+    const startsOver = session !== undefined && !session.holdsState && !session.founder && reply.founders.includes(this.#self)
+    if (session !== undefined && !startsOver) session.peers(reply.peers ?? [], reply.step ?? 0)
+    else if (this.#phase === 'ready' || startsOver) {
       session?.end()
       this.#asynchronous = undefined
       this.#phase = 'training'
@@ -335,13 +375,13 @@ export class Trainer {
       logger: this.#logger,
       sharesMemory: this.#sharesMemory,
       roundCounts: this.#roundCounts!,
-      fault: (trainer, error) => this.#complain(trainer, error),
+      fault: (trainer, error) => this.#reportBrokenGeneration(trainer, error),
       unreachable: trainers => this.#cannotConnect(trainers)
     }
   }
 
   async #beginAsynchronous(reply: HeartbeatReply, founders: string[]): Promise<void> {
-    // A newcomer takes up what its neighbours hold.
+    // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
     if (reply.checkpoint !== undefined && founders.includes(this.#self)) await this.#useCheckpoint(reply.checkpoint)
     const session = this.#asynchronousSession(founders)
     this.#asynchronous = session
@@ -353,13 +393,13 @@ export class Trainer {
     try {
       return new AsynchronousSession(this.#sessionInit(), founders, this.#resume)
     } catch (error) {
-      return this.#unfounded(error)
+      return this.#failJobIfInputInvalid(error)
     }
   }
 
-  /** Enters the latest generation, if this trainer is ready for it. */
-  #enter(): void {
-    const record = this.#group?.record
+  /** Starts a session for the latest generation. It checks the fence again, because that may have risen while the model was loading. */
+  #enterGeneration(): void {
+    const record = this.#group
     if (this.#run === undefined || record === undefined || record.generation < this.#fence) return
     const before = this.#session
     if (before?.group.generation === record.generation) return
@@ -373,48 +413,48 @@ export class Trainer {
     const session = new SynchronousSession(this.#sessionInit(), record, before)
     this.#session = session
     session.begin().catch(error => {
-      if (this.#session === session && !session.over) this.#complain('', error as Error)
+      if (this.#session === session && !session.over) this.#reportBrokenGeneration('', error as Error)
     })
   }
 
   /** Tells the coordinator that this generation cannot continue, so that it forms another one. */
-  #complain(trainer: string, error: Error): void {
+  #reportBrokenGeneration(trainer: string, error: Error): void {
     const generation = this.#generation()
     if (generation === undefined || error instanceof FencedError) return
     this.#logger.warn(`generation ${generation} cannot continue${trainer === '' ? '' : ` with ${trainer}`}: ${error.message}`)
     if (error instanceof StalledError) this.#faults.report([trainer], STALL_REASON)
-    this.#broken = generation
-    this.#sendComplaint({ unreachable: [], reachable: [], reason: error.message })
+    this.#brokenGeneration = generation
+    this.#sendFaultReport({ unreachable: [], reachable: [], reason: error.message })
   }
 
   #cannotConnect(trainers: string[]): void {
     if (trainers.length === 0) return
-    const problem = trainers.map(trainer => this.#peers?.problem(trainer)).find(problem => problem !== undefined) ?? 'nothing answers'
+    const problem = trainers.map(trainer => this.#peers?.problem(trainer)).find(problem => problem !== undefined) ?? 'no response'
     this.#logger.warn(`cannot connect to ${trainers.join(', ')}: ${problem}`)
     this.#faults.report(trainers, problem)
   }
 
-  #sendComplaint(diagnosis: Diagnosis): void {
+  #sendFaultReport(diagnosis: Diagnosis): void {
     const generation = this.#generation()
     if (generation === undefined) return
-    const complaint = { ...diagnosis, generation, trainer: this.#self, reason: diagnosis.reason.slice(0, MAX_REASON) }
+    const report = { ...diagnosis, generation, trainer: this.#self, reason: diagnosis.reason.slice(0, MAX_REASON) }
     // A fault that lasts is reported again, and a broken generation is part of every heartbeat.
-    this.#crew
-      .call('complain', complaint, { signal: this.#closed.signal })
+    this.#coordinator
+      .call('complain', report, { signal: this.#closed.signal })
       .catch(error => this.#logger.debug(`the coordinator did not receive a fault report: ${error.message}`))
   }
 
   #generation(): number | undefined {
-    return this.#synchronous ? this.#group?.record.generation : 1
+    return this.#synchronous ? this.#group?.generation : 1
   }
 
   #otherTrainers(): JobPeer[] {
-    const all: JobPeer[] = (this.#synchronous ? this.#group?.record.members : this.#told.peers) ?? []
+    const all: JobPeer[] = (this.#synchronous ? this.#group?.members : this.#lastReply.peers) ?? []
     return all.filter(peer => peer.trainer !== this.#self)
   }
 
-  /** Brings a run to where its job begins: the checkpoint it goes on from, or the seed. */
-  async #initial(run: TrainingRun, checkpoint?: string, signal?: AbortSignal): Promise<void> {
+  /** Loads the state that the job starts from: a checkpoint if there is one, and otherwise the initial weights for the seed. */
+  async #loadInitialState(run: TrainingRun, checkpoint?: string, signal?: AbortSignal): Promise<void> {
     if (checkpoint !== undefined) await this.#useCheckpoint(checkpoint)
     signal?.throwIfAborted()
     const saved = this.#resume
@@ -423,27 +463,30 @@ export class Trainer {
     if (saved.data === this.#record.fingerprint.digest) run.initialLoss = saved.initialLoss ?? run.initialLoss
     await run
       .restore(saved.state, saved.progress, saved.strategy.name === this.#record.spec.strategy, signal)
-      .catch(error => this.#unfounded(error))
+      .catch(error => this.#failJobIfInputInvalid(error))
   }
 
-  /** Where what the job begins from is wrong itself, every trainer would find so each time: it ends with the reason. Too little memory is this machine's, and now. */
-  #unfounded(error: unknown): never {
+  /**
+   * Rethrows an error. An invalid starting checkpoint would fail on every trainer, so it first fails the whole job instead of retrying.
+   * Running out of memory is local and may be temporary, so it does not fail the job.
+   */
+  #failJobIfInputInvalid(error: unknown): never {
     if (error instanceof GradmeshError && error.exitCode === 2 && !(error instanceof TooLargeError)) this.#fail(error, 'nothing')
     throw error
   }
 
   async #useCheckpoint(checkpoint: string): Promise<void> {
-    const options = { deadline: FILES_DEADLINE, signal: this.#closed.signal }
+    const options = { deadline: FILES_TIMEOUT_MS, signal: this.#closed.signal }
     this.#resume = await readSavedRun(await this.#node.call('locate', { job: this.#record.job, checkpoint }, options))
   }
 
-  async #notice(notice: TrainerNotice): Promise<unknown> {
+  async #notifyNode(notice: TrainerNotice): Promise<unknown> {
     // The result of a failed job takes its step from the coordinator, which may have last heard of it many steps ago.
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.#sendHeartbeat()
     return await this.#node.call(
       'notice',
       { job: this.#record.job, slot: this.#context.argument.slot, trainer: this.#self, notice },
-      notice.type === 'files' ? { deadline: FILES_DEADLINE } : {}
+      notice.type === 'files' ? { deadline: FILES_TIMEOUT_MS } : {}
     )
   }
 
@@ -453,7 +496,7 @@ export class Trainer {
     this.#session?.end()
     const message = error instanceof Error ? error.message : String(error)
     this.#logger.error(message)
-    // A node that cannot be told must not keep a trainer that does nothing.
-    this.#notice({ type: 'failed', message, mends }).catch(() => process.exit(1))
+    // If the node cannot be notified, exiting is the only way to show it that this trainer has stopped working.
+    this.#notifyNode({ type: 'failed', message, mends }).catch(() => process.exit(1))
   }
 }

@@ -1,3 +1,22 @@
+/*
+ * The training loop of asynchronous strategies, such as gossip and parameter servers. Trainers never wait at a barrier. The loop is driven
+ * by two state machines: the sample ledger decides what to train on, and the strategy decides when to compute, exchange and apply.
+ *
+ * `begin` loads the initial state, connects to the other trainers and starts both. One step then runs as follows:
+ *
+ * 1. The ledger assigns this trainer a range of samples, which `#onLedgerDecision` stores. A range usually lasts for several steps.
+ * 2. The strategy emits `compute`, and `StrategyExecutor` calls `#compute`. Without a range, that sends `idle` and is repeated once there
+ *    is one.
+ * 3. `#compute` reads the next batch of the range (`TrainingRun.read`), runs the forward and backward pass (`TrainingRun.compute`) and
+ *    sends `gradients` to the strategy.
+ * 4. The strategy exchanges gradients or parameters with other trainers, through the transfers of `StrategyExecutor` and through `message`.
+ *    Depending on the strategy, this happens before, after or alongside step 5.
+ * 5. The strategy emits `apply`. `#apply` takes the optimizer step (`TrainingRun.apply`), or only counts the step if the strategy updates
+ *    the parameters itself. It commits the range to the ledger if this was its last batch, and reports metrics (`Reporter.applied`).
+ * 6. `#atStepBoundary` starts `#checkpointAndEvaluate` if anything is due. That runs in the background, and the loop continues at step 2.
+ *
+ * When the ledger has finished the last epoch, `#finish` averages the replicas (`collectModel`) and writes the model (`Reporter.finish`).
+ */
 import { AbortedError, pause } from '../../../../common/index.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { evaluatorOf } from '../../job/group.ts'
@@ -7,54 +26,54 @@ import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts
 import { resizeArenas, TAIL } from '../arenas.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
-import { EpochAccounts } from './epoch-reports.ts'
-import { collectModel, giveModel, lower } from './final-model.ts'
+import { EpochReports } from './epoch-reports.ts'
+import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
-import { Borders, type Due } from './step-boundaries.ts'
+import { BoundaryTasks, type Due } from './step-boundaries.ts'
 import { StrategyExecutor } from './strategy-executor.ts'
 import type { SessionInit } from './synchronous.ts'
 
-/** An asynchronous job has one generation: nobody has to agree on who takes part. */
+/** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
 const GENERATION = 1
-/** How long a trainer waits for channels to all others before its first step, in milliseconds. */
-const CONNECT_PATIENCE = 10_000
-/** What is on its way when the epochs are over is waited for so long, ms. */
-const DRAIN_PATIENCE = 3000
+/** How long a trainer waits for channels to all others before its first step. */
+const CONNECT_TIMEOUT_MS = 10_000
+/** How long a trainer waits for the updates that are in flight when the last epoch ends. */
+const DRAIN_TIMEOUT_MS = 3000
 /** How long a trainer that leaves may take to finish its range. The rest of the time that its node allows is needed for the handover. */
 const FINISH_RANGE_TIMEOUT_MS = 5000
 
 interface Range {
   epoch: number
   range: number
-  /** Next position to train. */
+  /** The next position to train on. */
   next: number
   end: number
 }
 
-/** An asynchronous job on one trainer: local steps on ranges of the ledger, exchange with whoever lives, no barrier. */
+/** Runs an asynchronous job on one trainer. It takes local steps on ranges from the ledger and exchanges updates with the live trainers. */
 export class AsynchronousSession {
   readonly #init: SessionInit
   readonly #founders: string[]
   readonly #ended = new AbortController()
-  readonly #driver: StrategyExecutor
+  readonly #executor: StrategyExecutor
   readonly #ledger: Ledger
-  readonly #ledgerDriver: LedgerExecutor
+  readonly #ledgerExecutor: LedgerExecutor
   readonly #known = new Map<string, PeerAddress>()
   readonly #steps = new JobSteps()
-  readonly #accounts: EpochAccounts
-  readonly #taken: () => number
+  readonly #epochReports: EpochReports
+  readonly #stepsTaken: () => number
   #range: Range | undefined
-  /** The step the strategy asked for while the ledger had no range. */
+  /** The step that the strategy requested while the ledger had no range to assign. */
   #waitingStep: number | undefined
   #computing = false
-  #batch = 0
+  #lastBatchSize = 0
   #computeMs = 0
-  #stepped = 0
+  #lastStepAt = 0
   #staleness: number | undefined
   #started = false
   #leaving = false
-  #borders: Borders | undefined
+  #boundaryTasks: BoundaryTasks | undefined
   #final: { round: number; weights: Map<string, (weight: number) => void> } | undefined
 
   constructor(init: SessionInit, founders: string[], saved?: SavedRun) {
@@ -63,12 +82,12 @@ export class AsynchronousSession {
     const { run } = init
     const { spec } = run.job
     this.#ledger = ledgerOf(run, saved)
-    this.#accounts = new EpochAccounts(this.#ledger, (...figures) => init.reporter.epoch(...figures))
-    this.#taken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
-    this.#ledgerDriver = new LedgerExecutor(init, this.#ledger, effect => this.#carryOut(effect))
+    this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
+    this.#stepsTaken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
+    this.#ledgerExecutor = new LedgerExecutor(init, this.#ledger, effect => this.#onLedgerDecision(effect))
     const strategy = strategyNamed(spec.strategy)
     const options = spec.strategyOptions ?? {}
-    // The strategy's state belongs to the checkpoint's parameters, which a newcomer does not take up.
+    // The strategy's saved state belongs to the checkpoint's parameters, which a joining trainer does not load.
     const restored = this.founder && saved?.strategy.name === strategy.name
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
     resizeArenas(
@@ -81,7 +100,7 @@ export class AsynchronousSession {
         statistics: run.training.state.total
       })
     )
-    this.#driver = new StrategyExecutor(strategy, state, {
+    this.#executor = new StrategyExecutor(strategy, state, {
       clock: init.clock,
       random: init.random,
       logger: init.logger,
@@ -97,12 +116,12 @@ export class AsynchronousSession {
     })
   }
 
-  /** Whether it is one of those that begin together, from the same parameters. */
+  /** Whether this trainer is one of the initial members, which all start from the same parameters. */
   get founder(): boolean {
     return this.#founders.includes(this.#init.self)
   }
 
-  /** Whether it has parameters of the job: a newcomer has none before a neighbour gave it some. */
+  /** Whether this trainer has parameters. A joining trainer has none until a neighbour sends them. */
   get holdsState(): boolean {
     return this.#started && this.#init.run.initialised
   }
@@ -120,19 +139,19 @@ export class AsynchronousSession {
   async begin(): Promise<void> {
     const { run, self, reporter } = this.#init
     const rank = this.#founders.indexOf(self)
-    // Founders begin from the same parameters; a joiner takes a neighbour's before its first step.
-    if (rank >= 0) await reporter.initial()
+    // Initial members load the same parameters. A joining trainer receives a neighbour's before its first step.
+    if (rank >= 0) await reporter.loadInitialState()
     await this.#connect()
-    // A newcomer continues the learning rate schedule of the others.
+    // A joining trainer continues the learning rate schedule of the others.
     if (rank < 0) run.progress = { ...run.progress, step: this.#steps.furthest }
     if (this.#ended.signal.aborted) return
     this.#started = true
-    this.#stepped = this.#init.clock.now()
-    const deal = (due: Due, epoch?: number) => this.#deal(due, epoch).catch(error => this.#failed(error))
-    this.#borders = new Borders(run.job.spec, rank >= 0 && run.progress.step === 0 ? -1 : run.progress.step, deal)
-    this.#atBorder()
-    this.#ledgerDriver.event({ type: 'start', alive: this.#alive(), joining: rank < 0 })
-    this.#driver.start(
+    this.#lastStepAt = this.#init.clock.now()
+    const perform = (due: Due, epoch?: number) => this.#checkpointAndEvaluate(due, epoch).catch(error => this.#failed(error))
+    this.#boundaryTasks = new BoundaryTasks(run.job.spec, rank >= 0 && run.progress.step === 0 ? -1 : run.progress.step, perform)
+    this.#atStepBoundary()
+    this.#ledgerExecutor.event({ type: 'start', alive: this.#alive(), joining: rank < 0 })
+    this.#executor.start(
       {
         job: run.job.job,
         generation: GENERATION,
@@ -144,10 +163,10 @@ export class AsynchronousSession {
         optimizer: run.arenas.optimizer.length,
         statistics: run.training.state.total
       },
-      // Of this trainer alone: a newcomer has taken none.
+      // The strategy counts only this trainer's own steps, and a joining trainer has taken none.
       rank < 0 ? 0 : run.progress.step
     )
-    this.#tellPeers([])
+    this.#notifyPeersChanged([])
   }
 
   /**
@@ -156,45 +175,46 @@ export class AsynchronousSession {
    */
   async #connect(): Promise<void> {
     const { peers, logger } = this.#init
-    const signal = AbortSignal.any([this.#ended.signal, AbortSignal.timeout(CONNECT_PATIENCE)])
-    await peers.connect([...this.#known.values()], signal).catch(() => logger.debug('starts without channels to some trainers'))
+    const signal = AbortSignal.any([this.#ended.signal, AbortSignal.timeout(CONNECT_TIMEOUT_MS)])
+    await peers.connect([...this.#known.values()], signal).catch(() => logger.debug('starting without channels to some trainers'))
   }
 
-  /** Who lives, as the job's actor says, and the steps of the one that is furthest. */
+  /** Updates the live trainers and the step of the furthest one. Call it with every heartbeat reply. */
   peers(peers: readonly PeerAddress[], step: number): void {
-    this.#steps.heard(step)
-    // Also while others write the checkpoints: the one that is furthest may be gone when this one has to.
+    this.#steps.setFurthest(step)
+    // This is counted even while another trainer writes the checkpoints, because the furthest one may be dead when this one takes over.
     if (this.#started) this.#steps.count(this.#init.run.progress.step)
     const { self } = this.#init
     const listed = new Map(peers.filter(p => p.trainer !== self).map(p => [p.trainer, p]))
     const dead = [...this.#known.keys()].filter(p => !listed.has(p))
-    const news = [...listed.keys()].some(p => !this.#known.has(p))
+    const joined = [...listed.keys()].some(p => !this.#known.has(p))
     for (const peer of dead) this.#known.delete(peer)
     for (const [peer, address] of listed) this.#known.set(peer, address)
-    if (dead.length > 0 || news) {
+    if (dead.length > 0 || joined) {
       this.#warnOfLoss(dead)
       this.#init.peers.allow(this.#known.keys())
-      this.#tellPeers(dead)
+      this.#notifyPeersChanged(dead)
     }
     for (const address of listed.values()) this.#init.peers.dial(address, this.#ended.signal)
   }
 
-  /** The ledger cannot know how far a lost trainer got, or which of its updates had reached the others, so the user is told. */
+  /** Warns the user, because the ledger cannot know how far a lost trainer got or which of its updates had reached the others. */
   #warnOfLoss(dead: string[]): void {
-    const lost = dead.filter(trainer => this.#ledgerDriver.isBusy(trainer)).length
+    const lost = dead.filter(trainer => this.#ledgerExecutor.isBusy(trainer)).length
     if (lost === 0) return
-    // One trainer warns. It must have trained already, because a newcomer may never have heard from the lost ones.
+    // Only one trainer warns. It must have trained already, because a joining trainer may never have heard from the lost ones.
     const { run, self, reporter } = this.#init
     const witnesses = this.#alive().filter(trainer => this.#ledger.indices.has(trainer))
     if ((evaluatorOf(run.job.job, witnesses) ?? self) !== self) return
     reporter.warn(
-      `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: up to ${lost * this.#ledger.spec.rangeSize} samples ` +
+      `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: ` +
+        `up to ${lost * this.#ledger.spec.rangeSize} samples ` +
         'may be applied twice, and samples whose updates had not reached another trainer count as committed but are not in the model'
     )
   }
 
-  channelChanged(peer: string, _connected: boolean): void {
-    this.#tellPeers([])
+  channelChanged(peer: string): void {
+    this.#notifyPeersChanged([])
     const address = this.#known.get(peer)
     if (address !== undefined) this.#init.peers.dial(address, this.#ended.signal)
   }
@@ -204,13 +224,13 @@ export class AsynchronousSession {
     if (!this.#started || this.#ended.signal.aborted) return
     switch (message.type) {
       case 'strategy':
-        this.#driver.event({ type: 'message', from, body: message.body })
+        this.#executor.event({ type: 'message', from, body: message.body })
         break
       case 'ledger':
-        this.#ledgerDriver.event({ type: 'message', from, body: message.body })
+        this.#ledgerExecutor.event({ type: 'message', from, body: message.body })
         break
       case 'final':
-        void this.#give(from, message.round)
+        void this.#sendReplica(from, message.round)
         break
       case 'weight':
         if (this.#final?.round === message.round) this.#final.weights.get(from)?.(message.weight)
@@ -224,13 +244,13 @@ export class AsynchronousSession {
     return { step: this.#init.run.progress.step, epoch, position: epoch < ledger.spec.epochs ? figures(ledger, epoch).committed : 0 }
   }
 
-  /** What a checkpoint holds besides parameters and optimizer. */
+  /** Returns the fields that this session adds to a checkpoint's manifest. */
   checkpoint(): CheckpointExtra {
     return {
       ...this.progress(),
       step: this.#steps.count(this.#init.run.progress.step),
-      taken: this.#taken(),
-      strategy: { name: this.#init.run.job.spec.strategy, version: STRATEGY_STATE_VERSION, ...(this.#driver.checkpoint() as object) },
+      taken: this.#stepsTaken(),
+      strategy: { name: this.#init.run.job.spec.strategy, version: STRATEGY_STATE_VERSION, ...(this.#executor.checkpoint() as object) },
       ledger: Buffer.from(encodeLedger(this.#ledger, true)).toString('base64')
     }
   }
@@ -248,13 +268,14 @@ export class AsynchronousSession {
       // The pause fails only when the session ends, which also ends the loop.
       await pause(clock, 10, signal).catch(() => {})
     }
-    this.#ledgerDriver.event({ type: 'leave' })
-    await this.#driver.settle('leave', signal)
+    this.#ledgerExecutor.event({ type: 'leave' })
+    await this.#executor.settle('leave', signal)
   }
 
+  /** Permanently ends the session. When it returns, no update is applied any more. */
   end(): void {
-    this.#driver.freeze()
-    this.#ledgerDriver.end()
+    this.#executor.freeze()
+    this.#ledgerExecutor.end()
     this.#ended.abort(new AbortedError('the run has ended on this trainer'))
   }
 
@@ -262,14 +283,14 @@ export class AsynchronousSession {
     return [this.#init.self, ...this.#known.keys()]
   }
 
-  #tellPeers(dead: string[]): void {
+  #notifyPeersChanged(dead: string[]): void {
     if (!this.#started) return
-    this.#ledgerDriver.event({ type: 'peers', alive: this.#alive() })
+    this.#ledgerExecutor.event({ type: 'peers', alive: this.#alive() })
     const connected = this.#alive().filter(p => p === this.#init.self || this.#init.peers.channel(p) !== undefined)
-    this.#driver.event({ type: 'peers', alive: connected, dead })
+    this.#executor.event({ type: 'peers', alive: connected, dead })
   }
 
-  #carryOut(effect: LedgerDecision): void {
+  #onLedgerDecision(effect: LedgerDecision): void {
     switch (effect.type) {
       case 'train':
         if (this.#leaving) break
@@ -285,7 +306,7 @@ export class AsynchronousSession {
     }
   }
 
-  /** Samples of one local step. */
+  /** Returns the number of samples in one local step. */
   #batchSize(): number {
     const { spec } = this.#init.run.job
     return samplesAStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
@@ -294,12 +315,12 @@ export class AsynchronousSession {
   #compute(step: number): void {
     const { run } = this.#init
     const range = this.#range
-    // A strategy asks for gradients only where it has parameters.
+    // A strategy requests gradients only once it has parameters.
     run.initialised = true
     if (this.#computing) return
     if (range === undefined) {
       this.#waitingStep = step
-      this.#driver.event({ type: 'idle', generation: GENERATION, step })
+      this.#executor.event({ type: 'idle', generation: GENERATION, step })
       return
     }
     this.#computing = true
@@ -307,13 +328,13 @@ export class AsynchronousSession {
     const end = Math.min(range.next + this.#batchSize(), range.end)
     const batch = run.read(range.epoch, range.next, end)
     range.next = end
-    this.#batch = batch.count
+    this.#lastBatchSize = batch.count
     run.compute(batch, undefined, this.#ended.signal).then(
       outcome => {
         this.#computing = false
         if (this.#ended.signal.aborted) return
         this.#computeMs = outcome.computeMs
-        this.#driver.event({ type: 'gradients', generation: GENERATION, step, samples: outcome.denominator, rate: run.rate() })
+        this.#executor.event({ type: 'gradients', generation: GENERATION, step, samples: outcome.denominator, rate: run.rate() })
       },
       error => this.#failed(error)
     )
@@ -326,7 +347,7 @@ export class AsynchronousSession {
     const range = this.#range
     if (range !== undefined && range.next >= range.end) {
       this.#range = undefined
-      this.#ledgerDriver.event({ type: 'trained', epoch: range.epoch, range: range.range })
+      this.#ledgerExecutor.event({ type: 'trained', epoch: range.epoch, range: range.range })
     }
     run.progress = this.progress()
     const now = clock.now()
@@ -336,61 +357,66 @@ export class AsynchronousSession {
       step: run.progress.step,
       samples: this.samples,
       loss: denominator > 0 ? lossSum / denominator : 0,
-      trained: this.#batch,
+      trained: this.#lastBatchSize,
       computeMs: this.#computeMs,
-      exchangeMs: Math.max(0, now - this.#stepped - this.#computeMs),
+      exchangeMs: Math.max(0, now - this.#lastStepAt - this.#computeMs),
       bytesSent: peers.bytesSent([...this.#known.keys()]),
       last: this.#range === undefined || run.finished,
       ...(this.#staleness === undefined ? {} : { staleness: this.#staleness })
     })
-    this.#stepped = now
-    this.#atBorder()
+    this.#lastStepAt = now
+    this.#atStepBoundary()
   }
 
-  #evaluates(): boolean {
+  #isEvaluator(): boolean {
     return evaluatorOf(this.#init.run.job.job, this.#alive()) === this.#init.self
   }
 
   #epochOver(epoch: number): void {
     // The trainer that finishes the run handles the last epoch. Epochs that ended before this trainer joined were handled by others.
-    if (epoch === this.#ledger.spec.epochs - 1 || this.#ledgerDriver.joining) return
-    if (this.#evaluates()) this.#accounts.tell(epoch)
-    this.#borders?.epochOver(epoch)
-    this.#atBorder()
+    if (epoch === this.#ledger.spec.epochs - 1 || this.#ledgerExecutor.joining) return
+    if (this.#isEvaluator()) this.#epochReports.report(epoch)
+    this.#boundaryTasks?.epochOver(epoch)
+    this.#atStepBoundary()
   }
 
-  /** Later, once what the strategy has begun is carried out: its own state then belongs to the parameters. */
-  #atBorder(): void {
+  /** The check is deferred until the strategy's pending effects have run, so that its state matches the parameters in a checkpoint. */
+  #atStepBoundary(): void {
     const { run } = this.#init
     queueMicrotask(() => {
-      // A newcomer has nothing to score before its first step.
-      if (run.initialised && !this.#ended.signal.aborted) this.#borders?.after(run.progress.step)
+      // A joining trainer has nothing to evaluate before its first step.
+      if (run.initialised && !this.#ended.signal.aborted) this.#boundaryTasks?.after(run.progress.step)
     })
   }
 
-  async #deal({ saved, scored }: Due, over?: number): Promise<void> {
+  async #checkpointAndEvaluate(due: Due, endedEpoch?: number): Promise<void> {
     const { run, reporter } = this.#init
-    if (!this.#evaluates()) return
-    if (saved) await reporter.checkpoint(this.checkpoint())
-    if (!scored || this.#ended.signal.aborted) return
-    reporter.evaluation(over ?? this.#ledger.low, run.progress.step, await reporter.evaluate(run.arenas.parameters, this.#ended.signal))
+    if (!this.#isEvaluator()) return
+    if (due.checkpoint) await reporter.checkpoint(this.checkpoint())
+    if (!due.evaluate || this.#ended.signal.aborted) return
+    const epoch = endedEpoch ?? this.#ledger.low
+    reporter.evaluation(epoch, run.progress.step, await reporter.evaluate(run.arenas.parameters, this.#ended.signal))
   }
 
-  /** The epochs are over: all drain at once (a share for one whose replica was taken would be in none), then the evaluator collects every live replica and leaves their weighted mean. */
+  /**
+   * Finishes the run after the last epoch. The evaluator collects the replicas of all live trainers and writes their weighted mean. Every
+   * trainer drains its strategy right away, because an update sent to a trainer whose replica was already collected would be lost.
+   */
   async #finish(): Promise<void> {
     const { run, reporter, clock } = this.#init
     const { signal } = this.#ended
-    const borders = this.#borders
-    this.#borders = undefined
-    await borders?.idle()
-    await this.#driver.settle('drain', signal, DRAIN_PATIENCE)
+    const tasks = this.#boundaryTasks
+    this.#boundaryTasks = undefined
+    await tasks?.idle()
+    await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
     for (let round = 1; !signal.aborted; round++) {
-      // Whoever evaluates may die in this; the next in order then finds itself the evaluator.
-      if (!this.#evaluates()) {
+      // The other trainers keep waiting, because the next one in order takes over if the evaluator dies.
+      if (!this.#isEvaluator()) {
+        // The pause rejects only when the session ends, which also ends the loop.
         await pause(clock, 200, signal).catch(() => {})
         continue
       }
-      await this.#driver.settle('drain', signal, DRAIN_PATIENCE)
+      await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
       const weights = new Map<string, (weight: number) => void>()
       this.#final = { round, weights }
       let worst: number | undefined = 1
@@ -401,37 +427,37 @@ export class AsynchronousSession {
         peers: [...this.#known.keys()],
         channels: this.#init.peers,
         weights,
-        score: async local => {
-          worst = lower(worst, (await reporter.evaluate(local, signal)).accuracy)
+        onReplica: async local => {
+          worst = minAccuracy(worst, (await reporter.evaluate(local, signal)).accuracy)
         },
         signal
       })
-      // With all that had parameters gone, the job's actor has the others begin anew.
+      // If every trainer that had parameters has died, the coordinator makes the others start over.
       if (model === undefined) continue
       const { replicas, missing } = model
-      if (missing > 0) reporter.warn(`the model is made of ${replicas} of ${replicas + missing} replicas: the others did not come`)
+      if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       run.arenas.parameters.set(model.mean)
-      this.#accounts.tellAll()
+      this.#epochReports.reportAll()
       await reporter.checkpoint(this.checkpoint())
       const evaluation = await reporter.evaluate(model.mean, signal)
       const { epochs } = this.#ledger.spec
-      reporter.evaluation(epochs - 1, run.progress.step, evaluation, lower(worst, evaluation.accuracy))
+      reporter.evaluation(epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation.accuracy))
       await reporter.finish(model.mean, evaluation, this.samples)
       return
     }
   }
 
-  async #give(to: string, round: number): Promise<void> {
+  async #sendReplica(to: string, round: number): Promise<void> {
     const { peers, run } = this.#init
-    await this.#driver.settle('drain', this.#ended.signal, DRAIN_PATIENCE)
+    await this.#executor.settle('drain', this.#ended.signal, DRAIN_TIMEOUT_MS)
     if (!this.#ended.signal.aborted)
-      await giveModel({ to, round, weight: this.#weight(), parameters: run.arenas.parameters, channels: peers })
+      await sendReplica({ to, round, weight: this.#weight(), parameters: run.arenas.parameters, channels: peers })
   }
 
-  /** Of this trainer's parameters in the model; 0 where it was given none yet. */
+  /** Returns the weight of this trainer's replica in the final model, or 0 if it has not received parameters yet. */
   #weight(): number {
     if (!this.holdsState) return 0
-    return (this.#driver.checkpoint() as { weight?: number } | undefined)?.weight ?? 1
+    return (this.#executor.checkpoint() as { weight?: number } | undefined)?.weight ?? 1
   }
 
   #failed(error: Error): void {

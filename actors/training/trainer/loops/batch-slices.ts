@@ -4,32 +4,32 @@ import type { JobSpec } from '../../service-types.ts'
 
 type Positions = [start: number, end: number]
 
-/** Positions of an epoch's order that a rank trains in a step; `start` is `end` where it has none. */
+/** The positions [start, end) of an epoch's order that a rank trains on in one step. The slice may be empty. */
 export interface Share {
   epoch: number
   start: number
   end: number
-  /** Ranks that have some. */
+  /** The number of ranks that take part in the step. With backup workers, only ranks that have samples do. */
   sharers: number
 }
 
 export interface SharesInit {
   spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>
-  /** Samples of an epoch. */
+  /** The number of samples in an epoch. */
   count: number
   world: number
   rank: number
-  /** Ranks that a step may leave out: their samples go back into the order, and are dealt out first in the next step. */
+  /** How many ranks a step may leave out. Their samples are returned and assigned first in the next step. */
   backups: number
 }
 
 /**
- * Which rank of a generation trains which samples in which step: a pure function of where the job stands and, with backup workers, of
- * whose gradients counted in the generation's last step. Every sample counts once.
+ * Assigns each step's samples to the ranks of a generation, so that every sample counts exactly once. All ranks compute the same result,
+ * because it depends only on the job's progress and, with backup workers, on whose gradients counted in the generation's last step.
  */
 export class Shares {
   readonly #init: SharesInit
-  /** Ranks in the order in which samples are dealt out: those that counted last first, so that none waits for a straggler again and again. */
+  /** The order in which ranks get samples. Those that counted in the last step come first, so that a straggler cannot keep delaying one. */
   #order: number[]
 
   constructor(init: SharesInit) {
@@ -37,17 +37,21 @@ export class Shares {
     this.#order = Array.from({ length: init.world }, (_, rank) => rank)
   }
 
-  /** This rank's part of the step behind `progress`. */
+  /** Returns this rank's slice of the step that follows `progress`. */
   next(progress: Progress): Share {
     const { rank, world, backups } = this.#init
     const { epoch } = progress
     if (backups === 0 && progress.returned === undefined) return { epoch, ...this.#slice(progress.position), sharers: world }
-    const { dealt } = this.#deal(progress)
-    const [start, end] = dealt[this.#order.indexOf(rank)] ?? [progress.position, progress.position]
-    return { epoch, start, end, sharers: backups === 0 ? world : dealt.length }
+    const { assigned } = this.#assign(progress)
+    const [start, end] = assigned[this.#order.indexOf(rank)] ?? [progress.position, progress.position]
+    return { epoch, start, end, sharers: backups === 0 ? world : assigned.length }
   }
 
-  /** Where the job stands when that step is applied. @param ranks - whose gradients counted, where not all do */
+  /**
+   * Returns the job's position after that step.
+   *
+   * @param ranks - the ranks whose gradients counted, if the step left some out; passing them also changes the order for the next step
+   */
   after(progress: Progress, ranks?: readonly number[]): Pick<Progress, 'epoch' | 'position' | 'returned'> {
     const { count, world } = this.#init
     const { epoch } = progress
@@ -55,11 +59,11 @@ export class Shares {
     let returned: Positions[] = []
     if (ranks === undefined && progress.returned === undefined) position += this.#slice(position).total
     else {
-      // A job that had backup workers may go on without: what came back is dealt out first all the same.
+      // A job that had backup workers may resume without them. Its returned samples are still assigned first.
       const counted = ranks ?? this.#order
-      const { dealt, rest, next } = this.#deal(progress)
+      const { assigned, rest, next } = this.#assign(progress)
       position = next
-      returned = [...dealt.filter((_, i) => !counted.includes(this.#order[i]!)), ...rest]
+      returned = [...assigned.filter((_, i) => !counted.includes(this.#order[i]!)), ...rest]
       this.#order = [...counted, ...Array.from({ length: world }, (_, rank) => rank).filter(rank => !counted.includes(rank))]
     }
     if (returned.length > 0) return { epoch, position, returned }
@@ -72,17 +76,17 @@ export class Shares {
     return stepSlice({ count, position, world, rank, batch, ...(spec.globalBatch === undefined ? {} : { globalBatch: spec.globalBatch }) })
   }
 
-  /** What came back, then the next of the order, a batch each, while there are ranks: `dealt[i]` is that of rank `order[i]`. */
-  #deal({ position, returned = [] }: Progress): { dealt: Positions[]; rest: Positions[]; next: number } {
+  /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
+  #assign({ position, returned = [] }: Progress): { assigned: Positions[]; rest: Positions[]; next: number } {
     const { spec, count, world } = this.#init
     const batch = samplesAStep(spec) ?? Math.ceil(spec.globalBatch! / world)
-    const dealt = returned.slice(0, world)
+    const assigned = returned.slice(0, world)
     let next = position
-    while (dealt.length < world && next < count) {
+    while (assigned.length < world && next < count) {
       const end = Math.min(next + batch, count)
-      dealt.push([next, end])
+      assigned.push([next, end])
       next = end
     }
-    return { dealt, rest: returned.slice(world), next }
+    return { assigned, rest: returned.slice(world), next }
   }
 }

@@ -1,11 +1,10 @@
 import type { Progress } from '../../job/records.ts'
+import type { StateArenas } from '../arenas.ts'
 import type { TrainingRun } from '../run.ts'
 
-const kept = ['parameters', 'optimizer', 'state'] as const
-/** What makes up the state of a job at one step. */
-export type StateArenas = Record<(typeof kept)[number], Float32Array>
+const STATE_ARENAS = ['parameters', 'optimizer', 'state'] as const
 
-/** What a strategy with rounds goes back to: the state that all ranks last agreed on. */
+/** Keeps a copy of the state after the last averaging round, so that later local steps can be rolled back when a generation ends. */
 export class CommittedState {
   readonly #run: TrainingRun
   #copy: (StateArenas & { progress: Progress }) | undefined
@@ -14,17 +13,17 @@ export class CommittedState {
     this.#run = run
   }
 
-  /** Step of the last commit. */
+  /** The step of the last commit. */
   get step(): number | undefined {
     return this.#copy?.progress.step
   }
 
-  /** That state, which stays until the next commit; undefined before the first. */
+  /** The committed state, which does not change until the next commit. It is undefined before the first. */
   get arenas(): StateArenas | undefined {
     return this.#copy
   }
 
-  /** The state as it now is is what all ranks have agreed on. */
+  /** Saves the current state. Call it only when all ranks have the same parameters. */
   commit(): void {
     const { arenas, progress } = this.#run
     const { parameters, optimizer, state } = arenas
@@ -36,16 +35,15 @@ export class CommittedState {
       state: new Float32Array(state.length)
     }
     this.#copy.progress = { ...progress }
-    for (const name of kept) this.#copy[name].set(arenas[name])
+    for (const name of STATE_ARENAS) this.#copy[name].set(arenas[name])
   }
 
-  /** Local steps since the last commit are nobody's: back to it. @returns whether there were any */
-  rollBack(): boolean {
+  /** Undoes the local steps since the last commit, which no other rank shares. */
+  rollBack(): void {
     const copy = this.#copy
-    if (copy === undefined || copy.progress.step === this.#run.progress.step) return false
+    if (copy === undefined || copy.progress.step === this.#run.progress.step) return
     this.#copy = undefined
-    for (const name of kept) this.#run.arenas[name].set(copy[name])
+    for (const name of STATE_ARENAS) this.#run.arenas[name].set(copy[name])
     this.#run.progress = copy.progress
-    return true
   }
 }

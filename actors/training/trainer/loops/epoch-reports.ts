@@ -1,28 +1,28 @@
 import { figures, type Ledger } from '../../ledger/index.ts'
 
-/** Tells what the accounts of an asynchronous job's epochs are, each again when they have changed since. */
-export class EpochAccounts {
+/** Reports the sample counts of an asynchronous job's epochs. An epoch is reported again only if its counts have changed. */
+export class EpochReports {
   readonly #ledger: Ledger
-  readonly #tell: (epoch: number, committed: number, duplicated: number) => void
-  readonly #told = new Map<number, string>()
-  /** Those before were told by the run that this one goes on from. */
+  readonly #send: (epoch: number, committed: number, duplicated: number) => void
+  readonly #reported = new Map<number, string>()
+  /** Earlier epochs were reported by the run that this one resumes. */
   readonly #first: number
 
-  constructor(ledger: Ledger, tell: (epoch: number, committed: number, duplicated: number) => void) {
+  constructor(ledger: Ledger, send: (epoch: number, committed: number, duplicated: number) => void) {
     this.#ledger = ledger
-    this.#tell = tell
+    this.#send = send
     this.#first = ledger.low
   }
 
-  tell(epoch: number): void {
+  report(epoch: number): void {
     const { committed, duplicated } = figures(this.#ledger, epoch)
     const text = `${committed}/${duplicated}`
-    if (this.#told.get(epoch) === text) return
-    this.#told.set(epoch, text)
-    this.#tell(epoch, committed, duplicated)
+    if (this.#reported.get(epoch) === text) return
+    this.#reported.set(epoch, text)
+    this.#send(epoch, committed, duplicated)
   }
 
-  tellAll(): void {
-    for (let epoch = this.#first; epoch < this.#ledger.spec.epochs; epoch++) this.tell(epoch)
+  reportAll(): void {
+    for (let epoch = this.#first; epoch < this.#ledger.spec.epochs; epoch++) this.report(epoch)
   }
 }

@@ -3,43 +3,43 @@ import { bytesOf, sharedFloats } from '../arenas.ts'
 import type { Peers } from '../network/peers.ts'
 import type { TrainingRun } from '../run.ts'
 
-/** A live trainer answers in this time, ms, and sends at least so many bytes in each such while, or its replica is left out. */
-const PATIENCE = 15_000
-const LEAST = 2 ** 20
-/** Replicas that are on their way, or in memory, at a time. */
-const AT_ONCE = 2
+/** A replica is left out unless its trainer answers within this interval and sends `MIN_BYTES_PER_INTERVAL` in each one. */
+const PROGRESS_INTERVAL_MS = 15_000
+const MIN_BYTES_PER_INTERVAL = 2 ** 20
+/** At most this many replicas are being received or held in memory at a time. */
+const MAX_CONCURRENT_REPLICAS = 2
 
-const transferOf = (round: number, giver: string, taker: string) => `final:${round}:${giver}:${taker}`
+const transferOf = (round: number, sender: string, receiver: string) => `final:${round}:${sender}:${receiver}`
 
 interface Replica {
-  /** 0 where it has no parameters yet. */
+  /** The weight is 0 if the trainer has no parameters yet. */
   weight: number
   parameters: Float32Array
 }
 
-interface Collecting {
+interface CollectInit {
   run: TrainingRun
   round: number
-  /** Of this trainer's own replica; 0 where it has none. */
+  /** The weight of this trainer's own replica, or 0 if it has none. */
   weight: number
   peers: string[]
   channels: Peers
-  /** Where the session hands in the weights that arrive. */
+  /** Receives one callback per peer, which the session calls when that peer's weight arrives. */
   weights: Map<string, (weight: number) => void>
-  /** Told of each replica the model is made of; it is gone after that. */
-  score(parameters: Float32Array): Promise<void>
+  /** Called with each replica that goes into the model, before the replica is discarded. */
+  onReplica(parameters: Float32Array): Promise<void>
   clock: Clock
   signal: AbortSignal
   logger: Logger
 }
 
 /**
- * Asks every live trainer for its replica and its weight.
+ * Fetches the replica of every live trainer and averages them.
  *
- * @returns the weighted mean, of how many replicas, and how many did not come; undefined where no trainer has parameters
+ * @returns the weighted mean and the numbers of included and missing replicas, or undefined if no trainer has parameters
  */
 export async function collectModel(
-  init: Collecting
+  init: CollectInit
 ): Promise<{ mean: Float32Array<SharedArrayBuffer>; replicas: number; missing: number } | undefined> {
   const { self } = init.channels
   const own: Replica = { weight: init.weight, parameters: init.run.arenas.parameters.slice() }
@@ -47,21 +47,21 @@ export async function collectModel(
   let total = 0
   let replicas = 0
   let missing = 0
-  // Added in the order of their names, whichever comes first.
+  // The replicas are added in the order of their names, so that the result does not depend on which arrives first.
   const names = [self, ...init.peers].sort()
-  const coming = new Map<string, Promise<Replica | undefined>>()
+  const pending = new Map<string, Promise<Replica | undefined>>()
   for (const [at, name] of names.entries()) {
-    for (const next of names.slice(at, at + AT_ONCE))
-      if (!coming.has(next)) coming.set(next, next === self ? Promise.resolve(own) : take(init, next, sum.length))
-    const replica = await coming.get(name)
-    coming.delete(name)
+    for (const next of names.slice(at, at + MAX_CONCURRENT_REPLICAS))
+      if (!pending.has(next)) pending.set(next, next === self ? Promise.resolve(own) : fetchReplica(init, next, sum.length))
+    const replica = await pending.get(name)
+    pending.delete(name)
     if (replica === undefined) missing++
     if (replica === undefined || replica.weight === 0) continue
     const { weight, parameters } = replica
     for (let i = 0; i < sum.length; i++) sum[i]! += weight * parameters[i]!
     total += weight
     replicas++
-    await init.score(parameters)
+    await init.onReplica(parameters)
   }
   if (replicas === 0) return undefined
   const mean = sharedFloats(sum.length)
@@ -69,51 +69,51 @@ export async function collectModel(
   return { mean, replicas, missing }
 }
 
-/** @returns undefined when it does not come */
-async function take(
-  { round, channels, weights, clock, signal, logger }: Collecting,
+/** Fetches one trainer's replica. It logs a warning and returns undefined if the replica does not arrive. */
+async function fetchReplica(
+  { round, channels, weights, clock, signal, logger }: CollectInit,
   peer: string,
   size: number
 ): Promise<Replica | undefined> {
-  const over = new AbortController()
-  const either = AbortSignal.any([signal, over.signal])
+  const done = new AbortController()
+  const either = AbortSignal.any([signal, done.signal])
   let cancel = () => {}
   try {
     const channel = channels.channel(peer)
     if (channel === undefined) throw new Error('no channel')
     const { promise: answered, resolve, reject } = Promise.withResolvers<number>()
     let weight: number | undefined
-    weights.set(peer, told => {
-      weight = told
-      resolve(told)
+    weights.set(peer, value => {
+      weight = value
+      resolve(value)
     })
     either.addEventListener('abort', () => reject(either.reason), { once: true })
     const parameters = sharedFloats(size)
-    const landed = channel.receive(transferOf(round, peer, channels.self), bytesOf(parameters), { signal: either })
-    landed.catch(reject)
+    const received = channel.receive(transferOf(round, peer, channels.self), bytesOf(parameters), { signal: either })
+    received.catch(reject)
     let before = channel.statistics.bytesReceived
-    const look = () => {
+    const checkProgress = () => {
       const { bytesReceived } = channel.statistics
-      if (weight === undefined || bytesReceived - before < LEAST)
-        over.abort(new Error(`next to nothing came of it in ${PATIENCE / 1000} s`))
+      if (weight === undefined || bytesReceived - before < MIN_BYTES_PER_INTERVAL)
+        done.abort(new Error(`its transfer made almost no progress for ${PROGRESS_INTERVAL_MS / 1000} s`))
       before = bytesReceived
-      cancel = clock.setTimer(PATIENCE, look)
+      cancel = clock.setTimer(PROGRESS_INTERVAL_MS, checkProgress)
     }
-    cancel = clock.setTimer(PATIENCE, look)
+    cancel = clock.setTimer(PROGRESS_INTERVAL_MS, checkProgress)
     channels.send(peer, { type: 'final', round })
-    if ((await answered) > 0) await landed
+    if ((await answered) > 0) await received
     return { weight: await answered, parameters }
   } catch (error) {
     logger.warn(`the replica of ${peer} is left out of the model: ${error instanceof Error ? error.message : error}`)
     return undefined
   } finally {
     cancel()
-    over.abort()
+    done.abort()
   }
 }
 
-/** Answers another trainer that collects; with a weight of 0, that there is nothing to give. */
-export async function giveModel(init: {
+/** Sends this trainer's replica to the trainer that collects the model. With a weight of 0, only the weight is sent. */
+export async function sendReplica(init: {
   to: string
   round: number
   weight: number
@@ -124,13 +124,14 @@ export async function giveModel(init: {
   const copy = init.parameters.slice()
   channels.send(to, { type: 'weight', round, weight })
   if (weight === 0) return
+  // The collector notices a failed transfer and reports the replica as missing.
   await channels
     .channel(to)
     ?.send(transferOf(round, channels.self, to), bytesOf(copy))
     .catch(() => {})
 }
 
-/** The lower of two accuracies; none where a loss knows none. */
-export function lower(a: number | undefined, b: number | undefined): number | undefined {
+/** Returns the lower of two accuracies, or undefined if the loss has no accuracy. */
+export function minAccuracy(a: number | undefined, b: number | undefined): number | undefined {
   return a === undefined || b === undefined ? undefined : Math.min(a, b)
 }

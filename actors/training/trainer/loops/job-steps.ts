@@ -3,24 +3,23 @@ import { samplesAStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
 /**
- * Steps of an asynchronous job, as one of its trainers counts them: those of the trainer that is furthest. Checkpoints go by this number and not by
- * that of their writer, so that a later one has the higher number although a slower trainer writes it.
+ * Estimates the step number of an asynchronous job, which is that of its furthest trainer. Checkpoints use this number instead of their
+ * writer's own, so that a later checkpoint has a higher number even if a slower trainer writes it.
  */
 export class JobSteps {
   #furthest = 0
   #ahead = 0
 
-  /** Steps of the trainer that is furthest, as of a moment ago. */
+  /** The step of the furthest live trainer, as last reported by the coordinator. */
   get furthest(): number {
     return this.#furthest
   }
 
-  /** The trainer that is furthest among those that live has taken so many steps. */
-  heard(step: number): void {
+  setFurthest(step: number): void {
     this.#furthest = step
   }
 
-  /** @param own - steps of this trainer @returns a number that rises with each of them */
+  /** Returns the job's step number, given this trainer's own. It rises with every step of this trainer. */
   count(own: number): number {
     this.#ahead = Math.max(this.#ahead, this.#furthest - own)
     return own + this.#ahead
@@ -28,10 +27,11 @@ export class JobSteps {
 }
 
 /**
- * How many steps of all founders together an asynchronous job has behind it, by its samples: one trainer may have taken many more than another.
+ * Returns a function that expresses an asynchronous job's progress in steps of all initial members together. It is computed from the
+ * samples, because one trainer may have taken many more steps than another.
  *
- * @param samples - trained in all, as of now
- * @param saved - the checkpoint that it goes on from, whose steps may have been of more trainers or fewer
+ * @param samples - returns the samples that the whole job has trained on so far
+ * @param saved - the checkpoint that the job resumes from, which may have had a different number of trainers
  */
 export function stepsTaken(
   spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>,
@@ -41,7 +41,7 @@ export function stepsTaken(
 ): () => number {
   const total = spec.globalBatch ?? samplesAStep(spec)! * founders
   const before = samples()
-  // What has no ledger was synchronous: its steps were everybody's.
+  // A checkpoint without a ledger comes from a synchronous job, in which all trainers took every step together.
   const steps = saved?.taken ?? (saved !== undefined && saved.ledger === undefined ? saved.progress.step : before / total)
   return () => steps + (samples() - before) / total
 }

@@ -13,26 +13,26 @@ import {
 import type { TrainingRun } from '../run.ts'
 import type { SessionInit } from './synchronous.ts'
 
-/** What the ledger decides for its trainer: which range to train next, and which epochs are over. */
+/** A decision of the ledger that the session acts on: which range to train on next, or that an epoch or the run has ended. */
 export type LedgerDecision = Extract<LedgerEffect, { type: 'train' | 'complete' | 'finished' }>
 
-/** The ledger of a run's samples. @param saved - the checkpoint that it goes on from */
+/** Creates the sample ledger of a run, or restores it from the checkpoint that the run resumes. */
 export function ledgerOf({ job: { job, spec }, dataset }: TrainingRun, saved?: SavedRun): Ledger {
-  const cut = { job, samples: dataset.train.count, rangeSize: rangeSizeOf(spec), epochs: spec.epochs }
-  return resumeLedger(cut, saved && { epoch: saved.progress.epoch, ...(saved.ledger && { ledger: saved.ledger }) })
+  const ledgerSpec = { job, samples: dataset.train.count, rangeSize: rangeSizeOf(spec), epochs: spec.epochs }
+  return resumeLedger(ledgerSpec, saved && { epoch: saved.progress.epoch, ...(saved.ledger && { ledger: saved.ledger }) })
 }
 
-/** Carries out what the core of a sample ledger asks for: messages and timers itself, decisions by its trainer. */
+/** Runs the sample ledger's state machine. It sends the ledger's messages, sets its timers and passes its decisions to the session. */
 export class LedgerExecutor {
   readonly #init: SessionInit
   readonly #state: LedgerState
-  readonly #decided: (decision: LedgerDecision) => void
+  readonly #onDecision: (decision: LedgerDecision) => void
   readonly #timers: Timers
 
-  constructor(init: SessionInit, ledger: Ledger, decided: (decision: LedgerDecision) => void) {
+  constructor(init: SessionInit, ledger: Ledger, onDecision: (decision: LedgerDecision) => void) {
     this.#init = init
     this.#state = createLedgerCore(init.self, ledger.spec, ledger)
-    this.#decided = decided
+    this.#onDecision = onDecision
     this.#timers = new Timers(init.clock, id => this.event({ type: 'timer', id }))
   }
 
@@ -48,14 +48,14 @@ export class LedgerExecutor {
 
   event(event: LedgerEvent): void {
     const { clock, random } = this.#init
-    for (const effect of ledgerStep(this.#state, event, { now: clock.now(), random })) this.#carryOut(effect)
+    for (const effect of ledgerStep(this.#state, event, { now: clock.now(), random })) this.#execute(effect)
   }
 
   end(): void {
     this.#timers.clear()
   }
 
-  #carryOut(effect: LedgerEffect): void {
+  #execute(effect: LedgerEffect): void {
     switch (effect.type) {
       case 'message':
         this.#init.peers.send(effect.to, { type: 'ledger', body: effect.body })
@@ -67,7 +67,7 @@ export class LedgerExecutor {
         this.#timers.cancel(effect.id)
         break
       default:
-        this.#decided(effect)
+        this.#onDecision(effect)
     }
   }
 }

@@ -11,7 +11,7 @@ export interface EpochCount {
  * Counts the samples behind the updates that a synchronous job applies.
  *
  * The counts come from the engines of the ranks and are summed together with the updates, so they do not depend on which samples were
- * assigned. They are stored in the run's {@link Progress}, which is rolled back, copied to new trainers and saved along with the parameters.
+ * assigned. They are stored in the run's {@link Progress}, which is rolled back, copied to new trainers and saved with the parameters.
  */
 export class SampleCounter {
   readonly #epochSize: number

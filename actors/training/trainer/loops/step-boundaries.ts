@@ -1,79 +1,79 @@
 import type { Progress } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
-/** A checkpoint, and a score on the test data. */
+/** The tasks that are due at a step boundary. */
 export interface Due {
-  saved: boolean
-  scored: boolean
+  checkpoint: boolean
+  evaluate: boolean
 }
 
 /**
- * What is due after `step` steps, where what was due until after `before` steps has been dealt with.
+ * Returns the tasks that became due after step `before`, up to and including step `step`.
  *
- * @param over - whether an epoch has ended between the two
+ * @param epochEnded - whether an epoch ended in these steps
  */
 export function dueAt(
   { checkpointEvery, evaluateEvery, evaluateFirst = false }: Pick<JobSpec, 'checkpointEvery' | 'evaluateEvery' | 'evaluateFirst'>,
   before: number,
   step: number,
-  over: boolean
+  epochEnded: boolean
 ): Due {
   const passed = (every: number) => Math.floor(step / every) > Math.floor(before / every)
   return {
-    saved: checkpointEvery === undefined ? over : step > 0 && passed(checkpointEvery),
-    scored: evaluateEvery === undefined ? over : (step > 0 || evaluateFirst) && passed(evaluateEvery)
+    checkpoint: checkpointEvery === undefined ? epochEnded : step > 0 && passed(checkpointEvery),
+    evaluate: evaluateEvery === undefined ? epochEnded : (step > 0 || evaluateFirst) && passed(evaluateEvery)
   }
 }
 
 /**
- * The epoch that a score between two steps belongs to.
+ * Returns the epoch that an evaluation at a step boundary belongs to.
  *
- * @param over - the last one that has ended since the border before; where trainers agree every few steps, the next has begun by then
+ * @param endedEpoch - the last epoch that ended since the previous boundary; with averaging rounds, the next may already have begun
  */
-export function scoredEpoch({ epoch, position }: Progress, over?: number): number {
-  return over ?? (position === 0 && epoch > 0 ? epoch - 1 : epoch)
+export function evaluatedEpoch({ epoch, position }: Progress, endedEpoch?: number): number {
+  return endedEpoch ?? (position === 0 && epoch > 0 ? epoch - 1 : epoch)
 }
 
 /**
- * What falls due in a run that halts for nothing: dealt with beside it, one after the other. What falls due meanwhile is due together,
- * after the next step.
+ * Runs the checkpoints and evaluations of an asynchronous job in the background, one at a time, while training continues. Tasks that become
+ * due in the meantime are merged and start at the first step boundary after that.
  */
-export class Borders {
+export class BoundaryTasks {
   readonly #spec: JobSpec
-  readonly #deal: (due: Due, epoch: number | undefined) => Promise<void>
-  /** Steps after which it was last looked. */
-  #looked: number
-  #over: number | undefined
-  #dealing: Promise<void> | undefined
+  readonly #perform: (due: Due, epoch: number | undefined) => Promise<void>
+  #checkedStep: number
+  #endedEpoch: number | undefined
+  #running: Promise<void> | undefined
 
   /**
-   * @param looked - steps after which all that was due has been dealt with; −1 where the run begins here
-   * @param deal - must not fail; `epoch` is the last one that has ended since the time before, if any has
+   * @param checkedStep - the step up to which all tasks are done, or -1 for a new run
+   * @param perform - runs the tasks and must not reject; `epoch` is the last epoch that ended since the previous check, if any
    */
-  constructor(spec: JobSpec, looked: number, deal: (due: Due, epoch: number | undefined) => Promise<void>) {
+  constructor(spec: JobSpec, checkedStep: number, perform: (due: Due, epoch: number | undefined) => Promise<void>) {
     this.#spec = spec
-    this.#looked = looked
-    this.#deal = deal
+    this.#checkedStep = checkedStep
+    this.#perform = perform
   }
 
   epochOver(epoch: number): void {
-    this.#over = epoch
+    this.#endedEpoch = epoch
   }
 
+  /** Starts the tasks that are due after `step`, unless earlier ones are still running. */
   after(step: number): void {
-    if (this.#dealing !== undefined) return
-    const over = this.#over
-    const due = dueAt(this.#spec, this.#looked, step, over !== undefined)
-    this.#over = undefined
-    this.#looked = step
-    if (!due.saved && !due.scored) return
-    this.#dealing = this.#deal(due, over).finally(() => {
-      this.#dealing = undefined
+    if (this.#running !== undefined) return
+    const endedEpoch = this.#endedEpoch
+    const due = dueAt(this.#spec, this.#checkedStep, step, endedEpoch !== undefined)
+    this.#endedEpoch = undefined
+    this.#checkedStep = step
+    if (!due.checkpoint && !due.evaluate) return
+    this.#running = this.#perform(due, endedEpoch).finally(() => {
+      this.#running = undefined
     })
   }
 
-  /** Waits for what is being dealt with. */
+  /** Waits for the running tasks. */
   async idle(): Promise<void> {
-    await this.#dealing
+    await this.#running
   }
 }

@@ -1,51 +1,52 @@
 import type { Clock } from '../../../../common/index.ts'
 
-/** What the parts of a synchronous trainer's steps take. */
+/** Measures the phases of a synchronous trainer's steps, in milliseconds. */
 export class StepTimes {
   readonly #clock: Pick<Clock, 'now'>
-  /** Whether the strategy exchanges between steps, and not in them. */
+  /** Whether the strategy exchanges in averaging rounds between steps, and not within each step. */
   readonly #rounds: boolean
-  /** When the first floats of the step's gradients went to the exchange. */
-  #begun: number | undefined
-  #computed = 0
-  #applied: number | undefined
-  #between = 0
+  #exchangeStartedAt: number | undefined
+  #computedAt = 0
+  #appliedAt: number | undefined
+  /** The time that an averaging round took before the current step. */
+  #roundMs = 0
 
   constructor(clock: Pick<Clock, 'now'>, rounds: boolean) {
     this.#clock = clock
     this.#rounds = rounds
   }
 
-  /** The strategy has done with the last step. */
-  next(): void {
-    this.#between = this.#rounds && this.#applied !== undefined ? this.#clock.now() - this.#applied : 0
+  /** Call it when the strategy requests the next step. */
+  stepRequested(): void {
+    this.#roundMs = this.#rounds && this.#appliedAt !== undefined ? this.#clock.now() - this.#appliedAt : 0
   }
 
-  /** The gradients of a step are begun. */
-  computes(): void {
-    this.#begun = undefined
+  computeStarted(): void {
+    this.#exchangeStartedAt = undefined
   }
 
-  exchanges(): void {
-    this.#begun ??= this.#clock.now()
+  /** Only the first call in each step counts. */
+  exchangeStarted(): void {
+    this.#exchangeStartedAt ??= this.#clock.now()
   }
 
-  computed(): void {
-    this.#computed = this.#clock.now()
+  computeFinished(): void {
+    this.#computedAt = this.#clock.now()
   }
 
-  /** The step is about to be applied. @returns how long its exchange took after its gradients were there, and before, ms */
-  exchanged(): { exchangeMs: number; aheadMs: number } {
+  /** Call it just before the update. Returns how long the exchange ran after the backward pass, and how long it overlapped with it. */
+  exchangeFinished(): { exchangeMs: number; aheadMs: number } {
     const now = this.#clock.now()
-    this.#applied = now
-    return { exchangeMs: now - this.#computed + this.#between, aheadMs: Math.max(0, this.#computed - (this.#begun ?? this.#computed)) }
+    this.#appliedAt = now
+    const aheadMs = Math.max(0, this.#computedAt - (this.#exchangeStartedAt ?? this.#computedAt))
+    return { exchangeMs: now - this.#computedAt + this.#roundMs, aheadMs }
   }
 
-  /** It has been. @returns how long that took, ms */
-  applied(): number {
+  /** Returns how long the update took. */
+  updateFinished(): number {
     const now = this.#clock.now()
-    const took = now - this.#applied!
-    this.#applied = now
+    const took = now - this.#appliedAt!
+    this.#appliedAt = now
     return took
   }
 }

@@ -14,44 +14,45 @@ import {
 } from '../../strategies/index.ts'
 import { bytesOf } from '../arenas.ts'
 
-/** What the driver asks of the trainer around it. */
+/** What a {@link StrategyExecutor} needs from its session. */
 export interface ExchangePorts {
   clock: Clock
   random: Rng
   logger: Logger
-  /** The channel to a trainer of the group, if it stands. */
+  /** Returns the channel to a trainer of the group, if it is open. */
   channel(trainer: string): BulkChannel | undefined
-  /** The memory behind the ranges; the trainer owns it. */
+  /** The memory that the strategy's ranges refer to. The trainer owns it. */
   readonly arenas: Arenas
-  /** Compute the gradients of `step`; ends with {@link StrategyExecutor.event} `gradients`. */
+  /** Starts computing the gradients of `step`. The session answers with a `gradients` or `idle` event. */
   compute(generation: number, step: number): void
   /**
-   * Apply arena `gradients` to arena `parameters`, at once, at `scale` times the rate; 0: only count the step.
+   * Synchronously applies the gradients to the parameters, at `scale` times the learning rate. A scale of 0 only counts the step.
    *
-   * @param of.gradients - in the place of the arena  @param of.ranks - whose they are, where not all ranks count
+   * @param of.gradients - used instead of the `gradients` arena
+   * @param of.ranks - the ranks whose gradients are included, if the step leaves some out
    */
   apply(step: number, scale: number, of: { gradients?: Float32Array; ranks?: readonly number[] }): void
-  /** What a freeze goes back to is the state as it now is; only strategies with `rounds` say it. */
+  /** Makes the current state the one that a freeze rolls back to. Only strategies with `rounds` commit. */
   commit?(step: number): void
-  /** Sums over memory that ranks share, where the group has `shared`; see effect `sum`. @param ended - as in native/shm-allreduce.ts */
+  /** Runs a shared-memory allreduce (effect `sum`) if the group has `shared`. See native/shm-allreduce.ts for `ended`. */
   sum?(range: Range, slices: SumSlice[], ended: (error?: Error) => void): void
-  /** Sums over lanes, where the group has `lanes`; see effect `allreduce`. */
+  /** Runs a native TCP allreduce (effect `allreduce`) if the group has `lanes`. */
   allreduce?(slices: LaneSlice[], ended: (error?: Error) => void): void
-  /** A transfer to a peer begins, or a sum. */
+  /** Called when a send or a native allreduce starts. */
   onSend?(): void
   message(trainer: string, body: Uint8Array): void
   report(name: string, value: number): void
-  /** A transfer with this trainer cannot go on. */
+  /** Called when a transfer to or from this trainer has failed. */
   fault(trainer: string, error: Error): void
 }
 
-/** A transfer under way, by the name that its channel knows. */
+/** A transfer in progress, with the name that its channel uses for it. */
 interface Transfer {
   channel: BulkChannel
   name: string
 }
 
-/** Carries out what a strategy's core asks for: transfers over bulk channels, arithmetic on the arenas, timers. */
+/** Runs a strategy's state machine and executes its effects: transfers over bulk channels, arithmetic on the arenas, and timers. */
 export class StrategyExecutor {
   readonly #strategy: ExchangeStrategy<any>
   readonly #state: unknown
@@ -76,24 +77,25 @@ export class StrategyExecutor {
     return this.#computing
   }
 
-  /** What a checkpoint must hold of the strategy. */
+  /** Returns the part of the strategy's state that a checkpoint must hold. */
   checkpoint(): unknown {
     return this.#strategy.checkpoint(this.#state)
   }
 
   /**
-   * Lets the strategy end: waits until nothing of this trainer is on its way or owed.
+   * Asks the strategy to wind down, and waits until this trainer has no update in flight or still to send, or until it is frozen.
    *
-   * @param patience - ms; a share that a dead peer holds is lost anyway
+   * @param timeoutMs - bounds the wait, because an update that a dead peer holds is lost anyway
    */
-  async settle(type: 'drain' | 'leave', signal: AbortSignal, patience = Number.POSITIVE_INFINITY): Promise<void> {
+  async settle(type: 'drain' | 'leave', signal: AbortSignal, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
     const { clock } = this.#ports
-    const until = clock.now() + patience
+    const until = clock.now() + timeoutMs
     this.event({ type })
+    // The pause rejects only when the session ends. The session freezes this executor first, which ends the loop.
     while (!this.#frozen && !this.#strategy.settled(this.#state) && clock.now() < until) await pause(clock, 20, signal).catch(() => {})
   }
 
-  /** Begins a generation after `step` applied steps. */
+  /** Starts a generation in which `step` steps have already been applied. The arenas must hold its starting state. */
   start(group: Group, step: number): void {
     this.#reset()
     this.#generation = group.generation
@@ -101,7 +103,10 @@ export class StrategyExecutor {
     this.event({ type: 'group', group, step })
   }
 
-  /** Stops the generation for good: when this returns nothing more of it is applied and no transfer touches an arena. */
+  /**
+   * Permanently stops the current generation. When it returns, the generation's timers and transfers are cancelled, no transfer touches an
+   * arena, and events are ignored until the next {@link start}. The session must stop a native allreduce itself.
+   */
   freeze(): void {
     if (this.#frozen) return
     this.event({ type: 'freeze' })
@@ -109,6 +114,7 @@ export class StrategyExecutor {
     this.#reset()
   }
 
+  /** Passes an event to the strategy and executes the resulting effects. An event that an effect raises waits until the others have run. */
   event(event: StrategyEvent): void {
     if (this.#frozen) return
     if (event.type === 'gradients' || event.type === 'idle') this.#computing = false
@@ -118,7 +124,7 @@ export class StrategyExecutor {
     try {
       for (let next = this.#queue.shift(); next !== undefined; next = this.#queue.shift()) {
         const env: Env = { now: this.#ports.clock.now(), random: this.#ports.random }
-        for (const effect of this.#strategy.step(this.#state, next, env)) this.#carryOut(effect)
+        for (const effect of this.#strategy.step(this.#state, next, env)) this.#execute(effect)
       }
     } finally {
       this.#running = false
@@ -134,7 +140,7 @@ export class StrategyExecutor {
     this.#queue.length = 0
   }
 
-  #carryOut(effect: StrategyEffect): void {
+  #execute(effect: StrategyEffect): void {
     const ports = this.#ports
     if (isArithmetic(effect)) {
       carryOut(effect, ports.arenas)
@@ -150,11 +156,11 @@ export class StrategyExecutor {
         break
       case 'sum':
         ports.onSend?.()
-        ports.sum!(effect.range, effect.slices, this.#endOf(effect.id))
+        ports.sum!(effect.range, effect.slices, this.#completionCallback(effect.id))
         break
       case 'allreduce':
         ports.onSend?.()
-        ports.allreduce!(effect.slices, this.#endOf(effect.id))
+        ports.allreduce!(effect.slices, this.#completionCallback(effect.id))
         break
       case 'apply':
         ports.apply(effect.step, effect.scale ?? 1, {
@@ -187,8 +193,8 @@ export class StrategyExecutor {
     }
   }
 
-  /** What tells the strategy of a sum's end, unless its generation is over. */
-  #endOf(id: string): (error?: Error) => void {
+  /** Returns a callback that reports the end of a native allreduce to the strategy, unless its generation has ended by then. */
+  #completionCallback(id: string): (error?: Error) => void {
     const transfers = this.#transfers
     return error => {
       if (transfers === this.#transfers) this.event({ type: error === undefined ? 'landed' : 'failed', id })
@@ -204,7 +210,7 @@ export class StrategyExecutor {
   #transfer(role: 'receive' | 'send', id: string, peer: string, range: Range): void {
     const channel = this.#ports.channel(peer)
     if (channel === undefined) {
-      // Later, because a core is told nothing in the middle of its own effects.
+      // The event is deferred, because a strategy must not receive one in the middle of its own effects.
       queueMicrotask(() => this.event({ type: 'failed', id }))
       this.#ports.fault(peer, new Error(`no channel to ${peer}`))
       return
@@ -212,7 +218,7 @@ export class StrategyExecutor {
     const key = `${role} ${id}`
     const transfer = { channel, name: transferName(this.#generation, id) }
     this.#transfers.set(key, transfer)
-    // Compared by identity: after a freeze or a cancel the same id may name another transfer.
+    // Transfers are compared by identity, because after a freeze or a cancellation the same id may name another transfer.
     const ends = () => this.#transfers.get(key) === transfer && this.#transfers.delete(key)
     channel[role](transfer.name, bytesOf(view(this.#ports.arenas, range))).then(
       () => {
@@ -227,7 +233,7 @@ export class StrategyExecutor {
   }
 }
 
-/** By their names and not by signals, which every transfer would pay for. */
+/** Cancels transfers by name. Abort signals would add a cost to every transfer. */
 function cancel(transfers: Iterable<Transfer>): void {
   for (const [channel, own] of Map.groupBy(transfers, transfer => transfer.channel)) {
     const names = new Set(own.map(transfer => transfer.name))
@@ -235,7 +241,7 @@ function cancel(transfers: Iterable<Transfer>): void {
   }
 }
 
-/** Transfers of one generation begin with its number, so that a channel can forget them all at once. */
+/** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */
 export function transferName(generation: number, id: string): string {
   return `${generation}:${id}`
 }

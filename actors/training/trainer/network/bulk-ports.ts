@@ -1,42 +1,43 @@
 import { InUseError, InvalidParametersError } from '../../../../common/index.ts'
 
-/** First and last port. */
+/** The first and the last port, inclusive. */
 export type PortRange = readonly [number, number]
 
-/** The ports of a node by which gradients come in, as its trainers use them. */
+/** How a node's trainers use the ports for incoming gradient traffic. */
 export interface BulkPorts {
-  /** For the endpoints of trainers, from the lowest free one up. */
+  /** The ports for the trainers' endpoints. Each takes the lowest free port. */
   endpoints: PortRange
-  /** For their lanes: above as many ports as the node has trainers, so that lanes never take the last one a trainer could have. */
+  /** The ports for data connections. They start after one port per trainer, so that every trainer can always get an endpoint port. */
   lanes: PortRange
 }
 
 /**
- * @param trainers - that the node may run at once
- * @throws InvalidParametersError when they cannot have a port each
+ * Divides the `--bulk-ports` range between endpoints and data connections.
+ *
+ * @param trainers - the most trainers that the node runs at once
+ * @throws InvalidParametersError if the range has fewer ports than trainers
  */
 export function divide([first, last]: PortRange, trainers: number): BulkPorts {
   const count = last - first + 1
   if (count >= trainers) return { endpoints: [first, last], lanes: [first + trainers, last] }
   throw new InvalidParametersError(
-    `--bulk-ports ${first}-${last}: ${count} of the ${trainers} trainers of this node could take gradients in; give ${trainers} ports, or better ${2 * trainers}`
+    `--bulk-ports ${first}-${last} has ports for only ${count} of the ${trainers} trainers on this node; ` +
+      `give ${trainers} ports, or ${2 * trainers} for full speed`
   )
 }
 
-/** What to say where some trainers have no port for their lanes. */
+/** Returns a warning if some trainers will have no port for their data connections. */
 export function fewPorts({ endpoints: [first, last] }: BulkPorts, trainers: number): string[] {
   const count = last - first + 1
   if (count >= 2 * trainers) return []
-  return [
-    `gradients from other machines come in slower than they could: ${trainers} trainers use ${2 * trainers} ports, --bulk-ports has ${count}`
-  ]
+  return [`gradient traffic from other machines will be slower: ${trainers} trainers use ${2 * trainers} ports, --bulk-ports has ${count}`]
 }
 
 /**
- * Listens on the first port of a range that nothing else holds.
+ * Listens on the first free port of a range.
  *
  * @param addresses - multiaddrs with port 0
- * @param listen - throws InUseError when one of its addresses is taken
+ * @param listen - must throw InUseError if one of the addresses is in use
  */
 export async function onFreePort<T>(
   addresses: string[],
@@ -50,16 +51,16 @@ export async function onFreePort<T>(
       if (!(error instanceof InUseError)) throw error
     }
   }
-  throw new InUseError(`every port of --bulk-ports ${first}-${last} is in use; end what holds them, or start the node with more`)
+  throw new InUseError(`every port of --bulk-ports ${first}-${last} is in use; free some of them, or start the node with a larger range`)
 }
 
-/** Listens at all addresses, or at those of IPv4 alone: one of IPv6 may have gone since the trainer was told of it. */
-export async function onThoseLeft<T>(addresses: string[], listen: (addresses: string[]) => Promise<T>): Promise<T> {
-  const four = addresses.filter(address => address.startsWith('/ip4/'))
+/** Listens on all addresses or, if that fails, only on the IPv4 ones. An IPv6 address may have expired since the node listed it. */
+export async function withIpv4Fallback<T>(addresses: string[], listen: (addresses: string[]) => Promise<T>): Promise<T> {
+  const ipv4 = addresses.filter(address => address.startsWith('/ip4/'))
   try {
     return await listen(addresses)
   } catch (error) {
-    if (four.length === 0 || four.length === addresses.length) throw error
-    return await listen(four)
+    if (ipv4.length === 0 || ipv4.length === addresses.length) throw error
+    return await listen(ipv4)
   }
 }

@@ -1,14 +1,15 @@
 import type { Clock, Logger } from '../../../../common/index.ts'
 import type { Authority } from '../../../../mesh/index.ts'
 
-const HOUR = 3_600_000
+const CHECK_INTERVAL_MS = 3_600_000
 
 /**
- * Has a trainer's certificate renewed when half of its life is over: newcomers and broken channels need a valid one as long as the job runs.
+ * Renews a trainer's certificate once half of its lifetime has passed. A valid one is needed throughout the job, to connect to joining
+ * trainers and to reopen broken channels.
  *
- * @param certify - asks the node for another certificate
- * @param wallClock - ms
- * @returns ends it
+ * @param certify - requests a new certificate from the node
+ * @param wallClock - returns the time in milliseconds since the Unix epoch
+ * @returns a function that stops the renewals
  */
 export function keepCertified(
   authority: Pick<Authority, 'chain' | 'adopt'>,
@@ -16,15 +17,15 @@ export function keepCertified(
   { clock, logger, wallClock = Date.now }: { clock: Clock; logger: Logger; wallClock?: () => number }
 ): () => void {
   let cancel = () => {}
-  const look = async () => {
+  const check = async () => {
     const { issued, expiry } = authority.chain()!.leaf
     if (wallClock() > (issued + expiry) / 2) {
       await certify()
         .then(certificate => authority.adopt(certificate))
-        .catch(error => logger.warn(`this trainer's certificate is not renewed yet: ${error.message}`))
+        .catch(error => logger.warn(`this trainer's certificate is not renewed yet and will be requested again: ${error.message}`))
     }
-    cancel = clock.setTimer(HOUR, () => void look())
+    cancel = clock.setTimer(CHECK_INTERVAL_MS, () => void check())
   }
-  void look()
+  void check()
   return () => cancel()
 }

@@ -1,21 +1,21 @@
 import { MalformedError } from '../../../../common/index.ts'
 
-/** What trainers say to one another beside transfers. */
+/** A control message between trainers. Parameters and gradients are sent separately, as transfers. */
 export type TrainerMessage =
-  /** For the exchange strategy. */
+  /** A message for the exchange strategy. */
   | { type: 'strategy'; generation: number; body: Uint8Array }
-  /** "Send me the state that generation begins with": parameters, optimizer, in the regions named. */
+  /** Requests the state that this generation starts from: the parameters, the optimizer state and the strategy's state. */
   | { type: 'state'; generation: number }
-  /** The sample ledger of an asynchronous job, as its core encodes it. */
+  /** A message for the sample ledger of an asynchronous job. */
   | { type: 'ledger'; body: Uint8Array }
-  /** "Send me your parameters: the run is over", number `round`. */
+  /** Requests the receiver's parameters for the final model. `round` numbers the attempts to collect it. */
   | { type: 'final'; round: number }
-  /** The answer: the push-sum weight of the parameters that follow as a transfer; 0 where there are none. */
+  /** Answers `final` with the push-sum weight of the parameters, which follow as a transfer. A weight of 0 means that none follow. */
   | { type: 'weight'; round: number; weight: number }
 
 const kinds = ['strategy', 'state', 'ledger', 'final', 'weight'] as const
 
-/** One byte of kind, four of generation or round (little-endian), then the body. */
+/** Encodes the type in one byte, the generation or round in four (little-endian), and then the body. */
 export function encodeMessage(message: TrainerMessage): Uint8Array {
   const body = 'body' in message ? message.body : new Uint8Array(message.type === 'weight' ? 8 : 0)
   const bytes = new Uint8Array(5 + body.length)
@@ -30,7 +30,7 @@ export function encodeMessage(message: TrainerMessage): Uint8Array {
 /** @throws MalformedError */
 export function decodeMessage(bytes: Uint8Array): TrainerMessage {
   const type = kinds[bytes[0] ?? 255]
-  if (type === undefined || bytes.length < 5) throw new MalformedError('a trainer message has no known kind')
+  if (type === undefined || bytes.length < 5) throw new MalformedError('malformed trainer message: unknown type or truncated header')
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
   const number = view.getUint32(1, true)
   const body = bytes.subarray(5)
@@ -44,9 +44,9 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'final':
       return { type, round: number }
     case 'weight': {
-      if (body.length !== 8) throw new MalformedError('a weight message has the wrong length')
+      if (body.length !== 8) throw new MalformedError(`malformed weight message: expected 8 bytes, but got ${body.length}`)
       const weight = view.getFloat64(5, true)
-      if (!(weight >= 0 && weight <= 1e6)) throw new MalformedError(`a trainer's weight cannot be ${weight}`)
+      if (!(weight >= 0 && weight <= 1e6)) throw new MalformedError(`malformed weight message: ${weight} is not between 0 and 1e6`)
       return { type, round: number, weight }
     }
   }

@@ -31,7 +31,7 @@ export interface PeerFaultsInit {
   /** Returns the other trainers of the job. */
   peers(): readonly JobPeer[]
   /** Asks the coordinator to evict either the unreachable trainers or this one. */
-  complain(diagnosis: Diagnosis): void
+  requestEviction(diagnosis: Diagnosis): void
   signal: AbortSignal
 }
 
@@ -111,7 +111,7 @@ export class PeerFaults {
     const reachable = probed.filter(peer => !failed.includes(peer) && peer.node !== this.#init.node)
     // The other failures only serve as evidence against this host. If it is healthy, a failed probe is no reason to evict those peers.
     const unreachable = reachable.length > 0 ? confirmed : failed
-    this.#init.complain({
+    this.#init.requestEviction({
       unreachable: unreachable.map(peer => peer.trainer),
       reachable: reachable.map(peer => peer.trainer),
       reason: symptoms.get(confirmed[0]!.trainer)!

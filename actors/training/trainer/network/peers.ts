@@ -3,8 +3,8 @@ import { type BulkChannel, type BulkEndpoint, type DataConnectionFactory, Stalle
 import { transferName } from '../loops/strategy-executor.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
-/** How long a channel is tried for in the background, ms. */
-const DIAL_PATIENCE = 20_000
+/** How long {@link Peers.dial} keeps trying to open a channel. */
+const DIAL_TIMEOUT_MS = 20_000
 
 /** Another trainer of the job and where its bulk endpoint listens. */
 export interface PeerAddress {
@@ -12,33 +12,34 @@ export interface PeerAddress {
   endpoints: string[]
 }
 
-/** The channels of one trainer to the others of its job. */
+/** Manages a trainer's channels to the other trainers of its job, and sends and receives control messages over them. */
 export class Peers {
-  /** This trainer's own name. */
+  /** This trainer's peer id. */
   readonly self: string
   readonly #endpoint: BulkEndpoint
   readonly #logger: Logger
   readonly #onMessage: (from: string, message: TrainerMessage) => void
-  /** Peers with a channel. */
+  /** The peers that have an open channel. */
   readonly #open = new Set<string>()
   readonly #dialing = new Set<string>()
-  /** Why there is no channel to a peer yet. */
+  /** The error of the last failed attempt to connect to each peer. */
   readonly #problems = new Map<string, string>()
   readonly #onChange: (peer: string, connected: boolean) => void
   readonly #onAlone: () => void
   readonly #onStall: (peer: string) => void
-  #sentBeside = 0
+  /** The bytes that no open channel counts: those of native allreduces and of closed channels. */
+  #otherBytesSent = 0
 
   constructor(init: {
     endpoint: BulkEndpoint
     self: string
     logger: Logger
     onMessage(from: string, message: TrainerMessage): void
-    /** A channel opened or closed. */
+    /** Called when a channel opens or closes. */
     onChange(peer: string, connected: boolean): void
-    /** It was tried for long to reach a peer by {@link dial}, and there is no channel to any other either. */
+    /** Called when {@link Peers.dial} times out while no channel to any peer is open. */
     onAlone?(): void
-    /** The channel to a peer was closed because it had stopped delivering data. */
+    /** Called when the channel to a peer was closed because it had stopped delivering data. */
     onStall?(peer: string): void
   }) {
     this.#endpoint = init.endpoint
@@ -59,14 +60,14 @@ export class Peers {
     return this.#endpoint.lanes(peer)
   }
 
-  /** So many bytes have left over such lanes. */
-  sentBeside(bytes: number): void {
-    this.#sentBeside += bytes
+  /** Counts bytes that a native allreduce has sent over its own data connections. */
+  addBytesSent(bytes: number): void {
+    this.#otherBytesSent += bytes
   }
 
-  /** Over the channels to `peers`, and over all lanes beside channels. */
+  /** Returns the bytes sent over the open channels to `peers`, over closed channels, and by native allreduces. */
   bytesSent(peers: readonly string[]): number {
-    return peers.reduce((sum, peer) => sum + (this.channel(peer)?.statistics.bytesSent ?? 0), this.#sentBeside)
+    return peers.reduce((sum, peer) => sum + (this.channel(peer)?.statistics.bytesSent ?? 0), this.#otherBytesSent)
   }
 
   /** Returns the payload bytes that the open channels have received. */
@@ -74,35 +75,35 @@ export class Peers {
     return [...this.#open].reduce((sum, peer) => sum + (this.channel(peer)?.statistics.payloadBytesReceived ?? 0), 0)
   }
 
-  /** How many open channels travel by which way. */
-  ways(): Record<string, number> {
-    const ways: Record<string, number> = {}
+  /** Returns the number of open channels for each transport. */
+  transportCounts(): Record<string, number> {
+    const counts: Record<string, number> = {}
     for (const peer of this.#open) {
       const kind = this.channel(peer)?.kind
-      if (kind !== undefined) ways[kind] = (ways[kind] ?? 0) + 1
+      if (kind !== undefined) counts[kind] = (counts[kind] ?? 0) + 1
     }
-    return ways
+    return counts
   }
 
-  /** Who may connect from now on. */
+  /** Replaces the set of peers that may connect. */
   allow(peers: Iterable<string>): void {
     const allowed = new Set(peers)
     this.#endpoint.allow(peer => allowed.has(peer))
     for (const peer of this.#problems.keys()) if (!allowed.has(peer)) this.#problems.delete(peer)
   }
 
-  /** Forgets the transfers of `generation`, and takes back the keys to this trainer's memory that peers had in it. */
+  /** Cancels the transfers of `generation` and revokes the keys with which peers could access this trainer's memory. */
   endGeneration(generation: number): void {
     for (const peer of this.#open) this.channel(peer)?.cancel(id => id.startsWith(transferName(generation, '')))
     this.#endpoint.renew()
   }
 
-  /** What the last attempt to connect to `peer` ended with. */
+  /** Returns the error of the last failed attempt to connect to `peer`. */
   problem(peer: string): string | undefined {
     return this.#problems.get(peer)
   }
 
-  /** Opens channels to all of `peers`, trying again until they stand or `signal` is aborted. */
+  /** Opens channels to all `peers`, and retries until they are open or `signal` is aborted. */
   async connect(peers: readonly PeerAddress[], signal: AbortSignal): Promise<void> {
     await Promise.all(
       peers.map(async ({ trainer, endpoints }) => {
@@ -122,12 +123,12 @@ export class Peers {
     )
   }
 
-  /** Opens a channel in the background, unless there is one or it is being opened. One to a peer that dies meanwhile is given up after a while. */
+  /** Opens a channel in the background, unless one is open or being opened. It gives up after a timeout, because the peer may have died. */
   dial(address: PeerAddress, signal: AbortSignal): void {
     const { trainer } = address
     if (this.#dialing.has(trainer) || this.channel(trainer) !== undefined) return
     this.#dialing.add(trainer)
-    this.connect([address], AbortSignal.any([signal, AbortSignal.timeout(DIAL_PATIENCE)]))
+    this.connect([address], AbortSignal.any([signal, AbortSignal.timeout(DIAL_TIMEOUT_MS)]))
       .catch(error => {
         this.#logger.debug(`no channel to ${trainer}: ${error instanceof Error ? error.message : error}`)
         if (!signal.aborted && this.#open.size === 0) this.#onAlone()
@@ -135,7 +136,7 @@ export class Peers {
       .finally(() => this.#dialing.delete(trainer))
   }
 
-  /** Sends a message if there is a channel. @returns whether there was */
+  /** Sends a message without waiting for its delivery. Returns false if there is no channel or the channel refuses the message. */
   send(peer: string, message: TrainerMessage): boolean {
     const channel = this.channel(peer)
     if (channel === undefined) return false
@@ -160,7 +161,7 @@ export class Peers {
     this.#open.add(channel.peer)
     channel.onClose(error => {
       if (error instanceof StalledError) this.#onStall(channel.peer)
-      this.#sentBeside += channel.statistics.bytesSent
+      this.#otherBytesSent += channel.statistics.bytesSent
       if (this.channel(channel.peer) === undefined) this.#open.delete(channel.peer)
       this.#onChange(channel.peer, false)
     })

@@ -45,7 +45,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   }
   const session = new AsynchronousSession(
     {
-      ...{ run, self: 'new', peers, reporter: { initial: async () => {} }, random: createRng('newcomer'), logger: silentLogger },
+      ...{ run, self: 'new', peers, reporter: { loadInitialState: async () => {} }, random: createRng('newcomer'), logger: silentLogger },
       // Whoever waits by it for long waits for a few turns.
       clock: { ...systemClock, now: () => (waited += 500) }
     } as unknown as SessionInit,
@@ -168,7 +168,7 @@ async function collect(theirs: Record<string, number>, pace?: (peer: string) => 
   const model = await collectModel({
     ...{ run: run as TrainingRun, round: 1, weight: theirs['self']!, channels: channels as unknown as Peers, weights },
     peers: Object.keys(theirs).filter(name => name !== 'self'),
-    score: async parameters => void scored.push([...parameters]),
+    onReplica: async parameters => void scored.push([...parameters]),
     // Whoever waits by it for long waits for a few turns.
     clock: { ...systemClock, setTimer: (_, callback) => systemClock.setTimer(5, callback) },
     ...{ signal: new AbortController().signal, logger: silentLogger }

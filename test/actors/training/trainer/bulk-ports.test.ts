@@ -1,5 +1,5 @@
 import t from 'tap'
-import { divide, fewPorts, onFreePort, onThoseLeft } from '../../../../actors/training/trainer/network/bulk-ports.ts'
+import { divide, fewPorts, onFreePort, withIpv4Fallback } from '../../../../actors/training/trainer/network/bulk-ports.ts'
 import { InUseError } from '../../../../common/index.ts'
 
 t.test('lanes never take the last port that a trainer could have', t => {
@@ -34,6 +34,6 @@ t.test('an IPv6 address that has gone keeps no trainer from listening', async t 
     if (addresses.includes(six)) throw new Error('EADDRNOTAVAIL')
     return addresses
   }
-  t.same(await onThoseLeft([four, six], listen), [four])
-  await t.rejects(onThoseLeft([six], listen), /EADDRNOTAVAIL/)
+  t.same(await withIpv4Fallback([four, six], listen), [four])
+  await t.rejects(withIpv4Fallback([six], listen), /EADDRNOTAVAIL/)
 })

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { DISMISSAL, Dismissal } from '../../../../actors/training/trainer/stop-timeout.ts'
+import { STOP_TIMEOUT_MS, StopTimeout } from '../../../../actors/training/trainer/stop-timeout.ts'
 
 t.test('a stopped trainer that nobody dismisses ends, but not while it writes its checkpoint', async t => {
   const timers: { delay: number; callback: () => void }[] = []
@@ -8,19 +8,19 @@ t.test('a stopped trainer that nobody dismisses ends, but not while it writes it
     timers.push({ delay, callback })
     return () => {}
   }
-  const dismissal = new Dismissal({ now: () => 0, setTimer }, () => ended++)
+  const timeout = new StopTimeout({ now: () => 0, setTimer }, () => ended++)
   const slow = Promise.withResolvers<string>()
-  const first = dismissal.after(() => slow.promise)
+  const first = timeout.after(() => slow.promise)
   t.same(timers, [], 'it may take any time')
   await t.rejects(
-    dismissal.after(() => Promise.reject(new Error('the disk is full'))),
+    timeout.after(() => Promise.reject(new Error('the disk is full'))),
     { message: 'the disk is full' }
   )
   timers[0]!.callback()
   t.equal(ended, 0, 'another is still being written')
   slow.resolve('000020')
   t.equal(await first, '000020')
-  t.equal(timers[1]!.delay, DISMISSAL)
+  t.equal(timers[1]!.delay, STOP_TIMEOUT_MS)
   timers[1]!.callback()
   t.equal(ended, 1)
 })

@@ -1,14 +1,14 @@
 import t from 'tap'
 import { commit, createLedger } from '../../../../actors/training/ledger/index.ts'
-import { EpochAccounts } from '../../../../actors/training/trainer/loops/epoch-reports.ts'
+import { EpochReports } from '../../../../actors/training/trainer/loops/epoch-reports.ts'
 
 t.test('the epochs of a run are told when they have changed, not those of the run that it goes on from', async t => {
   const ledger = createLedger({ job: 'j', samples: 4, rangeSize: 2, epochs: 3 })
   for (const range of [0, 1]) commit(ledger, 0, range, 'a')
-  const told: number[][] = []
-  const accounts = new EpochAccounts(ledger, (...figures) => told.push(figures))
+  const reported: number[][] = []
+  const reports = new EpochReports(ledger, (...counts) => reported.push(counts))
   commit(ledger, 1, 0, 'a')
-  accounts.tell(1)
+  reports.report(1)
   for (const [epoch, range] of [
     [1, 1],
     [2, 0],
@@ -16,9 +16,9 @@ t.test('the epochs of a run are told when they have changed, not those of the ru
   ] as const) {
     commit(ledger, epoch, range, 'a')
   }
-  accounts.tellAll()
-  accounts.tellAll()
-  t.same(told, [
+  reports.reportAll()
+  reports.reportAll()
+  t.same(reported, [
     [1, 2, 0],
     [1, 4, 0],
     [2, 4, 0]

@@ -15,7 +15,7 @@ function trainer(broken: string[]) {
     clock,
     node: 'a',
     peers: () => peers,
-    complain: diagnosis => void complaints.push(diagnosis),
+    requestEviction: diagnosis => void complaints.push(diagnosis),
     signal: new AbortController().signal
   })
   return { clock, complaints, faults }

@@ -91,7 +91,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
         }
       }
       const reporter = {
-        initial: async () => run.fromSeed(),
+        loadInitialState: async () => run.fromSeed(),
         applied({ aheadMs }: AppliedStep) {
           ahead.push(aheadMs!)
           if (run.finished) done.resolve()
@@ -123,8 +123,8 @@ async function train(t: Test, way: Way): Promise<Trained> {
   for (const { session } of ran) session.end()
   for (const { session, init } of ran) {
     const next = new SynchronousSession(init, { ...group, generation: 2 }, session)
-    t.equal(next.exchange, session.exchange, 'the next generation goes on with what the strategy knows')
-    t.not(new SynchronousSession(init, group).exchange, session.exchange)
+    t.equal(next.strategyState, session.strategyState, 'the next generation goes on with what the strategy knows')
+    t.not(new SynchronousSession(init, group).strategyState, session.strategyState)
   }
   for (const { run } of ran) await run.close()
   await Promise.all(pair.map(trainer => trainer.stop()))

@@ -4,16 +4,16 @@ import { StepTimes } from '../../../../actors/training/trainer/loops/step-times.
 t.test('the exchange counts from the gradients on, and with rounds what comes after the step', async t => {
   let now = 0
   const step = (times: StepTimes) => {
-    times.next()
-    times.computes()
+    times.stepRequested()
+    times.computeStarted()
     now += 6
-    times.exchanges()
+    times.exchangeStarted()
     now += 4
-    times.computed()
+    times.computeFinished()
     now += 3
-    const spent = times.exchanged()
+    const spent = times.exchangeFinished()
     now += 1
-    const updateMs = times.applied()
+    const updateMs = times.updateFinished()
     now += 20
     return { ...spent, updateMs }
   }
