@@ -1,6 +1,10 @@
 import { bytes, count, figure, percent, table, width } from '../../common/text/index.ts'
 import type { PlanRow } from './plan.ts'
 
+const BAR_COLUMNS = 12
+/** The width of the shortest heading above a bar. Shorter bars would save no space. */
+const SHORT_BAR_COLUMNS = 9
+
 /** Formats a plan as a table with a bar for each metric. If the bars do not fit in `columns`, they get a second table. */
 export function planLines(rows: readonly PlanRow[], columns: number): string[] {
   const most = (of: (row: PlanRow) => number) => Math.max(...rows.map(of), Number.MIN_VALUE)
@@ -37,31 +41,31 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
         ...(row.unfinished ? ['unfinished'] : [])
       ].join(', ')
     ])
-    return table(head, cells, { columns: wide ? Number.POSITIVE_INFINITY : columns, fold: ['by'] })
+    return table(head, cells, { columns: wide ? Number.POSITIVE_INFINITY : columns, fold: ['by', 'step', 'sent/step'] })
   }
-  const below = () => [
-    '',
-    ...table(
-      ['strategy', 'network', 'trainers', 'samples/s', 'efficiency', 'sent/step'],
-      rows.map(row => [
+  const below = () => {
+    const head = ['strategy', 'network', 'trainers', 'samples/s', 'efficiency', 'sent/step']
+    const withBars = (size: number, columns: number) => {
+      const cells = rows.map(row => [
         row.strategy,
         row.network,
         count(row.trainers),
-        bar(row.samplesPerSecond / fastest),
-        bar(row.efficiency),
-        bar(row.bytesPerStep / largest)
-      ]),
-      { columns }
-    )
-  ]
+        ...[row.samplesPerSecond / fastest, row.efficiency, row.bytesPerStep / largest].map(fraction => bar(fraction, size))
+      ])
+      return table(head, cells, { columns, fold: ['network', 'trainers'] })
+    }
+    // Shorten the bars first, so that long strategy names stay whole.
+    const full = withBars(BAR_COLUMNS, Number.POSITIVE_INFINITY)
+    return ['', ...(full.every(line => width(line) <= columns) ? full : withBars(SHORT_BAR_COLUMNS, columns))]
+  }
   const wide = lines(true)
   const unfinished = 'unfinished: churn stopped all progress, so the row covers only the work done until then'
   const fits = wide.every(line => width(line) <= columns)
   return [...(fits ? wide : lines(false)), ...(rows.some(row => row.unfinished) ? [unfinished] : []), ...(fits ? [] : below())]
 }
 
-/** Draws a fraction as a bar of up to 12 columns. */
-function bar(fraction: number): string {
-  const eighths = Math.round(Math.max(0, Math.min(1, fraction)) * 96)
+/** Draws a fraction as a bar of up to `size` columns. */
+function bar(fraction: number, size = BAR_COLUMNS): string {
+  const eighths = Math.round(Math.max(0, Math.min(1, fraction)) * size * 8)
   return '█'.repeat(eighths >> 3) + (['', '▏', '▎', '▍', '▌', '▋', '▊', '▉'][eighths & 7] ?? '')
 }

@@ -148,6 +148,15 @@ t.test('a plan has a bar for each figure, in a table of their own where there is
   )
 })
 
+t.test('a long strategy name stays whole in both tables at 80 columns', async t => {
+  const [row] = await plan(init({ trainers: [2] }))
+  for (const strategy of ['allreduce:codec=top-k:0.001', 'allreduce:codec=adaptive-threshold:0.1']) {
+    const lines = planLines([{ ...row!, strategy }], 80)
+    t.equal(lines.filter(line => line.startsWith(`${strategy} `)).length, 2)
+    t.ok(lines.every(line => line.length <= 80))
+  }
+})
+
 t.test('matrices of planned models are all but their vectors', async t => {
   for (const { name, parameters } of plannedModels) {
     const share = plannedMatrices(name).reduce((sum, { rows, columns }) => sum + rows * columns, 0) / parameters
