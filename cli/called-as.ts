@@ -2,8 +2,8 @@ import { accessSync, constants } from 'node:fs'
 import { delimiter, join, sep } from 'node:path'
 
 /**
- * How this user calls the command: `mesh` where their shell finds one, else `npx mesh`, as in a clone or beside a local installation. What npm starts has folders of
- * `node_modules` in its path; the user's shell does not.
+ * Returns what the user types to run this command: `mesh` if their shell can find it, otherwise `npx mesh`, as in a clone or with a local
+ * installation. The `node_modules` folders that npm adds to PATH are ignored, because the user's shell does not have them.
  */
 export function calledAs({ PATH = '' }: NodeJS.ProcessEnv): string {
   const folders = PATH.split(delimiter).filter(folder => folder !== '' && !folder.split(sep).includes('node_modules'))

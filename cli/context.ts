@@ -2,43 +2,42 @@ import type { EmbeddedNode, NodeService, RunningNode, StartEmbeddedOptions, Star
 import type { FoundNode } from './control/discover.ts'
 import type { Output, Sink } from './terminal/output.ts'
 
-/** What the command asks of a node in its own process. */
+/** The part of an in-process node that the commands use. */
 export type LocalNode = NodeService & Pick<RunningNode, 'stateDir' | 'taken' | 'founded' | 'warnings' | 'closed'>
 
 export type LocalMesh = LocalNode & Pick<EmbeddedNode, 'keepFiles'>
 
-/** All that the command has from outside. Tests bring their own. */
+/** The commands' interface to the process and the machine. Tests provide their own. */
 export interface World {
   stdout: Sink
   stderr: Sink
   env: NodeJS.ProcessEnv
-  /** What relative paths on the command line start from. */
+  /** The base of relative paths on the command line. */
   cwd: string
-  /** Monotonic ms. */
+  /** Returns monotonic time in milliseconds. */
   now(): number
-  /** The time of day, for names and records. */
+  /** Returns the wall-clock time, for folder names and records. */
   date(): Date
-  /** Calls `handler` each time the user asks this process to end, with the signal that says so. @returns what undoes it */
+  /** Calls `handler` each time a signal asks this process to stop. @returns a function that removes the handler */
   onInterrupt(handler: (signal: NodeJS.Signals) => void): () => void
   startNode(options: StartNodeOptions): Promise<LocalNode>
   startEmbedded(options: StartEmbeddedOptions): Promise<LocalMesh>
 }
 
-/** What every subcommand is built with. */
+/** The state that all subcommands share. */
 export interface Context extends World {
   output: Output
-  /** What the process ends with. */
   exitCode: number
-  /** What the user types to call this command, for lines that say what to type next. */
+  /** What the user types to run this command, for messages that suggest another command. */
   mesh: string
-  /** Folder that holds the state folders of this user's nodes. */
+  /** The folder that contains the state folders of this user's nodes. */
   stateBase: string
   /**
-   * The node to talk to, by `--node` or the first one that answers.
+   * Connects to the node named by `--node`, or else to the first one that responds.
    *
-   * @param options.job - take the first one that knows it, where there is one
-   * @param options.embedded - take also the one inside a running `mesh train`, after all others; true by default
-   * @throws NotFoundError when there is none
+   * @param options.job - prefer the first node that knows this job
+   * @param options.embedded - also consider the embedded node of a running `mesh train`, after all others; true by default
+   * @throws NotFoundError if no such node is running
    */
   node(name?: string, options?: { job?: string; embedded?: boolean }): Promise<FoundNode>
 }

@@ -3,17 +3,17 @@ import { hash32, UnreachableError } from '../common/index.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
 import type { Output } from './terminal/output.ts'
 
-/** Through which node a job is followed; another one takes its place when it goes away. */
-export interface Through {
+/** The node through which a job is followed. `service` is replaced if that node goes away. */
+export interface JobSource {
   service: NodeService
 }
 
 export interface FollowInit {
-  through: Through
+  source: JobSource
   job: string
-  /** Go on until the job ends. @default true */
+  /** Keep following until the job ends. @default true */
   live?: boolean
-  /** Another node of this machine to follow through when the present one is gone. */
+  /** Finds another node on this machine to fail over to. */
   next?(): Promise<NodeService | undefined>
   signal?: AbortSignal
 }
@@ -22,14 +22,14 @@ export interface ShowJobInit extends FollowInit {
   output: Output
   /** Replaces each event before it is used. */
   rewrite?(event: JobEvent): JobEvent
-  /** Told of every event before it is shown. */
+  /** Receives each event before it is shown. */
   onEvent?(event: JobEvent): void
 }
 
-/** Shows a job's events as they come, until it ends. @returns the job as the events told it */
+/** Prints a job's events as they arrive, until the job ends. @returns the final view of the job */
 export async function showJob({ output, rewrite, onEvent, ...init }: ShowJobInit): Promise<JobView> {
-  const { through, job, signal } = init
-  const status: JobStatus = await through.service.job(job, { signal })
+  const { source, job, signal } = init
+  const status: JobStatus = await source.service.job(job, { signal })
   const { epochs, steps } = status.spec
   const view = createView({ job, epochs, ...(steps === undefined ? {} : { steps }), epochSize: status.epochSize })
   for await (const received of followJob(init)) {
@@ -37,7 +37,7 @@ export async function showJob({ output, rewrite, onEvent, ...init }: ShowJobInit
     onEvent?.(event)
     output.record(event)
     const lines = observe(view, event)
-    // The live line stands below what is printed, so it has to know first; the job's end is printed below it.
+    // Update the live line first, because it is redrawn below each printed line. The job's final state is printed below the live line.
     if (event.type === 'state' && isFinal(event.state)) output.endLive()
     else output.setLive(progressLine(view, output.columns - 1))
     for (const { text, live } of lines) if (live || !output.live) output.line(text)
@@ -47,23 +47,23 @@ export async function showJob({ output, rewrite, onEvent, ...init }: ShowJobInit
 }
 
 /**
- * A job's events, also beyond the death of the node that tells them. Every node tells all of them, each in an order of its own: what
- * has been told is left out, as often as it was told. Metrics, of which a long job has millions, are counted for each trainer, whose own
- * come in order.
+ * Yields a job's events, and fails over to another node if the current one goes away. Every node replays all events, but in its own
+ * order, so duplicates are skipped by counting how often each event has been yielded. A long job has millions of metrics events; these
+ * are counted per trainer instead, which works because each trainer's metrics arrive in order.
  *
- * @throws UnreachableError when the node is gone and there is no other
+ * @throws UnreachableError if the node is gone and there is no other
  */
-export async function* followJob({ through, job, live, next, signal }: FollowInit): AsyncGenerator<JobEvent> {
-  const told = new Map<number | string, number>()
+export async function* followJob({ source, job, live, next, signal }: FollowInit): AsyncGenerator<JobEvent> {
+  const yielded = new Map<number | string, number>()
   for (;;) {
-    const again = new Map<number | string, number>()
+    const received = new Map<number | string, number>()
     try {
-      for await (const event of through.service.follow(job, { live, signal })) {
+      for await (const event of source.service.follow(job, { live, signal })) {
         const key = event.type === 'metrics' ? event.trainer : keyOf(event)
-        const times = (again.get(key) ?? 0) + 1
-        again.set(key, times)
-        if (times <= (told.get(key) ?? 0)) continue
-        told.set(key, times)
+        const times = (received.get(key) ?? 0) + 1
+        received.set(key, times)
+        if (times <= (yielded.get(key) ?? 0)) continue
+        yielded.set(key, times)
         yield event
       }
       return
@@ -71,19 +71,15 @@ export async function* followJob({ through, job, live, next, signal }: FollowIni
       if (!(error instanceof UnreachableError) || signal?.aborted) throw error
       const other = await next?.()
       if (other === undefined) {
-        throw new UnreachableError(
-          `the node that was followed is gone; the job goes on with the others, or when it runs again: mesh logs ${job}`,
-          {
-            cause: error
-          }
-        )
+        const advice = `the job continues on the other nodes, or when that node restarts: mesh logs ${job}`
+        throw new UnreachableError(`the node that was followed is gone; ${advice}`, { cause: error })
       }
-      through.service = other
+      source.service = other
     }
   }
 }
 
-/** 53 bits of a hash of the event, whatever the order of its fields. */
+/** Returns a 53-bit hash of the event that does not depend on the order of its fields. */
 function keyOf(event: JobEvent): number {
   const text = JSON.stringify(Object.entries(event).sort(([a], [b]) => (a < b ? -1 : 1)))
   return hash32(text) * 2 ** 21 + (hash32(text, 1) >>> 11)

@@ -1,9 +1,12 @@
 import { AbortedError } from '../common/index.ts'
 import type { World } from './context.ts'
 
+/** The exit code after Ctrl-C. */
+export const INTERRUPTED = 130
+
 /**
- * Runs `work` under the user's wish to end: the first one calls `onFirst`, the second one aborts `signal` and rejects at once,
- * whatever `work` is waiting for.
+ * Runs `work` and handles interrupts such as Ctrl-C. The first interrupt calls `onFirst`. The second one aborts `signal` and rejects
+ * immediately, without waiting for `work`.
  */
 export async function interruptible<T>(
   world: Pick<World, 'onInterrupt'>,
@@ -23,7 +26,7 @@ export async function interruptible<T>(
     else abort()
   })
   const done = work(controller.signal)
-  // Whichever loses the race has nobody left to tell.
+  // The race below reports the first outcome. A later rejection of the other promise no longer matters.
   done.catch(() => {})
   aborted.catch(() => {})
   try {
@@ -33,7 +36,7 @@ export async function interruptible<T>(
   }
 }
 
-/** As {@link interruptible}, where the first wish aborts `signal` too, but leaves `work` the time to remove what it has half written. */
+/** Like {@link interruptible}, but the first interrupt aborts `signal` and waits for `work` to clean up partly written files. */
 export async function abortable<T>(world: Pick<World, 'onInterrupt'>, work: (signal: AbortSignal) => Promise<T>): Promise<T> {
   const first = new AbortController()
   return await interruptible(

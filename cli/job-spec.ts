@@ -4,10 +4,10 @@ import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { optimizerOf, scheduleOf, type UpdateFlags } from './optimizer-options.ts'
 
-/** The flags of `mesh train` that describe the job, as the command line gives them. */
+/** The flags of `mesh train` that describe the job. */
 export interface JobFlags extends UpdateFlags {
   model?: string
-  /** A solver of Caffe's, in place of a model. */
+  /** A Caffe solver, given instead of a model. */
   solver?: string
   loss?: string
   freeze?: string[]
@@ -40,10 +40,10 @@ export interface JobFlags extends UpdateFlags {
   name?: string
 }
 
-/** Where steps alone end a job. */
+/** The epoch limit of a job that is limited only by `--steps`. */
 const MAX_EPOCHS = 1_000_000
 
-/** What a flag is when neither the command line nor the run that is resumed says it. */
+/** The values of flags that neither the command line nor the resumed run specifies. */
 export const defaults = {
   strategy: 'allreduce',
   trainers: 'all',
@@ -58,18 +58,18 @@ export const defaults = {
 } as const satisfies Partial<JobSpec>
 
 /**
- * The job that `flags` describe.
+ * Builds the job that `flags` describe.
  *
- * @param earlier - the job whose run is resumed, or what the model's file says: it stands for every flag that is not given
- * @param cwd - what a relative folder in `data` starts from
- * @throws InvalidParametersError naming the flag that is missing or contradicts another
+ * @param cwd - the base of relative paths in `data` and `weights`
+ * @param earlier - the job that is resumed, or the settings in the model file; it supplies every flag that is not given
+ * @throws InvalidParametersError if a flag is missing or contradicts another
  */
 export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {
   if (flags.batch !== undefined && flags.globalBatch !== undefined) {
-    throw new InvalidParametersError('--batch is per trainer and --global-batch for all of them together: give one of the two')
+    throw new InvalidParametersError('--batch is per trainer and --global-batch is the total: give one of the two')
   }
   if (flags.solver !== undefined && flags.model !== undefined) {
-    throw new InvalidParametersError('--solver names its net itself: leave --model away, or give the net alone with --model')
+    throw new InvalidParametersError('--solver already names a net: omit --model, or pass only the net with --model')
   }
   const model = flags.solver ?? flags.model ?? earlier?.model
   const data = flags.data === undefined ? earlier?.data : absoluteData(flags.data, cwd)
@@ -106,11 +106,11 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     optimizer: optimizerOf(flags, earlier?.optimizer),
     schedule: scheduleOf(flags, earlier?.schedule)
   }
-  // A rate that falls until the last step does so until the new one.
+  // If the learning rate decayed until the old last step, it now decays until the new one.
   const { schedule } = spec
   if (flags.steps !== undefined && flags.maxSteps === undefined && 'maxSteps' in schedule && schedule.maxSteps === earlier?.steps)
     spec.schedule = { ...schedule, maxSteps: flags.steps }
-  // Epochs are said in place of the steps of a file, or of an earlier run.
+  // --epochs replaces the step limit of a model file or an earlier run.
   if (flags.epochs !== undefined && flags.steps === undefined) delete spec.steps
   // Options belong to the strategy they were given for.
   if (flags.strategy !== undefined && flags.strategy !== earlier?.strategy) delete spec.strategyOptions
@@ -123,7 +123,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   }) as Record<string, string | number>
   if (Object.keys(named).length > 0) spec.strategyOptions = { ...spec.strategyOptions, ...named }
   delete spec.resume
-  // What a run came after is over when it is resumed.
+  // The dependencies of a run have already finished when it is resumed.
   if (flags.after === undefined) delete spec.after
   if (flags.batch !== undefined) {
     spec.batch = flags.batch
@@ -133,14 +133,16 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     delete spec.batch
   }
   if (spec.scaleLr && spec.globalBatch !== undefined) {
-    throw new InvalidParametersError('--scale-lr follows the total batch as the group changes; with --global-batch that never changes')
+    throw new InvalidParametersError(
+      '--scale-lr has no effect with --global-batch, because the total batch size never changes; omit one of them'
+    )
   }
   return spec
 }
 
 /**
- * `data` with a folder relative to `cwd`, or two with a comma between, made absolute, because the node that opens it was started elsewhere.
- * One that is not there stays: it may lie under one of the node's data roots.
+ * Makes the path in a dataset URI (or each of its comma-separated paths) absolute, because the node that opens it has another working
+ * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
  */
 function absoluteData(data: string, cwd: string): string {
   const [, name, path, query = ''] = /^(\w+):([^?]+)(\?.*)?$/s.exec(data) ?? []

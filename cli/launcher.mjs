@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// The `mesh` command's first step, readable by an old Node: finds a Node that can run the rest, and the rest.
+// The entry point of the `mesh` command. It finds a Node version that can run gradmesh, so it must itself run on old versions.
 import { spawnSync } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import module from 'node:module'
@@ -14,7 +14,7 @@ const dist = join(here, '..', 'dist')
 const built = join(dist, 'cli', 'main.js')
 const self = fileURLToPath(import.meta.url)
 const args = process.argv.slice(2)
-// A source tree is run from its sources, so that an old build never answers for new code.
+// A source tree always runs from source, so that a stale build is never used.
 const fromSource = existsSync(source)
 const stripsTypes = Boolean(process.features.typescript)
 
@@ -24,7 +24,8 @@ function fail(message) {
 }
 
 async function run(path) {
-  // Images are decoded by these threads, four unless it is said before the first of them works. Trainers inherit it, and there may be one a core.
+  // libuv's thread pool decodes images. It has four threads unless this is set before its first use.
+  // Trainers inherit the value, and there may be one trainer per core, so it is capped.
   process.env.UV_THREADPOOL_SIZE ??= String(Math.max(4, Math.min(16, availableParallelism())))
   useCompileCache()
   quietTypeStripping()
@@ -33,7 +34,7 @@ async function run(path) {
   await main(args)
 }
 
-/** The bundle to start from. The first start of new code makes it; where it cannot, as in a folder that is read-only, the module itself starts. */
+/** Returns the bundle to run, building it on the first start of new code. If that fails, as in a read-only folder, returns the module. */
 async function startOf(path) {
   const folder = join(fromSource ? join(here, '..') : dist, 'actors', 'runtime', 'program')
   const program = await import(pathToFileURL(join(folder, 'program.mjs')).href)
@@ -42,14 +43,14 @@ async function startOf(path) {
   return program.startOf(pathToFileURL(path))
 }
 
-/** Compiled code is kept from start to start, that of the processes this one will start too. */
+/** Caches compiled code between runs, for this process and its children. */
 function useCompileCache() {
   module.enableCompileCache?.()
   const folder = module.getCompileCacheDir?.()
   if (folder !== undefined) process.env.NODE_COMPILE_CACHE ??= dirname(folder)
 }
 
-/** Node 22 and 23 warn on every start that they strip types; the user of a command cannot do anything about it. */
+/** Node 22 and 23 warn about type stripping on every start, which users cannot do anything about. */
 function quietTypeStripping() {
   const emit = process.emitWarning
   process.emitWarning = (warning, ...rest) => {

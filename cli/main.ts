@@ -1,28 +1,32 @@
 import { isatty } from 'node:tty'
 import type { World } from './context.ts'
-import { INTERRUPTED, run } from './program.ts'
+import { INTERRUPTED } from './interrupt.ts'
+import { run } from './program.ts'
 import { isRelaunched } from './relaunch.mjs'
-import { mindStdout } from './stdout-errors.ts'
+import { handleStdoutErrors } from './stdout-errors.ts'
 
 /** Signals that ask a process to end. */
 const SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
-/** A wrapper (npm, an older Node) hands on the signal that the terminal gave the whole group: the same wish again, within this time, ms. */
-const ECHO = 300
+/**
+ * A terminal signals the whole process group, and a wrapper (npm or the relauncher) then forwards the same signal. A second signal
+ * within this time counts as such a duplicate.
+ */
+const DUPLICATE_SIGNAL_MS = 300
 
-/** After its work is done, a process that something still keeps alive ends by force, ms. */
-const LINGER = 2000
+/** If open handles keep the process alive after the command has finished, it exits anyway after this time. */
+const EXIT_TIMEOUT_MS = 2000
 
-/** The `mesh` command in this process. @param args - without the program's name */
+/** Runs the `mesh` command in this process. @param args - the arguments, without the program's name */
 export async function main(args: string[]): Promise<void> {
-  mindStdout(process)
-  // Nobody is left to be warned.
+  handleStdoutErrors(process)
+  // An error on stderr cannot be reported anywhere.
   process.stderr.on('error', () => {})
   const code = await run(args, world())
   process.exitCode = code
-  // What is still open after an interruption was left so on purpose.
+  // After an interrupt, the command deliberately does not wait for whatever is still open.
   if (code === INTERRUPTED) process.exit()
-  setTimeout(() => process.exit(), LINGER).unref()
+  setTimeout(() => process.exit(), EXIT_TIMEOUT_MS).unref()
 }
 
 function world(): World {
@@ -43,15 +47,15 @@ function world(): World {
 function onInterrupt(handler: (signal: NodeJS.Signals) => void): () => void {
   let last = Number.NEGATIVE_INFINITY
   const wrapped = isRelaunched() || /\bmesh\b/.test(process.env['npm_lifecycle_script'] ?? '')
-  const echo = wrapped ? ECHO : 0
-  // Without one, as under nohup, whose will to go on Node forgets when it starts, the end of some terminal is none of this process's.
+  const duplicateMs = wrapped ? DUPLICATE_SIGNAL_MS : 0
+  // Node resets the SIGHUP disposition that nohup sets, so a process without a terminal has to ignore that signal itself.
   const terminal = [0, 1, 2].some(fd => isatty(fd))
-  /** @param number - of a signal that came from outside */
+  /** @param number - set only for a real signal, and not for one that this process emitted itself */
   const listener = (signal: NodeJS.Signals, number?: number) => {
     if (signal === 'SIGHUP' && number !== undefined && !terminal) return
     const now = performance.now()
-    // The end of a terminal is told by the kernel, by its shell and by what was written to it: one wish.
-    if (now - last < echo || (signal === 'SIGHUP' && last !== Number.NEGATIVE_INFINITY)) return
+    // A closed terminal is reported by the kernel, by the shell and by failed writes. Together they count as one interrupt.
+    if (now - last < duplicateMs || (signal === 'SIGHUP' && last !== Number.NEGATIVE_INFINITY)) return
     last = now
     handler(signal)
   }

@@ -31,37 +31,37 @@ import {
   weightsForDescription
 } from '../models/index.ts'
 
-/** A model as a file or the zoo has it. */
+/** A model that was read from a file or built by name. */
 export interface SourceModel {
   graph: Graph
-  /** What described it; undefined where it came as a graph. */
+  /** The layer description, or undefined if the model was read as a graph. */
   description?: Description
-  /** Of what is random in its first values. */
+  /** The seed for random initial weights. */
   seed: number
-  /** What its file says and the graph does not have, in words. */
+  /** Phrases that describe what the file specifies but the graph cannot represent. */
   lost?: string[]
 }
 
-/** What the user says of a model where it leaves that open. */
-export interface ModelQuestion {
-  /** Of one sample. */
+/** Settings from the command line that complete or override those of the model. */
+export interface ReadOptions {
+  /** The shape of one sample. */
   input?: number[]
   classes?: number
   seed?: number
-  /** Path of a `.caffemodel` with the values of a net of Caffe's. */
+  /** The path of a `.caffemodel` file with the weights of a Caffe net. */
   weights?: string
 }
 
-/** What {@link writeModel} did. */
+/** The result of {@link writeModel}. */
 export interface Written {
   paths: string[]
-  /** What the form has no place for, in words. */
+  /** Phrases that describe what the output format cannot represent. */
   lost: string[]
 }
 
-const MAX_NET = 16 * 1024 * 1024
+const MAX_NET_LENGTH = 16 * 1024 * 1024
 
-/** What {@link readModel} and {@link writeModel} know by their endings. */
+/** The file extensions that {@link readModel} and {@link writeModel} support. */
 export const modelEndings = ['.onnx', '.yaml', '.yml', '.json', '.prototxt'] as const
 
 type Ending = (typeof modelEndings)[number]
@@ -72,15 +72,15 @@ function endingOf(path: string): Ending | undefined {
 }
 
 /**
- * A model of the zoo by its name, or from a file.
+ * Reads a model from a file, or builds a built-in model by name.
  *
- * @throws InvalidParametersError, MalformedError naming the file and the place
+ * @throws InvalidParametersError or MalformedError, naming the file and the position in it
  */
-export async function readModel(from: string, path: string, question: ModelQuestion): Promise<SourceModel> {
-  const { input, classes, seed, weights } = question
+export async function readModel(from: string, path: string, settings: ReadOptions): Promise<SourceModel> {
+  const { input, classes, seed, weights } = settings
   const ending = endingOf(from)
   if (weights !== undefined && ending !== '.prototxt')
-    throw new InvalidParametersError(`--weights goes with a net of Caffe's (.prototxt); ${from} has values of its own, or takes none`)
+    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${from}`)
   switch (ending) {
     case '.onnx':
       return { graph: await openOnnx(path, input === undefined ? {} : { sample: input, labelled: true }), seed: seed ?? 1 }
@@ -94,14 +94,14 @@ export async function readModel(from: string, path: string, question: ModelQuest
     case '.prototxt':
       return { ...(await readNet(path, input, weights)), seed: seed ?? 1 }
     default:
-      return fromZoo(from, question)
+      return fromZoo(from, settings)
   }
 }
 
-function fromZoo(from: string, { input, classes, seed }: ModelQuestion): SourceModel {
+function fromZoo(from: string, { input, classes, seed }: ReadOptions): SourceModel {
   if (/[\\/]|\.\w+$/.test(from) && !modelNames.includes(from)) {
     throw new InvalidParametersError(
-      `'${from.slice(0, 200)}' is no model: give a name of the zoo, or a file that ends in ${modelEndings.join(', ')}`
+      `'${from.slice(0, 200)}' is not a model: give the name of a built-in model, or a file that ends in ${modelEndings.join(', ')}`
     )
   }
   const { name, options } = parseModelName(from)
@@ -121,13 +121,14 @@ async function readBytes(path: string): Promise<Uint8Array> {
 
 async function readNet(path: string, input?: number[], weights?: string): Promise<Pick<SourceModel, 'graph' | 'lost'>> {
   const text = new TextDecoder().decode(await readBytes(path))
-  if (text.length > MAX_NET) throw new InvalidParametersError(`${path} has ${text.length} characters; a net has at most ${MAX_NET}`)
+  if (text.length > MAX_NET_LENGTH)
+    throw new InvalidParametersError(`${path} has ${text.length} characters; a net has at most ${MAX_NET_LENGTH}`)
   const net = parseNet(text, path)
   const shape = input ?? declaredShape(net)
   if (shape === undefined) {
-    throw new InvalidParametersError(`${path} does not say what shape its samples have; give it, for example with --input 3,227,227`)
+    throw new InvalidParametersError(`${path} does not specify the shape of its samples; give it, for example with --input 3,227,227`)
   }
-  // A mean is data, which training looks for: the net is shown without it.
+  // The mean file is part of the dataset and only training loads it, so the mean is zero here.
   const { meanFile } = caffeData(net, 'TEST')
   const { graph, test, train } = caffeModel(net, { shape, mean: () => new Float32Array(shape.reduce((a, b) => a * b, 1)) })
   if (weights !== undefined) loadWeights(test, [graph], readWeights(await readBytes(weights), weights), weights)
@@ -135,23 +136,23 @@ async function readNet(path: string, input?: number[], weights?: string): Promis
   const losses = new Set(train.layers.map(layer => layer.string('type')).filter(type => /Loss$/.test(type) && type !== 'SoftmaxWithLoss'))
   const lost = [
     ...(meanFile === undefined ? [] : [`the mean of its mean_file '${meanFile}'`]),
-    ...Array.from(losses, type => `its ${type}: say with --loss what is minimised`)
+    ...Array.from(losses, type => `its ${type}: choose the loss with --loss`)
   ]
   return { graph, lost }
 }
 
 /**
- * Writes a model in the form that the path's ending names; the values of a net of Caffe's go into a `.caffemodel` beside it.
+ * Writes a model in the format given by the path's extension. The weights of a Caffe net go into a `.caffemodel` file next to it.
  *
- * @throws InvalidParametersError naming the layer or node that it cannot express
+ * @throws InvalidParametersError naming the layer or node that the format cannot express
  */
 export async function writeModel(source: SourceModel, path: string, options: { force?: boolean }): Promise<Written> {
   const ending = endingOf(path)
   if (ending === undefined)
-    throw new InvalidParametersError(`'${path}' ends in none of ${modelEndings.join(', ')}, which say what is written`)
+    throw new InvalidParametersError(`cannot tell the output format of '${path}': the name must end in one of ${modelEndings.join(', ')}`)
   const { graph, description, seed, lost: before = [] } = source
-  const valued = [...graph.parameters.values()].some(p => p.filler.type === 'given')
-  const paths = ending === '.prototxt' && valued ? [path, path.replace(/\.prototxt$/i, '.caffemodel')] : [path]
+  const hasWeights = [...graph.parameters.values()].some(p => p.filler.type === 'given')
+  const paths = ending === '.prototxt' && hasWeights ? [path, path.replace(/\.prototxt$/i, '.caffemodel')] : [path]
   for (const made of paths) {
     if (existsSync(made) && options.force !== true) throw new InvalidParametersError(`${made} exists; --force overwrites it`)
   }
@@ -160,14 +161,14 @@ export async function writeModel(source: SourceModel, path: string, options: { f
     const arena = new Float32Array(layout.total)
     initialise(layout, seed, arena)
     await writeFile(path, exportModel(graph, layout, arena))
-    return { paths, lost: description?.training === undefined ? before : [...before, 'how it is trained'] }
+    return { paths, lost: description?.training === undefined ? before : [...before, 'the training settings'] }
   }
   const { graph: built, ...described }: Description & { graph: Graph } =
     description === undefined ? describeWithValues(graph) : { graph, ...description }
   if (ending === '.prototxt') {
     const text = printText(toCaffeNet(described.model))
     await writeFile(path, text)
-    if (valued) {
+    if (hasWeights) {
       const { train } = caffeModel(parseNet(text, path), { shape: graph.types.get(graph.inputs[0])!.shape.slice(1) as number[] })
       await writeFile(paths[1], weightsForDescription(train, built, seed))
     }
@@ -177,11 +178,11 @@ export async function writeModel(source: SourceModel, path: string, options: { f
       paths,
       lost: [
         ...before,
-        ...(training === undefined ? [] : ["how it is trained, which a solver's file says"]),
+        ...(training === undefined ? [] : ['the training settings, which Caffe keeps in a solver file']),
         ...(loss === undefined || loss === 'softmax-ce' ? [] : [`its loss '${loss}': the net has SoftmaxWithLoss`])
       ]
     }
   }
   await writeFile(path, ending === '.json' ? printJson(described) : printYaml(described))
-  return { paths, lost: valued ? [...before, 'the values of its parameters'] : before }
+  return { paths, lost: hasWeights ? [...before, 'the weights'] : before }
 }

@@ -14,7 +14,7 @@ import { InvalidParametersError } from '../common/index.ts'
 import { flag } from './options.ts'
 import { integer, number, oneOf, type Parser } from './parse.ts'
 
-/** The flags of `mesh train` that say how parameters follow gradients. */
+/** The flags of `mesh train` that configure the optimizer and the learning rate schedule. */
 export interface UpdateFlags {
   optimizer?: OptimizerSpec['name']
   momentum?: number
@@ -39,7 +39,7 @@ export interface UpdateFlags {
   warmUpFrom?: number
 }
 
-/** Flags of settings, where their names differ. */
+/** Pairs of a flag and the setting that it controls. */
 const optimizerFlags: [keyof UpdateFlags, string][] = [
   ...(['momentum', 'nesterov', 'beta1', 'beta2', 'rho', 'epsilon', 'trust', 'weightDecay', 'l1', 'clipNorm'] as const).map(
     (name): [keyof UpdateFlags, string] => [name, name]
@@ -58,30 +58,38 @@ const scheduleDefaults: Partial<Record<Schedule['policy'], object>> = {
 }
 
 export function updateOptions(): Option[] {
-  const share = number({ from: 0, below: 1 })
+  const fraction = number({ from: 0, below: 1 })
   const positive = number({ above: 0, to: 1e6 })
   return [
-    flag('--optimizer <name>', `${optimizerNames.join(', ')} (default: sgd)`, oneOf(...optimizerNames)),
-    flag('--momentum <m>', 'of sgd, lars (default: 0.9) and rmsprop (default: 0)', share),
-    flag('--nesterov', 'of sgd and lars: look ahead along the momentum', () => true),
-    flag('--optimizer-form <form>', "of sgd, adam, adamw: caffe's formula or pytorch's (default: pytorch)", oneOf('caffe', 'pytorch')),
-    flag('--beta1 <b>', 'of adam, adamw, lamb: share of the old mean (default: 0.9)', share),
-    flag('--beta2 <b>', 'of adam, adamw, lamb: share of the old square (default: 0.999)', share),
-    flag('--rho <r>', 'share of the old square: of rmsprop (default: 0.99), adadelta (default: 0.9)', share),
-    flag('--epsilon <e>', 'what keeps a quotient finite (default: the optimizer’s own)', share),
-    flag('--trust <c>', 'of lars: a layer’s rate over its norms’ quotient (default: 0.001)', positive),
-    flag('--weight-decay <d>', 'L2 (default: 0; adamw: 0.01)', number({ from: 0, to: 1e6 })),
-    flag('--l1 <d>', 'L1 (default: 0)', number({ from: 0, to: 1e6 })),
-    flag('--clip-norm <n>', 'largest norm of the whole gradient (default: none)', positive),
-    flag('--schedule <policy>', `of the rate: ${schedulePolicies.join(', ')} (default: fixed)`, oneOf(...schedulePolicies)),
-    flag('--gamma <factor>', 'of step, multistep (default: 0.1), exp, inv, sigmoid', number({ above: -1e6, to: 1e6 })),
-    flag('--step-size <n>', 'of step: after how many steps the rate falls; of sigmoid: the middle', integer(1)),
-    flag('--step-values <n,…>', 'of multistep: the steps at which the rate falls', steps),
-    flag('--power <p>', 'of poly (default: 1) and inv', number({ from: 0, to: 1e6 })),
-    flag('--max-steps <n>', 'of poly and cosine: when the rate has reached its end', integer(1)),
-    flag('--min-rate <fraction>', 'of cosine: its end, as a fraction of the rate (default: 0)', number({ from: 0, to: 1 })),
-    flag('--warm-up <steps>', 'steps in which the rate rises to its value, under any policy', integer(1)),
-    flag('--warm-up-from <fraction>', 'where it rises from (default: 0)', number({ from: 0, to: 1 }))
+    flag('--optimizer <name>', `the optimizer: ${optimizerNames.join(', ')} (default: sgd; docs/optimizers.md)`, oneOf(...optimizerNames)),
+    flag('--momentum <m>', 'momentum for sgd and lars (default: 0.9) and for rmsprop (default: 0)', fraction),
+    flag('--nesterov', 'use Nesterov momentum with sgd or lars', () => true),
+    flag(
+      '--optimizer-form <form>',
+      'the update formula for sgd, adam and adamw: caffe or pytorch (default: pytorch)',
+      oneOf('caffe', 'pytorch')
+    ),
+    flag('--beta1 <b>', 'decay rate of the first moment for adam, adamw and lamb (default: 0.9)', fraction),
+    flag('--beta2 <b>', 'decay rate of the second moment for adam, adamw and lamb (default: 0.999)', fraction),
+    flag('--rho <r>', 'decay rate of the squared gradients for rmsprop (default: 0.99) and adadelta (default: 0.9)', fraction),
+    flag('--epsilon <e>', 'term added to the denominator for numerical stability (default: depends on the optimizer)', fraction),
+    flag('--trust <c>', 'trust coefficient for lars (default: 0.001)', positive),
+    flag('--weight-decay <d>', 'weight decay (default: 0, or 0.01 for adamw)', number({ from: 0, to: 1e6 })),
+    flag('--l1 <d>', 'L1 regularization (default: 0)', number({ from: 0, to: 1e6 })),
+    flag('--clip-norm <n>', 'clip the global gradient norm to this value (default: no clipping)', positive),
+    flag('--schedule <policy>', `the learning rate schedule: ${schedulePolicies.join(', ')} (default: fixed)`, oneOf(...schedulePolicies)),
+    flag(
+      '--gamma <factor>',
+      'decay factor for step and multistep (default: 0.1), and for exp, inv and sigmoid',
+      number({ above: -1e6, to: 1e6 })
+    ),
+    flag('--step-size <n>', 'number of steps between decays for step, or the midpoint for sigmoid', integer(1)),
+    flag('--step-values <n,…>', 'the steps at which multistep decays the learning rate', steps),
+    flag('--power <p>', 'exponent for poly (default: 1) and inv', number({ from: 0, to: 1e6 })),
+    flag('--max-steps <n>', 'the step at which poly and cosine reach their final learning rate', integer(1)),
+    flag('--min-rate <fraction>', 'final learning rate for cosine, as a fraction of --lr (default: 0)', number({ from: 0, to: 1 })),
+    flag('--warm-up <steps>', 'number of steps of linear learning rate warm-up, with any schedule', integer(1)),
+    flag('--warm-up-from <fraction>', 'the fraction of the learning rate at which warm-up starts (default: 0)', number({ from: 0, to: 1 }))
   ]
 }
 
@@ -90,16 +98,16 @@ const steps: Parser<number[]> = (name, text) => text.split(',').map(part => inte
 /** @throws InvalidParametersError naming a flag that does not belong to the optimizer */
 export function optimizerOf(flags: UpdateFlags, earlier: OptimizerSpec | undefined): OptimizerSpec {
   const name = flags.optimizer ?? earlier?.name ?? 'sgd'
-  const base = earlier?.name === name ? earlier : { ...usual(name), ...lasting(earlier, name) }
+  const base = earlier?.name === name ? earlier : { ...usual(name), ...inheritedSettings(earlier, name) }
   return parseOptimizer({ ...base, ...chosen(flags, optimizerFlags, settingsOf(name), `--optimizer ${name}`) })
 }
 
-/** What stays of `earlier` where optimizer `name` takes its place: the settings that are no single optimizer's. */
-function lasting(earlier: OptimizerSpec | undefined, name: OptimizerSpec['name']): Partial<OptimizerSpec> {
+/** Returns the settings of `earlier` that still apply after switching to the optimizer `name`. */
+function inheritedSettings(earlier: OptimizerSpec | undefined, name: OptimizerSpec['name']): Partial<OptimizerSpec> {
   if (earlier === undefined) return {}
-  // A decay of these goes past the gradient: one of its size is right for no other, nor another's for them.
-  const apart = [earlier.name, name].some(one => one === 'adamw' || one === 'lamb')
-  const settings = ['l1', 'clipNorm', 'groups', ...(apart ? [] : ['weightDecay'])]
+  // AdamW and LAMB use decoupled weight decay, whose value is not interchangeable with that of other optimizers.
+  const decoupled = [earlier.name, name].some(one => one === 'adamw' || one === 'lamb')
+  const settings = ['l1', 'clipNorm', 'groups', ...(decoupled ? [] : ['weightDecay'])]
   return Object.fromEntries(Object.entries(earlier).filter(([setting]) => settings.includes(setting)))
 }
 
@@ -115,7 +123,7 @@ export function scheduleOf(flags: UpdateFlags, earlier: Schedule | undefined): S
   const missing = needed.filter(setting => spec[setting] === undefined).map(setting => dashed(flagOf(scheduleFlags, setting)))
   if (missing.length > 0) throw new InvalidParametersError(`--schedule ${policy} needs ${missing.join(' and ')}`)
   if (flags.warmUpFrom !== undefined && (flags.warmUp ?? before) === undefined) {
-    throw new InvalidParametersError('--warm-up-from belongs to --warm-up')
+    throw new InvalidParametersError('--warm-up-from requires --warm-up')
   }
   if (flags.warmUp !== undefined || before !== undefined) {
     spec['warmUp'] = {
@@ -132,12 +140,12 @@ function chosen(flags: UpdateFlags, table: [keyof UpdateFlags, string][], settin
   for (const [name, setting] of table) {
     if (flags[name] === undefined) continue
     if (!settings.includes(setting)) {
-      // A setting without a flag, as `groups`, is of descriptions only.
+      // Settings without a flag, such as `groups`, cannot be given on the command line and are not listed.
       const takes = table
         .filter(([, s]) => settings.includes(s))
         .map(([flag]) => dashed(flag))
         .join(', ')
-      throw new InvalidParametersError(`${dashed(name)} does not belong to ${owner}, which takes ${takes === '' ? 'nothing' : takes}`)
+      throw new InvalidParametersError(`${dashed(name)} does not apply to ${owner}, which takes ${takes === '' ? 'no options' : takes}`)
     }
     result[setting] = flags[name]
   }

@@ -2,7 +2,7 @@ import { Command, Option } from 'commander'
 import { quote } from '../common/text/index.ts'
 import type { Parser } from './parse.ts'
 
-/** A flag with a parser that knows the flag's name. */
+/** Creates a flag whose parser receives the flag's name, for use in error messages. */
 export function flag<T>(flags: string, description: string, parser: Parser<T>, fallback?: T): Option {
   const option = new Option(flags, description)
   option.argParser(text => parser(option.long as string, text))
@@ -10,30 +10,30 @@ export function flag<T>(flags: string, description: string, parser: Parser<T>, f
   return option
 }
 
-/** A flag that may be given several times; each value is checked by itself. */
+/** Creates a flag that may be repeated. Each value is parsed separately. */
 export function list(flags: string, description: string, parser: Parser<string>): Option {
   const option = new Option(flags, description)
   option.argParser((text, before: string[] | undefined) => [...(before ?? []), parser(option.long as string, text)])
   return option
 }
 
-/** Any text. */
+/** Accepts any string. */
 export const text: Parser<string> = (_, value) => value
 
-/** A subcommand with what all of them have. */
+/** Creates a subcommand with the `--json` flag. */
 export function subcommand(name: string, description: string): Command {
-  return new Command(name).description(description).option('--json', 'print JSON lines')
+  return new Command(name).description(description).option('--json', 'print one JSON object per line (docs/json.md)')
 }
 
-/** What names the node again in a line that says what to type next. */
+/** Returns the `--node` flag to append to a suggested command, if the user gave one. */
 export function atNode(node: string | undefined): string {
   return node === undefined ? '' : ` --node ${quote(node)}`
 }
 
-/** A subcommand that talks to a running node. */
+/** Creates a subcommand that talks to a running node. */
 export function nodeCommand(name: string, description: string): Command {
   return subcommand(name, description).option(
     '--node <name|folder>',
-    'node to talk to, by name or state folder (default: the first that runs, or that knows the job which is named)'
+    'the local node to use, by name or state folder (default: the first running node, or the first that knows the given job)'
   )
 }

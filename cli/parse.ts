@@ -1,14 +1,14 @@
 import type { FabricChoice, JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_TRAINERS } from '../common/index.ts'
 
-/** Turns the text of one flag into its value. @throws InvalidParametersError that names the flag and the text */
+/** Parses the value of one flag. @throws InvalidParametersError that names the flag and the value */
 export type Parser<T> = (flag: string, text: string) => T
 
 function wrong(flag: string, takes: string, text: string): InvalidParametersError {
   return new InvalidParametersError(`${flag} takes ${takes}, not '${text.slice(0, 100)}'`)
 }
 
-/** A whole number from `min` to `max`. */
+/** Parses an integer from `min` to `max`. */
 export function integer(min: number, max: number = Number.MAX_SAFE_INTEGER): Parser<number> {
   const takes = max === Number.MAX_SAFE_INTEGER ? `a whole number from ${min}` : `a whole number from ${min} to ${max}`
   return (flag, text) => {
@@ -18,7 +18,7 @@ export function integer(min: number, max: number = Number.MAX_SAFE_INTEGER): Par
   }
 }
 
-/** A number in an interval, each end open or closed. */
+/** Parses a number in an interval. `above` and `below` are exclusive bounds; `from` and `to` are inclusive. */
 export function number(interval: { above?: number; from?: number; below?: number; to?: number }): Parser<number> {
   const { above, from, below, to } = interval
   const bounds = [
@@ -50,7 +50,7 @@ export function oneOf<const T extends string>(...choices: T[]): Parser<T> {
 
 const units: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 }
 
-/** A time with its unit, `90s`, `30m`, `24h`, `7d`, as milliseconds. */
+/** Parses a duration such as `90s`, `30m`, `24h` or `7d` into milliseconds. */
 export function duration(min: number, max: number): Parser<number> {
   return (flag, text) => {
     const [, amount, unit] = /^(\d{1,9})(ms|s|m|h|d)$/.exec(text) ?? []
@@ -60,14 +60,14 @@ export function duration(min: number, max: number): Parser<number> {
   }
 }
 
-/** `key=value`, added to those given before. */
+/** Parses `key=value` and adds it to the earlier labels. */
 export function label(flag: string, text: string, before: Record<string, string>): Record<string, string> {
   const [, key, value] = /^([A-Za-z0-9][\w.-]{0,62})=(.{0,255})$/.exec(text) ?? []
   if (key === undefined || value === undefined) throw wrong(flag, 'key=value', text)
   return { ...before, [key]: value }
 }
 
-/** A number of trainers, `all`, or as many as there is room for between two numbers, `1..4`. */
+/** Parses a number of trainers, `all`, or a range such as `1..4`. */
 export function trainers(flag: string, text: string): JobSpec['trainers'] {
   if (text === 'all') return 'all'
   const [, first, last] = /^(\d{1,4})(?:\.\.(\d{1,4}))?$/.exec(text) ?? []
@@ -77,7 +77,7 @@ export function trainers(flag: string, text: string): JobSpec['trainers'] {
   return min === max ? min : { min, max }
 }
 
-/** Labels that a node must carry: `key=value`, comma-separated. */
+/** Parses the comma-separated `key=value` labels that a node must have. */
 export function where(flag: string, text: string, before: Record<string, string> = {}): Record<string, string> {
   let labels = before
   for (const part of text.split(',')) {
@@ -92,14 +92,14 @@ export function where(flag: string, text: string, before: Record<string, string>
   return labels
 }
 
-/** A job to come after, `JOB` or `JOB:done`, `JOB:failed`, `JOB:any`, added to those given before. */
+/** Parses a job dependency (`JOB`, `JOB:done`, `JOB:failed` or `JOB:any`) and adds it to the earlier ones. */
 export function after(flag: string, text: string, before: NonNullable<JobSpec['after']> = []): NonNullable<JobSpec['after']> {
   const [, job, exit = 'done'] = /^([^:]{1,64})(?::(done|failed|any))?$/.exec(text) ?? []
   if (job === undefined) throw wrong(flag, 'a job, or a job and how it must have ended: JOB:done, JOB:failed, JOB:any', text)
   return [...before, { job, exit: exit as 'done' | 'failed' | 'any' }]
 }
 
-/** `key=value` of a strategy, added to those given before: a number, true, false, or text. */
+/** Parses a strategy option, `key=value`, and adds it to the earlier ones. The value becomes a number, a boolean or a string. */
 export function option(
   flag: string,
   text: string,
@@ -111,7 +111,7 @@ export function option(
   return { ...before, [key]: Number.isFinite(number) ? number : value === 'true' ? true : value === 'false' ? false : value }
 }
 
-/** `first-last`, or one port. */
+/** Parses `first-last` or a single port. */
 export function portRange(flag: string, text: string): [number, number] {
   const [, first, last] = /^(\d{1,5})(?:-(\d{1,5}))?$/.exec(text) ?? []
   const range: [number, number] = [Number(first), Number(last ?? first)]
@@ -119,7 +119,7 @@ export function portRange(flag: string, text: string): [number, number] {
   return range
 }
 
-/** Ways that gradients may take, comma-separated. The stream is always among them: the others fall back to it. */
+/** Parses comma-separated transports. The result always includes `stream`, because the others fall back to it. */
 export function fabrics(flag: string, text: string): FabricChoice[] {
   const choices: FabricChoice[] = ['shm', 'rdma', 'infiniband', 'roce', 'stream']
   const names = text.split(',').map(name => name.trim())
@@ -128,7 +128,7 @@ export function fabrics(flag: string, text: string): FabricChoice[] {
   return choices.filter(choice => choice === 'stream' || names.includes(choice))
 }
 
-/** A multiaddr, as far as its form can be told without the network stack. */
+/** Checks the syntax of a multiaddr roughly, without loading the network stack. */
 export function multiaddr(flag: string, text: string): string {
   if (!/^(\/[\w.:%+-]+){2,32}$/.test(text) || text.length > 512) throw wrong(flag, 'a multiaddr such as /ip4/192.0.2.1/tcp/4001', text)
   return text

@@ -31,10 +31,8 @@ import { trainCommand } from './commands/train.ts'
 import { undeployCommand } from './commands/undeploy.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
+import { INTERRUPTED } from './interrupt.ts'
 import { Output } from './terminal/output.ts'
-
-/** What the command exits with after Ctrl-C. */
-export const INTERRUPTED = 130
 
 const commands = [
   joinCommand,
@@ -68,7 +66,7 @@ const commands = [
 /**
  * Runs `mesh ...args`.
  *
- * @returns the exit code: 0, 1 for a failure, 2 for a user's mistake, 130 after an interruption
+ * @returns the exit code: 0 for success, 1 for a failure, 2 for invalid input, 130 after an interrupt
  */
 export async function run(args: string[], world: World): Promise<number> {
   const { stdout, stderr, env, now } = world
@@ -88,7 +86,7 @@ export async function run(args: string[], world: World): Promise<number> {
   } catch (error) {
     if (error instanceof CommanderError) return usageError(error, output)
     output.endLive()
-    // The user knows: it was their wish.
+    // The user interrupted the command and needs no message about it.
     if (error instanceof AbortedError) return INTERRUPTED
     output.error(error)
     return error instanceof GradmeshError ? error.exitCode : 1
@@ -97,21 +95,24 @@ export async function run(args: string[], world: World): Promise<number> {
   return context.exitCode
 }
 
-/** The command tree. */
+/** Builds the command tree. docs/cli.md is generated from it by scripts/cli-reference.ts. */
 export function program(context: Context): Command {
   const root = new Command('mesh')
-    .description('Runs actors and trains neural networks on a mesh of peers that has no driver.')
+    .description('Run actors and train neural networks on a peer-to-peer mesh with no central driver.')
     .version(version, '-V, --version')
     .helpOption('-h, --help')
-    .addHelpText('after', '\nExit codes: 0 done, 1 failed, 2 wrong use, 130 interrupted. NO_COLOR and CI are honoured.')
+    .addHelpText(
+      'after',
+      '\nExit codes: 0 success, 1 failure, 2 invalid input, 130 interrupted.\nSet NO_COLOR to turn off colours, or CI to turn off the live progress line.'
+    )
   for (const command of commands) root.addCommand(command(context))
-  for (const command of every(root)) {
+  for (const command of allCommands(root)) {
     command
       .exitOverride()
       .showSuggestionAfterError()
       .configureOutput({
         writeOut: text => context.stdout.write(text),
-        // Commander's own message comes back as an error and is printed like every other.
+        // Commander also throws its error messages, and they are printed from there like any other error.
         writeErr: text => (command.args.length === 0 && text.startsWith('Usage:') ? context.stderr.write(text) : undefined),
         getOutHelpWidth: () => context.stdout.columns ?? 100,
         getErrHelpWidth: () => context.stderr.columns ?? 100,
@@ -124,7 +125,7 @@ export function program(context: Context): Command {
 
 function usageError(error: CommanderError, output: Output): number {
   if (error.exitCode === 0) return 0
-  // Without a subcommand the help has been printed and says it all.
+  // If no subcommand was given, the help has been printed already.
   if (error.code !== 'commander.help') {
     const message = error.message.replace(/^error: /, '').replace(/\n+/g, ' ')
     output.error(new InvalidParametersError(`${message}; see mesh --help`))
@@ -132,7 +133,8 @@ function usageError(error: CommanderError, output: Output): number {
   return 2
 }
 
-function* every(command: Command): Generator<Command> {
+/** Yields `command` and all of its subcommands, depth first. */
+export function* allCommands(command: Command): Generator<Command> {
   yield command
-  for (const child of command.commands) yield* every(child)
+  for (const child of command.commands) yield* allCommands(child)
 }

@@ -7,11 +7,11 @@ import { abortable } from './interrupt.ts'
 import { RunFolder } from './run-folder.ts'
 
 /**
- * Makes a run's folder ready to go on in: its job may have outlived its follower. Of one that has ended since, the folder gets what it has
- * written meanwhile; while it still runs the folder is refused, since two jobs would mix what they write.
+ * Prepares a run folder for resuming. Its job may have outlived the command that followed it. If the job has since ended, this downloads
+ * the checkpoints that the folder lacks. If it is still running, resuming is refused, because two jobs would write to one folder.
  *
- * @param node - the one that is named, beside all others of this machine
- * @throws InvalidParametersError that says how to follow or stop it
+ * @param node - the node named by `--node`; all other nodes on this machine are asked too
+ * @throws InvalidParametersError if the job is still running
  */
 export async function readyToResume(context: Context, job: string, path: string, node?: string): Promise<void> {
   const { stateBase, mesh, output } = context
@@ -20,7 +20,7 @@ export async function readyToResume(context: Context, job: string, path: string,
     try {
       jobs = await client.jobs()
     } catch (error) {
-      // It has ended meanwhile.
+      // The node has exited since it was found.
       if (error instanceof UnreachableError) continue
       throw error
     }
@@ -32,7 +32,7 @@ export async function readyToResume(context: Context, job: string, path: string,
     }
     const at = EMBEDDED.test(name) ? ` --node ${name}` : ''
     throw new InvalidParametersError(
-      `job ${job}, whose folder ${path} is, still runs; follow it: ${mesh} logs ${job}${at}; or stop it before it is resumed: ${mesh} stop ${job}${at}`
+      `job ${job}, which writes to ${path}, is still running; follow it: ${mesh} logs ${job}${at}; or stop it before resuming: ${mesh} stop ${job}${at}`
     )
   }
 }

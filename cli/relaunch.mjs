@@ -1,22 +1,22 @@
-// Plain JavaScript that an old Node also reads: runs a program under a newer Node as if it were this very process.
+// Runs a program under a newer Node in place of this process. This file is plain JavaScript so that old Node versions can load it.
 import { spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { constants } from 'node:os'
 import { dirname, join } from 'node:path'
 
-/** Environment variable that holds the process id of the relauncher; a grandchild that inherits it sees that it is not its own. */
+/** This variable holds the relauncher's process id, so that a grandchild that inherits it can tell that it was not relaunched. */
 const MARK = 'GRADMESH_RELAUNCHER'
 
-/** Oldest Node the project runs on. */
+/** The oldest supported Node version. */
 export const OLDEST = [22, 13]
 
-/** @param {string} version - as `process.versions.node` */
+/** @param {string} version - in the format of `process.versions.node` */
 export function isNewEnough(version) {
   const [major, minor] = version.split('.').map(Number)
   return major > OLDEST[0] || (major === OLDEST[0] && minor >= OLDEST[1])
 }
 
-/** Path of the binary that the npm package `node` left in the nearest `node_modules` at or above `folder`; undefined when there is none. */
+/** Returns the binary of the npm package `node` in the nearest `node_modules` at or above `folder`, if there is one. */
 export function projectNode(folder) {
   for (let at = folder; ; at = dirname(at)) {
     const path = join(at, 'node_modules', '.bin', 'node')
@@ -26,12 +26,12 @@ export function projectNode(folder) {
 }
 
 /**
- * Runs `node ...args` in place of this process: the same terminal, signals handed on, and its end (exit code or signal) is this
- * process's end. The child is told by the channel between the two when this process dies without a word.
+ * Runs `node ...args` in place of this process. The child shares the terminal and receives forwarded signals, and this process ends with
+ * the child's exit code or signal. The IPC channel lets the child notice if this process is killed.
  *
  * @param {string} node
  * @param {string[]} args
- * @param {Record<string, string>} [env] - added to this process's own
+ * @param {Record<string, string>} [env] - extra environment variables
  */
 export function relaunch(node, args, env = {}) {
   const child = spawn(node, args, {
@@ -49,7 +49,7 @@ export function relaunch(node, args, env = {}) {
     for (const s of signals) process.removeListener(s, forward)
     if (signal === null) process.exit(code ?? 1)
     process.kill(process.pid, signal)
-    // A signal that this process cannot die of leaves the shell's code for it.
+    // If the signal does not kill this process, exit with the code that a shell would report for it.
     setTimeout(() => process.exit(128 + (constants.signals[signal] ?? 0)), 100)
   })
 }
@@ -60,8 +60,8 @@ export function isRelaunched() {
 }
 
 /**
- * Called by the program that `relaunch` started: when its parent is gone, so is it, at once and by the same means, because whoever
- * killed the parent knew only that one.
+ * Kills this process as soon as its relauncher dies. The user sees only the relauncher's process id, so killing that process must stop
+ * the program too. The program that `relaunch` starts calls this.
  */
 export function dieWithRelauncher() {
   if (!isRelaunched() || process.channel === undefined) return

@@ -27,13 +27,13 @@ const METRICS = 'metrics.jsonl'
 const CHECKPOINTS = 'checkpoints'
 const MANIFEST = 'manifest.json'
 const MODEL = 'model.onnx'
-/** Read of the metrics at a time, bytes: those of a long run are longer than any string. */
-const PIECE = 2 ** 20
-/** How often the files of an ended job are listed again, half a second apart, for its model and for its last checkpoint. */
+/** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
+const READ_CHUNK_BYTES = 2 ** 20
+/** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
 const FINISH_ATTEMPTS = 20
 const CHECKPOINT_ATTEMPTS = 4
 
-/** What `config.json` holds. */
+/** The contents of `config.json`. */
 export interface RunConfig {
   job: string
   spec: JobSpec
@@ -41,28 +41,28 @@ export interface RunConfig {
 }
 
 export interface SyncOptions extends CallOptions {
-  /** Told once of each checkpoint that is left out because no live node holds all of it. */
+  /** Called once for each checkpoint that is skipped because no live node has all of its files. */
   warn?(message: string): void
 }
 
 /**
- * A run's folder: `config.json`, `metrics.jsonl`, `checkpoints/`, `model.onnx`. Everything but the metrics, which grow line by
- * line, appears whole or not at all; a checkpoint is there when its manifest is.
+ * Stores the results of a run: `config.json`, `metrics.jsonl`, `checkpoints/` and `model.onnx`. The metrics grow line by line, and all
+ * other files are written atomically. A checkpoint is complete once its manifest exists.
  */
 export class RunFolder {
-  /** Absolute. */
+  /** An absolute path. */
   readonly path: string
   readonly #metrics: number
   /** Whether the metrics may end in the middle of a line. */
   #cut = false
-  /** Content of the files that have been fetched. */
+  /** The content id of each downloaded file, by name. */
   readonly #fetched = new Map<string, string>()
-  /** Folders that were told to be left out. */
+  /** The skipped checkpoint folders that the user has been warned about. */
   readonly #missing = new Set<string>()
   /** The step of the newest checkpoint that an event has announced. */
   #announced = -1
 
-  /** The topmost folder that was made for this one. */
+  /** The topmost folder that was created for this run. */
   readonly #made: string | undefined
 
   private constructor(path: string, metrics: number, made?: string) {
@@ -72,17 +72,17 @@ export class RunFolder {
   }
 
   /**
-   * A folder for a new run, made where it is absent.
+   * Opens the folder for a new run, creating it if necessary.
    *
-   * @param of.job - a job whose folder it may be already
-   * @throws InvalidParametersError when it cannot be written, or holds another run
+   * @param of.job - the folder may already belong to this job
+   * @throws InvalidParametersError if the folder cannot be written or holds another run
    */
   static create(path: string, of: { job?: string } = {}): RunFolder {
     const folder = RunFolder.#claim(path)
     if (folder !== undefined) return folder
     if (!existsSync(join(path, CONFIG))) {
       throw new InvalidParametersError(
-        `${path} is that of a run which is beginning, or was killed before it began; give another --out, or delete it`
+        `${path} belongs to a run that is starting, or that was killed before it started; give another --out, or delete it`
       )
     }
     if (of.job === undefined || readConfig(path).job !== of.job) {
@@ -92,7 +92,7 @@ export class RunFolder {
     return RunFolder.resume(path)
   }
 
-  /** As {@link create}, under the first of `path`, `path-2`, `path-3` … that no run has taken. */
+  /** Like {@link create}, but uses the first of `path`, `path-2`, `path-3` … that no run has taken. */
   static createNext(path: string): RunFolder {
     for (let n = 1; ; n++) {
       const folder = RunFolder.#claim(n === 1 ? path : `${path}-${n}`)
@@ -100,12 +100,12 @@ export class RunFolder {
     }
   }
 
-  /** The folder of an earlier run, to go on in. @throws InvalidParametersError when it cannot be written */
+  /** Opens the folder of an earlier run to continue it. @throws InvalidParametersError if it cannot be written */
   static resume(path: string): RunFolder {
     return new RunFolder(path, openMetrics(path, 'a'))
   }
 
-  /** Takes a folder for one run: of all that try at the same time, one makes the file of metrics. @returns undefined when it is taken */
+  /** Claims a folder by creating its metrics file exclusively, so only one of several concurrent runs wins. @returns undefined if taken */
   static #claim(path: string): RunFolder | undefined {
     const made = wrap(path, () => makeFolder(path))
     if (existsSync(join(path, CONFIG))) return undefined
@@ -121,7 +121,7 @@ export class RunFolder {
     writeAtomically(join(this.path, CONFIG), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...config }, null, 2)}\n`])
   }
 
-  /** Adds an event to the metrics; what nodes log for people is no metric. @throws InvalidParametersError when it cannot be written */
+  /** Appends an event to the metrics, unless it is a log message. @throws InvalidParametersError if the file cannot be written */
   append(event: JobEvent): void {
     if (event.type === 'log') return
     if (event.type === 'checkpoint') this.#announced = Math.max(this.#announced, event.step)
@@ -131,10 +131,10 @@ export class RunFolder {
     this.#cut = false
   }
 
-  /** Brings the job's files that are not here yet. What a checkpoint lacks holds up no other. @returns those that are here */
+  /** Downloads the job's new files. An incomplete checkpoint does not block the others. @returns all files downloaded so far */
   async sync(service: NodeService, job: string, options: SyncOptions = {}): Promise<JobFile[]> {
     const files = await service.files(job, options)
-    // What says that a checkpoint, or the model, is there comes last.
+    // The manifest and the model mark their folder as complete, so they are downloaded last.
     const key = ({ name }: JobFile) => [dirname(name), Number([MANIFEST, MODEL].includes(basename(name))), name].join(' ')
     const left = new Set<string>()
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
@@ -148,7 +148,7 @@ export class RunFolder {
         const listed = (await service.files(job, options)).some(({ name }) => name === file.name)
         if (listed && !(error instanceof NotFoundError)) throw error
         left.add(folder)
-        // Of the model `finish` tells.
+        // `finish` reports a missing model.
         if (!listed || folder === '.' || this.#missing.has(folder)) continue
         this.#missing.add(folder)
         options.warn?.(`${folder} of job ${job} is left out: no live node holds all of it`)
@@ -162,9 +162,9 @@ export class RunFolder {
   /**
    * Fetches the remaining files of a job that has ended. The news of its model or of its last checkpoint may arrive after that of its end.
    *
-   * @param done - whether it has a model
-   * @returns all files that are here
-   * @throws NotFoundError when the model does not come
+   * @param done - whether the job succeeded and therefore has a model
+   * @returns all downloaded files
+   * @throws NotFoundError if the model does not become available
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
     for (let left = FINISH_ATTEMPTS; ; left--) {
@@ -177,7 +177,7 @@ export class RunFolder {
     }
   }
 
-  /** Brings the checkpoints that a job of this folder has written since it was last followed. */
+  /** Downloads the checkpoints that the folder's job has written since it was last followed. */
   static async catchUp(path: string, service: NodeService, job: string, options: SyncOptions = {}): Promise<void> {
     const steps = (await service.files(job, options)).map(({ name }) => Number(/^checkpoints\/(\d+)\/manifest.json$/.exec(name)?.[1] ?? -1))
     if (Math.max(-1, ...steps) <= stepOf(newestCheckpoint(path))) return
@@ -198,7 +198,7 @@ export class RunFolder {
     closeSync(this.#metrics)
   }
 
-  /** Closes it and leaves nothing behind of a run that never began. */
+  /** Closes the folder and, if the run never started, removes what was created for it. */
   abandon(): void {
     this.close()
     const metrics = join(this.path, METRICS)
@@ -223,12 +223,14 @@ export class RunFolder {
         if (size > file.bytes) break
         await handle.writeFile(chunk)
       }
-      if (size !== file.bytes) throw new MalformedError(`${file.name} of job ${job} has ${file.bytes} bytes, but ${size} or more came`)
+      if (size !== file.bytes)
+        throw new MalformedError(`${file.name} of job ${job} should have ${file.bytes} bytes, but ${size} were received`)
       await handle.sync()
       await handle.close()
       renameSync(temporary, path)
       syncFolder(dirname(path))
     } catch (error) {
+      // The file is being discarded, and the original error is the one to report.
       await handle.close().catch(() => {})
       rmSync(temporary, { force: true })
       throw error
@@ -236,12 +238,12 @@ export class RunFolder {
   }
 }
 
-/** @param flags - `ax`: only where there is none */
+/** @param flags - `ax` fails if the file exists */
 function openMetrics(path: string, flags: 'a' | 'ax'): number {
   return wrap(path, () => openSync(join(path, METRICS), flags, 0o644))
 }
 
-/** Leaves the metrics of other jobs, which a run was resumed from: those of `job` are told again from the beginning. */
+/** Removes the metrics of `job`, which are about to be replayed. Those of earlier jobs of the same run are kept. */
 function forgetMetrics(path: string, job: string): void {
   const metrics = join(path, METRICS)
   if (!existsSync(metrics)) return
@@ -254,11 +256,11 @@ function forgetMetrics(path: string, job: string): void {
   writeAtomically(metrics, others())
 }
 
-/** The lines of a file, some at a time. */
+/** Yields the lines of a file in batches. */
 function* linesOf(path: string): Generator<string[]> {
   const file = openSync(path, 'r')
   try {
-    const piece = Buffer.alloc(PIECE)
+    const piece = Buffer.alloc(READ_CHUNK_BYTES)
     const decoder = new StringDecoder('utf8')
     let rest = ''
     for (let size = readSync(file, piece); size > 0; size = readSync(file, piece)) {
@@ -272,12 +274,12 @@ function* linesOf(path: string): Generator<string[]> {
   }
 }
 
-/** Whose event a line of metrics is. */
+/** Returns the job that a line of metrics belongs to. */
 function jobOf(line: string): unknown {
   try {
     return JSON.parse(line).job
   } catch {
-    // Cut short when its process was killed.
+    // The line was truncated when the writing process was killed.
     return undefined
   }
 }
@@ -288,7 +290,7 @@ export function readConfig(path: string): RunConfig {
   try {
     config = JSON.parse(readFileSync(join(path, CONFIG), 'utf8'))
   } catch (error) {
-    throw new InvalidParametersError(`${path} is no run's folder: ${join(path, CONFIG)} cannot be read (${(error as Error).message})`)
+    throw new InvalidParametersError(`${path} is not a run folder: ${join(path, CONFIG)} cannot be read (${(error as Error).message})`)
   }
   const { job, spec, formatVersion } = (config ?? {}) as Partial<RunConfig>
   checkFormatVersion(join(path, CONFIG), formatVersion, FORMAT_VERSION)
@@ -304,7 +306,7 @@ export function runOf(path: string): string {
 }
 
 /**
- * What a run resumes from.
+ * Returns the configuration and the checkpoint that a run resumes from.
  *
  * @param path - a run folder, which stands for its newest checkpoint, or one of its checkpoints
  * @throws InvalidParametersError when `path` is neither, or holds no complete checkpoint
@@ -313,7 +315,7 @@ export function earlierRun(path: string): { config: RunConfig; checkpoint: strin
   const config = readConfig(runOf(path))
   const checkpoint = runOf(path) === path ? newestCheckpoint(path) : path
   if (checkpoint !== undefined) return { config, checkpoint }
-  throw new InvalidParametersError(`${path} holds no complete checkpoint to resume from; train anew with another --out`)
+  throw new InvalidParametersError(`${path} holds no complete checkpoint to resume from; start a new run with another --out`)
 }
 
 /** The step of a checkpoint, or -1 without one. */
@@ -332,7 +334,7 @@ function newestCheckpoint(path: string): string | undefined {
     .at(-1)
 }
 
-/** Writes a file that is there whole or not at all, also after a power failure. @param content - in parts */
+/** Writes a file atomically and durably. @param content - the file's text, in parts */
 function writeAtomically(path: string, content: Iterable<string>): void {
   const temporary = `${path}.${process.pid}.tmp`
   wrap(dirname(path), () => {
@@ -362,7 +364,7 @@ function syncFolder(path: string): void {
   }
 }
 
-/** The parts of a file's name, which another node chose: nothing of it may leave the folder or replace what this side writes. */
+/** Splits a file name that another node sent. The name must not escape the folder or replace the files that this command writes. */
 function safeParts(name: string): string[] {
   const parts = name.split('/')
   const safe = parts.length <= 8 && name.length <= 512 && parts.every(part => /^\w[\w.-]*$/.test(part))

@@ -1,23 +1,23 @@
 /**
- * Says what becomes of a command whose output is not taken. A reader or terminal that has gone ends it, as the end of a terminal does; a full
- * disk does not, since what is under way is worth more than its log.
+ * Handles write errors on stdout. A closed pipe or terminal stops the command, as SIGHUP does. A full disk does not, because the work in
+ * progress is worth more than its log.
  */
-export function mindStdout(host: NodeJS.Process): void {
+export function handleStdoutErrors(host: NodeJS.Process): void {
   let unread = false
   let lost = false
   host.stdout.on('error', (error: NodeJS.ErrnoException) => {
     const { code, message } = error
     if (code === 'EPIPE' || code === 'EIO') {
       unread ||= code === 'EPIPE'
-      // What is under way may have something to save.
+      // Give the running command a chance to save its work.
       if (!host.emit('SIGHUP', 'SIGHUP')) host.exit(1)
     } else if (!unread && !lost) {
       lost = true
-      host.stderr.write(`error: the output cannot be written, but the work goes on: ${message}\n`)
+      host.stderr.write(`error: the output cannot be written, but the command continues: ${message}\n`)
     }
   })
   host.on('exit', () => {
-    // A reader that goes away (`| head`) wants no more lines; that is no failure.
+    // A reader that closes the pipe, as `| head` does, is not a failure.
     if (unread) host.exitCode = 0
     else if (lost) host.exitCode ||= 1
   })

@@ -1,13 +1,13 @@
 import type { Rng } from './random.ts'
 
-/** All that a protocol core may know of the outside. */
+/** A protocol core's only sources of time and randomness. */
 export interface Env {
-  /** Monotonic time of this node, milliseconds. */
+  /** This node's monotonic time in milliseconds. */
   now: number
   random: Rng
 }
 
-/** Ask for a `timer` event with the same id at `now + delay`; setting an id again replaces it. */
+/** Requests a `timer` event with the same id at `now + delay`. Setting an id again replaces its timer. */
 export interface SetTimer {
   type: 'setTimer'
   id: string
@@ -20,14 +20,14 @@ export interface CancelTimer {
   id: string
 }
 
-/** Send a message to a peer; delivery is not guaranteed. */
+/** Sends a message to a peer. Delivery is not guaranteed. */
 export interface Send<M> {
   type: 'send'
   to: string
   message: M
 }
 
-/** Make `value` durable under `key`; the core gets a `persisted` event with the same id once it is. */
+/** Stores `value` durably under `key`. The core then receives a `persisted` event with the same id. */
 export interface Persist<V> {
   type: 'persist'
   id: string
@@ -42,7 +42,7 @@ export interface TimerEvent {
 }
 
 /**
- * A protocol core: a state machine without I/O. It may change `state` in place; nobody else does. Drivers carry the effects out
- * in order and bring their results back as events.
+ * A protocol core: a state machine without I/O. Only the core may change `state`, which it does in place. An executor performs the
+ * effects in order and feeds their results back as events.
  */
 export type Step<S, Event, Effect> = (state: S, event: Event, env: Env) => Effect[]

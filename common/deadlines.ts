@@ -1,23 +1,23 @@
-/** Between two looks at what waits, ms: deadlines are kept this exactly. */
-const INTERVAL = 20
+/** How often deadlines are checked, and therefore their resolution. */
+const SWEEP_INTERVAL_MS = 20
 
-/** What waits for answers that may come too late. */
+/** A collection of pending operations that have deadlines. */
 export interface Waiting {
-  /** Ends what has waited too long. @returns whether anything still waits */
+  /** Fails the operations whose deadline has passed. @returns whether any are still pending */
   sweep(now: number): boolean
 }
 
 const watched = new Set<Waiting>()
 let timer: NodeJS.Timeout | undefined
 
-/** The deadlines of all that waits in this process, on one timer: one for each call would cost more than the call. */
+/** Checks all deadlines in this process with one timer, because a timer per call would cost more than the call. */
 export const deadlines = {
-  /** Calls `sweep` until nothing waits. */
+  /** Calls `waiting.sweep` periodically until it has no pending operations. */
   watch(waiting: Waiting): void {
     watched.add(waiting)
-    timer ??= setInterval(sweep, INTERVAL)
+    timer ??= setInterval(sweep, SWEEP_INTERVAL_MS)
   },
-  /** Nothing of it waits any more: it is not kept in memory until the next look. */
+  /** Releases a collection that has no pending operations, without waiting for the next sweep. */
   unwatch(waiting: Waiting): void {
     watched.delete(waiting)
   }

@@ -1,11 +1,11 @@
-/** Options every error of this project takes. */
+/** The options that every gradmesh error accepts. */
 export interface GradmeshErrorOptions extends ErrorOptions {
   /** Whether the same call may succeed later without a change on the caller's side. */
   retryable?: boolean
 }
 
 /**
- * Base of the closed set of errors. `name` is stable and travels between processes; `message` is one line that says what to do.
+ * The base class of all gradmesh errors. `name` is stable and is preserved between processes. `message` is one line that says what to do.
  */
 export class GradmeshError extends Error {
   static override name = 'GradmeshError'
@@ -14,7 +14,7 @@ export class GradmeshError extends Error {
   readonly retryable: boolean
   /** The receiver refused because it is full. */
   readonly overloaded: boolean = false
-  /** What the command exits with when this error ends it. */
+  /** The exit code of the `mesh` command if it fails with this error. */
   readonly exitCode: number = 1
 
   constructor(message: string, options: GradmeshErrorOptions = {}) {
@@ -23,21 +23,21 @@ export class GradmeshError extends Error {
   }
 }
 
-/** A flag, file or value that a user or caller gave is wrong. Nothing was executed. */
+/** A user or caller gave an invalid flag, file or value. Nothing was executed. */
 export class InvalidParametersError extends GradmeshError {
   static override name = 'InvalidParametersError'
   override name = 'InvalidParametersError'
   override readonly exitCode = 2
 }
 
-/** Input bytes (a file, a frame, a record) do not have the form they must have. The message names the input and the position. */
+/** A file, frame or record does not have the expected format. The message names the input and the position. */
 export class MalformedError extends GradmeshError {
   static override name = 'MalformedError'
   override name = 'MalformedError'
   override readonly exitCode = 2
 }
 
-/** No path to the peer. Nothing was sent. */
+/** The peer cannot be reached. Nothing was sent. */
 export class UnreachableError extends GradmeshError {
   static override name = 'UnreachableError'
   override name = 'UnreachableError'
@@ -84,7 +84,7 @@ export class AdmissionError extends GradmeshError {
   override readonly exitCode = 2
 }
 
-/** The other side speaks another version of a protocol. */
+/** The other side uses an incompatible version of a protocol. */
 export class VersionError extends GradmeshError {
   static override name = 'VersionError'
   override name = 'VersionError'
@@ -113,7 +113,7 @@ export class DeadlineError extends GradmeshError {
   }
 }
 
-/** A majority of the voters of a group does not answer; nothing was decided. */
+/** A majority of a group's voters did not respond. Nothing was decided. */
 export class NoQuorumError extends GradmeshError {
   static override name = 'NoQuorumError'
   override name = 'NoQuorumError'
@@ -128,7 +128,7 @@ export class AbortedError extends GradmeshError {
   override name = 'AbortedError'
 }
 
-/** The process behind an actor ended while it had work. */
+/** An actor's process exited while calls were in progress. */
 export class CrashedError extends GradmeshError {
   static override name = 'CrashedError'
   override name = 'CrashedError'
@@ -138,8 +138,8 @@ export class CrashedError extends GradmeshError {
 }
 
 /**
- * An actor's own code threw, or made a result or a state that cannot travel; the message names the method and what was wrong. What the
- * turn had changed of kept state is undone.
+ * An actor's own code threw, or produced a result or state that is not serializable. The message names the method and the problem. The
+ * turn's changes to persistent state are rolled back.
  */
 export class ActorError extends GradmeshError {
   static override name = 'ActorError'
@@ -183,24 +183,24 @@ const classes = [
 
 const byName = new Map<string, (typeof classes)[number]>(classes.map(c => [c.name, c]))
 
-/** Every error name there is, for documentation and tests. */
+/** The names of all error classes, for documentation and tests. */
 export const errorNames: readonly string[] = classes.map(c => c.name)
 
-/** What of an error travels between processes. */
+/** The form in which an error is sent between processes. */
 export interface WireError {
   name: string
   message: string
   retryable: boolean
 }
 
-/** The part of `error` that may leave this process: no stack, no foreign class. */
+/** Serializes `error` without its stack. Errors of other classes become a plain `GradmeshError`. */
 export function toWireError(error: unknown): WireError {
   if (error instanceof GradmeshError) return { name: error.name, message: error.message, retryable: error.retryable }
   const message = error instanceof Error ? error.message : String(error)
   return { name: 'GradmeshError', message: message.slice(0, 2000), retryable: false }
 }
 
-/** The error that `wire` describes; an unknown name becomes a plain `GradmeshError`. */
+/** Deserializes an error. An unknown name becomes a plain `GradmeshError`. */
 export function fromWireError(wire: WireError): GradmeshError {
   const Class = byName.get(wire.name) ?? GradmeshError
   return new Class(wire.message, { retryable: wire.retryable })

@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * What every room stands on: the closed set of errors, the seeded generator, rendezvous order, the types of protocol cores, the
- * logger interface and the limits. No I/O.
+ * The foundations that all other modules share: error classes, the seeded random number generator, rendezvous hashing, the types of
+ * protocol cores, the logger interface and the limits. This module does no I/O.
  *
  * @example
  * import { createRng, rendezvousOwner, InvalidParametersError } from './common/index.ts'

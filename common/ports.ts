@@ -1,4 +1,4 @@
-/** Time, as drivers see it. The simulation has its own. */
+/** The source of time and timers for the executors of protocol cores. The simulation provides a virtual one. */
 export interface Clock {
   /** Monotonic milliseconds. */
   now(): number
@@ -16,7 +16,7 @@ export const systemClock: Clock = {
   }
 }
 
-/** The timers that a protocol core asks for, by id: set again, one begins anew. */
+/** Runs the timers that a protocol core requests, by id. Setting an id again restarts its timer. */
 export class Timers {
   readonly #clock: Clock
   readonly #fired: (id: string) => void

@@ -1,6 +1,6 @@
 /**
- * Seeded generator of every random choice in the project: sfc32 (Doty-Humphrey, PractRand), seeded through splitmix-style hashing.
- * Same seed, same numbers, on every machine.
+ * The seeded generator behind every random choice in gradmesh: sfc32 (Doty-Humphrey, PractRand), seeded through splitmix-style hashing.
+ * The same seed gives the same numbers on every machine.
  */
 export interface Rng {
   /** Uniform integer in [0, 2³²). */
@@ -38,7 +38,7 @@ export function mix32(h: number): number {
   return h >>> 0
 }
 
-/** A generator from a seed; a number is taken as its decimal text, so 1 and '1' give the same stream. */
+/** Creates a generator. A numeric seed is converted to a string, so 1 and '1' give the same stream. */
 export function createRng(seed: string | number): Rng {
   return new Sfc32(String(seed))
 }
@@ -100,7 +100,7 @@ class Sfc32 implements Rng {
 /**
  * Fisher-Yates shuffle in place.
  *
- * @param last - where it begins, going down; with `end`, where it stops, a long one can be done in slices
+ * @param last - the index to start from, going down to `end`; these two let a caller shuffle a long array in slices
  * @returns `items`
  */
 export function shuffle<T extends { length: number; [index: number]: any }>(items: T, rng: Rng, last = items.length - 1, end = 0): T {

@@ -3,10 +3,10 @@ import { hash32, mix32 } from './random.ts'
 const KEY_SEED = 0x5bd1e995
 
 /**
- * Highest-random-weight (rendezvous) order of `names` for `key`: a pure function of the two, so that equal views give equal
- * owners, and removing a name moves only what it owned.
+ * Orders `names` for `key` by rendezvous (highest random weight) hashing. The order depends only on the arguments, so nodes with the same
+ * view choose the same owner, and removing a name moves only the keys that it owned.
  *
- * @param weight - relative share of each name, above 0; 1 for all by default (weighted after Schindelhauer & Schomaker 2005)
+ * @param weight - the positive relative weight of each name, 1 by default (Schindelhauer & Schomaker 2005)
  * @returns the names, owner first; ties are broken by name
  * @see Thaler & Ravishankar 1998
  */

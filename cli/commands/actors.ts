@@ -5,7 +5,7 @@ import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function actorsCommand(context: Context): Command {
-  return nodeCommand('actors', 'list the actors that are active on the nodes of the mesh').action(async ({ node }) => {
+  return nodeCommand('actors', 'list the active actors on all nodes of the mesh').action(async ({ node }) => {
     const { client } = await context.node(node)
     const actors = await client.actors.actors()
     for (const actor of actors) context.output.record({ type: 'actor', ...actor })

@@ -7,11 +7,11 @@ import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
 
 export function callCommand(context: Context): Command {
-  return nodeCommand('call', 'call a method of an actor, wherever it lives, and print what it answers as JSON')
-    .argument('<address>', 'NAME/KEY')
-    .argument('<method>')
-    .argument('[argument]', 'JSON')
-    .addOption(flag('--deadline <time>', 'how long to wait, such as 30s', duration(1, 86_400_000), 10_000))
+  return nodeCommand('call', 'call a method of an actor on any node and print the result as JSON')
+    .argument('<address>', "the actor's address, NAME/KEY")
+    .argument('<method>', 'the name of the method')
+    .argument('[argument]', "the method's argument as JSON")
+    .addOption(flag('--deadline <time>', 'how long to wait for the result, such as 30s', duration(1, 86_400_000)).default(10_000, '10s'))
     .action(async (address, method, text, { node, deadline }) => {
       const argument = parse(text)
       const { client } = await context.node(node)

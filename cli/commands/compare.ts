@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
-import { type Command, Option } from 'commander'
+import type { Command } from 'commander'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
 import { plain, quote, table, time } from '../../common/text/index.ts'
 import type { Progress } from '../../experiments/compare/compare.ts'
@@ -35,33 +35,32 @@ interface CompareFlags {
 }
 
 export function compareCommand(context: Context): Command {
-  return subcommand('compare', 'compare strategies over seeds and delay models, and write a report')
-    .argument('[experiment]', 'YAML file that describes the comparison (docs/compare.md)')
-    .addOption(flag('--preset <name>', 'a comparison that comes with the command: see --list', text))
+  return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
+    .argument('[experiment]', 'a YAML file that describes the comparison (docs/compare.md)')
+    .addOption(flag('--preset <name>', 'run a built-in comparison (see --list)', text))
     .option('--list', 'list the presets')
-    .addOption(list('--strategy <name>', 'a strategy; may be repeated', text))
+    .addOption(list('--strategy <name>', 'a strategy to compare; may be repeated', text))
     .addOption(list('--delay <model>', 'a delay model, such as constant or straggler:5; may be repeated', text))
-    .addOption(flag('--seeds <n>', 'seeds of each strategy and delay model (default: 5)', integer(1, 1000)))
-    .addOption(flag('--model <name>', 'a model of the zoo, as mesh train takes it', text))
-    .addOption(flag('--data <uri>', 'as mesh train takes it', text))
-    .addOption(flag('--trainers <n>', 'trainers of each run', integer(1, 4096)))
-    .addOption(flag('--batch <n>', 'samples a step of each trainer', integer(1, 1_000_000)))
-    .addOption(flag('--samples <n>', 'samples of each run, over all epochs', integer(1, 1_000_000_000)))
+    .addOption(flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5)', integer(1, 1000)))
+    .addOption(flag('--model <name>', 'a built-in model, as in mesh train', text))
+    .addOption(flag('--data <uri>', 'the dataset, as in mesh train', text))
+    .addOption(flag('--trainers <n>', 'number of trainers per run', integer(1, 4096)))
+    .addOption(flag('--batch <n>', 'batch size per trainer', integer(1, 1_000_000)))
+    .addOption(flag('--samples <n>', 'number of samples that each run trains on, over all epochs', integer(1, 1_000_000_000)))
     .addOption(flag('--lr <rate>', 'learning rate', number({ above: 0, to: 1e6 })))
-    .addOption(flag('--network <name>', 'ideal, ib, 10gbe, lan, wan, or 0.15ms/10gbps', text))
-    .addOption(flag('--compute-ms <ms>', 'virtual time of a step', number({ above: 0, to: 1e9 })))
-    .addOption(flag('--target-loss <loss>', 'what the time is taken to', number({ above: 0 })))
-    .addOption(flag('--target-accuracy <a>', 'what the time is taken to', number({ above: 0, to: 1 })))
-    .option('--tune', "try the experiment's grid of rates with each strategy first, and more where the best lies at its end")
-    .option('--real', 'run on processes of this machine instead of simulating')
-    .option(
-      '--beside-real',
-      'also run a small part on processes of this machine, and hold the simulation against it (preset straggler does)'
+    .addOption(
+      flag('--network <name>', 'the simulated network: ideal, ib, 10gbe, lan, wan, or a latency and bandwidth such as 0.15ms/10gbps', text)
     )
-    .option('--no-beside-real', 'simulate only')
-    .addOption(flag('--jobs <n>', 'simulated runs at a time (default: the cores)', integer(1, 256)))
-    .addOption(list('--note <text>', 'a line for the report; may be repeated', text))
-    .addOption(new Option('--out <dir>', 'folder of the report; begun again, it goes on there (default: runs/compare-NAME)'))
+    .addOption(flag('--compute-ms <ms>', 'simulated compute time per step', number({ above: 0, to: 1e9 })))
+    .addOption(flag('--target-loss <loss>', 'measure the time to reach this loss', number({ above: 0 })))
+    .addOption(flag('--target-accuracy <a>', 'measure the time to reach this accuracy, from 0 to 1', number({ above: 0, to: 1 })))
+    .option('--tune', "first search the experiment's learning rate grid for each strategy, and extend it if the best rate is at an edge")
+    .option('--real', 'train with real processes on this machine instead of simulating')
+    .option('--beside-real', 'also run a small subset with real processes to check the simulation (the default for preset straggler)')
+    .option('--no-beside-real', 'only simulate')
+    .addOption(flag('--jobs <n>', 'number of simulations to run in parallel (default: the number of cores)', integer(1, 256)))
+    .addOption(list('--note <text>', 'add a line to the report; may be repeated', text))
+    .option('--out <dir>', 'folder for the report; an interrupted comparison resumes from it (default: runs/compare-NAME)')
     .action((file, flags) => compareAction(context, file, flags))
 }
 
@@ -76,17 +75,19 @@ async function compareAction(context: Context, file: string | undefined, flags: 
   }
   const experiment = await experimentFrom(context, file, flags)
   if (flags.besideReal && experiment.mode === 'real') {
-    throw new InvalidParametersError('--beside-real sets real runs beside simulated ones, and these are real already; leave it away')
+    throw new InvalidParametersError(
+      '--beside-real checks simulated runs against real ones, but these runs are real already; omit the flag'
+    )
   }
   const besideReal = experiment.mode === 'simulated' && (flags.besideReal ?? presets[flags.preset ?? '']?.besideReal ?? false)
   const out = resolve(context.cwd, flags.out ?? join('runs', `compare-${experiment.name}`))
-  // the first wish to end lets the run that is under way give up by itself, the second one does not wait for it
+  // The first Ctrl-C lets the current run shut down cleanly. The second one does not wait for it.
   const stop = new AbortController()
   await interruptible(
     context,
     () => {
       output.endLive()
-      output.line(`interrupted; the same command goes on from the runs that are done in ${out}`)
+      output.line(`interrupted; run the same command again to resume from the finished runs in ${out}`)
       stop.abort(new AbortedError('interrupted'))
     },
     async ended => {
@@ -135,7 +136,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
   )
 }
 
-/** What a file or preset says, with flags over it. @throws InvalidParametersError */
+/** Builds the experiment from a file or a preset, overridden by the flags. @throws InvalidParametersError */
 async function experimentFrom(context: Context, file: string | undefined, flags: CompareFlags): Promise<Experiment> {
   const { experimentOf, parseExperimentFile } = await import('../../experiments/compare/experiment.ts')
   const { presets } = await import('../../experiments/compare/presets.ts')
@@ -156,7 +157,7 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
     settings = preset.settings
   } else if (flags.strategy === undefined) {
     throw new InvalidParametersError(
-      'say what to compare: an experiment file, --preset NAME (--list names them), or --strategy twice or more'
+      'nothing to compare: give an experiment file, --preset NAME (see --list), or two or more --strategy flags'
     )
   }
   const given = {
@@ -180,8 +181,8 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
           : { accuracy: flags.targetAccuracy }
         : { loss: flags.targetLoss }
   }
-  const over = Object.fromEntries(Object.entries(given).filter(([, value]) => value !== undefined))
-  return experimentOf({ ...settings, ...over }, name)
+  const overrides = Object.fromEntries(Object.entries(given).filter(([, value]) => value !== undefined))
+  return experimentOf({ ...settings, ...overrides }, name)
 }
 
 function read(path: string, name: string): string {
@@ -205,7 +206,7 @@ function progressText({ phase, done, failed, running, total, left }: Progress): 
   return parts.join(', ')
 }
 
-/** The command that writes the same report, from the folder it was started in. */
+/** Returns the command that reproduces the report when it is run from the same working directory. */
 function commandsOf(context: Context, file: string | undefined, flags: CompareFlags, out: string): string[] {
   const words = ['mesh', 'compare']
   if (file !== undefined) words.push(quote(file.startsWith('-') ? `./${file}` : file))

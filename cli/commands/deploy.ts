@@ -16,12 +16,12 @@ interface DeployFlags {
 }
 
 export function deployCommand(context: Context): Command {
-  return nodeCommand('deploy', 'bring the actors that a module exports to every node of the mesh, or go back to an earlier version')
-    .argument('[module]', 'a TypeScript or JavaScript file; what it imports goes with it')
-    .option('--name <name>', 'name for the only actor of the module, in the place of its own')
-    .option('--now', 'let running actors of other versions end between two calls; else they stay as they are until they are idle', false)
-    .option('--rollback <name>', 'make the version before the current one the current one again')
-    .option('--to <version>', 'with --rollback: that version, or its last characters')
+  return nodeCommand('deploy', 'deploy the actors that a module exports to the mesh, or roll back to an earlier version')
+    .argument('[module]', 'a TypeScript or JavaScript file, which is bundled with its imports')
+    .option('--name <name>', "deploy the module's only actor under this name instead of its own")
+    .option('--now', 'stop actors that run another version between two calls, instead of waiting until they are idle', false)
+    .option('--rollback <name>', 'roll this deployment back to its previous version')
+    .option('--to <version>', 'with --rollback: the version to roll back to, or its last characters')
     .action((module, flags) => deploy(context, module, flags))
 }
 
@@ -29,23 +29,23 @@ async function deploy(context: Context, module: string | undefined, { node, name
   if ((module === undefined) === (rollback === undefined)) {
     throw new InvalidParametersError('give a module to deploy, or --rollback with a name; see mesh deploy --help')
   }
-  if (to !== undefined && rollback === undefined) throw new InvalidParametersError('--to says where --rollback goes back to')
+  if (to !== undefined && rollback === undefined) throw new InvalidParametersError('--to requires --rollback NAME')
   const { client } = await context.node(node)
   if (module === undefined) {
     report(context, 'rolled back', await client.actors.rollBack(rollback as string, { to, now }))
-    if (!now) await tellOlder(context, client.actors, rollback as string)
+    if (!now) await reportOutdatedActors(context, client.actors, rollback as string)
     return
   }
   await interruptible(
     context,
     abort => abort(),
     async signal => {
-      // The bundler comes with its own program: only this command starts it.
+      // The bundler starts a process of its own, so only this command loads it.
       const { bundleModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
       const code = await bundleModule(resolve(context.cwd, module), { signal })
       const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
       report(context, 'deployed', deployed)
-      if (!now) for (const deployedName of deployed.names) await tellOlder(context, client.actors, deployedName)
+      if (!now) for (const deployedName of deployed.names) await reportOutdatedActors(context, client.actors, deployedName)
     }
   )
 }
@@ -54,13 +54,13 @@ function report({ output, mesh }: Context, done: string, deployed: Deployed): vo
   const { names, version, holders, known, members, warnings } = deployed
   output.record({ type: 'deployed', ...deployed })
   for (const name of names) output.line(`${done}: ${plain(name)}  version ${version}`)
-  output.line(`kept by ${holders.length} ${holders.length === 1 ? 'node' : 'nodes'}, known to ${known} of ${members}`)
+  output.line(`stored on ${holders.length} ${holders.length === 1 ? 'node' : 'nodes'}, known to ${known} of ${members}`)
   output.line(`call it: ${mesh} call ${names[0]}/KEY METHOD 'JSON'`)
   for (const warning of warnings) output.warn(warning)
 }
 
-/** Says how many actors go on as they are: whoever deploys a fix may not expect that. */
-async function tellOlder({ output }: Context, actors: ActorService, name: string): Promise<void> {
+/** Prints how many actors still run another version, which a user who deploys a fix may not expect. */
+async function reportOutdatedActors({ output }: Context, actors: ActorService, name: string): Promise<void> {
   const current = (await actors.deployments()).find(d => d.name === name)?.current
   const older = (await actors.actors()).filter(a => a.address.startsWith(`${name}/`) && a.version !== current).length
   if (older > 0)

@@ -7,17 +7,16 @@ import { subcommand } from '../options.ts'
 const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', '✗'] } as const
 
 export function doctorCommand(context: Context): Command {
-  return subcommand(
-    'doctor',
-    'say what this machine has and lacks, and the command that mends each; exits 1 when it cannot train at all'
-  ).action(async () => {
-    const { checks, thisMachine } = await import('../doctor/index.ts')
-    const machine = await thisMachine(context.stateBase)
-    for (const check of checks) for (const finding of await check(machine)) tell(context, finding)
-  })
+  return subcommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all').action(
+    async () => {
+      const { checks, thisMachine } = await import('../doctor/index.ts')
+      const machine = await thisMachine(context.stateBase)
+      for (const check of checks) for (const finding of await check(machine)) printFinding(context, finding)
+    }
+  )
 }
 
-function tell(context: Context, finding: Finding): void {
+function printFinding(context: Context, finding: Finding): void {
   const { output } = context
   const [colour, mark] = marks[finding.standing]
   output.record({ type: 'check', ...finding })

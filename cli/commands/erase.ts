@@ -4,7 +4,7 @@ import { nodeCommand } from '../options.ts'
 
 export function eraseCommand(context: Context): Command {
   return nodeCommand('erase', "delete an actor's state and timers; the next call starts from the initial state")
-    .argument('<actor>', 'its address, NAME/KEY')
+    .argument('<actor>', "the actor's address, NAME/KEY")
     .action(async (actor: string, { node }: { node?: string }) => {
       const { client } = await context.node(node)
       await client.actors.erase(actor)

@@ -9,16 +9,16 @@ import { nodeCommand } from '../options.ts'
 import { RunFolder } from '../run-folder.ts'
 
 export function fetchCommand(context: Context): Command {
-  return nodeCommand('fetch', "bring a job's configuration, metrics, checkpoints and model into a folder")
-    .argument('<job>', 'its id, as mesh jobs lists it')
-    .requiredOption('--out <dir>', 'folder to fill; it must not hold another run')
+  return nodeCommand('fetch', "download a job's configuration, metrics, checkpoints and model into a folder")
+    .argument('<job>', "the job's id, as listed by mesh jobs")
+    .requiredOption('--out <dir>', 'the destination folder, which must not contain another run')
     .action(async (name, { node, out }) => {
       const { client } = await context.node(node, { job: name })
-      await abortable(context, signal => bring(context, client, name, resolve(context.cwd, out), signal))
+      await abortable(context, signal => download(context, client, name, resolve(context.cwd, out), signal))
     })
 }
 
-async function bring(context: Context, client: ControlClient, name: string, out: string, signal: AbortSignal): Promise<void> {
+async function download(context: Context, client: ControlClient, name: string, out: string, signal: AbortSignal): Promise<void> {
   const status = await client.job(name, { signal })
   const { job } = status
   const folder = RunFolder.create(out, { job })

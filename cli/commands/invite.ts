@@ -4,18 +4,18 @@ import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
 
-const MINUTE = 60_000
-const DAY = 24 * 60 * MINUTE
+const MINUTE_MS = 60_000
+const DAY_MS = 24 * 60 * MINUTE_MS
 
 export function inviteCommand(context: Context): Command {
-  return nodeCommand('invite', 'print an invite: whoever has it may join until it expires')
-    .addOption(flag('--ttl <time>', 'how long it is good for: 30m, 24h, 7d (default: 24h)', duration(MINUTE, 365 * DAY)))
-    .action(async ({ node, ttl = DAY }) => {
+  return nodeCommand('invite', 'print an invite that lets anyone join the mesh until it expires')
+    .addOption(flag('--ttl <time>', 'how long the invite is valid, such as 30m or 7d (default: 24h)', duration(MINUTE_MS, 365 * DAY_MS)))
+    .action(async ({ node, ttl = DAY_MS }) => {
       const { client } = await context.node(node)
       const invite = await client.invite({ ttl })
       context.output.record({ type: 'invite', invite, ttl })
-      // Alone on its line, so that a shell can take it: mesh join --invite "$(mesh invite)".
+      // The invite has a line to itself so that a shell can capture it: mesh join --invite "$(mesh invite)".
       context.output.line(invite)
-      if (context.stdout.isTTY) context.output.line(`good for ${time(ttl)}; use it on another machine: ${context.mesh} join --invite …`)
+      if (context.stdout.isTTY) context.output.line(`valid for ${time(ttl)}; use it on another machine: ${context.mesh} join --invite …`)
     })
 }

@@ -5,11 +5,11 @@ import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 
 export function jobsCommand(context: Context): Command {
-  return nodeCommand('jobs', 'list the jobs of the mesh, with what each waits for').action(async ({ node }) => {
+  return nodeCommand('jobs', 'list the jobs in the mesh and what each one is waiting for').action(async ({ node }) => {
     const { client } = await context.node(node)
     const jobs = await client.jobs()
     for (const job of jobs) context.output.record({ type: 'job', ...job })
-    if (jobs.length === 0) context.output.line(`no jobs; hand one in with ${context.mesh} train`)
+    if (jobs.length === 0) context.output.line(`no jobs; submit one with ${context.mesh} train`)
     else for (const line of jobTable(jobs, context.output.columns)) context.output.line(line)
   })
 }

@@ -7,16 +7,15 @@ import { plain } from '../../common/text/index.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
-import { interruptible } from '../interrupt.ts'
+import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 
-const INTERRUPTED = 130
-/** A node that starts at the same time has so long to answer, ms, and is looked for so often. */
-const NEIGHBOUR = 15_000
-const LOOK = 250
+/** How long to wait for an invite from another node that is starting on this machine at the same time. */
+const NEIGHBOUR_TIMEOUT_MS = 15_000
+const POLL_MS = 250
 /** The longest pause between two checks of whether a waiting node has found its mesh. */
 const MAX_POLL_MS = 3000
 
@@ -39,41 +38,41 @@ interface JoinFlags {
 }
 
 export function joinCommand(context: Context): Command {
-  const labels = flag('--label <key=value>', 'a label of this node; may be repeated', text)
+  const labels = flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', text)
   labels.argParser((value, before: Record<string, string> | undefined) => label('--label', value, before ?? {}))
   return subcommand(
     'join',
-    'start a node: join a mesh by an invite, the saved membership, a shared key or that of a node on this machine, else found a new one'
+    'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
   )
-    .addOption(flag('--gpus <n>', 'train on n GPUs (default: all there are)', integer(0, 1024)))
-    .addOption(flag('--cpus <n>', 'train on n CPU slots and no GPU (default: one slot where there is no GPU)', integer(0, 1024)))
-    .addOption(flag('--invite <token>', 'invite that a member printed; also GRADMESH_INVITE', text))
-    .addOption(flag('--key <file>', 'shared key of the mesh, from mesh key new', text))
-    .option('--new-mesh', 'found a mesh of its own, although another node runs on this machine')
-    .addOption(list('--peer <multiaddr>', 'a member to dial, for example /ip4/192.0.2.1/tcp/4001; may be repeated', multiaddr))
-    .addOption(list('--listen <multiaddr>', 'address to listen on, for example /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
-    .addOption(
-      list('--announce <multiaddr>', 'address by which others reach this machine, where it is not its own; may be repeated', multiaddr)
-    )
+    .addOption(flag('--gpus <n>', 'train on n GPUs (default: all)', integer(0, 1024)))
+    .addOption(flag('--cpus <n>', 'train on n CPU slots instead of GPUs (default: one slot if there is no GPU)', integer(0, 1024)))
+    .addOption(flag('--invite <token>', 'an invite from mesh invite (default: the GRADMESH_INVITE environment variable)', text))
+    .addOption(flag('--key <file>', "the mesh's shared key, from mesh key new", text))
+    .option('--new-mesh', 'create a new mesh instead of joining that of another node on this machine')
+    .addOption(list('--peer <multiaddr>', 'a member to dial, such as /ip4/192.0.2.1/tcp/4001; may be repeated', multiaddr))
+    .addOption(list('--listen <multiaddr>', 'an address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
+    .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
     .addOption(labels)
-    .addOption(list('--data-root <dir>', 'folder that jobs may name paths in; may be repeated (default: any)', text))
-    .option('--state-dir <dir>', "the node's folder (default: the first free one under the XDG state folder)")
-    .addOption(flag('--bulk-ports <first-last>', 'ports that gradients may come in by, two a trainer', portRange))
+    .addOption(list('--data-root <dir>', 'allow jobs to read data only from this folder; may be repeated (default: any folder)', text))
+    .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
+    .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))
     .addOption(
       flag(
         '--fabric <names>',
-        'ways that gradients may take besides encrypted streams: shm, rdma, stream (default: all); infiniband or roce: rdma, whatever link layer the system reports',
+        'transports for gradients, comma-separated: shm, rdma, stream (default: all); stream (encrypted TCP) is always allowed; infiniband or roce selects rdma regardless of the link layer that the system reports',
         fabrics
       )
     )
     .option('--no-mdns', 'do not look for peers on the local network')
-    .addOption(flag('--log-level <level>', 'debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info'))
+    .addOption(
+      flag('--log-level <level>', 'lowest level to log: debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info')
+    )
     .action(flags => join(context, flags))
 }
 
 async function join(context: Context, flags: JoinFlags): Promise<void> {
   if ((flags.gpus ?? 0) > 0 && (flags.cpus ?? 0) > 0) {
-    throw new InvalidParametersError('--gpus and --cpus are two kinds of places to train on: give one of them')
+    throw new InvalidParametersError('a node trains on either GPUs or CPUs, so --gpus and --cpus cannot be combined: give one of them')
   }
   let node: LocalNode | undefined
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
@@ -81,15 +80,15 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
     context,
     (abort, by) => {
       if (node === undefined) return abort()
-      // So a service manager ends it: to have closed in order is a success.
+      // Service managers stop a process with SIGTERM and expect exit code 0 after a clean shutdown.
       if (by !== 'SIGTERM') context.exitCode = INTERRUPTED
       context.output.line('closing the node; Ctrl-C again ends it at once')
       stop()
     },
     async signal => {
-      const neighbour = (starting: boolean) => invitedHere(context, starting ? NEIGHBOUR : 0, signal)
+      const neighbour = (starting: boolean) => localInvite(context, starting ? NEIGHBOUR_TIMEOUT_MS : 0, signal)
       node = await context.startNode({ ...options(context, flags), ...(flags.newMesh ? {} : { neighbour }), signal })
-      // From here on an interruption closes the node in order.
+      // From here on, an interrupt shuts the node down cleanly.
       const control = await serveControl({ folder: node.stateDir, service: node }).catch(async error => {
         await node?.close()
         throw error
@@ -112,24 +111,24 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
   )
 }
 
-/** An invite of a node that runs on this machine; one that is just starting is waited for. */
-async function invitedHere({ stateBase, output, mesh }: Context, patience: number, signal: AbortSignal): Promise<string | undefined> {
-  for (let waited = 0; ; waited += LOOK) {
+/** Gets an invite from another node on this machine, waiting up to `timeoutMs` for one to start. */
+async function localInvite({ stateBase, output, mesh }: Context, timeoutMs: number, signal: AbortSignal): Promise<string | undefined> {
+  for (let waited = 0; ; waited += POLL_MS) {
     try {
       for await (const { name, client } of runningNodes({ base: stateBase, embedded: false, signal })) {
         const invite = await client.invite({ ttl: 600_000, signal })
-        output.line(`joins the mesh of node ${name}, which runs on this machine; ${mesh} join --new-mesh founds another`)
+        output.line(`joining the mesh of node ${name}, which runs on this machine; use ${mesh} join --new-mesh to create a separate one`)
         return invite
       }
     } catch (error) {
       signal.throwIfAborted()
-      output.warn(`no invite of a node on this machine: ${(error as Error).message}`)
+      output.warn(`cannot get an invite from a node on this machine: ${(error as Error).message}`)
       return undefined
     }
-    if (waited >= patience) return undefined
-    if (waited === 4 * LOOK)
-      output.line(`waits up to ${patience / 1000} s for another node on this machine; ${mesh} join --new-mesh does not`)
-    await setTimeout(LOOK, undefined, { signal })
+    if (waited >= timeoutMs) return undefined
+    if (waited === 4 * POLL_MS)
+      output.line(`waiting up to ${timeoutMs / 1000} s for another node on this machine; use ${mesh} join --new-mesh to skip this`)
+    await setTimeout(POLL_MS, undefined, { signal })
   }
 }
 
@@ -158,7 +157,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   const { output } = context
   const { taken, founded, stateDir } = node
   const status = await node.status()
-  // A newcomer needs it now; members print new ones with mesh invite.
+  // A new mesh needs an invite right away. Later ones come from `mesh invite`.
   const invite = founded ? await node.invite({ ttl: 24 * 3_600_000 }) : undefined
   output.record({
     type: 'joined',
@@ -175,7 +174,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   })
   if (taken.length > 0) output.line(`this node is called ${basename(stateDir)}, beside ${taken.join(', ')} on this machine`)
   if (status.waiting) for (const line of waitingLines(status, flags)) output.line(line)
-  else output.line(`node ${plain(status.node)} ${founded ? 'has founded' : 'has joined'} mesh ${status.mesh}`)
+  else output.line(`node ${plain(status.node)} ${founded ? 'has created' : 'has joined'} mesh ${status.mesh}`)
   output.line(`peer ${status.peer}`)
   for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
   for (const device of status.devices.filter(d => d.providers.length > 0)) output.line(`trains on ${device.kind} ${plain(device.name)}`)
@@ -188,12 +187,12 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
 /** Explains what a node that has reached no member is waiting for. */
 function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen }: JoinFlags): string[] {
   const onLoopback = listen?.every(address => /^\/ip4\/127\.|^\/ip6\/::1\//.test(address)) ?? false
-  const ways = [
+  const methods = [
     ...(peer.length > 0 ? [`dials ${peer.map(address => address.split('/p2p/')[0]).join(', ')}`] : []),
     ...(mdns && !onLoopback ? ['searches the local network by mDNS'] : [])
   ]
   const search =
-    ways.length > 0 ? `it ${ways.join(' and ')}` : 'without mDNS or --peer, it finds only members that it remembers or that dial it'
+    methods.length > 0 ? `it ${methods.join(' and ')}` : 'without mDNS or --peer, it finds only members that it remembers or that dial it'
   return [
     `node ${plain(node)} is waiting for other members of mesh ${mesh}`,
     `${search}; until it reaches a member, new jobs use only this node`,
@@ -203,7 +202,7 @@ function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen
 
 /** Prints a line as soon as a node that was waiting has found its mesh. */
 async function announceJoining({ output }: Context, node: LocalNode, signal: AbortSignal): Promise<void> {
-  for (let pause = LOOK; ; pause = Math.min(MAX_POLL_MS, 1.25 * pause)) {
+  for (let pause = POLL_MS; ; pause = Math.min(MAX_POLL_MS, 1.25 * pause)) {
     await setTimeout(pause, undefined, { signal })
     const status = await node.status({ signal })
     // A member's release and hostname arrive with its capabilities.

@@ -3,8 +3,8 @@ import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 
 export function killCommand(context: Context): Command {
-  return nodeCommand('kill', 'end the activation of a stuck actor; its committed state stays, and the next call activates it again')
-    .argument('<actor>', 'its address, NAME/KEY')
+  return nodeCommand('kill', 'stop a stuck actor; it keeps its committed state, and the next call activates it again')
+    .argument('<actor>', "the actor's address, NAME/KEY")
     .action(async (actor: string, { node }: { node?: string }) => {
       const { client } = await context.node(node)
       const nodes = await client.actors.kill(actor)

@@ -3,9 +3,9 @@ import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 
 export function leaveCommand(context: Context): Command {
-  return nodeCommand('leave', 'make a node leave its mesh for good: its trainers stop, its membership is forgotten').action(
+  return nodeCommand('leave', 'make a node leave its mesh permanently: stop its trainers and delete its membership').action(
     async ({ node }) => {
-      // What a running `mesh train` has of its own is no member of anything, and ends with it.
+      // The embedded node of a running `mesh train` has no membership to give up, and it ends with that command.
       const { client, name } = await context.node(node, { embedded: false })
       await client.leave()
       context.output.record({ type: 'left', node: name })

@@ -9,11 +9,11 @@ import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function logsCommand(context: Context): Command {
-  return nodeCommand('logs', "follow a job's progress, or what an actor says, from whichever node; Ctrl-C stops the following only")
-    .argument('<job|actor>', "a job's id, as mesh jobs lists it, or NAME/KEY of an actor")
-    .option('--no-follow', 'print what has been reported so far and end')
+  return nodeCommand('logs', "follow a job's progress or an actor's log on any node; Ctrl-C does not stop the job")
+    .argument('<job|actor>', "a job's id, as listed by mesh jobs, or an actor's address, NAME/KEY")
+    .option('--no-follow', 'print the log so far and exit')
     .action(async (job, { node, follow }) => {
-      // No job's id holds a slash, and every actor's address does.
+      // An actor's address always contains a slash, and a job id never does.
       const isActor = job.includes('/')
       const { client } = await context.node(node, isActor ? {} : { job })
       await interruptible(
@@ -22,7 +22,7 @@ export function logsCommand(context: Context): Command {
         async signal => {
           if (isActor) return await showActor(context, client, job, follow, signal)
           await showJob({
-            through: { service: client },
+            source: { service: client },
             job,
             output: context.output,
             live: follow,

@@ -15,7 +15,7 @@ interface Flags {
   weights?: string
 }
 
-/** `3,32,32` or `3x32x32`. */
+/** Parses `3,32,32` or `3x32x32`. */
 const shape: Parser<number[]> = (name, text) => {
   const parts = text.split(/[,x×]/).map(part => (/^\d{1,8}$/.test(part) ? Number(part) : 0))
   if (parts.length > 8 || parts.some(d => d < 1))
@@ -23,16 +23,14 @@ const shape: Parser<number[]> = (name, text) => {
   return parts
 }
 
-function asking(command: Command): Command {
+function withShapeOptions(command: Command): Command {
   return command
-    .addOption(flag('--input <shape>', "of one sample, such as 3,32,32 (default: what the model says, or the zoo's own)", shape))
-    .addOption(
-      flag('--classes <n>', "how many there are to tell apart (default: what the model says, or the zoo's own)", integer(2, 1 << 24))
-    )
+    .addOption(flag('--input <shape>', "the shape of one sample, such as 3,32,32 (default: the model's own)", shape))
+    .addOption(flag('--classes <n>', "number of classes (default: the model's own)", integer(2, 1 << 24)))
 }
 
 export function modelCommand(context: Context): Command {
-  const names = subcommand('list', 'the models of the zoo').action(async () => {
+  const names = subcommand('list', 'list the built-in models').action(async () => {
     const { describeModel, modelInput, modelNames, parameterLayout, buildModel } = await import('../../models/index.ts')
     const rows = modelNames.map(name => {
       const input = modelInput(name)
@@ -44,17 +42,19 @@ export function modelCommand(context: Context): Command {
     for (const line of table(['NAME', 'INPUT', 'CLASSES', 'LAYERS', 'PARAMETERS'], rows, { columns: context.output.columns }))
       context.output.line(line)
   })
-  const show = asking(subcommand('show', 'layers, shapes, parameters and multiply-adds of a model'))
-    .argument('<model>', 'a name of the zoo, or an ONNX, YAML, JSON or prototxt file')
+  const show = withShapeOptions(subcommand('show', "print a model's layers, shapes, parameters and multiply-adds"))
+    .argument('<model>', 'a built-in model, or an ONNX, YAML, JSON or prototxt file')
     .action(async (model: string, flags: Flags) => {
       await showModel(context, model, flags)
     })
-  const convert = asking(subcommand('convert', 'write a model in another form; what that cannot express is refused by name'))
-    .argument('<from>', 'a name of the zoo, or a file')
-    .argument('<to>', 'a file that ends in .onnx, .yaml, .json or .prototxt')
-    .addOption(flag('--seed <n>', 'of the first values that an ONNX file gets (default: what the model says, or 1)', integer(0)))
-    .addOption(flag('--weights <file>', 'values of a net of Caffe’s: a .caffemodel', text))
-    .option('--force', 'overwrite the files')
+  const convert = withShapeOptions(
+    subcommand('convert', 'convert a model to another format; fails and names any layer that the format cannot express')
+  )
+    .argument('<from>', 'a built-in model or a model file')
+    .argument('<to>', 'the file to write, ending in .onnx, .yaml, .json or .prototxt')
+    .addOption(flag('--seed <n>', "random seed for the initial weights of an ONNX file (default: the model's seed, or 1)", integer(0)))
+    .addOption(flag('--weights <file>', 'a .caffemodel file with the weights of a Caffe net', text))
+    .option('--force', 'overwrite existing files')
     .action(async (from: string, to: string, flags: Flags) => {
       const { readModel, writeModel } = await import('../model-file.ts')
       const weights = flags.weights === undefined ? {} : { weights: resolve(context.cwd, flags.weights) }
@@ -63,11 +63,11 @@ export function modelCommand(context: Context): Command {
       const { lost, paths } = await writeModel(source, path, flags)
       for (const what of lost) context.output.warn(`${to} leaves out ${what}`)
       if (/\.prototxt$/i.test(from) && /\.onnx$/i.test(to) && flags.weights === undefined)
-        context.output.warn(`${to} has first values, as an untrained net; --weights FILE.caffemodel gives it those of a trained one`)
+        context.output.warn(`${to} has untrained initial weights; pass --weights FILE.caffemodel to use trained ones`)
       context.output.record({ type: 'converted', from, to: path, leftOut: lost })
       for (const made of paths) context.output.line(`wrote ${made}`)
     })
-  return new Command('model').description('look at models and convert them').addCommand(names).addCommand(show).addCommand(convert)
+  return new Command('model').description('inspect and convert models').addCommand(names).addCommand(show).addCommand(convert)
 }
 
 async function showModel({ cwd, output }: Context, model: string, flags: Flags): Promise<void> {
@@ -87,5 +87,5 @@ async function showModel({ cwd, output }: Context, model: string, flags: Flags):
   for (const text of table(['LAYER', 'OPERATOR', 'SHAPE', 'PARAMETERS', 'MULTIPLY-ADDS'], rows.map(line), { columns: output.columns }))
     output.line(text)
   const products = summary.multiplyAdds === undefined ? 'an unknown number of' : count(summary.multiplyAdds)
-  output.line(`${count(summary.parameters)} parameters, ${products} multiply-adds a sample`)
+  output.line(`${count(summary.parameters)} parameters, ${products} multiply-adds per sample`)
 }

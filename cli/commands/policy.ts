@@ -7,16 +7,19 @@ import { flag, nodeCommand } from '../options.ts'
 import { integer, number } from '../parse.ts'
 
 export function policyCommand(context: Context): Command {
-  return nodeCommand('policy', 'show or change what deployed actors may use; a change reaches running actors on every node')
-    .addOption(flag('--network <names>', 'actors that may use the network, comma-separated; an empty string for none', items))
-    .addOption(flag('--child-processes <names>', 'actors that may start programs, which are not confined', items))
-    .addOption(flag('--addons <names>', 'actors that may load addons, which are not confined', items))
-    .addOption(flag('--read <name=path,…>', 'files and folders that the actors of a name may read', paths))
-    .addOption(flag('--write <name=path,…>', 'files and folders that they may read and write', paths))
+  return nodeCommand(
+    'policy',
+    'show or change the permissions and limits of deployed actors; changes apply to running actors on every node'
+  )
+    .addOption(flag('--network <names>', 'actors that may use the network, comma-separated; pass an empty string for none', items))
+    .addOption(flag('--child-processes <names>', 'actors that may start child processes, which are not sandboxed', items))
+    .addOption(flag('--addons <names>', 'actors that may load native addons, which are not sandboxed', items))
+    .addOption(flag('--read <name=path,…>', 'files and folders that the named actors may read', paths))
+    .addOption(flag('--write <name=path,…>', 'files and folders that the named actors may read and write', paths))
     .option('--add', 'add to the current grants instead of replacing each list that is given')
-    .addOption(flag('--memory <MiB>', 'resident memory per process', integer(100, 1048576)))
-    .addOption(flag('--processors <n>', 'processors a process may use on average over a minute', number({ above: 0, to: 1024 })))
-    .addOption(flag('--stall <seconds>', 'processor time that an actor may take without yielding', number({ above: 0, to: 3600 })))
+    .addOption(flag('--memory <MiB>', 'limit on resident memory per process', integer(100, 1048576)))
+    .addOption(flag('--processors <n>', 'limit on CPU cores per process, averaged over a minute', number({ above: 0, to: 1024 })))
+    .addOption(flag('--stall <seconds>', 'limit on the CPU time that an actor may use without yielding', number({ above: 0, to: 3600 })))
     .action(async ({ node, add, network, childProcesses, addons, read, write, memory, processors: cpus, stall }) => {
       const { client } = await context.node(node)
       const given = Object.entries({ network, childProcesses, addons, read, write, memory, cpus, stall })
@@ -30,8 +33,8 @@ export function policyCommand(context: Context): Command {
       granted('addons', policy.addons)
       granted('read', policy.read.map(formatGrant))
       granted('read and write', policy.write.map(formatGrant))
-      context.output.line(`memory a process: ${policy.memory} MiB`)
-      context.output.line(`processors a process, over a minute: ${policy.cpus}`)
+      context.output.line(`memory per process: ${policy.memory} MiB`)
+      context.output.line(`processors per process, over a minute: ${policy.cpus}`)
       context.output.line(`processor time without yielding: ${policy.stall} s`)
     })
 }

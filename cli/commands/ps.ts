@@ -6,13 +6,13 @@ import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function psCommand(context: Context): Command {
-  return nodeCommand('ps', 'list what is deployed, and the processes that run it').action(async ({ node }) => {
+  return nodeCommand('ps', 'list the deployments and the processes that run them').action(async ({ node }) => {
     const { client } = await context.node(node)
     const { output } = context
     const [deployments, processes] = await Promise.all([client.actors.deployments(), client.actors.processes()])
     for (const deployment of deployments) output.record({ type: 'deployment', ...deployment })
     for (const process of processes) output.record({ type: 'process', ...process })
-    if (deployments.length === 0) output.line(`nothing is deployed; bring a module with ${context.mesh} deploy`)
+    if (deployments.length === 0) output.line(`nothing is deployed; deploy a module with ${context.mesh} deploy`)
     else for (const line of deploymentTable(deployments, output.columns)) output.line(line)
     if (processes.length === 0 || output.json) return
     for (const line of ['', ...(await processTable(processes, new HostLookup(client), output.columns))]) output.line(line)
@@ -23,7 +23,7 @@ function deploymentTable(deployments: DeploymentStatus[], columns: number): stri
   const rows = deployments.map(({ name, current, versions, methods }) => [
     plain(name),
     current === null ? '-' : current.slice(-8),
-    // Where a rollback may go, the newest first.
+    // The versions that are available for a rollback, newest first.
     versions
       .filter(v => v.version !== current)
       .map(v => v.version.slice(-8))
@@ -34,17 +34,17 @@ function deploymentTable(deployments: DeploymentStatus[], columns: number): stri
   return table(['NAME', 'VERSION', 'OTHERS', 'METHODS'], rows, { columns })
 }
 
-/** @param shares - processors that each has used of late, where that is known */
+/** @param cpuUsage - the number of cores that each process has used recently, if known; without it, the table shows total CPU time */
 export async function processTable(
   processes: ProcessStatus[],
   hosts: HostLookup,
   columns: number,
-  shares?: Map<ProcessStatus, number>
+  cpuUsage?: Map<ProcessStatus, number>
 ): Promise<string[]> {
   const host = await hosts.namesOf(processes.map(process => process.node))
   const rows = processes.map(process => {
     const { names, version, node, pid, state, actors, memory, memoryLimit, cpu, network } = process
-    const share = shares?.get(process)
+    const cores = cpuUsage?.get(process)
     return [
       plain(names.join(', ')),
       version.slice(-8),
@@ -53,7 +53,7 @@ export async function processTable(
       state,
       String(actors),
       `${bytes(memory)} of ${bytes(memoryLimit)}`,
-      shares === undefined ? time(cpu) : share === undefined ? '-' : `${(share * 100).toFixed(0)} %`,
+      cpuUsage === undefined ? time(cpu) : cores === undefined ? '-' : `${(cores * 100).toFixed(0)} %`,
       network ? 'yes' : 'no'
     ]
   })

@@ -10,9 +10,9 @@ interface RecoverFlags {
 }
 
 export function recoverCommand(context: Context): Command {
-  return nodeCommand('recover', 'continue a job or an actor that has permanently lost the majority of its voters')
-    .argument('<job|actor>', "a job's id, or an actor's address (name/key)")
-    .option('--force', 'accept that changes which only the missing nodes held are lost', false)
+  return nodeCommand('recover', 'recover a job or an actor that has permanently lost the majority of its voters')
+    .argument('<job|actor>', "a job's id, or an actor's address, NAME/KEY")
+    .option('--force', 'accept the loss of any changes that only the missing nodes held', false)
     .action((target: string, flags: RecoverFlags) => (target.includes('/') ? recoverActor : recoverJob)(context, target, flags))
 }
 
@@ -34,11 +34,11 @@ async function recoverActor(context: Context, actor: string, { node, force }: Re
   output.record({ type: 'recovered', actor, epoch, survivors, from: from ?? null, missing })
   const host = await new HostLookup(client).namesOf([...survivors.map(s => s.peer), ...missing])
   const lost = missing.map(host).join(', ')
-  output.line(`${actor} goes on in epoch ${epoch} with the copies of ${survivors.map(s => host(s.peer)).join(', ')}`)
+  output.line(`${actor} continues in epoch ${epoch} with the replicas on ${survivors.map(s => host(s.peer)).join(', ')}`)
   output.warn(
     from === undefined
-      ? `they hold nothing of ${actor}: all of its state is lost unless a missing node comes back`
-      : `what was acknowledged after change ${from.seq} of epoch ${from.epoch} is lost, if there was any: only ${lost} held it`
+      ? `these nodes have no state of ${actor}: all of its state is lost unless a missing node comes back`
+      : `any changes acknowledged after change ${from.seq} of epoch ${from.epoch} are lost, because only ${lost} held them`
   )
-  output.warn(`if one of them still runs ${actor} somewhere, there are two of it now: keep ${lost} off the mesh`)
+  output.warn(`if a missing node is still running ${actor}, the actor now runs twice: keep ${lost} off the mesh`)
 }

@@ -4,8 +4,8 @@ import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
 export function revokeCommand(context: Context): Command {
-  return nodeCommand('revoke', 'put a node out of the mesh for good: one that was lost or stolen, or should not have joined')
-    .argument('<peer>', 'its host as mesh status shows it, its hostname or address, or its peer id (a unique beginning or end is enough)')
+  return nodeCommand('revoke', 'permanently remove a node from the mesh, for example one that was lost or stolen')
+    .argument('<peer>', "the node's host as shown by mesh status, its hostname or address, or a unique prefix or suffix of its peer id")
     .action(async (name, { node }) => {
       const { client } = await context.node(node)
       const peer = await client.revoke(name)

@@ -27,25 +27,53 @@ interface SimulateFlags {
 }
 
 export function simulateCommand(context: Context): Command {
-  return subcommand('simulate', 'how fast strategies would train on a cluster: throughput, efficiency and bytes in virtual time')
-    .addOption(flag('--model <name>', 'resnet50, vgg16, gpt2, lenet and others (docs/simulate.md)', text))
-    .addOption(flag('--parameters <n>', "instead of the model's", integer(1, 2 ** 31)))
-    .addOption(flag('--batch <n>', 'samples a step of each trainer', integer(1, 1_000_000)))
-    .addOption(flag('--step-ms <ms>', 'time of a step of one trainer, without exchange', number({ above: 0, to: 1e9 })))
-    .addOption(flag('--trainers <list>', 'numbers and ranges that double, such as 8..4096 or 1,2,12', trainersList, [8, 16, 32, 64]))
-    .addOption(flag('--network <list>', 'ideal, ib, 10gbe, lan, wan, or 0.15ms/10gbps; several with commas', names, ['10gbe']))
+  return subcommand('simulate', 'estimate the throughput, scaling efficiency and network traffic of strategies on a simulated cluster')
+    .addOption(flag('--model <name>', 'the model: resnet50, vgg16, gpt2, lenet and others (docs/simulate.md)', text))
+    .addOption(flag('--parameters <n>', "number of parameters (default: the model's)", integer(1, 2 ** 31)))
+    .addOption(flag('--batch <n>', "batch size per trainer (default: the model's)", integer(1, 1_000_000)))
+    .addOption(flag('--step-ms <ms>', "compute time per step, without communication (default: the model's)", number({ above: 0, to: 1e9 })))
     .addOption(
-      flag('--strategy <list>', 'strategies, several with commas; options after a colon: diloco:h=500', names, ['allreduce', 'gossip'])
+      flag(
+        '--trainers <list>',
+        'trainer counts, such as 1,2,12; a range such as 8..4096 doubles at each step',
+        trainersList,
+        [8, 16, 32, 64]
+      )
     )
     .addOption(
-      flag('--delay <model>', 'how long trainers compute: constant, straggler:5, lognormal:0.5 … (default: constant)', text, 'constant')
+      flag(
+        '--network <list>',
+        'networks, comma-separated: ideal, ib, 10gbe, lan, wan, or a latency and bandwidth such as 0.15ms/10gbps',
+        names,
+        ['10gbe']
+      )
     )
-    .addOption(flag('--churn <model>', 'who dies and comes: mtbf:600000,30000 (ms to a death and to a new trainer) or trace:FILE', text))
-    .addOption(flag('--checkpoint-every <steps>', 'what training goes back to when all trainers have died', integer(1, 1_000_000_000), 100))
-    .addOption(flag('--links <file>', 'links that are other than the rest: CSV from,to,ms,gbps', text))
-    .addOption(flag('--arithmetic <gb/s>', 'what a trainer adds up in a second', number({ above: 0 }), 8))
-    .addOption(flag('--seed <n>', 'of every random choice', integer(0), 1))
-    .addOption(flag('--plot <file>', 'write the figure, as .svg or .png', text))
+    .addOption(
+      flag('--strategy <list>', 'strategies, comma-separated, with options after a colon, as in diloco:h=500', names, [
+        'allreduce',
+        'gossip'
+      ])
+    )
+    .addOption(flag('--delay <model>', 'how compute times vary: constant, straggler:5, lognormal:0.5 and others', text, 'constant'))
+    .addOption(
+      flag(
+        '--churn <model>',
+        'how trainers fail and join: mtbf:600000,30000 (ms until a failure, ms until a replacement) or trace:FILE',
+        text
+      )
+    )
+    .addOption(
+      flag(
+        '--checkpoint-every <steps>',
+        'checkpoint interval; training restarts from a checkpoint if all trainers fail',
+        integer(1, 1_000_000_000),
+        100
+      )
+    )
+    .addOption(flag('--links <file>', 'a CSV file that overrides individual links, with the columns from,to,ms,gbps', text))
+    .addOption(flag('--arithmetic <gb/s>', 'how fast a trainer sums gradients, in GB/s', number({ above: 0 }), 8))
+    .addOption(flag('--seed <n>', 'random seed', integer(0), 1))
+    .addOption(flag('--plot <file>', 'write a plot to this .svg or .png file', text))
     .action(flags => simulateAction(context, flags))
 }
 
@@ -72,8 +100,7 @@ async function simulateAction(context: Context, flags: SimulateFlags): Promise<v
     abort => abort(),
     async signal => {
       const delayTrace = delay.model === 'trace' ? await readDelayTrace(resolve(context.cwd, delay.file), { signal }) : undefined
-      const model =
-        delayTrace === undefined ? planned : { ...planned, stepMs: delayTrace.mean, source: 'in the mean, as the delay trace says' }
+      const model = delayTrace === undefined ? planned : { ...planned, stepMs: delayTrace.mean, source: 'the mean of the delay trace' }
       const links = flags.links === undefined ? undefined : await readLinks(resolve(context.cwd, flags.links), { signal })
       const events = churn !== undefined && 'file' in churn ? await readChurnTrace(resolve(context.cwd, churn.file), { signal }) : churn
       const { arithmetic, checkpointEvery, seed, trainers } = flags
@@ -127,7 +154,7 @@ async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, stra
   const factored = strategies.find(({ options }) => isPower(options['codec']))
   if (factored !== undefined && (known === undefined || (parameters ?? known.parameters) !== known.parameters)) {
     throw new InvalidParametersError(
-      `${factored.label} sends factors of a model's matrices, whose shapes --parameters does not tell; give --model without it`
+      `${factored.label} needs the shapes of the model's matrices, which --parameters does not provide; give --model without --parameters`
     )
   }
   return {
@@ -145,11 +172,11 @@ async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, stra
   }
 }
 
-/** `diloco:h=500+outer-lr=0.7`. */
+/** Parses a strategy with its options, such as `diloco:h=500+outer-lr=0.7`. */
 function plannedStrategy(label: string): PlannedStrategy {
   const [name, ...rest] = label.split(':')
   let options: PlannedStrategy['options'] = {}
-  // a value may hold colons itself: codec=top-k:0.001
+  // A value may itself contain colons, as in codec=top-k:0.001.
   for (const one of rest.length > 0 ? rest.join(':').split('+') : []) options = option('--strategy', one, options)
   return { name: name!, options, label }
 }
@@ -157,10 +184,10 @@ function plannedStrategy(label: string): PlannedStrategy {
 function names(name: string, value: string): string[] {
   const list = value.split(',').map(part => part.trim())
   if (list.length > 0 && list.every(part => part !== '')) return [...new Set(list)]
-  throw new InvalidParametersError(`${name} takes names with commas between, not '${value.slice(0, 100)}'`)
+  throw new InvalidParametersError(`${name} takes comma-separated names, not '${value.slice(0, 100)}'`)
 }
 
-/** `8..4096` doubles from 8 on, its end included; `1,2,12` is as it stands. */
+/** Parses a list such as `1,2,12`. A range such as `8..4096` doubles from its start and always includes its end. */
 function trainersList(name: string, value: string): number[] {
   const list = new Set<number>()
   for (const part of value.split(',')) {

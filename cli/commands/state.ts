@@ -16,7 +16,7 @@ export function stateCommand(context: Context): Command {
 
 function getCommand(context: Context): Command {
   return nodeCommand('get', "print an actor's stored state as JSON, even if the actor is stuck or its state is invalid")
-    .argument('<actor>', 'its address, NAME/KEY')
+    .argument('<actor>', "the actor's address, NAME/KEY")
     .action(async (actor: string, { node }: { node?: string }) => {
       const { client } = await context.node(node)
       const { version, state, timers } = await client.actors.getState(actor)
@@ -29,7 +29,7 @@ function getCommand(context: Context): Command {
 
 function setCommand(context: Context): Command {
   return nodeCommand('set', "replace an actor's state, after checking the new one against its schema")
-    .argument('<actor>', 'its address, NAME/KEY')
+    .argument('<actor>', "the actor's address, NAME/KEY")
     .argument('[state]', 'the whole new state as JSON')
     .option('--file <path>', 'read the new state from a JSON file')
     .addOption(

@@ -7,7 +7,7 @@ import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
 
 export function statusCommand(context: Context): Command {
-  return nodeCommand('status', 'show the mesh as a node sees it: members, devices, fabrics, trainers, jobs').action(async ({ node }) => {
+  return nodeCommand('status', "show a node's view of the mesh: members, devices, fabrics, trainers and jobs").action(async ({ node }) => {
     const { client } = await context.node(node)
     const status = await client.status()
     context.output.record({ type: 'status', ...status })
@@ -39,7 +39,7 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
   if (status.trainers.length > 0) {
     const rows = status.trainers.map(trainer => [
       plain(trainer.job),
-      // The node is this one.
+      // The slot's name begins with the id of this node, which is omitted.
       plain(trainer.slot.slice(trainer.slot.lastIndexOf('/') + 1)),
       String(trainer.pid),
       plain(trainer.state),
@@ -88,10 +88,10 @@ function releaseMix(members: MemberStatus[]): string[] {
 function devices(list: DeviceStatus[]): string {
   const texts = list.map(device => {
     const memory = device.memory === undefined ? '' : ` ${bytes(device.memory)}`
-    const providers = device.providers.length === 0 ? ' (holds no trainer: see mesh doctor)' : ` (${device.providers.join(', ')})`
+    const providers = device.providers.length === 0 ? ' (cannot train: see mesh doctor)' : ` (${device.providers.join(', ')})`
     return plain(`${device.kind} ${device.name}${memory}${providers}`)
   })
-  // Equal devices are told once.
+  // Identical devices are listed once, with a count.
   const counts = new Map<string, number>()
   for (const text of texts) counts.set(text, (counts.get(text) ?? 0) + 1)
   return [...counts].map(([text, n]) => (n === 1 ? text : `${n} × ${text}`)).join(', ') || '-'

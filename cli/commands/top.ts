@@ -8,13 +8,12 @@ import { integer } from '../parse.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 import { processTable } from './ps.ts'
 
-/** Between two looks, ms. */
-const INTERVAL = 1000
+const REFRESH_INTERVAL_MS = 1000
 const CLEAR = '\u001b[H\u001b[2J'
 
 export function topCommand(context: Context): Command {
-  return nodeCommand('top', 'watch the processes of deployed actors on all nodes, the busiest first; Ctrl-C ends it')
-    .addOption(flag('--times <n>', 'looks to take (default: until Ctrl-C)', integer(1)))
+  return nodeCommand('top', 'watch the processes of deployed actors on all nodes, busiest first')
+    .addOption(flag('--times <n>', 'exit after n updates (default: run until Ctrl-C)', integer(1)))
     .action(async ({ node, times = Number.POSITIVE_INFINITY }) => {
       const { client } = await context.node(node)
       await interruptible(
@@ -25,23 +24,23 @@ export function topCommand(context: Context): Command {
           const hosts = new HostLookup(client)
           let before = new Map<string, number>()
           let last = context.now()
-          for (let look = 1; ; look++) {
+          for (let update = 1; ; update++) {
             const processes = await client.actors.processes({ signal })
             const elapsed = context.now() - last
             last = context.now()
-            const shares = new Map(
+            const cpuUsage = new Map(
               processes.flatMap(p => {
                 const used = before.get(keyOf(p))
                 return used === undefined || elapsed <= 0 ? [] : [[p, Math.max(0, p.cpu - used) / elapsed] as const]
               })
             )
             before = new Map(processes.map(p => [keyOf(p), p.cpu]))
-            processes.sort((a, b) => (shares.get(b) ?? 0) - (shares.get(a) ?? 0) || b.memory - a.memory)
-            for (const process of processes) output.record({ type: 'process', ...process, share: shares.get(process) ?? null })
+            processes.sort((a, b) => (cpuUsage.get(b) ?? 0) - (cpuUsage.get(a) ?? 0) || b.memory - a.memory)
+            for (const process of processes) output.record({ type: 'process', ...process, share: cpuUsage.get(process) ?? null })
             const lines =
-              processes.length === 0 ? ['no process of deployed actors runs'] : await processTable(processes, hosts, output.columns, shares)
+              processes.length === 0 ? ['no actor processes are running'] : await processTable(processes, hosts, output.columns, cpuUsage)
             output.line(`${output.live ? CLEAR : ''}${lines.join('\n')}`)
-            if (look >= times) return
+            if (update >= times) return
             await wait(signal)
           }
         }
@@ -56,7 +55,7 @@ function keyOf({ node, pid, version }: ProcessStatus): string {
 /** @throws AbortedError */
 function wait(signal: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(resolve, INTERVAL)
+    const timer = setTimeout(resolve, REFRESH_INTERVAL_MS)
     signal.addEventListener(
       'abort',
       () => {

@@ -17,7 +17,7 @@ import type {
 import { stateFromJson, stateToJson } from './actor-state-json.ts'
 import type { Transport } from './transport.ts'
 
-/** The actors of a mesh through the control socket of one of its nodes. */
+/** Implements the actor service by calling a node's control socket. */
 export class ActorClient implements ActorService {
   readonly #node: Transport
 

@@ -2,9 +2,9 @@ import type { ActorService, Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from './actor-state-json.ts'
 import { body, closingError, json, jsonLines, type Route, rawBody } from './answer.ts'
-import { MAX_ANSWER, MAX_BODY, MAX_CALL } from './protocol.ts'
+import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES } from './protocol.ts'
 
-/** What the control socket answers about actors. */
+/** Returns the control socket's routes for actors, deployments and the policy. */
 export function actorRoutes(actors: ActorService): [string, Route][] {
   return [
     [
@@ -18,7 +18,7 @@ export function actorRoutes(actors: ActorService): [string, Route][] {
           ...(api === null ? {} : { api: Number(api) }),
           signal
         }
-        json(response, await actors.deploy(await rawBody(request, MAX_BODY), options))
+        json(response, await actors.deploy(await rawBody(request, MAX_BUNDLE_BYTES), options))
       }
     ],
     ['GET deployments', async ({ response, signal }) => json(response, await actors.deployments({ signal }))],
@@ -51,7 +51,7 @@ export function actorRoutes(actors: ActorService): [string, Route][] {
       'POST actors/*/state',
       async ({ request, response, parts, signal }) => {
         // Whatever the GET route can return must fit.
-        const { state, version } = (await body(request, MAX_ANSWER)) as { state?: unknown; version?: number }
+        const { state, version } = (await body(request, MAX_RESPONSE_BYTES)) as { state?: unknown; version?: number }
         if (state === undefined) throw new InvalidParametersError('the request must have the new state under the key "state"')
         json(response, await actors.setState(parts[1] as string, stateFromJson(state), { version, signal }))
       }
@@ -62,12 +62,13 @@ export function actorRoutes(actors: ActorService): [string, Route][] {
     [
       'POST actors/*/call',
       async ({ request, response, parts, signal }) => {
-        const { method, argument, deadline } = (await body(request, MAX_CALL)) as {
+        const { method, argument, deadline } = (await body(request, MAX_CALL_BYTES)) as {
           method?: unknown
           argument?: unknown
           deadline?: number
         }
-        if (typeof method !== 'string') throw new InvalidParametersError('a call names its method')
+        if (typeof method !== 'string')
+          throw new InvalidParametersError('the request must have the name of a method under the key "method"')
         const value = await actors.call(parts[1] as string, method, argument, { deadline, signal })
         json(response, { value: printable(value ?? null) })
       }
@@ -87,7 +88,7 @@ export function actorRoutes(actors: ActorService): [string, Route][] {
   ]
 }
 
-/** What JSON has no form for, in one that it has: bytes as `{ base64 }`, large whole numbers as text. */
+/** Makes a value serializable as JSON: bytes become `{ base64 }`, and bigints become strings. */
 function printable(value: unknown): unknown {
   if (value instanceof Uint8Array) return { base64: Buffer.from(value).toString('base64') }
   if (typeof value === 'bigint') return String(value)

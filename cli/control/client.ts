@@ -13,7 +13,7 @@ import {
 import { ActorClient } from './actor-client.ts'
 import { Transport } from './transport.ts'
 
-/** The service of a node in another process, through its control socket. */
+/** Implements the node service by calling the control socket of a node in another process. */
 export class ControlClient implements NodeService {
   readonly actors: ActorService
   readonly #node: Transport
@@ -24,7 +24,7 @@ export class ControlClient implements NodeService {
     this.actors = new ActorClient(this.#node)
   }
 
-  /** @throws UnreachableError when nothing answers at the socket */
+  /** @throws UnreachableError if nothing responds on the socket */
   async ping(options: CallOptions & { timeout?: number } = {}): Promise<{ pid: number }> {
     return this.#node.json({ method: 'GET', path: '/ping', timeout: 2000, ...options })
   }
@@ -93,6 +93,6 @@ export class ControlClient implements NodeService {
     await this.#node.json({ method: 'POST', path: '/leave', ...options })
   }
 
-  /** Nothing to close: every call has a connection of its own. */
+  /** Does nothing, because every call has its own connection. */
   async close(): Promise<void> {}
 }

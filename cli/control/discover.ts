@@ -5,35 +5,35 @@ import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
 import { EMBEDDED, SOCKET, socketPath } from './protocol.ts'
 
-/** A node of this user on this machine that answers. */
+/** A running node of this user on this machine. */
 export interface FoundNode {
-  /** Its state folder's last part. */
+  /** The base name of its state folder. */
   name: string
   folder: string
   client: ControlClient
 }
 
 export interface DiscoverOptions {
-  /** Where state folders are: `$XDG_STATE_HOME/gradmesh`. */
+  /** The folder that contains the state folders: `$XDG_STATE_HOME/gradmesh`. */
   base: string
-  /** Name of a node or path of its state folder; without it the first one that answers. */
+  /** The name of a node or the path of its state folder. By default, the first node that responds is used. */
   node?: string
-  /** A job: unless a node is named, the first that knows it is taken, else the first. */
+  /** Unless a node is named, prefer the first node that knows this job. */
   job?: string
-  /** Take also the node inside a running `mesh train`, after all others. @default true */
+  /** Also consider the embedded node of a running `mesh train`, after all others. @default true */
   embedded?: boolean
-  /** What the user types to call the command. @default mesh */
+  /** What the user types to run this command. @default mesh */
   mesh?: string
-  /** How long a node on a busy machine may take to answer, ms. @default 15000 */
-  patience?: number
+  /** How long a node on a busy machine may take to respond. @default 15000 */
+  timeoutMs?: number
   signal?: AbortSignal
 }
 
 /**
- * The node a command talks to: the one named, else the first by name that answers. Sockets that dead processes left are passed over.
+ * Finds the node that a command talks to: the named one, or else the first by name that responds. Stale sockets are skipped.
  *
- * @returns undefined when no name is given and none runs
- * @throws NotFoundError when the named one does not run, UnreachableError when one runs and none answers
+ * @returns undefined if no node is named and none is running
+ * @throws NotFoundError if the named node is not running, or UnreachableError if a node is running but does not respond
  */
 export async function findNode(options: DiscoverOptions): Promise<FoundNode | undefined> {
   const { node, job, signal } = options
@@ -45,42 +45,42 @@ export async function findNode(options: DiscoverOptions): Promise<FoundNode | un
   return first
 }
 
-/** Whether a node has a job that is called so, as it would find it itself. */
+/** Returns whether a node has a job with this name or id prefix, matching it as the node itself would. */
 async function knows(client: ControlClient, name: string, signal?: AbortSignal): Promise<boolean> {
   const jobs = await client.jobs({ signal }).catch(() => [])
   return jobs.some(({ job, spec }) => job.startsWith(name) || spec.name === name)
 }
 
 /**
- * All nodes that answer, the one that is named first.
+ * Yields all nodes that respond, starting with the named one.
  *
- * @throws NotFoundError when that does not run
- * @throws UnreachableError, after those that answer, when one runs and does not: it may have what is looked for
+ * @throws NotFoundError if the named node is not running
+ * @throws UnreachableError at the end if a running node did not respond, because it may be the one that the caller needs
  */
 export async function* runningNodes(options: DiscoverOptions): AsyncGenerator<FoundNode, undefined> {
   const { base, node, embedded = true, signal } = options
   if (node !== undefined) yield await named(node, options)
-  let silent: unknown
+  let firstError: unknown
   for (const name of candidates(base, embedded)) {
     try {
       const found = await answering(join(base, name), name, options)
       if (found !== undefined) yield found
     } catch (error) {
       signal?.throwIfAborted()
-      silent ??= error
+      firstError ??= error
     }
   }
-  if (silent !== undefined) throw silent
+  if (firstError !== undefined) throw firstError
 }
 
-/** As {@link findNode}. @throws NotFoundError also when none runs */
+/** Like {@link findNode}. @throws NotFoundError also if no node is running */
 export async function requireNode(options: DiscoverOptions): Promise<FoundNode> {
   const found = await findNode(options)
   if (found === undefined) throw new NotFoundError(`no node runs on this machine; start one with ${options.mesh ?? 'mesh'} join`)
   return found
 }
 
-/** A node to go on with when the one through which a job was followed is gone. Others of this machine may be of another mesh. */
+/** Finds a node to fail over to while following a job. It must know the job, since nodes on one machine may be in different meshes. */
 export async function otherNode(
   { stateBase, output }: { stateBase: string; output: Output },
   job: string
@@ -111,13 +111,13 @@ async function named(node: string, options: DiscoverOptions): Promise<FoundNode>
   throw new NotFoundError(`no node called '${node.slice(0, 200)}' runs on this machine${isPath ? '' : others}`)
 }
 
-/** @returns undefined when nobody listens there @throws UnreachableError when somebody does and does not answer */
+/** Pings the node in `folder`. @returns undefined if no process listens there @throws UnreachableError if one does but is unresponsive */
 async function answering(folder: string, name: string, options: DiscoverOptions): Promise<FoundNode | undefined> {
-  const { patience = 15_000, signal } = options
+  const { timeoutMs = 15_000, signal } = options
   if (!existsSync(join(folder, SOCKET))) return undefined
   const client = new ControlClient(socketPath(folder))
   try {
-    await client.ping({ timeout: patience, signal })
+    await client.ping({ timeout: timeoutMs, signal })
     return { name, folder, client }
   } catch (error) {
     signal?.throwIfAborted()
@@ -129,13 +129,13 @@ async function answering(folder: string, name: string, options: DiscoverOptions)
   }
 }
 
-/** Whether an error of the control socket says that no process listens there, or not any more. */
+/** Returns whether an error from a control socket means that no process is listening on it. */
 export function isDead(error: unknown): boolean {
   const code = ((error as Error).cause as NodeJS.ErrnoException | undefined)?.code
   return code === 'ECONNREFUSED' || code === 'ENOENT' || code === 'ECONNRESET'
 }
 
-/** Names of state folders that hold a socket, in the order in which nodes take them. */
+/** Returns the names of the state folders that contain a socket, in the order in which nodes claim them, with embedded nodes last. */
 function candidates(base: string, embedded: boolean): string[] {
   let names: string[]
   try {

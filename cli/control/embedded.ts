@@ -9,20 +9,23 @@ import { isDead } from './discover.ts'
 import { socketPath } from './protocol.ts'
 import { type ControlServer, serveControl } from './server.ts'
 
-/** Where several machines share the home, each can tell of its own processes only which are dead. Short, as a socket's path has to be. */
-const OWN = `embedded-${hash32(hostname()).toString(16).padStart(8, '0').slice(0, 4)}-`
+/**
+ * Machines may share a home folder, but each can only tell whether its own processes are dead, so the folder name includes a hash of the
+ * hostname. The hash is short because socket paths are limited in length.
+ */
+const FOLDER_PREFIX = `embedded-${hash32(hostname()).toString(16).padStart(8, '0').slice(0, 4)}-`
 
 /**
- * Offers the service of a mesh that lives in this process, so that `mesh status` and the like find it from another terminal. Its
- * folder holds nothing but the socket; those that killed processes left behind are removed.
+ * Opens a control socket for an embedded node, so that commands such as `mesh status` can find it from another terminal. The node's folder
+ * exists only for the socket. Folders that killed processes left behind are removed.
  *
- * @param base - where the state folders of this user's nodes are
+ * @param base - the folder that contains the state folders of this user's nodes
  */
 export async function serveEmbedded(base: string, service: NodeService): Promise<ControlServer> {
   makeFolder(base, 0o700)
-  const left = readdirSync(base).filter(name => name.startsWith(OWN))
-  await Promise.all(left.map(name => removeDead(join(base, name))))
-  const folder = join(base, `${OWN}${process.pid}`)
+  const existing = readdirSync(base).filter(name => name.startsWith(FOLDER_PREFIX))
+  await Promise.all(existing.map(name => removeDead(join(base, name))))
+  const folder = join(base, `${FOLDER_PREFIX}${process.pid}`)
   makeFolder(folder, 0o700)
   const forget = () => rmSync(folder, { recursive: true, force: true })
   try {
@@ -38,7 +41,7 @@ async function removeDead(folder: string): Promise<void> {
   try {
     await new ControlClient(socketPath(folder)).ping()
   } catch (error) {
-    // One that is only slow to answer stays.
+    // Keep the folder of a node that is merely slow to respond.
     if (isDead(error)) rmSync(folder, { recursive: true, force: true })
   }
 }

@@ -4,38 +4,38 @@ import { InvalidParametersError } from '../../common/index.ts'
 /** Name of the socket in a node's state folder. */
 export const SOCKET = 'control.sock'
 
-/** Path of the token that a node's control socket asks for: whoever can read the node's folder may use the socket. */
+/** Returns the path of the token that the control socket requires. Only processes that can read the state folder may use the socket. */
 export function tokenPath(folder: string): string {
   return join(folder, 'control.token')
 }
 
-/** Folders beside the nodes' own that hold only the socket of a mesh which lives and ends with a `mesh train`: by machine and process. */
+/** Matches the socket folder of an embedded node, which lives as long as its `mesh train`. The name identifies the host and process. */
 export const EMBEDDED = /^embedded-[0-9a-f]{4}-\d+$/
 
-/** Version of the requests; the first part of every path. */
+/** The API version, which is the first segment of every path. */
 export const API = '/v1'
 
-/** Largest body of a request, bytes. */
-export const MAX_REQUEST = 256 * 1024
-/** Largest body that carries a bundle, bytes. */
-export const MAX_BODY = 16 * 1024 * 1024
-/** Largest body that carries the argument of a call, bytes. */
-export const MAX_CALL = 8 * 1024 * 1024
-/** Largest answer that is not a stream, bytes. */
-export const MAX_ANSWER = 64 * 1024 * 1024
-/** Largest line of a stream of events, bytes. */
-export const MAX_EVENT = 1024 * 1024
+/** The default limit on a request body. */
+export const MAX_REQUEST_BYTES = 256 * 1024
+/** The limit on a request that uploads a bundle. */
+export const MAX_BUNDLE_BYTES = 16 * 1024 * 1024
+/** The limit on a request that carries the argument of an actor call. */
+export const MAX_CALL_BYTES = 8 * 1024 * 1024
+/** The limit on a response that is not streamed. */
+export const MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+/** The limit on one line of an event stream, in characters. */
+export const MAX_EVENT_LENGTH = 1024 * 1024
 
-/** Connections one node serves at a time; each command that follows a job has one. */
+/** The limit on concurrent connections to one node. Each command that follows a job holds one. */
 export const MAX_CONNECTIONS = 4096
 
-/** `sun_path` of Linux holds 108 bytes with its final zero, that of macOS 104. */
+/** `sun_path` holds 108 bytes on Linux and 104 on macOS, including the terminating zero. */
 const MAX_SOCKET_PATH = process.platform === 'darwin' ? 103 : 107
 
 /**
  * Path of the control socket of the node whose state is in `folder`.
  *
- * @throws InvalidParametersError when the kernel takes no socket path as long as that
+ * @throws InvalidParametersError if the path is too long for a Unix socket
  */
 export function socketPath(folder: string): string {
   const path = join(folder, SOCKET)

@@ -17,20 +17,20 @@ export interface ControlServer {
 }
 
 export interface ControlServerInit {
-  /** The node's state folder, which this process holds the lock of: a socket found there is a dead process's. */
+  /** The node's state folder. This process holds its lock, so any socket that is already there is stale. */
   folder: string
   service: NodeService
 }
 
 /**
- * Offers a node's service to the commands of the same user on the same machine: HTTP over a Unix socket of mode 0600, answers as
- * JSON, events as JSON lines, errors as `WireError`.
+ * Serves a node's API to commands that the same user runs on the same machine. The protocol is HTTP over a Unix socket with mode 0600.
+ * Responses are JSON, events are JSON lines, and errors are `WireError` objects.
  */
 export async function serveControl({ folder, service }: ControlServerInit): Promise<ControlServer> {
   const path = socketPath(folder)
   await rm(path, { force: true })
   const routes = withNamedErrors([...routesOf(service), ...actorRoutes(service.actors)], service)
-  // Other processes of this user may find the socket, those of deployed actors with leave to use the network among them.
+  // File permissions are not enough: deployed actors run as the same user, and those with network access could connect to the socket.
   const token = randomBytes(32).toString('hex')
   await writeFile(tokenPath(folder), token, { mode: 0o600 })
   const closing = new AbortController()
@@ -40,7 +40,7 @@ export async function serveControl({ folder, service }: ControlServerInit): Prom
   server.maxConnections = MAX_CONNECTIONS
   await new Promise<void>((resolve, reject) => {
     server.once('error', reject)
-    // The folder is 0700 already; the mask keeps the socket itself closed from its first moment on.
+    // The folder already has mode 0700. The umask also makes the socket itself private from the moment it is created.
     const mask = process.umask(0o177)
     try {
       server.listen(path, () => resolve())
@@ -49,6 +49,7 @@ export async function serveControl({ folder, service }: ControlServerInit): Prom
     }
   })
   server.removeAllListeners('error')
+  // A failed accept affects only that client, which reports its own error, and must not crash the node.
   server.on('error', () => {})
   await chmod(path, 0o600)
   return {
@@ -57,7 +58,7 @@ export async function serveControl({ folder, service }: ControlServerInit): Prom
       closing.abort()
       const closed = new Promise<void>(resolve => server.close(() => resolve()))
       server.closeIdleConnections()
-      // Streams end by the abort; what has not ended by then is cut.
+      // The abort ends the streams. Connections that are still open after a second are closed by force.
       const cut = setTimeout(() => server.closeAllConnections(), 1000)
       await closed
       clearTimeout(cut)
@@ -94,7 +95,7 @@ function routesOf(service: NodeService): [string, Route][] {
       'POST invite',
       async ({ request, response, signal }) => {
         const { ttl } = (await body(request)) as { ttl?: unknown }
-        if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite takes a ttl in milliseconds')
+        if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
         json(response, { invite: await service.invite({ ttl, signal }) })
       }
     ],
@@ -119,7 +120,7 @@ function routesOf(service: NodeService): [string, Route][] {
     [
       'POST leave',
       async ({ response }) => {
-        // The end of the node ends this server, too, and must not abort what brought it about.
+        // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
         await service.leave()
         json(response, {})
       }
@@ -159,26 +160,26 @@ function checkToken({ headers }: IncomingMessage, token: string): void {
     .update(headers.authorization ?? '')
     .digest()
   if (!timingSafeEqual(given, createHash('sha256').update(`Bearer ${token}`).digest()))
-    throw new AdmissionError("this node's control socket asks for the token in its state folder; use the same version of mesh on both")
+    throw new AdmissionError("this node's control socket requires the token in its state folder; use the same version of mesh on both")
 }
 
-/** A job's events, to its end. */
+/** Streams a job's events until the job ends. */
 async function events(service: NodeService, { response, url, parts, signal }: Parameters<Route>[0]): Promise<void> {
   const from = Number(url.searchParams.get('from') ?? 0)
   const live = url.searchParams.get('live') !== 'false'
-  if (!Number.isSafeInteger(from) || from < 0) throw new InvalidParametersError('from is the number of an event, from 0')
-  const told = async function* (): AsyncGenerator<JobEvent> {
+  if (!Number.isSafeInteger(from) || from < 0) throw new InvalidParametersError('the parameter "from" must be an event index of 0 or more')
+  const untilFinal = async function* (): AsyncGenerator<JobEvent> {
     for await (const event of service.follow(parts[1] as string, { from, live, signal })) {
       yield event
       if (event.type === 'state' && isFinal(event.state)) return
     }
-    // The end of what this node tells is not the end of the job.
+    // The client must not mistake the shutdown of this node for the end of the job.
     if (signal.aborted) throw closingError()
   }
-  await jsonLines(response, told(), error => (signal.aborted ? closingError() : error))
+  await jsonLines(response, untilFinal(), error => (signal.aborted ? closingError() : error))
 }
 
-/** Bytes of a file. The status waits for the first of them, so that a name that is not there is refused as such. */
+/** Streams a file. The status code is sent only after the first chunk is read, so that a missing file gets a proper error. */
 async function stream(response: ServerResponse, chunks: AsyncIterable<Uint8Array>): Promise<void> {
   const iterator = chunks[Symbol.asyncIterator]()
   const first = await iterator.next()

@@ -10,23 +10,23 @@ import {
   UnreachableError,
   type WireError
 } from '../../common/index.ts'
-import { API, MAX_ANSWER, MAX_EVENT, tokenPath } from './protocol.ts'
+import { API, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from './protocol.ts'
 
 export interface Call {
   method: 'GET' | 'POST'
   path: string
-  /** Sent as JSON; bytes as they are. */
+  /** A Uint8Array is sent unchanged, and any other value as JSON. */
   body?: unknown
   signal?: AbortSignal
-  /** Give up when no answer has begun after so long, ms. */
+  /** Fail if the response has not started within this many milliseconds. */
   timeout?: number
 }
 
-/** Requests to the control socket of a node. */
+/** Sends HTTP requests to a node's control socket. */
 export class Transport {
   readonly #socket: string
 
-  /** @param socket - its path; the token that it asks for lies beside it */
+  /** @param socket - the socket's path; the token is read from the same folder */
   constructor(socket: string) {
     this.#socket = socket
   }
@@ -36,7 +36,7 @@ export class Transport {
     return parse(await text(response, this.#socket, call.signal), this.#socket) as T
   }
 
-  /** Sends a request. @returns the answer once its status says success; else throws the error it carries */
+  /** Sends a request and returns the response. @throws the error that an unsuccessful response carries */
   async send(call: Call): Promise<IncomingMessage> {
     const response = await this.#exchange(call)
     if (response.statusCode === 200) return response
@@ -78,7 +78,7 @@ export class Transport {
     })
   }
 
-  /** Objects of a stream of JSON lines. */
+  /** Yields the objects of a response that consists of JSON lines. */
   async *lines<T>(call: Call): AsyncGenerator<T> {
     const response = await this.send(call)
     for await (const line of lines(response, this.#socket, call.signal)) {
@@ -93,7 +93,7 @@ export class Transport {
     yield* chunks(await this.send(call), this.#socket, call.signal)
   }
 
-  /** Empty where there is none: the node then says what is wrong. */
+  /** Returns an empty string if the token cannot be read, so that the node reports the problem. */
   #token(): string {
     try {
       return readFileSync(tokenPath(dirname(this.#socket)), 'utf8')
@@ -124,7 +124,7 @@ async function text(response: IncomingMessage, socket: string, signal?: AbortSig
   let size = 0
   for await (const chunk of chunks(response, socket, signal)) {
     size += chunk.length
-    if (size > MAX_ANSWER) throw new TooLargeError(`the answer of the node at ${socket} has more than ${MAX_ANSWER} bytes`)
+    if (size > MAX_RESPONSE_BYTES) throw new TooLargeError(`the answer of the node at ${socket} has more than ${MAX_RESPONSE_BYTES} bytes`)
     parts.push(chunk)
   }
   return Buffer.concat(parts).toString('utf8')
@@ -136,7 +136,8 @@ async function* lines(response: IncomingMessage, socket: string, signal?: AbortS
   for await (const chunk of chunks(response, socket, signal)) {
     const parts = (rest + decoder.decode(chunk, { stream: true })).split('\n')
     rest = parts.pop() as string
-    if (rest.length > MAX_EVENT) throw new TooLargeError(`an event from the node at ${socket} has more than ${MAX_EVENT} characters`)
+    if (rest.length > MAX_EVENT_LENGTH)
+      throw new TooLargeError(`an event from the node at ${socket} has more than ${MAX_EVENT_LENGTH} characters`)
     for (const line of parts) if (line !== '') yield line
   }
 }

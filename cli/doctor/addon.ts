@@ -1,6 +1,6 @@
 import type { Finding, Machine } from './finding.ts'
 
-/** The native layer: shared memory, and kernels in C++. */
+/** Checks the native addon, which provides shared memory and the C++ kernels. */
 export async function checkAddon(machine: Machine): Promise<Finding[]> {
   const { level, arenas, problem } = await machine.native()
   if (problem === undefined) {

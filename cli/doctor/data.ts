@@ -1,9 +1,9 @@
 import { openDataset } from '../../datasets/index.ts'
 import type { Finding } from './finding.ts'
 
-/** Data sets that come from a package of the system; the drawn ones are always there. */
+/** Checks the datasets that come from a system package. The synthetic ones are always available. */
 export async function checkData(): Promise<Finding[]> {
-  const findings: Finding[] = [{ check: 'data digits, shapes32', standing: 'ok', message: 'drawn, nothing to install' }]
+  const findings: Finding[] = [{ check: 'data digits, shapes32', standing: 'ok', message: 'synthetic, nothing to install' }]
   try {
     const { train, test } = await openDataset('fashion-mnist')
     findings.push({ check: 'data fashion-mnist', standing: 'ok', message: `${train.count} + ${test.count} samples` })

@@ -1,9 +1,9 @@
 import type { Finding, Machine } from './finding.ts'
 
-const MEND =
+const RDMA_FIX =
   'see docs/rdma.md; where UCX is missing: apt-get install libucx-dev ibverbs-providers, then node node_modules/gradmesh/native/build.mjs, or npm install in a clone'
 
-/** Networks that move bulk bytes. */
+/** Checks whether gradients can use InfiniBand or RoCE. */
 export async function checkFabrics(machine: Machine): Promise<Finding[]> {
   const fast = (await machine.fabrics()).filter(fabric => fabric.kind === 'infiniband' || fabric.kind === 'roce')
   if (fast.length === 0) {
@@ -13,16 +13,16 @@ export async function checkFabrics(machine: Machine): Promise<Finding[]> {
         check: 'fabric',
         standing: 'lacks',
         message,
-        mend: 'where there is an adapter: apt-get install rdma-core, then look at ibv_devices'
+        mend: 'if this machine has an adapter: apt-get install rdma-core, then check ibv_devices'
       }
     ]
   }
-  const look = async ({ kind, device, rate }: (typeof fast)[number]): Promise<Finding> => {
+  const checkPort = async ({ kind, device, rate }: (typeof fast)[number]): Promise<Finding> => {
     const problem = await machine.rdmaProblem(device)
     const found = `${kind}${rate === undefined ? '' : `, ${rate} Gbit/s`}`
     const check = `fabric ${device}`
     if (problem === undefined) return { check, standing: 'ok', message: `${found}; gradients move over it to machines that have one too` }
-    return { check, standing: 'lacks', message: `${found}; no gradients move over it: ${problem}`, mend: MEND }
+    return { check, standing: 'lacks', message: `${found}; no gradients move over it: ${problem}`, mend: RDMA_FIX }
   }
-  return await Promise.all(fast.map(look))
+  return await Promise.all(fast.map(checkPort))
 }

@@ -1,29 +1,29 @@
 import type { Fabric, GpuQuery } from '../../mesh/index.ts'
 import type { NativeReport } from '../../native/index.ts'
 
-/** How one thing stands: there; missing, but the rest works; missing, and nothing works. */
-export type Standing = 'ok' | 'lacks' | 'broken'
+/** `lacks` means that something optional is missing. `broken` means that this machine cannot train. */
+export type CheckStatus = 'ok' | 'lacks' | 'broken'
 
-/** One line of `mesh doctor`. */
+/** One line of `mesh doctor`. The members are the keys of its JSON output. */
 export interface Finding {
-  /** Stable name of what was looked at. */
+  /** The stable name of the check. */
   check: string
-  standing: Standing
+  standing: CheckStatus
   message: string
-  /** The command or step that mends it. */
+  /** The command or step that fixes the problem. */
   mend?: string
 }
 
-/** What the checks look at. Tests bring their own. */
+/** The checks' view of the machine. Tests provide their own. */
 export interface Machine {
-  /** Of the running Node, without the `v`. */
+  /** The running Node version, without the `v`. */
   nodeVersion: string
   /** The processor architecture. @default process.arch */
   arch?: string
   stateBase: string
   gpus(): Promise<GpuQuery>
   fabrics(): Promise<Fabric[]>
-  /** Why gradients do not move over a port that is fast, `device:port`; undefined when they do. */
+  /** Returns why RDMA cannot be used on a port (`device:port`), or undefined if it can. */
   rdmaProblem(port: string): Promise<string | undefined>
   native(): Promise<NativeReport>
   /** Runs a session on an execution provider. @returns why it fails; undefined when it runs */

@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * What `mesh doctor` looks at, one file a subject.
+ * The checks of `mesh doctor`, with one file per subject.
  *
  * @example
  * import { checks, thisMachine } from './cli/doctor/index.ts'
@@ -21,7 +21,7 @@ import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
 
-/** In the order in which they are told. */
+/** The checks, in the order in which they are printed. */
 export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
   checkNode,
   checkState,
@@ -33,7 +33,7 @@ export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
   checkData
 ]
 
-/** This machine. @param stateBase - where the state folders of this user's nodes are */
+/** Returns the real machine. @param stateBase - the folder that contains the state folders of this user's nodes */
 export async function thisMachine(stateBase: string): Promise<Machine> {
   const { findFabrics, findGpus, rdmaProblem } = await import('../../mesh/index.ts')
   const gpus = () => findGpus({ versions: true })

@@ -1,7 +1,7 @@
 import { isNewEnough, OLDEST } from '../relaunch.mjs'
 import type { Finding, Machine } from './finding.ts'
 
-/** The Node this runs on. */
+/** Checks the Node version. */
 export async function checkNode({ nodeVersion }: Machine): Promise<Finding[]> {
   if (isNewEnough(nodeVersion)) return [{ check: 'node', standing: 'ok', message: `Node ${nodeVersion}` }]
   const message = `Node ${nodeVersion} is older than ${OLDEST.join('.')}`

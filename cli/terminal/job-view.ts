@@ -3,36 +3,36 @@ import { count, figure, percent, plain, short, time } from '../../common/text/in
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
-/** Plain lines about progress come this far apart at least, by the events' own time, ms. */
-const PLAIN_EVERY = 2000
+/** The minimum time between progress lines when there is no live line, measured by the events' timestamps. */
+const PROGRESS_INTERVAL_MS = 2000
 
-/** A job as its events show it. */
+/** The state of a job, built up from its events for display. */
 export interface JobView {
   job: string
   epochs: number
-  /** Steps that end the job before its epochs do, where it has such. */
+  /** The job's step limit, if it has one. */
   steps?: number
-  /** Samples of one epoch; 0 while unknown. */
+  /** The number of samples per epoch, or 0 while it is unknown. */
   epochSize: number
   state: JobState
   epoch: number
   step: number
   /** Latest metrics of each trainer of the current generation. */
   trainers: Map<string, Metrics>
-  /** Trainers of the current generation; 0 before the first one. */
+  /** The number of trainers in the current generation, or 0 before the first one. */
   size: number
   accuracy?: number
-  /** Why it waits or pauses. */
+  /** Why the job is waiting, paused or stalled. */
   message?: string
-  /** Time of the last plain line about progress. */
-  told: number
+  /** The timestamp of the last progress line that was printed. */
+  printedAt: number
 }
 
 export function createView(init: { job: string; epochs: number; steps?: number; epochSize: number; state?: JobState }): JobView {
-  return { ...init, state: init.state ?? 'starting', epoch: 0, step: 0, trainers: new Map(), size: 0, told: Number.NEGATIVE_INFINITY }
+  return { ...init, state: init.state ?? 'starting', epoch: 0, step: 0, trainers: new Map(), size: 0, printedAt: Number.NEGATIVE_INFINITY }
 }
 
-/** Takes an event into the view. @returns the lines it is worth printing where no live line is shown; `live` marks those worth it always */
+/** Applies an event to the view. @returns the lines to print; if a live line is shown, only those marked `live` are printed */
 export function observe(view: JobView, event: JobEvent): { text: string; live: boolean }[] {
   switch (event.type) {
     case 'metrics':
@@ -62,7 +62,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       view.message = undefined
       return always('resumed')
     case 'state': {
-      // A pause and its end have said so already.
+      // A `paused` or `resumed` event may have reported this state already.
       const known = event.state === view.state && event.message === view.message
       view.state = event.state
       view.message = event.message
@@ -85,15 +85,15 @@ function observeMetrics(view: JobView, event: Metrics): { text: string; live: bo
   if (starting) view.state = 'running'
   view.step = Math.max(view.step, event.step)
   view.epoch = Math.max(view.epoch, event.epoch)
-  if (event.time - view.told < PLAIN_EVERY) return []
-  view.told = event.time
+  if (event.time - view.printedAt < PROGRESS_INTERVAL_MS) return []
+  view.printedAt = event.time
   return [{ text: progressLine(view), live: false }]
 }
 
 /**
- * Everything about the job's progress in one line, the most important first: a terminal that is too narrow cuts the end.
+ * Formats the job's progress as one line. The most important values come first, because a narrow terminal truncates the end.
  *
- * @param columns - where the line would be longer it is told in shorter words, which 80 columns have room for
+ * @param columns - if the line is longer than this, it is abbreviated to a form that fits 80 columns
  */
 export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY): string {
   if (view.state === 'paused') return `paused: ${plain(view.message ?? 'too few trainers')}`
@@ -105,7 +105,7 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
   const left = timeLeft(view, metrics, rate)
   const size = Math.max(view.size, metrics.length)
   const exchange = exchangeShare(metrics)
-  const told = (long: boolean) => {
+  const fields = (long: boolean) => {
     const epoch = long ? 'epoch' : 'ep'
     return [
       ...(view.state === 'running' ? [] : [view.state]),
@@ -120,23 +120,23 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`
     ]
   }
-  const line = told(true).join('  ')
-  return line.length <= columns ? line : told(false).join(' ')
+  const line = fields(true).join('  ')
+  return line.length <= columns ? line : fields(false).join(' ')
 }
 
-/** Mean over trainers; each reports the mean of its own batch. */
+/** Returns the mean over trainers, each of which reports the mean loss of its own batch. */
 function meanLoss(metrics: Metrics[]): number {
   return sum(metrics, m => m.loss) / metrics.length
 }
 
-/** Share of the trainers' time that they spent exchanging, as last reported. */
+/** Returns the fraction of the trainers' time that was spent on communication, as last reported. */
 export function exchangeShare(metrics: Metrics[]): number {
   const exchange = sum(metrics, m => m.exchangeMs)
   const all = exchange + sum(metrics, m => m.computeMs)
   return all === 0 ? 0 : exchange / all
 }
 
-/** ms until the end at the present rate; undefined while it cannot be told. */
+/** Estimates the remaining milliseconds at the current throughput, or returns undefined if there is not enough data yet. */
 function timeLeft(view: JobView, metrics: Metrics[], rate: number): number | undefined {
   if (view.epochSize === 0 || rate === 0) return undefined
   const done = Math.max(...metrics.map(m => m.samples))

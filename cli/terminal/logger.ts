@@ -6,7 +6,7 @@ export type Level = 'debug' | 'info' | 'warn' | 'error'
 
 const order: Record<Level, number> = { debug: 0, info: 1, warn: 2, error: 3 }
 
-/** What a node in this process has to say, from `least` upwards, on stderr. */
+/** Returns a logger for an in-process node that writes messages of level `least` and above to stderr. */
 export function nodeLogger(output: Output, least: Level, component = ''): Logger {
   const at =
     (level: Level) =>

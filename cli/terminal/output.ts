@@ -2,7 +2,7 @@ import { styleText } from 'node:util'
 import { toWireError } from '../../common/index.ts'
 import { cut, plain } from '../../common/text/index.ts'
 
-/** What a stream must offer to be written to; `process.stdout` and a test's own both do. */
+/** The part of a writable stream that the commands use. Both `process.stdout` and test doubles implement it. */
 export interface Sink {
   write(text: string): unknown
   isTTY?: boolean
@@ -13,24 +13,23 @@ export interface OutputInit {
   stdout: Sink
   stderr: Sink
   env: NodeJS.ProcessEnv
-  /** JSON lines instead of text. */
+  /** Print JSON lines instead of text. */
   json: boolean
-  /** Monotonic ms. */
+  /** Returns monotonic time in milliseconds. */
   now(): number
 }
 
 type Style = Parameters<typeof styleText>[0]
 
-/** Between two redraws of the live line, ms. */
-const REDRAW = 100
+const REDRAW_INTERVAL_MS = 100
 
 /**
- * All that a command prints. Text goes to stdout for people, one JSON object a line with `--json`; warnings and errors go to stderr
- * in the same form. On a terminal one live line may stand below what has been printed.
+ * Prints all output of a command, as text or, with `--json`, as one JSON object per line. Results go to stdout, and warnings and errors go
+ * to stderr. On a terminal, a "live line" below the printed text shows progress and is redrawn in place.
  */
 export class Output {
   readonly json: boolean
-  /** Whether a live line is shown: on a terminal that is not a build log. */
+  /** Whether a live line is shown, which requires a terminal outside CI. */
   readonly live: boolean
   readonly #init: OutputInit
   #liveText = ''
@@ -43,18 +42,18 @@ export class Output {
     this.live = !init.json && init.stdout.isTTY === true && !isSet(init.env['CI']) && init.env['TERM'] !== 'dumb'
   }
 
-  /** Width that text for people should keep to. */
+  /** The width that text should fit. */
   get columns(): number {
     return this.#init.stdout.columns || 80
   }
 
-  /** Text for people; nothing with `--json`. */
+  /** Prints a line of text, except with `--json`. */
   line(text = ''): void {
     if (this.json) return
     this.#above(this.#init.stdout, `${text}\n`)
   }
 
-  /** One record for programs; nothing without `--json`. */
+  /** Prints a JSON record, only with `--json`. */
   record(record: { type: string; [key: string]: unknown }): void {
     if (this.json) this.#init.stdout.write(`${JSON.stringify(record)}\n`)
   }
@@ -64,7 +63,7 @@ export class Output {
     else this.#above(this.#init.stderr, `${this.style('yellow', 'warning:', this.#init.stderr)} ${plain(message)}\n`)
   }
 
-  /** One line of a node's log. */
+  /** Prints one line of a node's log. */
   log({ level, component, message, ...fields }: { level: string; component: string; message: string; [field: string]: unknown }): void {
     if (this.json) {
       this.#init.stderr.write(`${JSON.stringify({ type: 'log', level, component, message, ...fields })}\n`)
@@ -75,7 +74,7 @@ export class Output {
     this.#above(this.#init.stderr, `${where}${level === 'info' ? '' : `${level}: `}${message}${rest.join('')}\n`)
   }
 
-  /** One line, whatever the error; its stack with `GRADMESH_DEBUG`. */
+  /** Prints any error as one line, followed by its stack if `GRADMESH_DEBUG` is set. */
   error(error: unknown): void {
     this.endLive()
     const wire = toWireError(error)
@@ -87,7 +86,7 @@ export class Output {
     this.#init.stderr.write(`${line}\n${stack}`)
   }
 
-  /** `text` in a style, where the stream shows colours and the user wants them. */
+  /** Applies a style to `text` if colours are enabled for the stream. */
   style(style: Style, text: string, sink: Sink = this.#init.stdout): string {
     return this.#colours(sink) ? styleText(style, text, { validateStream: false }) : text
   }
@@ -97,12 +96,12 @@ export class Output {
     if (!this.live) return
     this.#liveText = text
     const now = this.#init.now()
-    if (now - this.#lastDraw < REDRAW) return
+    if (now - this.#lastDraw < REDRAW_INTERVAL_MS) return
     this.#lastDraw = now
     this.#draw()
   }
 
-  /** Leaves the last state of the live line standing. */
+  /** Draws the live line one last time and moves on to the next line. */
   endLive(): void {
     if (!this.#drawn) return
     this.#draw()

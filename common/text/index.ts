@@ -11,7 +11,7 @@ import { stripVTControlCharacters } from 'node:util'
 
 export { table, width, wrap } from './table.ts'
 
-/** `1.2 MB`: powers of 1000, as disks and networks count. */
+/** Formats a size, such as `1.2 MB`, in powers of 1000. */
 export function bytes(n: number): string {
   const units = ['B', 'kB', 'MB', 'GB', 'TB', 'PB']
   let unit = 0
@@ -22,7 +22,7 @@ export function bytes(n: number): string {
   return `${unit === 0 || n >= 99.5 ? Math.round(n) : n.toFixed(1)} ${units[unit]}`
 }
 
-/** `2 h 05 min`, `3 min 20 s`, `12 s`; of milliseconds. */
+/** Formats a duration, such as `2 h 05 min`, `3 min 20 s` or `12 s`. */
 export function time(ms: number): string {
   const seconds = Math.max(0, Math.round(ms / 1000))
   if (seconds < 60) return `${seconds} s`
@@ -33,14 +33,14 @@ export function time(ms: number): string {
   return `${Math.floor(hours / 24)} d ${hours % 24} h`
 }
 
-/** `12,345`, the same in every locale. */
+/** Formats a count, such as `12,345`, independently of the locale. */
 export function count(n: number): string {
   return Math.round(n)
     .toString()
     .replace(/\B(?=(\d{3})+$)/g, ',')
 }
 
-/** Four significant digits, without a long tail for small or large values. */
+/** Formats a number with four significant digits, or in exponential notation if it is very small or large. */
 export function figure(x: number): string {
   if (!Number.isFinite(x)) return String(x)
   const magnitude = Math.abs(x)
@@ -48,27 +48,27 @@ export function figure(x: number): string {
   return x.toPrecision(4)
 }
 
-/** `97.31 %` of a share in [0, 1]. */
+/** Formats a fraction in [0, 1] as a percentage, such as `97.31 %`. */
 export function percent(share: number, digits = 2): string {
   return `${(share * 100).toFixed(digits)} %`
 }
 
-/** The end of a peer id, which tells peers apart; their beginnings are alike. */
+/** Abbreviates a peer id to its end, because all ids begin alike. */
 export function short(peer: string): string {
   return peer.length <= 12 ? peer : `…${peer.slice(-8)}`
 }
 
-/** `text` without control characters, so that what a peer wrote cannot drive the terminal. */
+/** Removes control characters, so that text from a peer cannot control the terminal. */
 export function plain(text: string): string {
   return stripVTControlCharacters(text).replace(/\p{Cc}/gu, ' ')
 }
 
-/** At most `columns` wide, the cut shown; of text without colours. */
+/** Truncates `text` to `columns` characters, ending in an ellipsis. The text must not contain colour codes. */
 export function cut(text: string, columns: number): string {
   return text.length <= columns ? text : `${text.slice(0, Math.max(0, columns - 1))}…`
 }
 
-/** For a shell, where it must be quoted. */
+/** Quotes a word for the shell if necessary. */
 export function quote(path: string): string {
   return /^[\w@%+=:,./-]+$/.test(path) ? path : `'${path.replaceAll("'", "'\\''")}'`
 }

@@ -80,7 +80,7 @@ t.test('wrong use is one line and exit 2', async t => {
     [['logs'], /missing required argument 'job\|actor'/],
     [['call', 'counter/a', 'add', '{by'], /is not JSON/],
     [['deploy'], /give a module to deploy, or --rollback/],
-    [['deploy', 'a.ts', '--to', 'abcdef'], /--to says where --rollback goes/],
+    [['deploy', 'a.ts', '--to', 'abcdef'], /--to requires --rollback/],
     [['policy', '--memory', '1'], /--memory takes a whole number/],
     [['fetch', 'job-1'], /required option '--out/],
     [['invite', '--ttl', 'soon'], /--ttl takes a time/],
@@ -176,7 +176,7 @@ t.test('jobs lists what there is', async t => {
   const idle = world(t)
   await idle.node('node')
   t.equal(await idle.mesh('jobs'), 0)
-  t.equal(idle.stdout.text, 'no jobs; hand one in with npx mesh train\n')
+  t.equal(idle.stdout.text, 'no jobs; submit one with npx mesh train\n')
 })
 
 t.test('logs follow a job to its end, as lines or as JSON', async t => {
@@ -208,8 +208,8 @@ t.test('recover says who is missing, and by force goes on and says what may be l
   t.equal(await w.mesh('recover', 'counter/a'), 2)
   t.match(w.stderr.text, /lacks 2 of its 3 voters \(b, c\)/)
   t.equal(await w.mesh('recover', 'counter/a', '--force'), 0)
-  t.match(w.stdout.text, /counter\/a goes on in epoch 4 with the copies of a\n/)
-  t.match(w.stderr.text, /what was acknowledged after change 17 of epoch 3 is lost, if there was any: only b, c held it/)
+  t.match(w.stdout.text, /counter\/a continues in epoch 4 with the replicas on a\n/)
+  t.match(w.stderr.text, /any changes acknowledged after change 17 of epoch 3 are lost, because only b, c held them/)
 })
 
 t.test('stop, invite, revoke and leave', async t => {
@@ -354,7 +354,7 @@ t.test('actors: deployed, called, listed, watched, rolled back and ended', async
     t.match(w.stdout.text, text)
   }
   await says(
-    /deployed: tally {2}version bafy.*\nkept by 1 node, known to 2 of 3\ncall it: npx mesh call tally\/KEY/,
+    /deployed: tally {2}version bafy.*\nstored on 1 node, known to 2 of 3\ncall it: npx mesh call tally\/KEY/,
     'deploy',
     module,
     '--name',
@@ -367,7 +367,7 @@ t.test('actors: deployed, called, listed, watched, rolled back and ended', async
   await says(/4242/, 'top', '--times', '1')
   await says(/warn: counter\/a says so/, 'logs', 'counter/a', '--no-follow')
   await says(/rolled back: counter/, 'deploy', '--rollback', 'counter', '--to', 'aaaaab', '--now')
-  await says(/memory a process: 512 MiB/, 'policy', '--memory', '512', '--network', 'link, names')
+  await says(/memory per process: 512 MiB/, 'policy', '--memory', '512', '--network', 'link, names')
   await says(
     /child processes: link\naddons: none\nread: link=\/a, names=\/b=c\n/,
     'policy',
@@ -377,7 +377,7 @@ t.test('actors: deployed, called, listed, watched, rolled back and ended', async
     'link=/a,names=/b=c'
   )
   await says(/counter\/a is erased/, 'erase', 'counter/a')
-  await says(/deployed no more/, 'undeploy', 'counter')
+  await says(/no longer deployed/, 'undeploy', 'counter')
   t.same(node.actors.calls, [
     ['deploy', true, 'tally', false],
     ['call', 'counter/a', 'add', { by: 2 }],

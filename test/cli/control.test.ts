@@ -7,7 +7,7 @@ import type { JobEvent } from '../../actors/training/service-types.ts'
 import { ControlClient } from '../../cli/control/client.ts'
 import { findNode, requireNode } from '../../cli/control/discover.ts'
 import { serveEmbedded } from '../../cli/control/embedded.ts'
-import { MAX_REQUEST, socketPath, tokenPath } from '../../cli/control/protocol.ts'
+import { MAX_REQUEST_BYTES, socketPath, tokenPath } from '../../cli/control/protocol.ts'
 import { serveControl } from '../../cli/control/server.ts'
 import { jobSpec } from '../../cli/job-spec.ts'
 import { InvalidParametersError, OverloadedError } from '../../common/index.ts'
@@ -129,7 +129,7 @@ t.test('requests that are none are refused and harm nothing', async t => {
   t.match(await raw(server.path, 'GET', '/v1/jobs/%zz'), { status: 500 })
   t.match(await raw(server.path, 'POST', '/v1/jobs', '[1'), { status: 400, body: { error: { name: 'InvalidParametersError' } } })
   t.match(await raw(server.path, 'POST', '/v1/invite', '{"ttl":"1"}'), { status: 400 })
-  t.match(await raw(server.path, 'POST', '/v1/jobs', ' '.repeat(MAX_REQUEST + 1)), {
+  t.match(await raw(server.path, 'POST', '/v1/jobs', ' '.repeat(MAX_REQUEST_BYTES + 1)), {
     status: 400,
     body: { error: { name: 'TooLargeError' } }
   })
@@ -225,12 +225,12 @@ t.test('a node that runs and does not answer is not taken for none', async t => 
   await new Promise<void>(resolve => silent.listen(join(base, 'node', 'control.sock'), resolve))
   t.teardown(() => silent.close())
   const refused = { name: 'UnreachableError', message: /node node runs on this machine and does not answer \(.*within 100 ms\)/ }
-  await t.rejects(findNode({ base, patience: 100 }), refused)
-  await t.rejects(findNode({ base, node: 'node', patience: 100 }), refused)
+  await t.rejects(findNode({ base, timeoutMs: 100 }), refused)
+  await t.rejects(findNode({ base, node: 'node', timeoutMs: 100 }), refused)
   const other = new FakeNode({ stateDir: join(base, 'node-2') })
   const server = await serveControl({ folder: other.stateDir, service: other })
   t.teardown(() => server.close())
-  t.match(await findNode({ base, patience: 100 }), { name: 'node-2' }, 'another one will do')
+  t.match(await findNode({ base, timeoutMs: 100 }), { name: 'node-2' }, 'another one will do')
 })
 
 t.test('a mesh inside a command is found beside the nodes, and cleans up after those of this machine that were killed', async t => {

@@ -42,7 +42,7 @@ t.test('a resumed run is changed only in what is named', async t => {
 t.test('a schedule takes what belongs to it', async t => {
   t.same(jobSpec({ ...base, schedule: 'step', stepSize: 100 }, '/').schedule, { policy: 'step', gamma: 0.1, stepSize: 100 })
   t.throws(() => jobSpec({ ...base, schedule: 'step' }, '/'), { ...wrong, message: /--step-size/ })
-  t.throws(() => jobSpec({ ...base, gamma: 0.5 }, '/'), { ...wrong, message: /--gamma does not belong to --schedule fixed/ })
+  t.throws(() => jobSpec({ ...base, gamma: 0.5 }, '/'), { ...wrong, message: /--gamma does not apply to --schedule fixed/ })
   t.same(jobSpec({ ...base, schedule: 'multistep', stepValues: [5, 9] }, '/').schedule, {
     policy: 'multistep',
     gamma: 0.1,
@@ -67,7 +67,7 @@ t.test('an optimizer takes what belongs to it', async t => {
   t.same(jobSpec({ ...base, optimizerForm: 'caffe' }, '/').optimizer, { name: 'sgd', momentum: 0.9, form: 'caffe' })
   t.throws(() => jobSpec({ ...base, optimizer: 'adam', momentum: 0.5 }, '/'), {
     ...wrong,
-    message: /--momentum does not belong to --optimizer adam, which takes --beta1/
+    message: /--momentum does not apply to --optimizer adam, which takes --beta1/
   })
   t.throws(() => jobSpec({ ...base, nesterov: true, momentum: 0 }, '/'), { ...wrong, message: /needs a momentum/ })
   const earlier = jobSpec({ ...base, optimizer: 'rmsprop', rho: 0.5 }, '/')

@@ -23,7 +23,7 @@ t.test('the first node founds a mesh, prints an invite and answers commands unti
   const done = world.mesh('join', '--cpus', '1')
   await world.stdout.shows('join from elsewhere')
   t.same(world.stdout.lines, [
-    'node node has founded mesh zMesh',
+    'node node has created mesh zMesh',
     'peer 12D3KooWFakeFakeA',
     'listening on /ip4/127.0.0.1/tcp/4001',
     'trains on cpu Processor',
@@ -200,7 +200,7 @@ t.test('where nothing says which mesh it is, a node asks those that run on this 
   const done = world.mesh('join')
   await world.stdout.shows('join from elsewhere')
   t.equal(await seen.options!.neighbour!(true), 'invite-600000')
-  t.match(world.stdout.lines.at(-1), /^joins the mesh of node node, which runs on this machine; .* --new-mesh founds another$/)
+  t.match(world.stdout.lines.at(-1), /^joining the mesh of node node, which runs on this machine; .* --new-mesh to create a separate one$/)
   world.interrupt()
   await done
   const alone = joining(t)

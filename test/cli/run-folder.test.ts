@@ -173,7 +173,7 @@ t.test('a folder is taken before its run begins, and a run without --out takes t
     runs.map(run => run.path),
     [path, `${path}-2`, `${path}-3`]
   )
-  t.throws(() => RunFolder.create(path), { ...wrong, message: /is beginning.*another --out/ })
+  t.throws(() => RunFolder.create(path), { ...wrong, message: /is starting.*another --out/ })
   for (const run of runs) run.abandon()
   RunFolder.create(path).close()
 })
@@ -207,7 +207,7 @@ t.test('a run that never began leaves nothing', async t => {
 
 t.test('the newest complete checkpoint is the one to resume from', async t => {
   const path = base(t)
-  t.throws(() => earlierRun(path), { ...wrong, message: /is no run's folder/ })
+  t.throws(() => earlierRun(path), { ...wrong, message: /is not a run folder/ })
   writeFileSync(join(path, 'config.json'), '[]')
   t.throws(() => earlierRun(path), { ...wrong, message: /not the configuration/ })
   writeFileSync(join(path, 'config.json'), JSON.stringify({ job: 'job-1', spec }))

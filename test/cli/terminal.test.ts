@@ -1,7 +1,7 @@
 import { EventEmitter } from 'node:events'
 import t from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
-import { mindStdout } from '../../cli/stdout-errors.ts'
+import { handleStdoutErrors } from '../../cli/stdout-errors.ts'
 import { createView, observe, progressLine } from '../../cli/terminal/job-view.ts'
 import { nodeLogger } from '../../cli/terminal/logger.ts'
 import { Output, type OutputInit } from '../../cli/terminal/output.ts'
@@ -172,7 +172,7 @@ t.test('a reader that goes away ends the command, and a full disk does not', asy
       exitCode: 0,
       exit: () => host.emit('exit')
     })
-    mindStdout(host as unknown as NodeJS.Process)
+    handleStdoutErrors(host as unknown as NodeJS.Process)
     let wishes = 0
     host.on('SIGHUP', () => wishes++)
     const fail = (code: string) => host.stdout.emit('error', Object.assign(new Error(code), { code }))
@@ -181,7 +181,7 @@ t.test('a reader that goes away ends the command, and a full disk does not', asy
   const full = start()
   for (const _ of [1, 2]) full.fail('ENOSPC')
   t.equal(full.wishes(), 0)
-  t.match(full.stderr.lines, [/^error: the output cannot be written, but the work goes on: ENOSPC$/])
+  t.match(full.stderr.lines, [/^error: the output cannot be written, but the command continues: ENOSPC$/])
   full.host.emit('exit')
   t.equal(full.host.exitCode, 1)
   full.host.exitCode = 130

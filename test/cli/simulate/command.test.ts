@@ -63,7 +63,7 @@ t.test('under a delay trace efficiency is that over the measured times', async t
   // two steps in 10 ms of the three that they would take alone
   t.ok(Math.abs(together.efficiency - 2 / 3) < 0.05, `${together.efficiency}`)
   t.ok(apart.efficiency > 0.9 && apart.efficiency < 1.01, `${apart.efficiency}`)
-  t.match(records.find(({ type }) => type === 'assumptions').assumptions[0], /in 7\.5 ms \(in the mean, as the delay trace says\)/)
+  t.match(records.find(({ type }) => type === 'assumptions').assumptions[0], /in 7\.5 ms \(the mean of the delay trace\)/)
 })
 
 t.test('wrong use is one line and exit 2', async t => {
@@ -95,7 +95,7 @@ t.test('wrong use is one line and exit 2', async t => {
 t.test('mesh compare refuses in one line what it cannot run', async t => {
   const wrong: [string[], RegExp][] = [
     [['--preset', 'stragler'], /there is no preset 'stragler'; choose one of straggler/],
-    [[], /say what to compare/],
+    [[], /nothing to compare/],
     [['--strategy', 'gosip'], /no exchange strategy is called 'gosip'; choose one of allreduce/],
     [['no-such.yaml'], /no-such\.yaml cannot be read/],
     [['x.yaml', '--preset', 'straggler'], /not both/],
