@@ -2,10 +2,10 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { ActorService, Deployed } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { plain } from '../../common/text/index.ts'
+import { plain, quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
-import { nodeCommand } from '../options.ts'
+import { atNode, nodeCommand } from '../options.ts'
 
 interface DeployFlags {
   node?: string
@@ -31,9 +31,12 @@ async function deploy(context: Context, module: string | undefined, { node, name
   }
   if (to !== undefined && rollback === undefined) throw new InvalidParametersError('--to requires --rollback NAME')
   const { client } = await context.node(node)
-  if (module === undefined) {
-    report(context, 'rolled back', await client.actors.rollBack(rollback as string, { to, now }))
-    if (!now) await reportOutdatedActors(context, client.actors, rollback as string)
+  if (rollback !== undefined) {
+    const deployed = await client.actors.rollBack(rollback, { to, now })
+    report(context, 'rolled back', deployed)
+    // Without --to, repeating the command would roll back a second time.
+    const command = `${context.mesh} deploy --rollback ${quote(rollback)} --to ${deployed.version} --now${atNode(node)}`
+    if (!now) await reportOutdatedActors(context, client.actors, rollback, `to switch now, run: ${command}`)
     return
   }
   await interruptible(
@@ -42,10 +45,12 @@ async function deploy(context: Context, module: string | undefined, { node, name
     async signal => {
       // The bundler starts a process of its own, so only this command loads it.
       const { bundleModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
-      const code = await bundleModule(resolve(context.cwd, module), { signal })
+      const code = await bundleModule(resolve(context.cwd, module as string), { signal })
       const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
       report(context, 'deployed', deployed)
-      if (!now) for (const deployedName of deployed.names) await reportOutdatedActors(context, client.actors, deployedName)
+      if (!now)
+        for (const deployedName of deployed.names)
+          await reportOutdatedActors(context, client.actors, deployedName, 'add --now to switch between two calls')
     }
   )
 }
@@ -60,11 +65,8 @@ function report({ output, mesh }: Context, done: string, deployed: Deployed): vo
 }
 
 /** Prints how many actors still run another version, which a user who deploys a fix may not expect. */
-async function reportOutdatedActors({ output }: Context, actors: ActorService, name: string): Promise<void> {
+async function reportOutdatedActors({ output }: Context, actors: ActorService, name: string, advice: string): Promise<void> {
   const current = (await actors.deployments()).find(d => d.name === name)?.current
   const older = (await actors.actors()).filter(a => a.address.startsWith(`${name}/`) && a.version !== current).length
-  if (older > 0)
-    output.line(
-      `${older} active ${older === 1 ? 'actor stays' : 'actors stay'} at another version until idle; --now ends them between two calls`
-    )
+  if (older > 0) output.line(`${older} active ${older === 1 ? 'actor stays' : 'actors stay'} at another version until idle; ${advice}`)
 }

@@ -24,8 +24,11 @@ async function download(context: Context, client: ControlClient, name: string, o
   const folder = RunFolder.create(out, { job })
   try {
     folder.writeConfig({ job, spec: status.spec, fetched: context.date().toISOString() })
-    for await (const event of client.follow(job, { live: false, signal })) folder.append(event)
     const warn = (message: string) => context.output.warn(message)
+    for await (const event of client.follow(job, { live: false, signal })) {
+      folder.append(event)
+      if (event.type === 'log' && event.absent !== undefined) warn(event.message)
+    }
     const files = await folder.finish(client, job, status.state === 'done', { warn, signal })
     for (const file of files) {
       context.output.record({ type: 'file', ...file })

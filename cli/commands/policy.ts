@@ -55,15 +55,16 @@ function merged(current: Policy, change: Partial<Policy>): Partial<Policy> {
   return Object.fromEntries(lists)
 }
 
-function items(_flag: string, text: string): string[] {
+function items(_flag: string, text: string, separator = /,/): string[] {
   return text
-    .split(',')
+    .split(separator)
     .map(name => name.trim())
     .filter(name => name !== '')
 }
 
 function paths(flag: string, text: string): PathGrant[] {
-  return items(flag, text).map(item => {
+  // A path may contain commas, so a comma separates two grants only if NAME= follows it. Stray commas at the end of a path are ignored.
+  return items(flag, text, /,(?=[^=,/]+=|\s*(?:,|$))/).map(item => {
     const [, name, path] = /^([^=]+)=(.+)$/.exec(item) ?? []
     if (name !== undefined && path !== undefined) return { name, path }
     throw new InvalidParametersError(`${flag} takes NAME=PATH, such as thumbnails=/data/pictures, not ${JSON.stringify(item)}`)

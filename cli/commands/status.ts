@@ -6,6 +6,9 @@ import { nodeCommand } from '../options.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
 
+/** The label that a node sets when it starts a clean shutdown. It is repeated here so that this command does not load the actor runtime. */
+const DRAINING = 'gradmesh.draining'
+
 export function statusCommand(context: Context): Command {
   return nodeCommand('status', "show a node's view of the mesh: members, devices, fabrics, trainers and jobs").action(async ({ node }) => {
     const { client } = await context.node(node)
@@ -59,18 +62,24 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
 function memberTable(members: MemberStatus[], columns: number): string[] {
   const rows = members.map(member => [
     hostOf(member),
-    member.self ? `${member.state} (self)` : member.state,
+    member.self ? `${member.state} (self)` : hasStopped(member) ? 'stopped' : member.state,
     plain(member.release ?? '-'),
     devices(member.devices),
     member.fabrics
       .map(fabric => plain(fabric.kind === fabric.device || fabric.kind === 'shm' ? fabric.kind : `${fabric.kind} ${fabric.device}`))
       .join(', ') || '-',
     Object.entries(member.labels)
+      .filter(([key]) => key !== DRAINING || !hasStopped(member))
       .map(([key, value]) => plain(`${key}=${value}`))
       .join(' ') || '-'
   ])
   rows.sort(([a = ''], [b = '']) => a.localeCompare(b, 'en', { numeric: true }))
   return table(['HOST', 'STATE', 'RELEASE', 'DEVICES', 'FABRICS', 'LABELS'], rows, { columns, fold: ['LABELS', 'FABRICS', 'DEVICES'] })
+}
+
+/** Returns whether a member was shut down cleanly, as opposed to having failed. */
+function hasStopped({ state, labels }: MemberStatus): boolean {
+  return state === 'dead' && labels[DRAINING] !== undefined
 }
 
 /** Returns a note if the running members do not all have the same release. */

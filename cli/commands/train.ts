@@ -207,6 +207,7 @@ async function train(context: Context, flags: TrainFlags): Promise<void> {
           begun = true
           for (const warning of warnings) context.output.warn(warning)
           context.output.record({ type: 'submitted', job, out: folder?.path ?? null })
+          if (resumed !== undefined) context.output.line(`resuming from checkpoint ${resumed}`)
           if (folder === undefined) {
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
             return

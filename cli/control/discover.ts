@@ -76,8 +76,9 @@ export async function* runningNodes(options: DiscoverOptions): AsyncGenerator<Fo
 /** Like {@link findNode}. @throws NotFoundError also if no node is running */
 export async function requireNode(options: DiscoverOptions): Promise<FoundNode> {
   const found = await findNode(options)
-  if (found === undefined) throw new NotFoundError(`no node runs on this machine; start one with ${options.mesh ?? 'mesh'} join`)
-  return found
+  if (found !== undefined) return found
+  const advice = `start one with ${options.mesh ?? 'mesh'} join, or pass --node DIR for a node that was started with --state-dir DIR`
+  throw new NotFoundError(`no node runs on this machine; ${advice}`)
 }
 
 /** Finds a node to fail over to while following a job. It must know the job, since nodes on one machine may be in different meshes. */

@@ -2,6 +2,7 @@
 import { existsSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
+import { DRAINING } from '../../actors/runtime/placement/places.ts'
 import { version } from '../../actors/training/node/version.ts'
 import { jobSpec } from '../../cli/job-spec.ts'
 import { run } from '../../cli/program.ts'
@@ -113,7 +114,10 @@ t.test('without a node, commands that need one say how to start it', async t => 
   ]) {
     const w = world(t)
     t.equal(await w.mesh(...args), 2)
-    t.equal(w.stderr.text, 'error: no node runs on this machine; start one with npx mesh join\n')
+    t.equal(
+      w.stderr.text,
+      'error: no node runs on this machine; start one with npx mesh join, or pass --node DIR for a node that was started with --state-dir DIR\n'
+    )
   }
 })
 
@@ -387,4 +391,44 @@ t.test('actors: deployed, called, listed, watched, rolled back and ended', async
   ])
   t.equal(await w.mesh('deploy', join(w.folder, 'absent.ts')), 2)
   t.match(w.stderr.text, /absent.ts cannot be read/)
+})
+
+t.test('after a rollback, the suggested command names the version and so cannot roll back again', async t => {
+  const { w, node } = await working(t)
+  const [actor] = await node.actors.actors()
+  node.actors.actors = async () => [{ ...actor, version: 'newer' }]
+  t.equal(await w.mesh('deploy', '--rollback', 'counter', '--node', 'node'), 0)
+  t.match(w.stdout.lines.at(-1), `run: npx mesh deploy --rollback counter --to ${actor.version} --now --node node`)
+})
+
+t.test("fetch warns if the job's history is incomplete", async t => {
+  const log = { type: 'log', level: 'warn', node: 'a' } as const
+  const logs = [
+    { ...log, message: 'an old warning' },
+    { ...log, message: 'the events of beta are missing', absent: ['b'] }
+  ]
+  const { w } = await working(t, [...logs, ...goodRun()])
+  t.equal(await w.mesh('fetch', 'job-1', '--out', 'got'), 0)
+  t.same(w.stderr.lines, ['warning: the events of beta are missing'])
+})
+
+t.test('status tells a node that was stopped from one that died', async t => {
+  const { w, node } = await working(t)
+  const status = await node.status()
+  const dead = { ...status.members[1], state: 'dead' } as const
+  status.members.push({ ...dead, host: 'gamma', labels: { [DRAINING]: 'true' } }, { ...dead, host: 'delta' })
+  node.status = async () => status
+  t.equal(await w.mesh('status'), 0)
+  t.match(w.stdout.text, /^gamma +stopped /m)
+  t.match(w.stdout.text, /^delta +dead /m)
+  t.notMatch(w.stdout.text, DRAINING)
+})
+
+t.test('policy accepts a path that contains a comma', async t => {
+  const { w } = await working(t)
+  t.equal(await w.mesh('policy', '--json', '--read', 'a=/x,y.txt, b=/p,q/r=s,'), 0)
+  t.same(w.stdout.records[0].read, [
+    { name: 'a', path: '/x,y.txt' },
+    { name: 'b', path: '/p,q/r=s' }
+  ])
 })
