@@ -6,7 +6,7 @@ import type { Parser } from './parse.ts'
 export function flag<T>(flags: string, description: string, parser: Parser<T>, fallback?: T): Option {
   const option = new Option(flags, description)
   option.argParser(text => parser(option.long as string, text))
-  if (fallback !== undefined) option.default(fallback)
+  if (fallback !== undefined) option.default(fallback, String(fallback))
   return option
 }
 

@@ -1,0 +1,77 @@
+// Generates docs/cli.md from the command tree, so that the page always agrees with `mesh --help`.
+import { writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import type { Command } from 'commander'
+import type { Context } from '../cli/context.ts'
+import { allCommands, program } from '../cli/program.ts'
+import { wrap } from '../common/text/index.ts'
+
+export const REFERENCE_PATH = join(import.meta.dirname, '..', 'docs', 'cli.md')
+export const REGENERATE = 'node scripts/run.mjs scripts/cli-reference.ts'
+
+const COLUMNS = 140
+/** These options are described once, at the top of the page. */
+const COMMON_OPTIONS = ['--json', '--node']
+
+/** Returns the text of docs/cli.md. */
+export function cliReference(): string {
+  // The context is used only when a command runs.
+  const commands = [...allCommands(program({} as Context))].filter(command => command.commands.length === 0)
+  const common = COMMON_OPTIONS.flatMap(long => commands.flatMap(command => command.options).find(option => option.long === long) ?? [])
+  const blocks = [
+    `<!-- This page is generated from cli/commands/. To update it, run: ${REGENERATE} -->`,
+    '# Command-line reference',
+    'This page lists every `mesh` command. `mesh COMMAND --help` prints the same information, and `mesh --version` prints the version.',
+    commands.flatMap(command => bullet(`[\`${nameOf(command)}\`](#${nameOf(command).replaceAll(' ', '-')})`, command.description())),
+    '## Common options',
+    'The usage line of each command shows which of these options it accepts.',
+    common.flatMap(option => bullet(`\`${option.flags}\``, option.description)),
+    '## Exit codes',
+    'A command exits with 0 on success, 1 on failure, 2 if its input is invalid, and 130 if it is interrupted.',
+    ...commands.flatMap(section)
+  ]
+  return `${blocks.map(block => [block].flat().join('\n')).join('\n\n')}\n`
+}
+
+/** Returns the Markdown blocks that describe one command. */
+function section(command: Command): (string | string[])[] {
+  const help = command.createHelp()
+  const own = command.options.filter(option => !COMMON_OPTIONS.includes(option.long ?? ''))
+  const args = command.registeredArguments.map(argument => ({
+    term: argument.required ? `<${argument.name()}>` : `[${argument.name()}]`,
+    description: help.argumentDescription(argument)
+  }))
+  const usage = [
+    nameOf(command),
+    ...args.map(({ term }) => term),
+    ...own.filter(option => option.mandatory).map(option => option.flags),
+    ...(own.some(option => !option.mandatory) ? ['[options]'] : []),
+    ...command.options.filter(option => !own.includes(option)).map(option => `[${option.flags}]`)
+  ]
+  const entries = [...args, ...own.map(option => ({ term: option.flags, description: help.optionDescription(option) }))]
+  const description = command.description().replace(/^./, letter => letter.toUpperCase())
+  return [
+    `## ${nameOf(command)}`,
+    wrap(`${markdown(description)}.`, COLUMNS),
+    ['```text', usage.join(' '), '```'],
+    ...(entries.length === 0 ? [] : [entries.flatMap(({ term, description }) => bullet(`\`${term}\``, description))])
+  ]
+}
+
+function nameOf(command: Command): string {
+  return command.parent === null ? command.name() : `${nameOf(command.parent)} ${command.name()}`
+}
+
+function bullet(term: string, description: string): string[] {
+  return wrap(`${term}: ${markdown(description)}`, COLUMNS - 2).map((line, i) => `${i === 0 ? '-' : ' '} ${line}`)
+}
+
+/** Formats help text as Markdown: flags and wildcards become code, and the names of pages become links. */
+function markdown(text: string): string {
+  return text.replace(/--[a-z][a-z\d-]*|\*/g, '`$&`').replace(/docs\/([\w-]+\.md)/g, '[$1]($1)')
+}
+
+if (process.argv[1] === import.meta.filename) {
+  writeFileSync(REFERENCE_PATH, cliReference())
+  console.log(`wrote ${REFERENCE_PATH}`)
+}
