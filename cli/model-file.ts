@@ -80,7 +80,7 @@ export async function readModel(from: string, path: string, settings: ReadOption
   const { input, classes, seed, weights } = settings
   const ending = endingOf(from)
   if (weights !== undefined && ending !== '.prototxt')
-    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${from}`)
+    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${from}; remove the flag`)
   switch (ending) {
     case '.onnx':
       return { graph: await openOnnx(path, input === undefined ? {} : { sample: input, labelled: true }), seed: seed ?? 1 }

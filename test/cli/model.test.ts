@@ -23,7 +23,7 @@ t.test('mesh model show prints layers, shapes, parameters and multiply-adds', as
   t.equal(await w.mesh('model', 'show', 'lenet'), 0)
   t.match(w.stdout.text, /LAYER +OPERATOR +SHAPE +PARAMETERS +MULTIPLY-ADDS/)
   t.match(w.stdout.text, /conv2 +Conv +1×50×8×8 +25,050 +1,600,000/)
-  t.match(w.stdout.lines.at(-1), '431,080 parameters, 2,293,000 multiply-adds a sample')
+  t.match(w.stdout.lines.at(-1), '431,080 parameters, 2,293,000 multiply-adds per sample')
   const json = world(t)
   t.equal(await json.mesh('model', 'show', 'lenet', '--input', '3x32x32', '--classes', '7', '--json'), 0)
   t.match(json.stdout.records[0], { type: 'layer', name: 'conv1', op: 'Conv', shape: [1, 20, 28, 28] })
@@ -41,11 +41,11 @@ t.test('a model goes from the zoo to YAML, prototxt, JSON, ONNX and back', async
   ] as const
   for (const [from, to] of steps) t.equal(await w.mesh('model', 'convert', from, to), 0, `${from} to ${to}: ${w.stderr.text}`)
   t.equal(w.stderr.lines.length, 1, 'one warning')
-  t.match(w.stderr.text, /e\.yml leaves out the values of its parameters/)
+  t.match(w.stderr.text, /e\.yml leaves out the weights/)
   for (const [, file] of steps) {
     const one = world(t)
     t.equal(await one.mesh('model', 'show', join(w.folder, file)), 0)
-    t.match(one.stdout.lines.at(-1), '431,080 parameters, 2,293,000 multiply-adds a sample', file)
+    t.match(one.stdout.lines.at(-1), '431,080 parameters, 2,293,000 multiply-adds per sample', file)
   }
 })
 
@@ -57,7 +57,7 @@ t.test('a loss that the other form has no word for is named', async t => {
     layer { name: "loss" type: "EuclideanLoss" bottom: "ip" bottom: "label" top: "loss" }`
   writeFileSync(join(w.folder, 'net.prototxt'), net)
   t.equal(await w.mesh('model', 'convert', 'net.prototxt', 'net.yaml'), 0, w.stderr.text)
-  t.match(w.stderr.lines, [/net\.yaml leaves out its EuclideanLoss: say with --loss/])
+  t.match(w.stderr.lines, [/net\.yaml leaves out its EuclideanLoss: choose the loss with --loss/])
   w.stderr.text = ''
   writeFileSync(join(w.folder, 'm.yaml'), 'input: [1, 4, 4]\nlayers: [{type: innerProduct, name: ip, outputs: 1}]\ntraining: {loss: mse}\n')
   t.equal(await w.mesh('model', 'convert', 'm.yaml', 'm.prototxt'), 0, w.stderr.text)
@@ -114,7 +114,7 @@ t.test("a trained net of Caffe's keeps its values on the way to ONNX and back", 
   writeFileSync(path('a.caffemodel'), Buffer.concat(blobs))
   const convert = async (...args: string[]) => t.equal(await w.mesh('model', 'convert', ...args), 0, w.stderr.text)
   await convert('a.prototxt', 'new.onnx')
-  t.match(w.stderr.lines, [/new\.onnx has first values.*--weights/])
+  t.match(w.stderr.lines, [/new\.onnx has untrained initial weights.*--weights/])
   w.stderr.text = ''
   await convert('a.prototxt', 'b.onnx', '--weights', 'a.caffemodel')
   await convert('b.onnx', 'c.prototxt')
@@ -138,7 +138,7 @@ t.test("a trained net of Caffe's keeps its values on the way to ONNX and back", 
   const file = train.blobs.get('i')![0]!
   t.equal(loadOnnx(readFileSync(path('b.onnx'))).parameters.get(file)?.filler.type, 'given')
   t.equal(await w.mesh('model', 'convert', 'lenet', 'x.onnx', '--weights', 'a.caffemodel'), 2)
-  t.match(w.stderr.text, /--weights goes with a net of Caffe's/)
+  t.match(w.stderr.text, /--weights requires a Caffe net/)
 })
 
 t.test('what cannot be read, written or expressed is one line', async t => {
@@ -152,14 +152,14 @@ t.test('what cannot be read, written or expressed is one line', async t => {
   writeFileSync(join(w.folder, 'bad.yaml'), 'layers:\n  - {type: relo}')
   writeFileSync(join(w.folder, 'open.yaml'), 'layers:\n  - {type: innerProduct, outputs: classes}')
   await refused(/there is no model 'foo'/, 'show', 'foo')
-  await refused(/'net\.txt' is no model: .*\.prototxt/, 'show', 'net.txt')
+  await refused(/'net\.txt' is not a model: .*\.prototxt/, 'show', 'net.txt')
   await refused(/nothing\.onnx cannot be read/, 'show', 'nothing.onnx')
   await refused(/bad\.yaml:2:12: .*'relo'.*did you mean 'relu'/, 'show', 'bad.yaml')
   await refused(/open\.yaml: .*does not specify its input shape/, 'show', 'open.yaml')
   await refused(/--input takes the shape/, 'show', 'lenet', '--input', 'big')
   await refused(/layer 'positions' \(positionalEmbedding\)/, 'convert', 'gpt-nano', 'a.prototxt')
   t.notOk(existsSync(join(w.folder, 'a.prototxt')))
-  await refused(/lenet\.txt' ends in none of/, 'convert', 'lenet', 'lenet.txt')
+  await refused(/lenet\.txt': the name must end in one of/, 'convert', 'lenet', 'lenet.txt')
   await refused(/bad\.yaml exists; --force/, 'convert', 'lenet', 'bad.yaml')
   t.equal(await w.mesh('model', 'convert', 'open.yaml', 'bad.yaml', '--force', '--input', '4', '--classes', '3'), 0)
   t.match(readFileSync(join(w.folder, 'bad.yaml'), 'utf8'), /input: \[4\][\s\S]*outputs: 3/)

@@ -49,7 +49,7 @@ t.test('files that --out does not take at the end are kept, and it is said where
   const started = embedded(w)
   mkdirSync(join(w.folder, 'out', 'model.onnx'), { recursive: true })
   t.equal(await w.mesh('train', ...flags, '--out', 'out'), 1)
-  t.match(w.stderr.text, `they lie in ${join(w.folder, 'gradmesh', 'job-1')}`)
+  t.match(w.stderr.text, `they are kept in ${join(w.folder, 'gradmesh', 'job-1')}`)
   t.same(started[0]?.node.calls.slice(-2), ['keep job-1', 'close'])
 })
 
@@ -117,7 +117,7 @@ t.test('the accuracy that was asked for is held to', async t => {
   const low = world(t)
   embedded(low, { events: goodRun({ accuracy: 0.969 }), files: goodFiles })
   t.equal(await low.mesh('train', ...flags, '--min-accuracy', '0.97'), 1)
-  t.match(low.stderr.text, /96.90 % is under --min-accuracy 97.00 %/)
+  t.match(low.stderr.text, /96.90 % is below --min-accuracy 97.00 %/)
   const high = world(t)
   embedded(high)
   t.equal(await high.mesh('train', ...flags, '--min-accuracy', '0.97'), 0)
@@ -130,7 +130,7 @@ t.test('with a node running, the job is handed to it and outlives the command', 
   t.equal(await w.mesh('train', ...flags, '--out', 'out'), 0)
   t.equal(node.submitted.length, 1)
   t.notMatch(node.calls, ['close'])
-  t.equal(w.stdout.lines[0], 'handing the job to node node')
+  t.equal(w.stdout.lines[0], 'submitting the job to node node')
   t.equal(w.stderr.text, 'warning: with 2 nodes, the loss of one pauses the job\n')
   t.ok(existsSync(join(w.folder, 'out', 'model.onnx')))
 })
@@ -185,12 +185,13 @@ t.test('Ctrl-C in an embedded mesh makes a checkpoint, says how to go on and exi
     ['stop', 'close']
   )
   t.match(w.stdout.text, /stopping with a checkpoint; Ctrl-C again stops at once/)
-  t.equal(w.stdout.lines.at(-1), `go on with: npx mesh train --resume '${join(w.folder, 'my run')}'`)
+  t.equal(w.stdout.lines.at(-1), `resume with: npx mesh train --resume '${join(w.folder, 'my run')}'`)
 
   const again = embedded(w, { events: goodRun(), files: goodFiles })
   t.equal(await w.mesh('train', '--resume', 'my run', '--epochs', '2'), 0)
   t.match(again[0]?.node.submitted, [{ model: 'lenet', epochs: 2, trainers: 2, resume: join(w.folder, 'my run', 'checkpoints', '000020') }])
   t.ok(existsSync(join(w.folder, 'my run', 'model.onnx')))
+  t.match(w.stdout.text, `resuming from checkpoint ${join(w.folder, 'my run', 'checkpoints', '000020')}\n`)
 })
 
 t.test('a second Ctrl-C ends at once, whatever is waited for', async t => {
@@ -236,13 +237,13 @@ t.test('Ctrl-C with a node running stops the following only', async t => {
   w.interrupt()
   t.equal(await done, 130)
   t.same(node.calls, [])
-  t.match(w.stdout.text, /the job goes on. Follow it: npx mesh logs job-1/)
+  t.match(w.stdout.text, /the job continues. Follow it: npx mesh logs job-1/)
 
   const checkpoint = join(w.folder, 'out', 'checkpoints', '000004')
   mkdirSync(checkpoint, { recursive: true })
   writeFileSync(join(checkpoint, 'manifest.json'), '{}')
   t.equal(await w.mesh('train', '--resume', 'out'), 2, 'and its folder is not resumed meanwhile')
-  t.match(w.stderr.lines, [/still runs; follow it: npx mesh logs job-1; .*npx mesh stop job-1$/])
+  t.match(w.stderr.lines, [/is still running; follow it: npx mesh logs job-1; .*npx mesh stop job-1$/])
   t.equal(node.submitted.length, 1)
 
   await node.stop('job-1')
@@ -279,7 +280,7 @@ t.test('when the node that is followed dies, another one that knows the job is f
   t.equal(await followed, 1)
   t.match(
     alone.stderr.text,
-    /^error: the node that was followed is gone; the job goes on with the others, or when it runs again: mesh logs job-1/
+    /^error: the node that was followed is gone; the job continues on the other nodes, or when that node restarts: mesh logs job-1/
   )
 })
 
@@ -325,8 +326,8 @@ t.test('a wrong flag or value is one line and exit 2, before anything is started
     [[...flags, '--embedded', '--detach'], /--embedded/],
     [[...flags, '--out', 'file/below'], /cannot be written/],
     [[...flags, '--out', 'taken'], /holds another run/],
-    [['--resume', 'nowhere'], /is no run's folder/],
-    [['--resume', 'taken', '--out', 'other'], /leave --out away/],
+    [['--resume', 'nowhere'], /is not a run folder/],
+    [['--resume', 'taken', '--out', 'other'], /omit --out/],
     [[...flags, '--node', 'nobody'], /no node called 'nobody'/],
     [[...flags, '--frobnicate'], /unknown option '--frobnicate'/],
     [[...flags, 'stray'], /too many arguments/]

@@ -42,7 +42,7 @@ t.test('the value of an option may hold colons', async t => {
     '--strategy',
     'allreduce,allreduce:codec=top-k:0.001'
   ])
-  const sent = [...stdout.matchAll(/^allreduce.*% .* ([\d.]+ [kM]B) /gm)].map(found => found[1]!)
+  const sent = [...stdout.matchAll(/^allreduce.*% .* ([\d.]+ [kM]B)(?: |$)/gm)].map(found => found[1]!)
   t.equal(sent.length, 2)
   t.match(sent[0], /MB/)
   t.match(sent[1], /kB/)
