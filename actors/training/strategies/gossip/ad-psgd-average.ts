@@ -1,4 +1,4 @@
-import type { Env } from '../../../../common/index.ts'
+import { type Env, invariant } from '../../../../common/index.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
 import { type Lock, type LockMessage, sendLockMessage } from './ad-psgd-lock.ts'
 import type { GraphName } from './topology.ts'
@@ -79,7 +79,8 @@ export function handleMessage(state: AdPsgdState, from: string, { type, id }: Lo
 
 /** Starts the transfers of an exchange. `asker` is the trainer that numbered it. */
 function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: string, effects: StrategyEffect[]): void {
-  const lock = state.lock!
+  const { lock } = state
+  invariant(lock, 'a trainer is locked before it exchanges parameters')
   const idOf = (from: string) => `v${lock.id}.${asker}.${from === asker ? 'a' : 'b'}`
   if (sends) {
     lock.sending = idOf(state.self)

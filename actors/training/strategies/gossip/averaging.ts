@@ -1,4 +1,4 @@
-import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import { type Env, invariant, MAX_TRAINERS } from '../../../../common/index.ts'
 import { integerOption, onlyKnown } from '../options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect } from '../strategy.ts'
 import { addParticipant, announceHello, onParametersReceived, onWelcome, requestParameters, sendParameters } from './averaging-joins.ts'
@@ -148,14 +148,15 @@ function apply(state: AveragingState, effects: StrategyEffect[]): void {
 
 function finishExchange(state: AveragingState, effects: StrategyEffect[]): void {
   const { size, statistics, variant, options, exchange } = state
+  invariant(exchange, 'an exchange starts before it finishes')
   state.exchange = undefined
   // A trainer that was behind skips to the round that the others are in.
-  state.round = Math.max(state.round + 1, exchange!.ahead)
+  state.round = Math.max(state.round + 1, exchange.ahead)
   effects.push({ type: 'cancelTimer', id: 'patience' }, { type: 'cancelTimer', id: 'nudge' })
   const mean: Range = { arena: 'outgoing', offset: size, length: size }
   const own: Range = { arena: 'outgoing', offset: 0, length: size }
   // The weight of the missing peers goes to this trainer's own copy.
-  if (exchange!.missingWeight !== 0) effects.push({ type: 'combine', into: mean, from: own, alpha: 1, beta: exchange!.missingWeight })
+  if (exchange.missingWeight !== 0) effects.push({ type: 'combine', into: mean, from: own, alpha: 1, beta: exchange.missingWeight })
   effects.push(
     ...(variant.update?.(options, mean, size, statistics) ?? [{ type: 'copy', into: { ...own, arena: 'parameters' as const }, from: mean }])
   )

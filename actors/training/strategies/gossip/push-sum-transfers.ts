@@ -1,4 +1,4 @@
-import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import { type Env, invariant, MAX_TRAINERS } from '../../../../common/index.ts'
 import type { Range, StrategyEffect } from '../strategy.ts'
 import { encodeGossip, type GossipMessage } from './push-sum-messages.ts'
 import {
@@ -72,7 +72,8 @@ export function offerAgain(state: GossipState, effects: StrategyEffect[]): void 
  * distance between the share and the receiver's current parameters.
  */
 export function takeBack(state: GossipState, env: Env, effects: StrategyEffect[]): void {
-  const { share, to, weight } = state.pending!
+  invariant(state.pending, 'only a pending share is taken back')
+  const { share, to, weight } = state.pending
   effects.push({ type: 'blend', into: parameters(state), from: outgoing(state), factor: weight / (state.weight + weight) })
   state.weight += weight
   state.takenBack.add(share)
@@ -91,7 +92,8 @@ export function resetMeanAfterFailure(state: GossipState, before: readonly strin
 
 /** Ends the pending share, which exactly one trainer now holds. This frees arena `outgoing` for the next share. */
 function resolve(state: GossipState, env: Env, effects: StrategyEffect[]): void {
-  const pending = state.pending!
+  const { pending } = state
+  invariant(pending, 'only a pending share is resolved')
   if (pending.sending) effects.push({ type: 'cancel', id: pendingId(state, pending) })
   effects.push({ type: 'cancelTimer', id: 'offer' })
   state.pending = undefined
