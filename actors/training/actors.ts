@@ -2,11 +2,11 @@ import type { ActorType } from '../runtime/index.ts'
 import type { CoordinatorCalls, JobCalls } from './job/definition.ts'
 import type { NodeCalls } from './node/definition.ts'
 
-/** How others address a job. Its behaviour is registered by the node, as are those below. */
+/** Addresses a job's actor. The three types in this file are only names; `NodeAgent` registers their implementations. */
 export const Job: ActorType<JobCalls> = { name: 'job' }
 
-/** How others address a job's crew. */
+/** Addresses a job's coordinator. `crew` is its stored name, which all releases share. */
 export const Coordinator: ActorType<CoordinatorCalls> = { name: 'crew' }
 
-/** How others address a node's own actor. */
+/** Addresses a node's own actor. */
 export const Node: ActorType<NodeCalls> = { name: 'node' }

@@ -1,11 +1,11 @@
 import { MalformedError } from '../../common/index.ts'
 
-/** Appends little-endian base-128 integers, bytes and strings. */
+/** Builds a binary message from little-endian base-128 integers (varints), bytes and strings. */
 export class Writer {
   #bytes = new Uint8Array(256)
   #length = 0
 
-  /** An integer in [0, 2⁵³). */
+  /** Appends an integer in [0, 2⁵³). */
   uint(value: number): this {
     while (value >= 128) {
       this.byte((value % 128) | 128)
@@ -27,7 +27,7 @@ export class Writer {
     return this
   }
 
-  /** UTF-8, its length first. */
+  /** Appends a string as its length in bytes followed by its UTF-8 encoding. */
   text(value: string): this {
     const bytes = new TextEncoder().encode(value)
     return this.uint(bytes.length).bytes(bytes)
@@ -49,7 +49,7 @@ export class Writer {
   }
 }
 
-/** Reads what {@link Writer} wrote. Input is hostile: nothing is allocated before its size is known to be there. */
+/** Reads what {@link Writer} wrote. The input is untrusted, so every length is checked before anything is allocated. */
 export class Reader {
   readonly #bytes: Uint8Array
   readonly #what: string
@@ -64,7 +64,7 @@ export class Reader {
     return this.#at === this.#bytes.length
   }
 
-  /** An integer in [0, max]. */
+  /** Reads an integer in [0, max]. */
   uint(max: number): number {
     let value = 0
     let scale = 1
@@ -72,26 +72,26 @@ export class Reader {
       const byte = this.byte()
       value += (byte & 127) * scale
       if (byte < 128) {
-        if (value > max) throw this.malformed(`${value} where at most ${max} may stand`)
+        if (value > max) throw this.malformed(`${value} exceeds the limit of ${max}`)
         return value
       }
       scale *= 128
     }
-    throw this.malformed('an endless integer')
+    throw this.malformed('an integer longer than 8 bytes')
   }
 
   byte(): number {
-    if (this.#at >= this.#bytes.length) throw this.malformed('an early end')
+    if (this.#at >= this.#bytes.length) throw this.malformed('unexpected end of data')
     return this.#bytes[this.#at++]
   }
 
   bytes(length: number): Uint8Array {
-    if (this.#at + length > this.#bytes.length) throw this.malformed('an early end')
+    if (this.#at + length > this.#bytes.length) throw this.malformed('unexpected end of data')
     this.#at += length
     return this.#bytes.subarray(this.#at - length, this.#at)
   }
 
-  /** All that is left. */
+  /** Reads all remaining bytes. */
   rest(): Uint8Array {
     return this.bytes(this.#bytes.length - this.#at)
   }

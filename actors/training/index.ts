@@ -1,8 +1,8 @@
 /**
  * @packageDocumentation
  *
- * Training on the mesh: jobs, trainers and evaluators as actors, exchange strategies, optimizers, checkpoints, and the node that
- * runs them.
+ * Distributed training on the mesh. This module contains the actors for jobs and trainers, the exchange strategies, optimizers and
+ * checkpoints, and the node that runs them.
  *
  * @example
  * const node = await startEmbedded({ trainers: 2 })

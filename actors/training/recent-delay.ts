@@ -2,10 +2,10 @@ import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { type Clock, systemClock } from '../../common/index.ts'
 import type { EventLoopDelay } from './service-types.ts'
 
-/** How far is looked back at the most, ms. */
-const WINDOW = 120_000
+/** The longest period that a reading covers. */
+const WINDOW_MS = 120_000
 
-/** Delay of this process's event loop over the last one to two minutes: two histograms begin anew in turn, and the older one is read. */
+/** Measures this process's event loop delay over the last one to two minutes. Two histograms are reset in turn, and the older is read. */
 export class RecentDelay {
   readonly #clock: Clock
   #older = monitorEventLoopDelay({ resolution: 1 })
@@ -25,7 +25,7 @@ export class RecentDelay {
     return { p50: ms(histogram.percentile(50)), p99: ms(histogram.percentile(99)), max: ms(histogram.max) }
   }
 
-  /** What was until now does not count. */
+  /** Discards all measurements so far. */
   reset(): void {
     this.#older.reset()
     this.#newer.reset()
@@ -38,7 +38,7 @@ export class RecentDelay {
   }
 
   #wait(): void {
-    this.#cancel = this.#clock.setTimer(WINDOW / 2, () => {
+    this.#cancel = this.#clock.setTimer(WINDOW_MS / 2, () => {
       this.#older.reset()
       ;[this.#older, this.#newer] = [this.#newer, this.#older]
       this.#wait()

@@ -1,6 +1,6 @@
 /**
- * What a node offers to whoever stands on the same machine: the command over its control socket, a program in its own process.
- * `startNode` and `startEmbedded` make one.
+ * The API of a node. The `mesh` command calls it through the node's control socket. A program calls it directly on a node that it has
+ * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
 import type {
@@ -33,33 +33,34 @@ export interface DeviceStatus {
   uuid?: string
   kind: 'gpu' | 'cpu'
   name: string
-  /** Bytes. */
+  /** The device's memory in bytes. */
   memory?: number
-  /** Execution providers a session has run on here: `cpu`, `cuda`, `webgpu`. */
+  /** The ONNX Runtime execution providers that have passed a test on this device: `cpu`, `cuda` or `webgpu`. */
   providers: string[]
-  /** Whether no trainer holds it; a hint when it is another node's. */
+  /** Whether the device is not leased. For another node's device this may be out of date. */
   free?: boolean
 }
 
-/** One way to move bulk bytes that a node has. */
+/** A transport that a node can use for gradients and other bulk data. */
 export interface FabricStatus {
   kind: 'infiniband' | 'roce' | 'shm' | 'tcp'
   device: string
   linkLayer?: string
-  /** Gbit/s as the device reports it, or its own text. */
+  /** The link rate that the device reports, as a number in Gbit/s or as the device's own string. */
   rate?: number | string
 }
 
-/** Percentiles of a process's event-loop delay, ms, over the last half to whole minute. */
+/** Percentiles of a process's event loop delay over the last one to two minutes, in milliseconds. */
 export interface EventLoopDelay {
   p50: number
   p99: number
   max: number
 }
 
+/** One node of the mesh, as seen by the node that answers. */
 export interface MemberStatus {
   peer: string
-  /** The name the node gave itself, where it is known. */
+  /** The node's name on its machine, if it is known. */
   node?: string
   /** The node's name in messages, such as `gpu1 (10.0.0.2)`. */
   host?: string
@@ -76,22 +77,24 @@ export interface MemberStatus {
   labels: Record<string, string>
 }
 
+/** One trainer process. */
 export interface TrainerStatus {
   job: string
   slot: string
   pid: number
   state: string
   step: number
-  /** How many channels to other trainers travel by which way at present. */
+  /** The number of channels to other trainers that currently use each transport. */
   channels?: Record<string, number>
   eventLoopDelay?: EventLoopDelay
 }
 
+/** The state of a node, and its view of the mesh. */
 export interface NodeStatus {
   /** The node's name on its machine. */
   node: string
   peer: string
-  /** Hash of the mesh's founding public key. */
+  /** The mesh's id, which is a hash of the public key with which the mesh was created. */
   mesh: string
   version: string
   addresses: string[]
@@ -104,107 +107,111 @@ export interface NodeStatus {
   jobs: JobStatus[]
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
   waiting?: boolean
-  /** What keeps nodes from connecting and needs an operator, such as a wrong clock. */
+  /** Problems that keep nodes from connecting and need an operator, such as a wrong clock. */
   problems?: string[]
 }
 
-/** What `--fabric` may name. `infiniband` and `roce` are `rdma`, with the link layer stated in place of what the system reports. */
+/** A transport that `--fabric` accepts. `infiniband` and `roce` select `rdma` and override the link layer that the system reports. */
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 
+/** Describes a training job. */
 export interface JobSpec {
-  /** A model of the zoo, options after a question mark; or the path of a model's file, which then travels with the job. */
+  /** The name of a built-in model, with options after a question mark, or the path of a model file. The file is copied to the nodes. */
   model: string
-  /** What is minimised: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME`, an output of the model. @default softmax-ce */
+  /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for an output of the model. @default softmax-ce */
   loss?: string
-  /** File of values to begin with, which travels with the job: a `.caffemodel` for a net of Caffe's. */
+  /** The path of a file with initial weights, such as a `.caffemodel` for a Caffe net. The file is copied to the nodes. */
   weights?: string
-  /** Parameters that stay as they are: names, with * for any characters and ? for one. */
+  /** The names of parameters that are not trained. In a name, `*` matches any characters and `?` matches one. */
   freeze?: string[]
   data: string
   strategy: string
-  /** What the strategy takes, by name; it names its own in docs/strategies.md. */
+  /** The strategy's options by name. docs/strategies.md lists them. */
   strategyOptions?: Record<string, string | number | boolean>
-  /** How many trainers: so many, between two numbers as the mesh has room, or one and as many as there are devices. */
+  /** The number of trainers: an exact number, a range that is filled as devices are available, or `all` for one to any number. */
   trainers: number | 'all' | { min: number; max: number }
-  /** 0 to 9; higher goes first. @default 5 */
+  /** The priority from 0 to 9. Higher priorities run first. @default 5 */
   priority?: number
-  /** Milliseconds that it keeps its devices, once it has them, against others of its priority. @default 60000 */
+  /** The time slice in milliseconds: how long the job keeps its devices against jobs of equal priority. @default 60000 */
   slice?: number
-  /** Labels that a node must carry to host its trainers; `device` is `gpu` or `cpu` unless the node says otherwise. */
+  /** The labels that a node must have to host the job's trainers. The label `device` is `gpu` or `cpu`, unless the node overrides it. */
   where?: Record<string, string>
-  /** Jobs that must have ended before it begins, and how. */
+  /** The jobs that must end before this one starts, each with the state in which it must end. */
   after?: { job: string; exit: 'done' | 'failed' | 'any' }[]
   epochs: number
-  /** Steps after which the job is over, where the epochs do not end it before. An asynchronous job trains as many epochs as they need. */
+  /** Ends the job after this many steps, unless `epochs` ends it first. An asynchronous job rounds the steps up to whole epochs. */
   steps?: number
-  /** Samples a batch of each trainer; exactly one of `batch` and `globalBatch` is given. */
+  /** The batch size of each trainer. Set exactly one of `batch` and `globalBatch`. */
   batch?: number
-  /** Samples a step of all trainers together, split anew when the group changes. */
+  /** The samples per step over all trainers. They are redistributed when the number of trainers changes. */
   globalBatch?: number
   /**
-   * Batches a step, computed one after the other, their gradients summed; a step takes that many times `batch`, or `globalBatch` in as
-   * many pieces a trainer. @default 1
+   * Gradient accumulation: the number of batches per step, which are computed one after another. With `batch`, a trainer's step has this
+   * many times `batch` samples. With `globalBatch`, each trainer splits its part into this many batches. @default 1
    */
   accumulate?: number
+  /** The base learning rate, to which `schedule` is applied. */
   lr: number
   optimizer: OptimizerSpec
   schedule: Schedule
   seed: number
+  /** What a synchronous job does when its voters have no majority, as in a network partition: pause, or continue without one. */
   onSplit: 'wait' | 'continue'
-  /** Wait for trainers that the mesh does not have yet, instead of refusing. */
+  /** Whether to queue the job if the mesh has too few devices for it. Otherwise such a job is rejected. */
   wait: boolean
-  /** Steps between two `metrics` events of a trainer. */
+  /** The number of steps between two `metrics` events of a trainer. */
   logEvery: number
-  /** Multiply the rate by the group's size over its first size whenever it changes. */
+  /** Whether to multiply the learning rate by the current world size divided by the initial world size. */
   scaleLr: boolean
-  /** Steps between two checkpoints; without it at the end of each epoch. */
+  /** The number of steps between two checkpoints. @default at the end of each epoch */
   checkpointEvery?: number
-  /** Steps between two scores of the test data; without it at the end of each epoch. */
+  /** The number of steps between two evaluations on the test set. @default at the end of each epoch */
   evaluateEvery?: number
-  /** Score the test data before the first step too, where `evaluateEvery` is given. */
+  /** Whether to evaluate before the first step too. It applies only with `evaluateEvery`. */
   evaluateFirst?: boolean
-  /** Test samples that a score is made of, the first ones. @default all */
+  /** Limits each evaluation to this many samples from the start of the test set. @default all */
   evaluateSamples?: number
-  /** Folder of an earlier run, or of one of its checkpoints, to go on from. */
+  /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
   resume?: string
   name?: string
 }
 
-/** `skipped`: a job before it has ended otherwise than it had to. */
+/** The state of a job. A job is `skipped` if its `after` condition can no longer be met. */
 export type JobState = 'waiting' | 'starting' | 'running' | 'paused' | 'stopping' | 'done' | 'failed' | 'stopped' | 'skipped'
 
 export interface JobStatus {
   job: string
   spec: JobSpec
   state: JobState
-  /** Why it waits, pauses or failed. */
+  /** Why the job is waiting, is paused or has failed. */
   message?: string
   generation: number
-  /** The trainers that have the job's state: of a synchronous job those of the current generation, in rank order. */
+  /** The trainers that hold the job's state. For a synchronous job they are the current generation, in rank order. */
   members: { trainer: string; peer: string }[]
   step: number
   epoch: number
-  /** Samples committed so far, over all epochs. */
+  /** The samples committed so far, over all epochs. */
   samples: number
-  /** Training samples of one epoch. */
+  /** The number of training samples per epoch. */
   epochSize: number
-  /** Mean over the trainers' last steps; of a job that is done, that of the test samples. */
+  /** The mean loss of the trainers' latest steps. Once the job is done, it is the loss on the test set. */
   loss?: number
-  /** Test accuracy in [0, 1] of the last evaluation, where the loss knows hits. */
+  /** The test accuracy of the last evaluation, in [0, 1]. It is absent if the loss does not define correct predictions. */
   accuracy?: number
-  /** Of all trainers together. */
+  /** The throughput, summed over all trainers. */
   samplesPerSecond?: number
-  /** Seconds of devices that it has used. */
+  /** The device time that the job has used, summed over its devices. */
   deviceSeconds: number
-  /** How often it gave all of them back to others. */
+  /** How often the job had to release all of its devices to other jobs. */
   preempted: number
-  /** Milliseconds since 1970, by the clock of the node that was told. */
+  /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
   submitted: number
   finished?: number
   /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
   checkpoint?: string
 }
 
+/** An event in a job's log. Epochs are numbered from 0 in all events. */
 export type JobEvent =
   | {
       type: 'metrics'
@@ -212,28 +219,28 @@ export type JobEvent =
       trainer: string
       rank: number
       step: number
-      /** From 0, as everywhere below. */
       epoch: number
-      /** Samples of the whole job committed so far, over all epochs, as this trainer knows. */
+      /** The samples that the whole job has committed over all epochs, as far as this trainer knows. */
       samples: number
-      /** Mean loss of the samples of this step on this trainer. */
+      /** The mean loss over this trainer's samples in this step. */
       loss: number
       samplesPerSecond: number
       staleness?: number
       bytesSent: number
-      /** How many channels to other trainers travel by which way: shm, rdma, stream. */
+      /** The number of channels to other trainers that use each transport: `shm`, `rdma` or `stream`. */
       channels?: Record<string, number>
       computeMs: number
       exchangeMs: number
-      /** What the optimizer took after it; in asynchronous jobs it is a part of it. */
+      /** The time of the optimizer step after the exchange. In asynchronous jobs that time is part of `exchangeMs`. */
       updateMs?: number
-      /** For how long the exchange had been under way when the backward pass ended; absent where it begins after it. */
+      /** How long the exchange overlapped with the backward pass. It is absent if the exchange starts after the backward pass. */
       aheadMs?: number
       /** Milliseconds since 1970. */
       time: number
-    } /** Without an accuracy where the loss knows no hits. */
+    }
+  /** A result on the test set. `accuracy` is absent if the loss does not define correct predictions. */
   | { type: 'evaluation'; job: string; epoch: number; step: number; accuracy?: number; loss: number; worstLocalAccuracy?: number }
-  /** Who trains has changed. An asynchronous job has one generation, told anew with each change. */
+  /** The set of trainers has changed. An asynchronous job has only one generation, which is reported again after each change. */
   | { type: 'generation'; job: string; generation: number; members: string[]; reason: string }
   | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }
   | { type: 'paused'; job: string; missing: string[]; message: string }
@@ -250,17 +257,17 @@ export type JobEvent =
     }
   | { type: 'checkpoint'; job: string; step: number; name: string }
 
-/** One file of a job's run: a checkpoint's part, a manifest, the exported model. */
+/** An output file of a job: a part of a checkpoint, a manifest, or the exported model. */
 export interface JobFile {
-  /** Relative, with forward slashes: `model.onnx`, `checkpoints/000123/manifest.json`. */
+  /** A relative path with forward slashes, such as `model.onnx` or `checkpoints/000123/manifest.json`. */
   name: string
   bytes: number
   cid: string
 }
 
-/** What JSON has brought of a job. It has no NaN, which the figures of a run that diverged are, and null stands for nothing else there. */
-export function restoreNaN<T extends object>(told: T): T {
-  return Object.fromEntries(Object.entries(told).map(([name, value]) => [name, value === null ? Number.NaN : value])) as T
+/** Replaces null with NaN in a job's status or event that was read from JSON. A diverged run reports NaN, and null has no other use. */
+export function restoreNaN<T extends object>(parsed: T): T {
+  return Object.fromEntries(Object.entries(parsed).map(([name, value]) => [name, value === null ? Number.NaN : value])) as T
 }
 
 /** Whether a job in `state` will not run again by itself. */
@@ -272,41 +279,49 @@ export interface CallOptions {
   signal?: AbortSignal
 }
 
+/** The operations of a node. Methods that take a job's id also accept a unique prefix of it, or the job's name. */
 export interface NodeService {
-  /** Deployed code, and the actors of all nodes. */
+  /** Deploys code and manages the actors of all nodes. */
   readonly actors: ActorService
   status(options?: CallOptions): Promise<NodeStatus>
   /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
   withHostNames?(message: string): string
-  /** @throws InvalidParametersError when the mesh lacks what the job asks for and `wait` is false */
+  /**
+   * Submits a job to the mesh. It resolves once the job is queued, with the job's id and warnings for the user.
+   *
+   * @throws InvalidParametersError if the specification is invalid, or if the mesh has too few devices and `wait` is false
+   */
   submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
+  /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
-  /** @throws NotFoundError */
+  /** Returns the status of one job. @throws NotFoundError */
   job(id: string, options?: CallOptions): Promise<JobStatus>
   /**
-   * What the whole job reports, from every node, oldest first, beginning with event number `from`. Ends after the `state` event of
-   * a final state, or, when `live` is false, after what has been reported so far.
+   * Yields the job's events from all nodes, oldest first, and skips the first `from` of them. It ends after the `state` event of a final
+   * state. If `live` is false, it ends after the events that have been reported so far.
    */
   follow(id: string, options?: CallOptions & { from?: number; live?: boolean }): AsyncIterable<JobEvent>
-  /** Checkpoints the job, then stops it; resolves once it has stopped. */
+  /** Checkpoints the job and stops it. It resolves once the job has stopped. */
   stop(id: string, options?: CallOptions): Promise<void>
+  /** Lists the job's files on all nodes. */
   files(id: string, options?: CallOptions): Promise<JobFile[]>
+  /** Yields the content of one of the job's files, from whichever node holds it. @throws NotFoundError */
   file(id: string, name: string, options?: CallOptions): AsyncIterable<Uint8Array>
-  /** @param options.ttl - life of the invite, ms */
+  /** Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds. */
   invite(options: CallOptions & { ttl: number }): Promise<string>
   /**
-   * Puts a member out of the mesh for good.
+   * Removes a member from the mesh permanently.
    *
    * @param member - a host as `mesh status` shows it, a hostname, an address, a peer id, or a unique beginning or end of a peer id
-   * @returns its peer id
-   * @throws NotFoundError, InvalidParametersError where it is this node, or several
+   * @returns the member's peer id
+   * @throws NotFoundError if no member matches, or InvalidParametersError if several match or the member is this node
    */
   revoke(member: string, options?: CallOptions): Promise<string>
   /**
-   * Lets a fenced actor go on that lost the majority of its voters for good.
+   * Recovers a fenced actor that has permanently lost the majority of its voters.
    *
-   * @param actor - its address, `name/key`
-   * @throws InvalidParametersError when it needs no recovery, or without `force`, naming the voters that are missing
+   * @param actor - the actor's address, `name/key`
+   * @throws InvalidParametersError if the actor needs no recovery, or if `force` is not set; the message then names the missing voters
    */
   recover(actor: string, options: RecoverOptions): Promise<Recovery>
   /**
@@ -315,106 +330,109 @@ export interface NodeService {
    * @throws InvalidParametersError if the job needs no recovery, or if `force` is not set; the message then names the missing nodes
    */
   recoverJob(job: string, options: CallOptions & { force: boolean }): Promise<JobRecovery>
-  /** Leaves the mesh for good: signs its leave, forgets the saved membership, closes. */
+  /** Leaves the mesh permanently. The node announces that it leaves, deletes its saved membership, and closes. */
   leave(options?: CallOptions): Promise<void>
-  /** Stops its trainers and closes; the membership stays saved. */
+  /** Stops the node's trainers and closes the node. Its membership stays saved, so it rejoins the mesh after a restart. */
   close(): Promise<void>
 }
 
-/** What `startNode` takes. */
+/** The options of `startNode`. */
 export interface StartNodeOptions extends CallOptions {
-  /** Folder that holds this node's identity, membership and promises. @default the first free one under the XDG state folder */
+  /** The folder for the node's identity, membership and consensus state. @default the first unused one in the XDG state folder */
   stateDir?: string
-  /** GPUs to train on; refused when fewer are visible. @default all of them, or none where `cpus` is given */
+  /** The number of GPUs to train on. The node does not start if fewer are visible. @default all, or none if `cpus` is set */
   gpus?: number
-  /** CPU slots to train on. @default 0 with a GPU, else 1 */
+  /** The number of CPU slots to train on. @default 0 if the node has a GPU, otherwise 1 */
   cpus?: number
+  /** An invite from a member of the mesh to join. */
   invite?: string
-  /** Path of a shared key file. */
+  /** The path of a shared key file. */
   keyFile?: string
   /**
-   * Asked for an invite of another node on this machine before a new mesh is founded, unless `stateDir` is given.
+   * Returns an invite from another node on this machine. It is called before a new mesh is created, unless `stateDir` is set.
    *
-   * @param starting - there is one, though it may not answer yet
+   * @param starting - whether another node is known to run on this machine, although it may not answer yet
    */
   neighbour?(starting: boolean): Promise<string | undefined>
-  /** Multiaddrs of members to dial. */
+  /** The multiaddrs of members to dial. */
   peers?: string[]
-  /** Multiaddrs to listen on. @default TCP on a free port of every interface, IPv4 and IPv6 */
+  /** The multiaddrs to listen on. @default TCP on a free port of every interface, IPv4 and IPv6 */
   listen?: string[]
-  /** Multiaddrs by which others reach this machine, where they are not its own: behind a router, in a container. @default none */
+  /** The multiaddrs at which others reach this machine if they differ from its own, as behind NAT or in a container. @default none */
   announce?: string[]
+  /** Labels that jobs can select with `where`. */
   labels?: Record<string, string>
-  /** Folders that `--data` may name paths in. @default any folder */
+  /** The folders that a job's `data` may refer to. @default any folder */
   dataRoots?: string[]
-  /** First and last port that gradients may come in by; trainers use two each. */
+  /** The first and last TCP port for gradient traffic. Each trainer needs two ports. */
   bulkPorts?: [number, number]
-  /** Ways that gradients may take besides encrypted streams: the memory of one host, RDMA. @default all */
+  /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
   fabrics?: FabricChoice[]
-  /** Look for peers on the local network. @default true */
+  /** Whether to discover peers on the local network. @default true */
   mdns?: boolean
   logger?: Logger
 }
 
-/** What `startEmbedded` takes: a mesh of one node on the loopback interface, for the life of this process. */
+/** The options of `startEmbedded`, which starts a mesh of one node on the loopback interface in this process. */
 export interface StartEmbeddedOptions extends CallOptions {
-  /** As of a job; where it has no number, as many as there are GPUs, else cores. */
+  /** The number of trainers, as in {@link JobSpec}. With `all` there is one per GPU, or one per core if there is no GPU. */
   trainers: JobSpec['trainers']
-  /** What each of them has. @default a GPU where there are enough, else a slot of the CPU */
+  /** The kind of device for the trainers. @default GPUs if there are enough, otherwise CPU slots */
   device?: 'gpu' | 'cpu'
   dataRoots?: string[]
-  /** As of a node. */
+  /** The same as in {@link StartNodeOptions}. */
   fabrics?: FabricChoice[]
   logger?: Logger
 }
 
 /** A node in this process. */
 export interface RunningNode extends NodeService {
-  /** Peer id. */
+  /** The node's peer id. */
   readonly peer: string
-  /** Makes a kind of actor known to this node. */
+  /** Registers an actor type on this node. */
   register(type: ActorType<any>): void
-  /** The address of an actor anywhere on the mesh; the first call activates it. */
+  /** Returns a handle to an actor anywhere on the mesh. The first call activates the actor. */
   at<Calls extends CallTable, Events extends EventTable>(
     type: ActorType<Calls, Events>,
     key: string,
     options?: { node?: string }
   ): Handle<Calls, Events>
   /**
-   * Starts an actor of `processActor` in a process of its own on this node, as trainers are: supervised, started again when it crashes,
-   * ended with the node or by `end()`. Its kind must be registered, here and where it is called from.
+   * Starts an actor that was defined with `processActor` in its own process on this node. Like a trainer, it is restarted when it crashes,
+   * and it stops with the node or when `end()` is called. Its type must be registered on this node and on the nodes that call it.
    *
-   * @param argument - handed to the callback of the module's `serve`, again after a restart; what structured cloning takes
-   * @throws InvalidParametersError when it runs already, has no process or is not registered
+   * @param argument - passed to the callback of the module's `serve`, also after a restart; it must support structured cloning
+   * @throws InvalidParametersError if the actor is already running, is not a process actor, or is not registered
    */
   spawn<Calls extends CallTable>(type: ActorType<Calls>, key: string, argument?: unknown, options?: SpawnOptions): HostedActor<Calls>
   /**
-   * Sets a device of this node aside, by its id in `status()`: neither a trainer nor an actor gets it until it is released.
+   * Reserves a device of this node. No trainer or actor gets the device until the lease is released.
    *
-   * @param holder - who has it, as `status()` and refusals say
-   * @throws OverloadedError when it is held, NotFoundError when there is none
+   * @param device - the device's id in `status()`
+   * @param holder - the name of the holder in `status()` and in error messages
+   * @throws OverloadedError if the device is already leased, or NotFoundError if it does not exist
    */
   lease(device: string, holder: string): Lease
   /**
-   * Bundles a module and brings its actors to the mesh: each node runs them from then on, with no program of its own.
+   * Bundles a module and deploys its actors to the mesh. Every node can then run them without a program of its own.
    *
-   * @param path - of a TypeScript or JavaScript module that exports actors
+   * @param path - the path of a TypeScript or JavaScript module that exports actors
    */
   deploy(path: string, options?: DeployOptions): Promise<Deployed>
-  /** Absolute; its last part is the node's name on this machine. */
+  /** The absolute path of the state folder. Its last component is the node's name on this machine. */
   readonly stateDir: string
-  /** Names of running nodes that were tried before this one's. */
+  /** The names of the state folders that were skipped because running nodes use them. */
   readonly taken: string[]
-  /** Whether this start founded a mesh. */
+  /** Whether the node created a new mesh when it started. */
   readonly founded: boolean
-  /** What the user should know, one line each: another mesh seen on the network, an unusable device. */
+  /** One-line warnings for the user, for example about an unusable device or another mesh on the network. */
   readonly warnings: string[]
-  /** Resolves when the node has ended, through `close`, `leave` or the removal from its mesh; rejects when it failed. */
+  /** Resolves when the node has stopped after `close` or `leave`. Rejects if the node failed or was removed from its mesh. */
   readonly closed: Promise<void>
 }
 
-/** A mesh of this process alone, on the loopback interface. */
+/** The only node of a private mesh in this process, on the loopback interface. */
 export interface EmbeddedNode extends RunningNode {
-  /** Moves what a job has left out of the node's folder, which goes when the node does. @returns where it lies then */
+  /** Moves a job's files out of the node's state folder, which is deleted when the node closes. Returns their new folder. */
   keepFiles(job: string): string
 }

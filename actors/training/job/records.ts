@@ -7,7 +7,7 @@ import { MAX_PRIORITY } from '../queue/limits.ts'
 import type { JobSpec } from '../service-types.ts'
 
 const name = z.string().min(1).max(256)
-/** Time that a job and its result stay known, ms. */
+/** How long the mesh keeps the records of a job and its result, in milliseconds. */
 export const RECORD_TTL = 14 * 86_400_000
 
 /** A job's id is also the name of its folder on every node. */
@@ -15,7 +15,7 @@ const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
 const positive = z.number().int().positive().max(Number.MAX_SAFE_INTEGER)
 const count = z.number().int().nonnegative().max(Number.MAX_SAFE_INTEGER)
 
-/** A value that another room's parser checks, with its words. */
+/** Wraps another module's parser as a schema that reports the parser's own error message. */
 function parsed<T>(parse: (value: unknown) => T) {
   return z.unknown().transform((value, context) => {
     try {
@@ -27,7 +27,7 @@ function parsed<T>(parse: (value: unknown) => T) {
   })
 }
 
-/** What a job may ask for. Bounds are those of types; what a model or data set allows is checked when they are opened. */
+/** Validates a job specification. Limits that depend on the model or the dataset are checked when those are opened. */
 export const jobSpecSchema = z.strictObject({
   model: z.string().min(1).max(4096),
   loss: name.optional(),
@@ -35,7 +35,7 @@ export const jobSpecSchema = z.strictObject({
   freeze: z.array(z.string().min(1).max(1024)).max(64).optional(),
   data: z.string().min(1).max(4096),
   strategy: name,
-  /** What the strategy's `create` takes. */
+  /** The options that are passed to the strategy's `create`. */
   strategyOptions: z
     .record(z.string().regex(/^[a-z][\w-]{0,63}$/), z.union([z.string().max(256), z.number(), z.boolean()]))
     .refine(options => Object.keys(options).length <= 32, 'at most 32 options')
@@ -45,7 +45,7 @@ export const jobSpecSchema = z.strictObject({
     z.literal('all'),
     z
       .strictObject({ min: positive.max(MAX_TRAINERS), max: positive.max(MAX_TRAINERS) })
-      .refine(({ min, max }) => min <= max, 'the least is more than the most')
+      .refine(({ min, max }) => min <= max, 'min must not be greater than max')
   ]),
   priority: z.number().int().min(0).max(MAX_PRIORITY).optional(),
   slice: z.number().int().min(1000).max(86_400_000).optional(),
@@ -78,7 +78,7 @@ export const jobSpecSchema = z.strictObject({
   name: z.string().max(64).optional()
 })
 
-/** @throws InvalidParametersError naming the first field that is wrong */
+/** Validates a job specification. @throws InvalidParametersError that names the first invalid field */
 export function checkSpec(spec: unknown): JobSpec {
   const parsed = jobSpecSchema.safeParse(spec)
   if (!parsed.success) {
@@ -91,21 +91,21 @@ export function checkSpec(spec: unknown): JobSpec {
   return parsed.data
 }
 
-/** How few trainers a job can run with, and how many it can use. */
+/** Returns the minimum and maximum number of trainers of a job. */
 export function trainersOf({ trainers }: Pick<JobSpec, 'trainers'>): { min: number; max: number } {
   if (trainers === 'all') return { min: 1, max: Number.POSITIVE_INFINITY }
   return typeof trainers === 'number' ? { min: trainers, max: trainers } : trainers
 }
 
-/** Samples of one step of one trainer, where a job says so. */
+/** Returns the samples per step of one trainer, or undefined if the job sets `globalBatch` instead of `batch`. */
 export function samplesAStep({ batch, accumulate = 1 }: Pick<JobSpec, 'batch' | 'accumulate'>): number | undefined {
   return batch === undefined ? undefined : batch * accumulate
 }
 
-/** Batches of one range of an asynchronous job's ledger: what a death can lose or train twice at the most, a trainer. */
+/** The batches per range of an asynchronous job's sample ledger. A crash loses or repeats at most one range per trainer. */
 const RANGE_BATCHES = 4
 
-/** Samples that an asynchronous job books at a time. */
+/** Returns the number of samples in one range of an asynchronous job's sample ledger. */
 export function rangeSizeOf(spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>): number {
   return spec.globalBatch ?? samplesAStep(spec)! * RANGE_BATCHES
 }
@@ -134,21 +134,25 @@ const progressSchema = z.object({
 })
 
 /**
- * Where a run stands: `step` updates applied, the next sample is number `position` of `epoch`'s order. `returned` are positions [start, end) before
- * it that no step counted yet: those of backup workers that came too late. `counted` are the samples behind the gradients that were applied in
- * the epoch of the last step, as their sum over the ranks tells; absent where it does not. It is no part of where the run goes on.
+ * The progress of a run.
+ *
+ * - `step` is the number of updates that were applied.
+ * - The next sample is at `position` in the order of epoch `epoch`.
+ * - `returned` lists ranges [start, end) before `position` that no step has counted yet, because their backup workers were too late.
+ * - `counted` is the number of samples behind the gradients that were applied in the epoch of the last step, summed over the ranks. It is
+ *   absent if the exchange does not provide that sum, and it does not affect where the run resumes.
  */
 export type Progress = z.infer<typeof progressSchema>
 
-/** Progress to begin from, the checkpoint of this very job that holds it, if there is one, and the trainers that the run once began with. */
+/** A starting point: the progress, the job's own checkpoint that holds it (if any), and the run's initial world size (`founders`). */
 export type Start = Progress & { checkpoint?: string; founders?: number }
 
-/** Samples that count so far, over all epochs of `count`. */
+/** Returns the number of samples trained so far over all epochs, where an epoch has `count` samples. */
 export function samplesOf({ epoch, position, returned = [], missing = 0 }: Progress, count: number): number {
   return returned.reduce((samples, [start, end]) => samples - (end - start), epoch * count + position - missing)
 }
 
-/** The progress a checkpoint's manifest names, or undefined when it names none. */
+/** Returns the progress in a checkpoint's manifest, or undefined if the manifest has no valid progress. */
 export function parseProgress(manifest: unknown): Progress | undefined {
   const parsed = progressSchema.safeParse(manifest)
   return parsed.success ? parsed.data : undefined
@@ -156,10 +160,10 @@ export function parseProgress(manifest: unknown): Progress | undefined {
 
 const blockSchema = z.object({ name, cid: name, bytes: count })
 
-/** A file by its content. */
+/** A file's name, content id and size. */
 export type Block = z.infer<typeof blockSchema>
 
-/** Files that one model may come in. */
+/** The limit on the number of files that make up a model. */
 const MAX_MODEL_FILES = 16
 
 const featuresSchema = z.array(z.string().max(64)).max(256)
@@ -170,21 +174,21 @@ const jobRecordSchema = z.object({
   /** Milliseconds since 1970 by the submitter's clock. */
   submitted: count,
   submitter: name,
-  /** Who votes on generation 1. */
+  /** The nodes that vote on generation 1. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   fingerprint: fingerprintSchema,
-  /** Checkpoint to start from: its files, held by the submitter at first. */
+  /** The files of the checkpoint to start from. At first only the submitter holds them. */
   resume: z.array(blockSchema).max(8).optional(),
-  /** Files of a model that is not of the zoo, held by the submitter at first; the specification names the first of them. */
+  /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` names the first one. */
   model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional(),
   /** The features that a node must support to run the job (see features.ts). It is absent if every release can run it. */
   requires: featuresSchema.optional()
 })
 
-/** A submitted job: immutable, signed by the submitting node, replicated on every node. */
+/** A submitted job. The record is immutable, signed by the submitting node, and replicated on every node. */
 export type JobRecord = z.infer<typeof jobRecordSchema>
 
-/** How a job ended; replicated as the record `job-control` under `JOB/result`. */
+/** The result of a job. It is replicated as a `job-control` record with the key `JOB/result`. */
 export const jobResultSchema = z.object({
   state: z.enum(['done', 'failed', 'stopped', 'skipped']),
   message: z.string().max(4096),
@@ -192,7 +196,7 @@ export const jobResultSchema = z.object({
   samples: z.number(),
   accuracy: z.number().optional(),
   loss: z.number().optional(),
-  /** Name of the checkpoint a stopped job can go on from. */
+  /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
   /** Milliseconds since 1970. */
   finished: z.number()
@@ -202,7 +206,7 @@ export type JobResult = z.infer<typeof jobResultSchema>
 
 const memberSchema = z.object({ trainer: name, node: name, slot: name, endpoints: z.array(z.string().max(512)).max(16) })
 
-/** Addresses of a trainer that travel. */
+/** The limit on the number of addresses that a trainer publishes. */
 export const MAX_ENDPOINTS = 16
 
 /** One trainer of a group: its peer id, the node that supervises it, the device it holds, and where its bulk endpoint listens. */
@@ -211,29 +215,29 @@ export type GroupMember = z.infer<typeof memberSchema>
 const groupRecordSchema = z.object({
   job: jobId,
   generation: positive,
-  /** Sorted by trainer; rank = index. */
+  /** Sorted by trainer id. A member's index is its rank. */
   members: z.array(memberSchema).min(1).max(MAX_TRAINERS),
-  /** Who votes on the next generation. */
+  /** The nodes that vote on the next generation. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   algorithm: name,
-  /** Trainers of the first generation; `--scale-lr` scales the rate by the present number over this one. */
+  /** The initial world size. `--scale-lr` multiplies the learning rate by the current world size divided by this one. */
   founders: positive,
   resume: progressSchema.extend({
     hash: z.string().max(64),
-    /** Members whose state is that of `step`; empty: from the checkpoint, or from where the job began. */
+    /** The members that hold the state at `step`. If it is empty, the state comes from the checkpoint or from the job's start. */
     from: z.array(name).max(MAX_TRAINERS),
-    /** Name of a checkpoint that this very job wrote. */
+    /** The name of a checkpoint that this job wrote itself. */
     checkpoint: z
       .string()
       .regex(/^\d{1,16}$/)
       .optional()
   }),
-  /** Decided without a majority, as the user chose with `--on-split continue`. */
+  /** Whether the generation was decided without a majority, through `--on-split continue` or `mesh recover --force`. */
   forced: z.boolean(),
   reason: z.string().max(512)
 })
 
-/** What the voters decide for one generation of a synchronous job. */
+/** One generation of a synchronous job, as decided by its voters. */
 export type GroupRecord = z.infer<typeof groupRecordSchema>
 
 const reportSchema = z.object({
@@ -242,11 +246,11 @@ const reportSchema = z.object({
     .max(1024)
 })
 
-/** What a voter says with its promise: how far the trainers it froze had come. */
+/** The report that a voter attaches to its Paxos promise: the progress of the trainers that it froze. */
 export type VoterReport = z.infer<typeof reportSchema>
 
 interface Codec<T> {
-  /** Checked like what is read: a record that nobody can decode must never be decided. @throws MalformedError */
+  /** Validates the value as `decode` does, because a record that no node can decode must never be decided. @throws MalformedError */
   encode(value: T): Uint8Array
   /** @throws MalformedError */
   decode(bytes: Uint8Array): T
@@ -295,21 +299,21 @@ function enveloped({ encode, decode }: Codec<JobRecord>): Codec<JobRecord> {
   }
 }
 
-/** Bytes of a record of {@link MAX_TRAINERS} trainers with all their addresses, before it is packed. */
-const MAX_UNPACKED = 16 * 1024 * 1024
+/** The size limit of a decompressed record. It fits {@link MAX_TRAINERS} trainers with all their addresses. */
+const MAX_DECOMPRESSED_BYTES = 16 * 1024 * 1024
 
-/** For a record that names every trainer of a job: of thousands it is too large to be decided as it is, and most of it says the same again. */
-function packed<T>(what: string, { encode, decode }: Codec<T>): Codec<T> {
+/** Adds compression to a codec. A record that lists thousands of trainers is too large for consensus otherwise, and is very repetitive. */
+function compressed<T>(what: string, { encode, decode }: Codec<T>): Codec<T> {
   return {
     encode: value => brotliCompressSync(encode(value), { params: { [constants.BROTLI_PARAM_QUALITY]: 5 } }),
     decode(bytes) {
-      let unpacked: Uint8Array
+      let decompressed: Uint8Array
       try {
-        unpacked = brotliDecompressSync(bytes, { maxOutputLength: MAX_UNPACKED })
+        decompressed = brotliDecompressSync(bytes, { maxOutputLength: MAX_DECOMPRESSED_BYTES })
       } catch {
-        throw new MalformedError(`${what}: not packed, or too large`)
+        throw new MalformedError(`${what}: cannot be decompressed, or is too large`)
       }
-      return decode(unpacked)
+      return decode(decompressed)
     }
   }
 }
@@ -322,24 +326,24 @@ export function check<T>(what: string, schema: z.ZodType<T>, value: unknown): T 
   throw new MalformedError(`${what}, ${issue.path.join('.')}: ${issue.message}`)
 }
 
-/** Of a run that diverged it is no number. */
-const figure = z.custom<number>(value => typeof value === 'number')
+/** A metric. Unlike `z.number()` it accepts NaN and infinities, which a diverged run reports. */
+const metric = z.custom<number>(value => typeof value === 'number')
 
-const workSchema = z.object({ samples: count, loss: figure, samplesPerSecond: figure })
-const scoreSchema = z.object({ step: count, accuracy: figure })
+const workSchema = z.object({ samples: count, loss: metric, samplesPerSecond: metric })
+const scoreSchema = z.object({ step: count, accuracy: metric })
 
-/** What a trainer last reported of its steps: samples of the whole job as it knows, its own loss and speed. */
+/** A trainer's latest training metrics: the samples of the whole job as far as it knows, and its own loss and throughput. */
 export type Work = z.infer<typeof workSchema>
 
-/** What a trainer last found on the test samples. */
+/** A trainer's latest evaluation result. */
 export type Score = z.infer<typeof scoreSchema>
 
-const enrolSchema = z.object({
+const heartbeatSchema = z.object({
   member: memberSchema,
   generation: count,
-  /** Of one that stands still: the generation for which it has voted. */
+  /** Set while the trainer is frozen: the generation for which it was frozen. */
   fence: count.optional(),
-  /** A channel of its generation broke: said again and again, since the crew that was told may be gone. */
+  /** Whether a channel of this generation broke. Every heartbeat repeats it, because the coordinator that was notified may be gone. */
   broken: z.boolean().optional(),
   progress: progressSchema,
   ready: z.boolean(),
@@ -347,21 +351,21 @@ const enrolSchema = z.object({
   busy: z.boolean().optional(),
   /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
   probed: z.boolean().optional(),
-  /** Of an asynchronous job: the version of what it was last told of the others. */
+  /** In an asynchronous job, the version of the list of trainers that this trainer last received. */
   version: z.string().max(64).optional(),
   work: workSchema.optional(),
   score: scoreSchema.optional()
 })
 
-/** A trainer's sign of life to its job. */
-export type Heartbeat = z.infer<typeof enrolSchema>
+/** The status report that a trainer periodically sends to its coordinator. */
+export type Heartbeat = z.infer<typeof heartbeatSchema>
 
 /** @throws MalformedError */
 export function checkHeartbeat(value: unknown): Heartbeat {
-  return check('enrolment', enrolSchema, value)
+  return check('heartbeat', heartbeatSchema, value)
 }
 
-/** Characters of what a trainer complains of. */
+/** The limit on the length of the reason in a trainer's report of a peer failure. */
 export const MAX_REASON = 512
 
 const complaintSchema = z.object({
@@ -374,19 +378,19 @@ const complaintSchema = z.object({
 
 /** @throws MalformedError */
 export function checkComplaint(value: unknown): z.infer<typeof complaintSchema> {
-  return check('complaint', complaintSchema, value)
+  return check('peer failure report', complaintSchema, value)
 }
 
 export const jobRecord = enveloped(codec('job record', jobRecordSchema))
-export const groupRecord = packed('group record', codec('group record', groupRecordSchema))
-export const voterReport = packed('voter report', codec('voter report', reportSchema))
+export const groupRecord = compressed('group record', codec('group record', groupRecordSchema))
+export const voterReport = compressed('voter report', codec('voter report', reportSchema))
 
-/** Register key of one generation. */
+/** Returns the key of the consensus register for one generation of a job. */
 export function generationKey(job: string, generation: number): string {
   return `job/${job}/${generation}`
 }
 
-/** The parts of a register key, or undefined when it is no generation of a job. */
+/** Parses a register key. Returns undefined if the key does not belong to a generation of a job. */
 export function parseGenerationKey(key: string): { job: string; generation: number } | undefined {
   const match = /^job\/([^/]+)\/(\d+)$/.exec(key)
   return match === null ? undefined : { job: match[1]!, generation: Number(match[2]) }

@@ -5,27 +5,27 @@ import type { JobCoordinator } from '../job/coordinator.ts'
 import type { CoordinatorCalls } from '../job/definition.ts'
 import { checkComplaint, checkHeartbeat } from '../job/records.ts'
 import type { LastCheckpoint, TrainerNotice } from '../trainer/definition.ts'
-import { CHECKPOINT_DEADLINE } from './completion.ts'
+import { CHECKPOINT_TIMEOUT_MS } from './completion.ts'
 import type { NodeCalls } from './definition.ts'
 import type { Files } from './files/file-exchange.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalTrainers } from './local-trainers.ts'
 
-/** The crew of a job: what others may ask of it. A node speaks for its own trainers and slots, for no others. */
+/** Defines the actor of a job's coordinator. A node may report only on its own trainers and slots. `crew` is the actor's stored name. */
 export function coordinatorActor(make: (key: string) => JobCoordinator): ActorType<CoordinatorCalls> {
   return actor<JobCoordinator, Handlers<JobCoordinator, CoordinatorCalls>>('crew', {
     placement: { near: 'job' },
     create: async ({ key }) => {
-      const made = make(key)
-      await made.begin()
-      return made
+      const coordinator = make(key)
+      await coordinator.begin()
+      return coordinator
     },
-    destroy: made => made.end(),
+    destroy: coordinator => coordinator.end(),
     calls: {
       enrol: ({ state, from }, request) => {
-        const enrolment = checkHeartbeat(request)
-        if (enrolment.member.node !== from || !enrolment.member.slot.startsWith(`${from}/`)) throw notYours(from)
-        return state.enrol(enrolment)
+        const heartbeat = checkHeartbeat(request)
+        if (heartbeat.member.node !== from || !heartbeat.member.slot.startsWith(`${from}/`)) throw notYours(from)
+        return state.enrol(heartbeat)
       },
       gone: ({ state, from }, { trainer, reason, leaves }) => {
         if ((state.nodeOf(trainer) ?? from) !== from) throw notYours(from)
@@ -46,7 +46,7 @@ export function coordinatorActor(make: (key: string) => JobCoordinator): ActorTy
 }
 
 function notYours(from: string): AdmissionError {
-  return new AdmissionError(`${from} may speak for its own trainers only`)
+  return new AdmissionError(`${from} may report only on its own trainers`)
 }
 
 export interface NodeActorInit {
@@ -55,58 +55,61 @@ export interface NodeActorInit {
   trainers: LocalTrainers
   /** @throws NotFoundError */
   job(id: string): LocalJob
-  /** The node that watches over a job, as this one sees it. */
+  /** Returns the node that hosts a job's coordinator, according to this node's view of the membership. */
   owner(job: string): string
   stopping(): boolean
   notice(job: LocalJob, slot: string, notice: TrainerNotice): Promise<void>
 }
 
-/** The node's own actor: the node that watches over a job may start, stop and checkpoint trainers; the rest is for its own trainers. */
+/**
+ * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
+ * trainers. That node and this one may request a checkpoint. Any node may call `stays`. The other calls are for this node's own trainers.
+ */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, trainers } = init
-  const own = (peer: string) => {
+  const checkLocal = (peer: string) => {
     if (peer !== mesh.peer) throw new UnreachableError(`this is node ${mesh.peer}, not ${peer}`)
   }
-  const watching = (from: string, job: string) => {
-    if (from !== init.owner(job)) throw new FencedError(`${from} does not watch over job ${job}, as this node sees it`)
+  const checkCoordinator = (from: string, job: string) => {
+    if (from !== init.owner(job)) throw new FencedError(`${from} does not host the coordinator of job ${job}, according to this node`)
   }
   return actor<null, Handlers<null, NodeCalls>>('node', {
-    // A trainer that writes a checkpoint tells its node about the file in mid-call.
+    // A trainer announces its checkpoint files to this actor while the `checkpoint` call is still in progress.
     reentrant: true,
     create: ({ key }) => {
-      own(key)
+      checkLocal(key)
       return null
     },
     calls: {
       start: ({ from }, { job, slot, device }) => {
-        watching(from, job)
+        checkCoordinator(from, job)
         if (init.stopping()) throw new UnreachableError('this node is stopping')
         return trainers.start(init.job(job), slot, device)
       },
       dismiss: ({ from }, { job, slot, leaves }) => {
-        watching(from, job)
+        checkCoordinator(from, job)
         return trainers.dismiss(init.job(job), slot, leaves)
       },
       certify: ({ from }, { job, slot, peer }) => {
-        own(from)
+        checkLocal(from)
         const local = init.job(job).trainers.get(slot)
         if (local === undefined) throw new NotFoundError(`no trainer was started in ${slot}`)
         local.trainer = peer
         return { mesh: mesh.name, certificate: mesh.certifyTrainer(peer) }
       },
       checkpoint: async ({ from }, { job, slot }) => {
-        if (from !== mesh.peer) watching(from, job)
+        if (from !== mesh.peer) checkCoordinator(from, job)
         const host = init.job(job).trainers.get(slot)?.host
         if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
-        return (await host.call('checkpoint', null, mesh.peer, { deadline: CHECKPOINT_DEADLINE })) as LastCheckpoint
+        return (await host.call('checkpoint', null, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint
       },
       locate: ({ from }, { job, checkpoint }) => {
-        own(from)
+        checkLocal(from)
         return init.files.checkpointPaths(init.job(job), checkpoint)
       },
       stays: () => !init.stopping(),
       notice: ({ from }, { job, slot, notice }) => {
-        own(from)
+        checkLocal(from)
         return init.notice(init.job(job), slot, notice)
       }
     }

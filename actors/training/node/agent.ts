@@ -25,25 +25,25 @@ import type { BulkPorts } from '../trainer/network/bulk-ports.ts'
 import { coordinatorActor, nodeActor } from './actors.ts'
 import { warnOfBlackHoles } from './black-hole-warnings.ts'
 import { nodesSupporting, readJobRecord, supports } from './compatibility.ts'
-import { Endings, ended } from './completion.ts'
-import { forgetStrays } from './files/cleanup.ts'
+import { ended, JobCompletion } from './completion.ts'
+import { forgetOrphanedRegisters } from './files/cleanup.ts'
 import { Files } from './files/file-exchange.ts'
 import { JobQueue } from './job-queue.ts'
 import { decodeOrUndefined, jobNamed, LocalJob } from './local-job.ts'
-import { LEAVING, LocalTrainers } from './local-trainers.ts'
-import { bidFarewell, isFarewell } from './record-expiry.ts'
+import { LEAVE_TIMEOUT_MS, LocalTrainers } from './local-trainers.ts'
+import { expireJobRecords, isExpiring } from './record-expiry.ts'
 import { shutDown } from './shutdown.ts'
 import { JobVoters } from './voters.ts'
 
-/** Between two looks at which jobs this node watches over, ms. */
-const WATCH = 200
-/** Register keys of jobs' generations. */
-const GENERATIONS = 'job/'
-/** A node that is to start a trainer may first fetch a large model, ms. */
-const START_DEADLINE = 600_000
-/** Generations before the latest whose registers stay, for those that lag a little. */
+/** How often the node checks which jobs it should coordinate. */
+const WATCH_INTERVAL_MS = 200
+/** The prefix of the keys of the consensus registers that hold the generations of jobs. */
+const GENERATION_KEY_PREFIX = 'job/'
+/** The timeout for starting a trainer is long because its node may first have to fetch a large model. */
+const START_TIMEOUT_MS = 600_000
+/** The registers of this many generations before the latest one are kept for nodes that lag behind. */
 const KEPT_GENERATIONS = 8
-/** Jobs that have ended and are still known here, with their folders. */
+/** The node remembers this many ended jobs and keeps their folders. */
 const KEPT_JOBS = 50
 
 export interface AgentInit {
@@ -52,20 +52,20 @@ export interface AgentInit {
   logger: Logger
   stateDir: string
   data: DataFolders
-  /** Multiaddrs by which others reach this machine. */
+  /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
   bulkPorts?: BulkPorts
   fabrics?: FabricChoice[]
 }
 
-/** What one node does for training: runs trainers on its devices, votes for them, watches over the jobs whose actor it hosts. */
+/** Does one node's part of training: it runs trainers on the node's devices, votes on generations, and hosts the coordinators of jobs. */
 export class NodeAgent {
   readonly #init: AgentInit
   readonly #jobs = new Map<string, LocalJob>()
   readonly #trainers: LocalTrainers
   readonly #offs: (() => void)[] = []
-  readonly #crewType: ActorType<CoordinatorCalls>
-  readonly #endings: Endings
+  readonly #coordinatorType: ActorType<CoordinatorCalls>
+  readonly #completion: JobCompletion
   readonly files: Files
   readonly queue: JobQueue
   readonly voters: JobVoters
@@ -75,33 +75,33 @@ export class NodeAgent {
 
   constructor(init: AgentInit) {
     this.#init = init
-    this.#crewType = coordinatorActor(key => this.#makeCrew(key))
+    this.#coordinatorType = coordinatorActor(key => this.#makeCoordinator(key))
     this.files = new Files({ mesh: init.mesh, logger: init.logger, folder: join(init.stateDir, 'jobs'), job: id => this.#jobs.get(id) })
     this.#trainers = new LocalTrainers({ ...init, files: this.files })
-    this.#endings = new Endings(init)
+    this.#completion = new JobCompletion(init)
     this.voters = new JobVoters({ ...init, clock: systemClock, files: this.files, learned: group => this.#learnGroup(group) })
     this.queue = new JobQueue({
       ...init,
       jobs: () => this.#jobs.values(),
       job: id => this.#jobs.get(id),
-      never: (job, reason) => this.#endings.skip(job, reason),
-      over: (job, result) => this.#endings.conclude(job, result)
+      skip: (job, reason) => this.#completion.skip(job, reason),
+      conclude: (job, result) => this.#completion.conclude(job, result)
     })
   }
 
-  /** Registers the actors and begins to follow the jobs of the mesh. */
+  /** Registers the actors and subscribes to the mesh's job records. */
   start(): void {
     const { mesh, runtime } = this.#init
     const own = { everywhere: true }
     const ofJob = { ...own, eligible: (id: string, peer: string) => supports(mesh, peer, this.#jobs.get(id)?.record.requires) }
-    runtime.register(this.#crewType, ofJob)
+    runtime.register(this.#coordinatorType, ofJob)
     runtime.register(
       jobActor({
         record: id => mesh.records.get('job', id)?.payload,
         announce: (id, record) => mesh.records.put('job', id, record, { ttl: RECORD_TTL }),
         speaksFor: (node, id) => {
           if (runtime.owner(Coordinator.name, id) !== node)
-            throw new FencedError(`${node} does not host the crew of job ${id}, as this node sees it`)
+            throw new FencedError(`${node} does not host the coordinator of job ${id}, according to this node`)
         }
       }),
       ofJob
@@ -119,18 +119,18 @@ export class NodeAgent {
       own
     )
     runtime.register(Trainer, own)
-    mesh.agreement.registerSeries(GENERATIONS)
+    mesh.agreement.registerSeries(GENERATION_KEY_PREFIX)
     this.#offs.push(
-      mesh.agreement.registerReporter(GENERATIONS, key => this.#report(key)),
+      mesh.agreement.registerReporter(GENERATION_KEY_PREFIX, key => this.#report(key)),
       warnOfBlackHoles(mesh, () => this.#jobs.values()),
-      forgetStrays(mesh.agreement, id => this.#jobs.has(id), systemClock),
+      forgetOrphanedRegisters(mesh.agreement, id => this.#jobs.has(id), systemClock),
       mesh.agreement.onDecided((key, decision) => this.#decided(key, decision.value)),
-      mesh.records.on('job', record => isFarewell(mesh, record) || this.#learnJob(record.key, record.payload)),
+      mesh.records.on('job', record => isExpiring(mesh, record) || this.#learnJob(record.key, record.payload)),
       mesh.records.on('job-control', record => this.#learnControl(record.key, record.payload))
     )
-    for (const record of mesh.records.list('job')) if (!isFarewell(mesh, record)) this.#learnJob(record.key, record.payload)
+    for (const record of mesh.records.list('job')) if (!isExpiring(mesh, record)) this.#learnJob(record.key, record.payload)
     for (const record of mesh.records.list('job-control')) this.#learnControl(record.key, record.payload)
-    // What was decided in earlier lives of this node is told by nobody again.
+    // Decisions from before this node restarted are not announced again, so they are read from its stored registers.
     for (const key of mesh.agreement.keys()) this.#decided(key, mesh.agreement.decided(key)?.value)
     this.files.start()
     this.#watch()
@@ -140,7 +140,10 @@ export class NodeAgent {
   async shutDown({ leave }: { leave: boolean }): Promise<void> {
     this.#draining = true
     const { files, voters, jobs } = this
-    await shutDown({ ...this.#init, clock: systemClock, endings: this.#endings, trainers: this.#trainers, files, voters, jobs }, leave)
+    await shutDown(
+      { ...this.#init, clock: systemClock, completion: this.#completion, trainers: this.#trainers, files, voters, jobs },
+      leave
+    )
   }
 
   async close(): Promise<void> {
@@ -150,7 +153,7 @@ export class NodeAgent {
     this.#cancelWatch?.()
     for (const off of this.#offs) off()
     this.files.close()
-    for (const job of this.#jobs.values()) job.crew?.end()
+    for (const job of this.#jobs.values()) job.coordinator?.end()
     await this.#init.runtime.close()
     for (const job of this.#jobs.values()) await job.journal.close()
   }
@@ -165,10 +168,10 @@ export class NodeAgent {
   }
 
   /**
-   * Makes a job known to the mesh.
+   * Publishes a job to the mesh and stores it in the job's actor.
    *
-   * @returns what its submitter should know
-   * @throws AbortedError when it was given up meanwhile: the job is then stopped, since nobody has been told of it
+   * @returns warnings for the user
+   * @throws AbortedError if `signal` was aborted meanwhile; the job is then stopped, because the caller never learns its id
    */
   async submit(record: JobRecord, signal?: AbortSignal): Promise<string[]> {
     const { mesh, runtime } = this.#init
@@ -183,16 +186,16 @@ export class NodeAgent {
     try {
       await runtime.at(Job, record.job).call('submit', bytes, { deadline: 10_000, idempotent: true, ...(signal && { signal }) })
     } catch (error) {
-      warnings.push(`until a majority can keep it, this job is known only to the nodes that run now: ${(error as Error).message}`)
+      warnings.push(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
     }
     if (signal?.aborted !== true) return warnings
     await this.stop(record.job)
-    throw new AbortedError(`job ${record.job} was given up while it was submitted`)
+    throw new AbortedError(`the submission of job ${record.job} was cancelled`)
   }
 
-  /** Asks everybody to bring a job to its end. */
+  /** Publishes a request to stop a job. The node that hosts the job's coordinator carries it out. */
   async stop(job: string): Promise<void> {
-    await this.#endings.control(`${job}/stop`, { at: Date.now() })
+    await this.#completion.control(`${job}/stop`, { at: Date.now() })
   }
 
   #learnJob(key: string, payload: Uint8Array): void {
@@ -200,22 +203,22 @@ export class NodeAgent {
     try {
       const record = readJobRecord(key, payload)
       if (this.#jobs.has(record.job)) return
-      // The key is what the records' rule of ownership protects.
+      // The mesh protects the ownership of a record by its key, so the payload must not claim another job's id.
       if (record.job !== key) throw new MalformedError(`record ${key} names job ${record.job}`)
       const job = new LocalJob(record, join(this.#init.stateDir, 'jobs'), this.#init.logger)
       this.#jobs.set(record.job, job)
       this.queue.discover(job)
-      this.files.discover(job).catch(error => this.#init.logger.error(`the folder of job ${record.job} cannot be used: ${error.message}`))
+      this.files.discover(job).catch(error => this.#init.logger.error(`cannot use the folder of job ${record.job}: ${error.message}`))
       for (const control of this.#init.mesh.records.list('job-control')) {
         if (control.key.startsWith(`${record.job}/`)) this.#learnControl(control.key, control.payload)
       }
-      // How those before it have ended is asked of them, however long ago that was.
-      for (const { job: before } of job.result === undefined ? (record.spec.after ?? []) : []) {
-        const known = this.#init.mesh.records.get('job', before)
-        if (known !== undefined) this.#learnJob(before, known.payload)
+      // The results of the jobs that this one depends on are needed, even if this node has already forgotten those jobs.
+      for (const { job: dependency } of job.result === undefined ? (record.spec.after ?? []) : []) {
+        const known = this.#init.mesh.records.get('job', dependency)
+        if (known !== undefined) this.#learnJob(dependency, known.payload)
       }
     } catch (error) {
-      this.#init.logger.warn(`a job record is ignored: ${(error as Error).message}`)
+      this.#init.logger.warn(`ignoring a job record: ${(error as Error).message}`)
     }
   }
 
@@ -234,22 +237,22 @@ export class NodeAgent {
       this.#init.logger.warn(`ignoring the result of job ${job.record.job}: ${(error as Error).message}`)
       return
     }
-    this.#finish(job).catch(error => this.#init.logger.error(`the end of job ${job.record.job}: ${error.message}`))
+    this.#finish(job).catch(error => this.#init.logger.error(`cannot clean up after job ${job.record.job}: ${error.message}`))
   }
 
-  /** A job is over: its trainers here stop and its journal ends. */
+  /** Cleans up after a job has ended: forgets its registers, stops its coordinator and local trainers, and closes its journal. */
   async #finish(job: LocalJob): Promise<void> {
     const { agreement } = this.#init.mesh
     for (const key of agreement.keys()) if (parseGenerationKey(key)?.job === job.record.job) agreement.forget(key)
-    job.crew?.end()
-    job.crew = undefined
+    job.coordinator?.end()
+    job.coordinator = undefined
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await Promise.all([...job.trainers.keys()].map(slot => this.#trainers.dismiss(job, slot)))
     await job.journal.close()
     await this.#forgetOld()
   }
 
-  /** Forgets all ended jobs but the newest, and those that others come after. */
+  /** Forgets ended jobs, except for the newest ones and those that an unfinished job depends on. */
   async #forgetOld(): Promise<void> {
     const jobs = this.jobs
     const awaited = new Set(jobs.flatMap(j => (j.result === undefined ? (j.record.spec.after ?? []).map(a => a.job) : [])))
@@ -259,40 +262,39 @@ export class NodeAgent {
       this.#jobs.delete(job.record.job)
       await job.journal.flush()
       await this.files.forget(job)
-      bidFarewell(this.#init.mesh, job.record.job)
+      expireJobRecords(this.#init.mesh, job.record.job)
     }
   }
 
-  /** Which jobs this node watches over follows from the view alone. */
+  /** Activates the coordinators that belong on this node and deactivates the others. Placement follows from the membership view alone. */
   #watch(): void {
     const { mesh, runtime } = this.#init
     for (const job of this.#jobs.values()) {
       const mine = job.result === undefined && runtime.owner(Coordinator.name, job.record.job) === mesh.peer
       if (mine) {
-        runtime.activate(this.#crewType, job.record.job)
-        this.queue.tend(job)
+        runtime.activate(this.#coordinatorType, job.record.job)
+        this.queue.maintain(job)
         if (!this.#draining) this.voters.renew(job)
-        // A crew that has just come here is yet to hear of the trainers that can write a checkpoint.
-        if (job.stopping && !job.ending && job.crew?.trainers !== undefined)
-          this.#endings.stop(job).catch(error => this.#init.logger.error(`cannot stop job ${job.record.job}: ${error.message}`))
+        // A coordinator that has just moved here does not yet know which trainers can write a checkpoint.
+        if (job.stopping && !job.ending && job.coordinator?.trainers !== undefined)
+          this.#completion.stop(job).catch(error => this.#init.logger.error(`cannot stop job ${job.record.job}: ${error.message}`))
         continue
       }
-      job.watchedElsewhere = true
-      if (job.crew === undefined) continue
-      job.crew.end()
-      job.crew = undefined
+      job.coordinatedElsewhere = true
+      if (job.coordinator === undefined) continue
+      job.coordinator.end()
+      job.coordinator = undefined
       void runtime.deactivate(Coordinator, job.record.job)
     }
-    if (!this.#closed) this.#cancelWatch = systemClock.setTimer(WATCH, () => this.#watch())
+    if (!this.#closed) this.#cancelWatch = systemClock.setTimer(WATCH_INTERVAL_MS, () => this.#watch())
   }
 
-  #makeCrew(key: string): JobCoordinator {
+  #makeCoordinator(key: string): JobCoordinator {
     const job = this.#jobs.get(key)
     if (job === undefined) throw new NotFoundError(`job ${key} is not known here yet`)
-    if (job.result !== undefined) throw new NotFoundError(`job ${key} is over: ${job.result.state}`)
-    const made = new JobCoordinator(job.record, strategyNamed(job.record.spec.strategy).synchronous, this.#ports(job))
-    job.crew = made
-    return made
+    if (job.result !== undefined) throw new NotFoundError(`job ${key} has ended (${job.result.state})`)
+    job.coordinator = new JobCoordinator(job.record, strategyNamed(job.record.spec.strategy).synchronous, this.#ports(job))
+    return job.coordinator
   }
 
   #ports(job: LocalJob): ConstructorParameters<typeof JobCoordinator>[2] {
@@ -309,15 +311,15 @@ export class NodeAgent {
       left: () => this.voters.left(),
       hostName: peer => mesh.hostName(peer),
       self: mesh.peer,
-      inherited: job.watchedElsewhere,
+      inherited: job.coordinatedElsewhere,
       share: () => this.queue.share(job),
-      requeue: async (trainers, begun) => void (begun && (await this.#endings.checkpoint(job, trainers))),
+      requeue: async (trainers, begun) => void (begun && (await this.#completion.checkpoint(job, trainers))),
       group: () => this.voters.latest(job),
-      start: ({ node: peer, slot, device }) => node(peer).call('start', { job: id, slot, device }, { deadline: START_DEADLINE }),
-      dismiss: ({ node: peer, slot, leaves }) => node(peer).call('dismiss', { job: id, slot, leaves }, { deadline: 2 * LEAVING }),
+      start: ({ node: peer, slot, device }) => node(peer).call('start', { job: id, slot, device }, { deadline: START_TIMEOUT_MS }),
+      dismiss: ({ node: peer, slot, leaves }) => node(peer).call('dismiss', { job: id, slot, leaves }, { deadline: 2 * LEAVE_TIMEOUT_MS }),
       decided: group => this.#learnGroup(group),
       emit: event => job.add(event),
-      fail: message => this.#endings.fail(job, message),
+      fail: message => this.#completion.fail(job, message),
       resumePoint: async () => {
         await this.voters.checkMayResume(job)
         return await this.files.beginning(job)
@@ -334,7 +336,7 @@ export class NodeAgent {
         await this.files.offer(job, notice.names)
         break
       case 'finished':
-        await this.#endings.conclude(job, {
+        await this.#completion.conclude(job, {
           ...ended('done', ''),
           step: notice.step,
           samples: notice.samples,
@@ -344,7 +346,7 @@ export class NodeAgent {
         break
       case 'failed': {
         if (notice.mends === 'nothing') {
-          this.#endings.fail(job, notice.message)
+          this.#completion.fail(job, notice.message)
           break
         }
         job.add({ type: 'log', level: 'error', message: notice.message, node: this.#init.mesh.peer })
@@ -364,16 +366,17 @@ export class NodeAgent {
       this.#learnGroup(groupRecord.decode(value))
       void this.#init.mesh.agreement.forgetPast(key, KEPT_GENERATIONS)
     } catch (error) {
-      this.#init.logger.warn(`a decided record is ignored: ${(error as Error).message}`)
+      this.#init.logger.warn(`ignoring a decided group record: ${(error as Error).message}`)
     }
   }
 
-  /** Remembers the latest group of a job and tells its members here. */
+  /** Remembers the latest group of a job and sends it to the members that run on this node. */
   #learnGroup(group: GroupRecord): void {
     const job = this.#jobs.get(group.job)
     if (job === undefined || !this.voters.remember(job, group)) return
     const bytes = groupRecord.encode(group)
     for (const member of group.members) {
+      // A failed call may be dropped, because the reply to the trainer's next heartbeat also carries the group.
       job
         .trainerNamed(member.trainer)
         ?.host.call('group', bytes, this.#init.mesh.peer)
@@ -381,7 +384,7 @@ export class NodeAgent {
     }
   }
 
-  /** Before this node promises generation g, its trainers stand still in all earlier ones. */
+  /** Builds the report for a Paxos promise. Before this node promises a generation, it freezes its trainers in all earlier ones. */
   async #report(key: string): Promise<Uint8Array> {
     const parsed = parseGenerationKey(key)
     const job = parsed === undefined ? undefined : this.#jobs.get(parsed.job)

@@ -8,7 +8,7 @@ import type { LocalJob } from './local-job.ts'
 export function warnOfBlackHoles(mesh: Mesh, jobs: () => Iterable<LocalJob>): () => void {
   return mesh.onBlackHole(({ message }) => {
     for (const job of jobs()) {
-      if (job.result === undefined && job.crew !== undefined) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
+      if (job.result === undefined && job.coordinator !== undefined) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
     }
   })
 }

@@ -7,55 +7,56 @@ import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { evaluatorsOf } from '../job/group.ts'
 import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL, samplesOf } from '../job/records.ts'
 import type { LastCheckpoint } from '../trainer/definition.ts'
-import { offersOf, wholeCheckpoints } from './files/offers.ts'
+import { completeCheckpoints, offersOf } from './files/offers.ts'
 import type { LocalJob } from './local-job.ts'
 
-/** How long a job's actor is waited for when its job ends: its voters may be gone, ms. */
-const JOB_PATIENCE = 4000
-/** How long its crew is waited for, which says how far it has come, ms. */
-const CREW_PATIENCE = 1500
-/** A trainer has this long to write a checkpoint, and all that are asked for one, ms: states are large and disks slow. One that dies is known at once. */
-export const CHECKPOINT_DEADLINE = 300_000
-const CHECKPOINT_PATIENCE = 600_000
+/** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
+const JOB_ACTOR_TIMEOUT_MS = 4000
+/** How long to wait for the coordinator to report the job's progress. */
+const COORDINATOR_TIMEOUT_MS = 1500
+/** How long one trainer may take to write a checkpoint. States are large and disks are slow, and a crash is detected at once anyway. */
+export const CHECKPOINT_TIMEOUT_MS = 300_000
+/** The total time for a checkpoint, over all trainers that are tried. */
+const TOTAL_CHECKPOINT_TIMEOUT_MS = 600_000
 /** The cause of a failure is cut to this length, so that the advice after it fits into the job's result. */
 const MAX_CAUSE_LENGTH = 1700
 
-export interface EndingsInit {
+export interface JobCompletionInit {
   mesh: Mesh
   runtime: Runtime
   logger: Logger
 }
 
-/** The end of a job, as far as every end is alike. */
+/** Returns a result without progress, to which the caller adds what it knows. */
 export function ended(state: JobResult['state'], message: string): JobResult {
   return { state, message, step: 0, samples: 0, finished: Date.now() }
 }
 
-/** How jobs come to an end: their trainers' last checkpoint, the word of their actor, and its spreading to all nodes. */
-export class Endings {
-  readonly #init: EndingsInit
+/** Ends jobs: it has a trainer write the last checkpoint, stores the result in the job's actor, and publishes the result to all nodes. */
+export class JobCompletion {
+  readonly #init: JobCompletionInit
 
-  constructor(init: EndingsInit) {
+  constructor(init: JobCompletionInit) {
     this.#init = init
   }
 
-  /** Ends a job that was asked to stop: one of its trainers writes a checkpoint. */
+  /** Ends a job that was asked to stop, after one of its trainers has written a checkpoint. */
   async stop(job: LocalJob): Promise<void> {
     job.ending = true
     let written: LastCheckpoint | undefined
     let message = 'stopped'
     try {
-      written = await this.checkpoint(job, job.crew?.trainers ?? [])
+      written = await this.checkpoint(job, job.coordinator?.trainers ?? [])
     } catch (error) {
       message = `stopped without a checkpoint: ${(error as Error).message}`
     }
-    const reached = await this.#reached(job)
+    const reached = await this.#progress(job)
     // The checkpoint counts: the last heartbeats are older, and may include local steps that were rolled back.
     const last = written && { step: written.step, samples: written.samples, checkpoint: written.name }
     await this.conclude(job, { ...ended('stopped', message), ...reached, ...last })
   }
 
-  /** Ends a job that cannot begin, because one before it has ended otherwise than it had to. */
+  /** Ends a job that can never start, because its `--after` condition can no longer be met. */
   skip(job: LocalJob, reason: string): void {
     this.#endOnce(job, async () => ended('skipped', reason))
   }
@@ -63,58 +64,57 @@ export class Endings {
   /** Ends a job that cannot continue. Its message names the newest checkpoint, if there is one, and the command that resumes from it. */
   fail(job: LocalJob, cause: string): void {
     this.#endOnce(job, async () => {
-      const reached = await this.#reached(job)
+      const reached = await this.#progress(job)
       const { job: id, spec } = job.record
       const offered = offersOf(this.#init.mesh, id).flatMap(offer => offer.blocks.map(block => block.name))
-      const [checkpoint] = wholeCheckpoints([...job.files.keys(), ...offered])
+      const [checkpoint] = completeCheckpoints([...job.files.keys(), ...offered])
       if (checkpoint === undefined) return { ...ended('failed', cause), ...reached }
       const command = `mesh fetch ${id} --out runs/${id} && mesh train --resume runs/${id}${resumeFlags(cause, spec.lr)}`
       return { ...ended('failed', withResumeAdvice(cause.slice(0, MAX_CAUSE_LENGTH), checkpoint, command)), ...reached, checkpoint }
     })
   }
 
-  /** How far a job has come, by its crew; where none answers, by what was decided last. */
-  async #reached(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'accuracy'>> {
+  /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */
+  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'accuracy'>> {
     try {
-      const told = await this.#init.runtime
+      const { progress, samples, loss, accuracy } = await this.#init.runtime
         .at(Coordinator, job.record.job)
-        .call('status', null, { deadline: CREW_PATIENCE, idempotent: true })
-      const { progress, samples, loss, accuracy } = told
+        .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
       return { step: progress.step, samples, ...(loss === undefined ? {} : { loss }), ...(accuracy === undefined ? {} : { accuracy }) }
     } catch {
-      const { step, ...rest } = job.group?.resume ?? { step: 0, epoch: 0, position: 0 }
-      return { step, samples: samplesOf({ step, ...rest }, job.record.fingerprint.count) }
+      const resume = job.group?.resume ?? { step: 0, epoch: 0, position: 0 }
+      return { step: resume.step, samples: samplesOf(resume, job.record.fingerprint.count) }
     }
   }
 
   /**
-   * Has one of these trainers stop and write a checkpoint: the evaluator, or who comes after it where that one cannot, as when it has
-   * just been started and holds no state.
+   * Asks one of these trainers to stop and write a checkpoint. It tries the evaluator first and then the others in order, because a
+   * trainer may be unable to, for example if it has just started and holds no state.
    *
-   * @param patience - for all that are asked, ms
-   * @returns undefined where there are no trainers
-   * @throws what the last of them said
+   * @param timeoutMs - the total time for all trainers that are tried
+   * @returns undefined if there are no trainers
+   * @throws the error of the last trainer that was tried
    */
   async checkpoint(
     job: LocalJob,
     trainers: readonly Pick<GroupMember, 'trainer' | 'node' | 'slot'>[],
-    patience = CHECKPOINT_PATIENCE
+    timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
     const order = evaluatorsOf(
       id,
       trainers.map(t => t.trainer)
     )
-    const until = performance.now() + patience
+    const until = performance.now() + timeoutMs
     let last: unknown
     for (const trainer of order) {
       const { node, slot } = trainers.find(t => t.trainer === trainer)!
-      const deadline = Math.min(CHECKPOINT_DEADLINE, until - performance.now())
+      const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
       try {
         return await this.#init.runtime.at(Node, node, { node }).call('checkpoint', { job: id, slot }, { deadline })
       } catch (error) {
-        this.#init.logger.debug(`${slot} writes no checkpoint of job ${id}: ${(error as Error).message}`)
+        this.#init.logger.debug(`${slot} did not write a checkpoint of job ${id}: ${(error as Error).message}`)
         last = error
       }
     }
@@ -122,21 +122,21 @@ export class Endings {
     return undefined
   }
 
-  /** The job is over. Its actor keeps the first word of that, and all nodes are told it. */
+  /** Records a job's result and publishes it to all nodes. If several results are proposed, the job's actor keeps the first. */
   async conclude(job: LocalJob, found: JobResult): Promise<void> {
     if (job.result !== undefined) return
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
     const { accuracy, loss, ...rest } = { ...found, message: found.message.slice(0, 2000) }
-    const word: JobResult = {
+    const proposed: JobResult = {
       ...rest,
       ...(Number.isFinite(accuracy) ? { accuracy } : {}),
       ...(Number.isFinite(loss) ? { loss } : {})
     }
-    // Where no majority keeps the job its end is told all the same: it has trained without one, too.
+    // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
     const result = await this.#init.runtime
       .at(Job, job.record.job)
-      .call('end', word, { deadline: JOB_PATIENCE, idempotent: true })
-      .catch(() => word)
+      .call('end', proposed, { deadline: JOB_ACTOR_TIMEOUT_MS, idempotent: true })
+      .catch(() => proposed)
     if (job.result !== undefined) return
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
@@ -144,7 +144,7 @@ export class Endings {
     await this.control(`${job.record.job}/result`, result)
   }
 
-  /** Tells all nodes what to do with a job, or that it is over. */
+  /** Publishes a `job-control` record, which is either a request to stop a job or the job's result. */
   async control(key: string, value: object): Promise<void> {
     await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), { ttl: RECORD_TTL, durable: true })
   }
@@ -154,6 +154,6 @@ export class Endings {
     job.ending = true
     result()
       .then(found => this.conclude(job, found))
-      .catch(error => this.#init.logger.error(`job ${job.record.job} is over and nobody could be told: ${(error as Error).message}`))
+      .catch(error => this.#init.logger.error(`cannot publish the result of job ${job.record.job}: ${(error as Error).message}`))
   }
 }

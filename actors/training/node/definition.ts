@@ -1,19 +1,23 @@
 import type { LastCheckpoint, TrainerNotice } from '../trainer/definition.ts'
 
-/** Calls of a node's own actor, pinned to it; its key is the node's peer id. */
+/** The calls of a node's own actor. The actor is pinned to the node, and its key is the node's peer id. */
 export type NodeCalls = {
-  /** Start a trainer of `job` on `device`. @throws OverloadedError when the device is taken, NotFoundError when the job or device is unknown here */
+  /**
+   * Starts a trainer of `job` on `device`.
+   *
+   * @throws OverloadedError if the device is leased, or NotFoundError if this node does not know the job or the device
+   */
   start(request: { job: string; slot: string; device: string }): void
-  /** Stop the trainer in `slot`; `leaves`: once it has handed on what it alone holds. */
+  /** Stops the trainer in `slot`. With `leaves`, the trainer first hands over the state that no other trainer holds. */
   dismiss(request: { job: string; slot: string; leaves?: boolean }): void
-  /** A certificate for a trainer's key; only the node's own trainers may ask. */
+  /** Issues a certificate for a trainer's key. Only the node's own trainers may call this. */
   certify(request: { job: string; slot: string; peer: string }): { mesh: string; certificate: Uint8Array }
-  /** Let the trainer in `slot` stop and write a checkpoint. */
+  /** Makes the trainer in `slot` stop and write a checkpoint. */
   checkpoint(request: { job: string; slot: string }): LastCheckpoint
-  /** Where a checkpoint of the job lies on this node, fetched if need be; only the node's own trainers may ask. */
+  /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */
   locate(request: { job: string; checkpoint: string }): { state: string; manifest: string }
-  /** Whether this node goes on, for others that end. */
+  /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
-  /** News of one of the node's own trainers. */
+  /** Delivers a notice from one of the node's own trainers. */
   notice(request: { job: string; slot: string; trainer: string; notice: TrainerNotice }): void
 }

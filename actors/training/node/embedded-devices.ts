@@ -4,10 +4,10 @@ import { trainersOf } from '../job/records.ts'
 import type { StartEmbeddedOptions } from '../service-types.ts'
 
 /**
- * Devices for a mesh in one process: slots of the CPU, one a core where as many are asked for as there is room for, and GPUs where the least that
- * is asked for are usable. A job has these alone then, unless another run holds them or they are too small for it.
+ * Chooses the devices of an embedded mesh. There is one CPU slot per core, within the minimum and maximum number of trainers. GPUs are
+ * included if at least the minimum number is usable. A job then uses only GPUs, unless another run holds them or they are too small.
  *
- * @param find - as `findDevices`, which refuses where it finds fewer GPUs than it is told to
+ * @param find - behaves like `findDevices`, which throws if it finds fewer GPUs than requested
  */
 export async function embeddedDevices(
   { trainers, device }: Pick<StartEmbeddedOptions, 'trainers' | 'device'>,

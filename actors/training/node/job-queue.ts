@@ -19,29 +19,30 @@ import type { JobSpec } from '../service-types.ts'
 import { describeOutdated } from './compatibility.ts'
 import { decodeOrUndefined, type LocalJob } from './local-job.ts'
 
-/** Kind of the records that tell all nodes how jobs stand in the queue. */
-const KIND = 'job-account'
-/** A plan is made anew after so long, ms. */
-const FRESH = 100
-/** Between two bookings of a job that runs, ms; oftener where its turns are short. */
-const BOOKING = 5000
-/** After a booking that failed, ms. */
-const RETRY = 1000
-/** Devices that cannot serve a job, as its account names them: all of a large mesh would not fit a record. */
-const MAX_UNFIT = 512
+/** The kind of the mesh records that publish each job's usage account to all nodes. */
+const ACCOUNT_RECORD_KIND = 'job-account'
+/** A cached plan is recomputed after this long. */
+const PLAN_TTL_MS = 100
+/** How often a running job's usage is reported. A job with a short time slice reports four times per slice. */
+const REPORT_INTERVAL_MS = 5000
+/** The delay after a usage report has failed. */
+const RETRY_DELAY_MS = 1000
+/** An account lists at most this many ineligible devices, because all devices of a large mesh would not fit into a record. */
+const MAX_INELIGIBLE = 512
 /**
- * So long the plan counts on a device that a crew has let go of, ms; then its trainer is taken to hang. Without it the mesh would look smaller for
- * a moment: whom it was given up for would get nothing or take another job's, and who gave it up would take a free one in its place.
+ * How long the plan still counts a device that a coordinator has released while its trainer exits. After that the trainer is assumed to
+ * hang. Without this the mesh would briefly look smaller: the job for which the device was released would get nothing or preempt a third
+ * job, and the job that released it would take a free device instead.
  */
-const RELEASE = 10_000
-/** What a lease of a job's trainer names as its holder. */
-const HOLDER = 'job '
+const RELEASE_TIMEOUT_MS = 10_000
+/** The holder of a trainer's lease is this prefix followed by the job's id. */
+const HOLDER_PREFIX = 'job '
 
-const standingSchema = z.object({ n: z.number().int().nonnegative(), account: accountSchema })
+const usageRecordSchema = z.object({ n: z.number().int().nonnegative(), account: accountSchema })
 
-/** The holder that a lease for a trainer of `job` names. */
+/** Returns the holder name for the lease of one of `job`'s trainers. */
 export function holderOf(job: string): string {
-  return HOLDER + job
+  return HOLDER_PREFIX + job
 }
 
 export interface JobQueueInit {
@@ -50,16 +51,16 @@ export interface JobQueueInit {
   logger: Logger
   jobs(): Iterable<LocalJob>
   job(id: string): LocalJob | undefined
-  /** A job that can never begin. */
-  never(job: LocalJob, reason: string): void
-  /** A job that ended while this node was away, and that the other nodes have forgotten. */
-  over(job: LocalJob, result: JobResult): Promise<void>
+  /** Called for a job that can never start. */
+  skip(job: LocalJob, reason: string): void
+  /** Called for a job that ended while this node was down, and that the other nodes have forgotten. */
+  conclude(job: LocalJob, result: JobResult): Promise<void>
 }
 
-/** Bookings of one crew of this node. */
-interface Booking {
-  /** Tells this crew from others. */
-  crew: string
+/** The state of the usage reports of one coordinator on this node. */
+interface Reporting {
+  /** A random id that distinguishes this activation of the coordinator from others. */
+  activation: string
   at: number
   running: boolean
 }
@@ -72,44 +73,44 @@ interface View {
   waits: Map<string, string>
 }
 
-/** The queue as this node sees it, and the bookings of the crews that it hosts. */
+/** Computes the allocation plan from this node's view of the mesh, and reports the device usage of the jobs that this node coordinates. */
 export class JobQueue {
   readonly #init: JobQueueInit
-  readonly #bookings = new WeakMap<JobCoordinator, Booking>()
+  readonly #reporting = new WeakMap<JobCoordinator, Reporting>()
   readonly #off: () => void
-  /** Slots that this node's crews have had within {@link RELEASE}, and when last. */
-  readonly #had = new Map<string, number>()
+  /** The slots that this node's coordinators have used within {@link RELEASE_TIMEOUT_MS}, with the time of the last use. */
+  readonly #lastUsed = new Map<string, number>()
   #view: View | undefined
 
   constructor(init: JobQueueInit) {
     this.#init = init
-    this.#off = init.mesh.records.on(KIND, record => this.#learn(record.key, record.payload))
+    this.#off = init.mesh.records.on(ACCOUNT_RECORD_KIND, record => this.#learn(record.key, record.payload))
   }
 
   close(): void {
     this.#off()
   }
 
-  /** Takes note of what was told of a job before it was known here. */
+  /** Loads a job's account, which may have arrived before the job's record. */
   discover(job: LocalJob): void {
-    const record = this.#init.mesh.records.get(KIND, job.record.job)
+    const record = this.#init.mesh.records.get(ACCOUNT_RECORD_KIND, job.record.job)
     if (record !== undefined) this.#learn(record.key, record.payload)
   }
 
-  /** Every device of the mesh that could host a trainer, and who holds it. */
+  /** Returns every device of the mesh that could host a trainer, with its current holder. */
   slots(): QueueSlot[] {
     const { mesh } = this.#init
-    // What this node's crews have asked for and nobody told of yet; what they have let go of is not theirs although its lease still runs.
-    const named = new Map<string, string>()
-    for (const job of this.#init.jobs()) for (const slot of job.crew?.usage.slots ?? []) named.set(slot, job.record.job)
+    // Local coordinators are ahead of the published leases: a slot is theirs once they request it, and no longer once they release it.
+    const requested = new Map<string, string>()
+    for (const job of this.#init.jobs()) for (const slot of job.coordinator?.usage.slots ?? []) requested.set(slot, job.record.job)
     const now = performance.now()
-    for (const slot of named.keys()) this.#had.set(slot, now)
-    for (const [slot, at] of this.#had) if (now - at > RELEASE) this.#had.delete(slot)
+    for (const slot of requested.keys()) this.#lastUsed.set(slot, now)
+    for (const [slot, at] of this.#lastUsed) if (now - at > RELEASE_TIMEOUT_MS) this.#lastUsed.delete(slot)
     const holderOf = (lease: string, slot: string) => {
-      const job = lease.startsWith(HOLDER) ? lease.slice(HOLDER.length) : ''
-      const crew = this.#init.job(job)?.crew
-      // A crew that has just come here has yet to hear of the trainers that run.
-      return crew?.trainers === undefined || named.get(slot) === job ? job : ''
+      const job = lease.startsWith(HOLDER_PREFIX) ? lease.slice(HOLDER_PREFIX.length) : ''
+      const coordinator = this.#init.job(job)?.coordinator
+      // A coordinator that has just moved here does not yet know which trainers are running.
+      return coordinator?.trainers === undefined || requested.get(slot) === job ? job : ''
     }
     return mesh.alive().flatMap(node => {
       const { devices = [], labels = {}, held = {}, features = [] } = mesh.capabilities(node) ?? {}
@@ -117,7 +118,7 @@ export class JobQueue {
       return usable(devices).map(({ id }) => {
         const name = `${node}/${id}`
         const holder = held[id]
-        const job = holder === undefined ? named.get(name) : holderOf(holder, name)
+        const job = holder === undefined ? requested.get(name) : holderOf(holder, name)
         return {
           name,
           node,
@@ -125,19 +126,19 @@ export class JobQueue {
           labels: { device: id.slice(0, 3), ...labels },
           features,
           ...(job !== undefined && { holder: job }),
-          ...(holder?.startsWith(HOLDER) === false && { aside: true }),
-          ...(holder?.startsWith(HOLDER) && job === '' && this.#had.has(name) && { releasing: true })
+          ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
+          ...(holder?.startsWith(HOLDER_PREFIX) && job === '' && this.#lastUsed.has(name) && { releasing: true })
         }
       })
     })
   }
 
-  /** What the plan gives to a job now. */
+  /** Returns a job's current allocation. */
   share(job: LocalJob): Share {
-    const { plan, slots, jobs } = this.#look()
+    const { plan, slots, jobs } = this.#currentView()
     const id = job.record.job
-    const allotment = plan.jobs.get(id)
-    const given = (allotment?.slots ?? []).flatMap(name => slots.get(name) ?? [])
+    const allocation = plan.jobs.get(id)
+    const given = (allocation?.slots ?? []).flatMap(name => slots.get(name) ?? [])
     const fits = { where: job.record.spec.where ?? {}, requires: job.record.requires, account: { unfit: [] } }
     const wait = this.waits(job)
     return {
@@ -148,12 +149,12 @@ export class JobQueue {
     }
   }
 
-  /** What the plan would give to a job that is not in the queue yet. */
+  /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
   forecast(spec: JobSpec, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
-    const { slots, jobs } = this.#look()
+    const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
     const coming: QueuedJob = {
-      ...asked(spec),
+      ...schedulingOf(spec),
       requires,
       job: '',
       submitted: Date.now(),
@@ -164,27 +165,27 @@ export class JobQueue {
     return { slots: given.flatMap(name => slots.get(name) ?? []), all }
   }
 
-  /** How a job stands in the queue, for people. */
+  /** Returns a message that explains what a job is waiting for, or undefined if it is not waiting. */
   waits(job: LocalJob): string | undefined {
-    const { plan, waits } = this.#look()
+    const { plan, waits } = this.#currentView()
     const { job: id, requires = [] } = job.record
-    const allotment = plan.jobs.get(id)
-    const outdated = allotment?.waits !== undefined && !allotment.runnable ? describeOutdated(this.#init.mesh, requires) : undefined
-    return waits.get(id) ?? (outdated === undefined ? allotment?.waits : `${allotment?.waits}; ${outdated}`)
+    const allocation = plan.jobs.get(id)
+    const outdated = allocation?.waits !== undefined && !allocation.runnable ? describeOutdated(this.#init.mesh, requires) : undefined
+    return waits.get(id) ?? (outdated === undefined ? allocation?.waits : `${allocation?.waits}; ${outdated}`)
   }
 
-  /** Sees to a job whose crew this node hosts: whether it can still begin, and that what it uses is booked. */
-  tend(job: LocalJob): void {
-    if (job.result !== undefined || job.crew === undefined) return
+  /** Skips a job that can never start, and otherwise reports its usage. The node that hosts its coordinator calls this periodically. */
+  maintain(job: LocalJob): void {
+    if (job.result !== undefined || job.coordinator === undefined) return
     const readiness = this.#readiness(job)
-    const begun = job.group !== undefined || job.crew.usage.begun
-    if (readiness.state === 'never' && !begun) this.#init.never(job, readiness.reason)
-    else this.#book(job, job.crew)
+    const begun = job.group !== undefined || job.coordinator.usage.begun
+    if (readiness.state === 'never' && !begun) this.#init.skip(job, readiness.reason)
+    else this.#reportUsage(job, job.coordinator)
   }
 
-  #look(): View {
+  #currentView(): View {
     const now = performance.now()
-    if (this.#view !== undefined && now - this.#view.at < FRESH) return this.#view
+    if (this.#view !== undefined && now - this.#view.at < PLAN_TTL_MS) return this.#view
     const slots = this.slots()
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
@@ -207,60 +208,72 @@ export class JobQueue {
   #readiness(job: LocalJob): Readiness {
     const { after = [] } = job.record.spec
     if (after.length === 0) return { state: 'ready' }
-    const round = cycleFrom(job.record.job, id => this.#init.job(id)?.record.spec.after ?? [])
-    if (round !== undefined) return { state: 'never', reason: `not begun: jobs ${round.join(', ')} wait for one another` }
+    const cycle = cycleFrom(job.record.job, id => this.#init.job(id)?.record.spec.after ?? [])
+    if (cycle !== undefined) return { state: 'never', reason: `not started: jobs ${cycle.join(', ')} wait for one another` }
     return readinessOf(after, id => {
-      const before = this.#init.job(id)
-      return before === undefined ? undefined : (before.result?.state ?? 'running')
+      const dependency = this.#init.job(id)
+      return dependency === undefined ? undefined : (dependency.result?.state ?? 'running')
     })
   }
 
-  /** Tells the job's actor what the job has used, when it is time or something has changed. */
-  #book(job: LocalJob, crew: JobCoordinator): void {
+  /** Reports a job's usage to its actor if a report is due or the job's state in the queue has changed. */
+  #reportUsage(job: LocalJob, coordinator: JobCoordinator): void {
     const id = job.record.job
-    const booking = this.#bookings.get(crew) ?? { crew: randomBytes(6).toString('base64url'), at: Number.NEGATIVE_INFINITY, running: false }
-    this.#bookings.set(crew, booking)
+    const reporting = this.#reporting.get(coordinator) ?? {
+      activation: randomBytes(6).toString('base64url'),
+      at: Number.NEGATIVE_INFINITY,
+      running: false
+    }
+    this.#reporting.set(coordinator, reporting)
     const now = performance.now()
-    // One that has just come here has yet to hear of the trainers that run: the job would lose its turn.
-    if (crew.trainers === undefined || booking.running || now - booking.at < RETRY / 4) return
-    const { plan, jobs } = this.#look()
+    // A coordinator that has just moved here does not yet know which trainers are running. Its report would end the job's time slice.
+    if (coordinator.trainers === undefined || reporting.running || now - reporting.at < RETRY_DELAY_MS / 4) return
+    const { plan, jobs } = this.#currentView()
     const entry = jobs.get(id)
-    const allotment = plan.jobs.get(id)
-    if (entry === undefined || allotment === undefined) return
-    const { slots, counted, begun, ...refused } = crew.usage
-    const unfit = refused.unfit.slice(0, MAX_UNFIT)
-    const phase = slots.length > 0 ? 'running' : allotment.runnable ? 'waiting' : 'blocked'
-    const known = job.standing?.account
+    const allocation = plan.jobs.get(id)
+    if (entry === undefined || allocation === undefined) return
+    const { slots, counted, begun, ...refused } = coordinator.usage
+    const unfit = refused.unfit.slice(0, MAX_INELIGIBLE)
+    const phase = slots.length > 0 ? 'running' : allocation.runnable ? 'waiting' : 'blocked'
+    const known = job.usage?.account
     const changed = known === undefined || known.phase !== phase || (begun && !known.begun) || known.unfit.join() !== unfit.join()
-    if (!changed && (phase !== 'running' || now - booking.at < Math.min(BOOKING, entry.slice / 4))) return
-    booking.running = true
-    booking.at = now
-    const usage: Usage = { crew: booking.crew, counted, phase, granted: priorityOf(entry, Date.now()), floor: plan.floor, begun, unfit }
+    if (!changed && (phase !== 'running' || now - reporting.at < Math.min(REPORT_INTERVAL_MS, entry.slice / 4))) return
+    reporting.running = true
+    reporting.at = now
+    const usage: Usage = {
+      crew: reporting.activation,
+      counted,
+      phase,
+      granted: priorityOf(entry, Date.now()),
+      floor: plan.floor,
+      begun,
+      unfit
+    }
     this.#init.runtime
       .at(Job, id)
       .call('report', usage, { deadline: 5000, idempotent: true })
-      .then(standing => (standing.result === undefined ? this.#tell(id, standing) : this.#init.over(job, standing.result)))
+      .then(summary => (summary.result === undefined ? this.#publish(id, summary) : this.#init.conclude(job, summary.result)))
       .catch(error => {
-        booking.at = performance.now() + RETRY
-        this.#init.logger.debug(`what job ${id} uses could not be booked now: ${(error as Error).message}`)
+        reporting.at = performance.now() + RETRY_DELAY_MS
+        this.#init.logger.debug(`cannot report the usage of job ${id}: ${(error as Error).message}`)
       })
       .finally(() => {
-        booking.running = false
+        reporting.running = false
       })
   }
 
-  /** Lets all nodes know how a job stands. */
-  #tell(job: string, { n, account }: Standing): void {
-    this.#init.mesh.records.put(KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL })
+  /** Publishes a job's account to all nodes. */
+  #publish(job: string, { n, account }: Standing): void {
+    this.#init.mesh.records.put(ACCOUNT_RECORD_KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL })
   }
 
   #learn(id: string, payload: Uint8Array): void {
     const job = this.#init.job(id)
     if (job === undefined) return
     try {
-      const standing = checkRecord('usage record', standingSchema, decodeOrUndefined(payload))
-      if (standing.n <= (job.standing?.n ?? -1)) return
-      job.standing = standing
+      const usage = checkRecord('usage record', usageRecordSchema, decodeOrUndefined(payload))
+      if (usage.n <= (job.usage?.n ?? -1)) return
+      job.usage = usage
       this.#view = undefined
     } catch (error) {
       this.#init.logger.warn(`ignoring an update of job ${id}: ${(error as Error).message}`)
@@ -268,14 +281,14 @@ export class JobQueue {
   }
 }
 
-/** A job as the plan takes it. */
+/** Converts a job to the planner's input. */
 function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   const { job: id, spec, submitted, requires } = job.record
-  const account = job.standing?.account ?? freshAccount(submitted)
-  const usage = job.crew?.usage
+  const account = job.usage?.account ?? freshAccount(submitted)
+  const usage = job.coordinator?.usage
   const begun = account.begun || job.group !== undefined || usage?.begun === true
   return {
-    ...asked(spec),
+    ...schedulingOf(spec),
     requires,
     job: id,
     submitted,
@@ -284,8 +297,8 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   }
 }
 
-/** What a job asks of the queue. */
-function asked(spec: JobSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
+/** Returns the scheduling settings of a job, with their defaults filled in. */
+function schedulingOf(spec: JobSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
   const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {} } = spec
   return { ...trainersOf(spec), priority, slice, where }
 }

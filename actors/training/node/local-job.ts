@@ -12,30 +12,30 @@ import { Journal } from './events/journal.ts'
 export interface LocalTrainer {
   slot: string
   device: string
-  /** Peer id, once the process has one. */
+  /** The trainer's peer id. It is undefined until the process has requested its certificate. */
   trainer: string | undefined
   host: ProcessHost
 }
 
-/** One job as this node knows it. */
+/** Holds everything that this node knows about one job. */
 export class LocalJob {
   readonly record: JobRecord
   readonly journal: Journal
-  /** Where its files lie. */
+  /** The folder that holds the job's files on this node. */
   readonly folder: string
   readonly trainers = new Map<string, LocalTrainer>()
-  /** Files this node holds and offers. */
+  /** The files that this node holds and offers to other nodes, by name. */
   readonly files = new Map<string, Block>()
   group: GroupRecord | undefined
   result: JobResult | undefined
   stopping = false
-  /** Its crew, where this node hosts it. */
-  crew: JobCoordinator | undefined
-  /** Whether another node has hosted it: trainers may run that one here has yet to hear of. */
-  watchedElsewhere = false
-  /** Its place in the queue, as its job actor last said; with a number that counts up. */
-  standing: { n: number; account: Account } | undefined
-  /** Whether the end of a job that was asked to stop is being brought about here. */
+  /** The job's coordinator, if this node hosts it. */
+  coordinator: JobCoordinator | undefined
+  /** Whether another node has hosted the coordinator. A coordinator on this node then inherits trainers that it does not know yet. */
+  coordinatedElsewhere = false
+  /** The latest usage account that the job's actor has published. `n` is its sequence number. */
+  usage: { n: number; account: Account } | undefined
+  /** Whether this node is already stopping, failing or skipping the job. */
   ending = false
 
   constructor(record: JobRecord, jobsFolder: string, logger?: Logger) {
@@ -54,21 +54,25 @@ export class LocalJob {
   }
 }
 
-/** The one job whose id begins so, or that is named so. @throws NotFoundError, or InvalidParametersError where nothing is named */
+/**
+ * Returns the job that has this name, or whose id starts with it.
+ *
+ * @throws NotFoundError unless exactly one job matches, or InvalidParametersError if `name` is empty
+ */
 export function jobNamed(jobs: readonly LocalJob[], name: string): LocalJob {
-  // Every id begins so, also that of somebody else's job.
-  if (name === '') throw new InvalidParametersError('the name of the job is empty; mesh jobs lists those there are')
+  // The empty string is a prefix of every id, so it could select another user's job.
+  if (name === '') throw new InvalidParametersError('the job name is empty; run mesh jobs to list the jobs')
   const matches = jobs.filter(j => j.record.job.startsWith(name) || j.record.spec.name === name)
   if (matches.length === 1) return matches[0]!
   const known = jobs.map(j => j.record.job)
   throw new NotFoundError(
     matches.length > 1
-      ? `${matches.length} jobs begin with ${name}: give more of the name`
-      : `no job is named ${name}${known.length > 0 ? `; known: ${known.slice(-10).join(', ')}` : '; mesh jobs lists those there are'}`
+      ? `${matches.length} jobs match ${name}; give more of the job's id`
+      : `no job is named ${name}${known.length > 0 ? `; known: ${known.slice(-10).join(', ')}` : '; run mesh jobs to list the jobs'}`
   )
 }
 
-/** What a peer's record holds, for a schema to check; undefined when it is no CBOR. */
+/** Decodes a peer's payload so that a schema can check it. Returns undefined if the payload is not valid CBOR. */
 export function decodeOrUndefined(payload: Uint8Array): unknown {
   try {
     return decode(payload)

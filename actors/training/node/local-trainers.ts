@@ -13,26 +13,26 @@ import type { Files } from './files/file-exchange.ts'
 import { holderOf } from './job-queue.ts'
 import type { LocalJob } from './local-job.ts'
 
-/** A trainer stands still at once; one that does not say so is ended, so that it certainly stands still, ms. */
-const FREEZE_DEADLINE = 1500
-/** A trainer that leaves may hand on what it holds for so long, ms. */
-export const LEAVING = 15_000
+/** A healthy trainer freezes at once. One that does not confirm in this time is killed, which guarantees that it takes no more steps. */
+const FREEZE_TIMEOUT_MS = 1500
+/** How long a leaving trainer may take to hand over its state. */
+export const LEAVE_TIMEOUT_MS = 15_000
 
 export interface LocalTrainersInit {
   mesh: Mesh
   runtime: Runtime
   files: Files
   data: DataFolders
-  /** Multiaddrs by which others reach this machine. */
+  /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
   bulkPorts?: BulkPorts
   fabrics?: FabricChoice[]
 }
 
-/** The trainer processes of this node. The node's ledger gives each a device of its own, which no actor has either. */
+/** Starts, freezes and stops this node's trainer processes. Each one leases a device, which no other trainer or actor can then use. */
 export class LocalTrainers {
   readonly #init: LocalTrainersInit
-  /** By the device's id. */
+  /** The leases by device id. */
   readonly #leases = new Map<string, Lease>()
   #closed = false
 
@@ -40,7 +40,7 @@ export class LocalTrainers {
     this.#init = init
   }
 
-  /** Nothing is started any more. */
+  /** Prevents further trainers from starting. */
   close(): void {
     this.#closed = true
   }
@@ -48,7 +48,7 @@ export class LocalTrainers {
   /**
    * Starts a trainer of `job` on a device.
    *
-   * @throws OverloadedError when the device is held, NotFoundError when there is none or the job is over
+   * @throws OverloadedError if the device is leased, or NotFoundError if the device does not exist or the job has ended
    */
   async start(job: LocalJob, slot: string, device: string): Promise<void> {
     const { mesh, runtime, data, announce, bulkPorts, fabrics, files } = this.#init
@@ -60,7 +60,7 @@ export class LocalTrainers {
     try {
       await files.fetchModel(job)
       const resume = await files.resumePaths(job)
-      if (job.result !== undefined || this.#closed) throw new NotFoundError(`job ${id} is over here`)
+      if (job.result !== undefined || this.#closed) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
       const provider = found.kind === 'cpu' ? 'cpu' : (found.providers.find(p => p !== 'cpu') ?? 'cpu')
       const host = runtime.spawn(
         Trainer,
@@ -91,32 +91,34 @@ export class LocalTrainers {
   }
 
   /**
-   * Stops the trainer in `slot` for good and frees its device.
+   * Stops the trainer in `slot` without restarting it, and releases its device.
    *
-   * @param leaves - the job goes on without it: it first hands on what it alone holds
+   * @param leaves - the job continues without this trainer, so it first hands over the state that no other trainer holds
    */
   async dismiss(job: LocalJob, slot: string, leaves = false): Promise<void> {
     const local = job.trainers.get(slot)
-    if (leaves && local?.host.ready) await local.host.call('leave', null, this.#init.mesh.peer, { deadline: LEAVING }).catch(() => {})
-    // Somebody else may have dismissed it meanwhile.
+    // If the handover fails, the trainer is stopped anyway and the job recovers as it does after a crash.
+    if (leaves && local?.host.ready)
+      await local.host.call('leave', null, this.#init.mesh.peer, { deadline: LEAVE_TIMEOUT_MS }).catch(() => {})
+    // Another caller may have stopped the trainer meanwhile.
     if (local === undefined || job.trainers.get(slot) !== local) return
     job.trainers.delete(slot)
     await this.#init.runtime.stop(Trainer, `${job.record.job}/${slot}`)
     this.#release(local.device)
   }
 
-  /** Makes the job's trainers stand still in every generation below this one, and says how far they came. */
+  /** Freezes the job's local trainers in every generation before this one, and returns their progress. */
   async freeze(job: LocalJob, generation: number): Promise<VoterReport> {
     const reports = await Promise.all(
       [...job.trainers.values()].map(async ({ host }) => {
         if (!host.ready) return undefined
         const { pid } = host
         try {
-          await host.call('freeze', generation, this.#init.mesh.peer, { deadline: FREEZE_DEADLINE })
-          // It stands still by now: how long it takes to tell with what depends on the model.
+          await host.call('freeze', generation, this.#init.mesh.peer, { deadline: FREEZE_TIMEOUT_MS })
+          // The trainer is frozen by now. Hashing its state takes time that depends on the model, so this call has no timeout.
           return (await host.call('frozen', null, this.#init.mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as FrozenState
         } catch (error) {
-          const hung = `it hung and was killed: it did not answer within ${FREEZE_DEADLINE / 1000} s when its group changed`
+          const hung = `it hung and was killed: it did not answer within ${FREEZE_TIMEOUT_MS / 1000} s when its group changed`
           // A process that has ended by itself has a better reason, and its successor must not be killed in its place.
           if (host.pid === pid) host.crash(error instanceof DeadlineError ? hung : `it could not pause: ${(error as Error).message}`)
           return undefined
@@ -126,7 +128,7 @@ export class LocalTrainers {
     return { trainers: reports.filter(r => r !== undefined) }
   }
 
-  /** A trainer's process ended by itself. */
+  /** Handles a trainer process that exited unexpectedly. `final` means that it will not be restarted. */
   #exited(job: LocalJob, slot: string, reason: string, final: boolean): void {
     const local = job.trainers.get(slot)
     if (local === undefined) return
@@ -134,10 +136,11 @@ export class LocalTrainers {
     const { trainer } = local
     local.trainer = undefined
     const actor = this.#init.runtime.at(Coordinator, job.record.job)
-    // A job whose actor does not hear it now misses the trainer's signs of life a little later.
+    // If this call fails, the coordinator notices the missing heartbeats a little later.
     if (trainer !== undefined) actor.call('gone', final ? { trainer } : { trainer, reason }).catch(() => {})
     if (!final) return
-    // Given up: the job is told that this slot cannot serve it, so that it fails with the reason where no other can.
+    // Marking the slot as ineligible lets the job fail with this reason if no other slot can run it. If that call fails, the coordinator
+    // starts another trainer in the slot, whose failure is reported again.
     void this.dismiss(job, slot).then(() => actor.call('unfit', { slot, reason }).catch(() => {}))
   }
 
@@ -147,7 +150,7 @@ export class LocalTrainers {
   }
 }
 
-/** Where trainers listen: on the interfaces of their node. */
+/** Returns the addresses that trainers listen on: any free port on the interfaces of their node. */
 function interfaces(mesh: Mesh): string[] {
   return [...new Set(mesh.host.listening().map(anyPort))]
 }

@@ -2,7 +2,7 @@ import { GradmeshError, InvalidParametersError, NotFoundError } from '../../../c
 import { peerFromKey, publicKeyOf } from '../../../mesh/index.ts'
 
 /** The fewest characters of an id that name a node. A shorter string may be a typing error, and a revocation cannot be undone. */
-const SHORTEST = 4
+const MIN_ID_LENGTH = 4
 
 /**
  * Returns the peer id that `name` stands for.
@@ -16,7 +16,7 @@ export function memberNamed(nodes: readonly string[], name: string, hostName: (p
   const part = name.replace(/^…|…$/g, '')
   if (nodes.includes(part)) return part
   const byHost = nodes.filter(peer => aliases(hostName(peer)).includes(name))
-  const byId = part.length < SHORTEST ? [] : nodes.filter(peer => peer.startsWith(part) || peer.endsWith(part))
+  const byId = part.length < MIN_ID_LENGTH ? [] : nodes.filter(peer => peer.startsWith(part) || peer.endsWith(part))
   // A name that matches in full wins, so a node stays addressable when a forgotten node had the same hostname.
   const exact = byHost.filter(peer => aliases(hostName(peer)).slice(0, 2).includes(name))
   const found = [exact, byHost, byId].find(matches => matches.length > 0) ?? []

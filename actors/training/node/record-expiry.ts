@@ -1,23 +1,23 @@
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
 
-/** What the mesh knows of a job that nodes have forgotten goes after so long, ms: room for the records of others. */
-export const FAREWELL = 3_600_000
+/** The records of a forgotten job expire after this long, which makes room for the records of other jobs. */
+export const FORGOTTEN_RECORD_TTL_MS = 3_600_000
 const KINDS = ['job', 'job-control', 'job-account']
 
-const leaves = ({ expiry }: MeshRecord) => expiry <= Date.now() + FAREWELL
+const expiresSoon = ({ expiry }: MeshRecord) => expiry <= Date.now() + FORGOTTEN_RECORD_TTL_MS
 
-/** Lets this node's records of an ended job run out soon: each job has several, and a mesh holds a bounded number. */
-export function bidFarewell({ records, peer }: Pick<Mesh, 'records' | 'peer'>, job: string): void {
+/** Shortens the lifetime of this node's records of an ended job. Each job has several records, and a mesh holds a limited number. */
+export function expireJobRecords({ records, peer }: Pick<Mesh, 'records' | 'peer'>, job: string): void {
   for (const kind of KINDS) {
     for (const record of records.list(kind)) {
       const { key, payload, author } = record
-      if (author !== peer || (key !== job && !key.startsWith(`${job}/`)) || leaves(record)) continue
-      records.put(kind, key, payload, { ttl: FAREWELL, durable: true })
+      if (author !== peer || (key !== job && !key.startsWith(`${job}/`)) || expiresSoon(record)) continue
+      records.put(kind, key, payload, { ttl: FORGOTTEN_RECORD_TTL_MS, durable: true })
     }
   }
 }
 
-/** Whether a record is the last word of a job that has ended and is being forgotten. */
-export function isFarewell({ records }: Pick<Mesh, 'records'>, record: MeshRecord): boolean {
-  return leaves(record) && records.get('job-control', `${record.key}/result`) !== undefined
+/** Whether a job record belongs to an ended job whose records are about to expire. */
+export function isExpiring({ records }: Pick<Mesh, 'records'>, record: MeshRecord): boolean {
+  return expiresSoon(record) && records.get('job-control', `${record.key}/result`) !== undefined
 }

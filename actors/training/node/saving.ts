@@ -3,20 +3,20 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { Runtime } from '../../runtime/index.ts'
 import { Coordinator, Node } from '../actors.ts'
 import { majority } from '../job/group.ts'
-import type { Endings } from './completion.ts'
+import type { JobCompletion } from './completion.ts'
 import type { Files } from './files/file-exchange.ts'
-import { offersOf, partsOf, wholeCheckpoints } from './files/offers.ts'
+import { completeCheckpoints, offersOf, partsOf } from './files/offers.ts'
 import type { LocalJob } from './local-job.ts'
 import type { JobVoters } from './voters.ts'
 
-/** Nodes that are ended together hear of it one after the other: so much later, ms, each knows of the others, and all save what they have. */
-const TOGETHER = 500
+/** Nodes that are stopped together get their signals at slightly different times. After this delay each knows that the others stop too. */
+const SIGNAL_SKEW_MS = 500
 
-/** How long others are waited for, which say who trains a job and whether they stay, ms. */
-const PATIENCE = 1500
+/** How long to wait for another node to report whether it stays, or which trainers a job has. */
+const QUERY_TIMEOUT_MS = 1500
 
-/** How long the end of a node may wait for a checkpoint, ms: what supervises it ends it by force a little later. */
-const SAVING_PATIENCE = 60_000
+/** How long a stopping node waits for a checkpoint. Its supervisor kills it a little later. */
+const SAVE_TIMEOUT_MS = 60_000
 
 /** How long a stopping node waits until another node has the files of a job that it does not train. */
 const COPY_TIMEOUT_MS = 5000
@@ -26,33 +26,33 @@ export interface SavingInit {
   runtime: Runtime
   clock: Clock
   logger: Logger
-  endings: Endings
+  completion: JobCompletion
   files: Files
   voters: JobVoters
 }
 
 /**
- * The other nodes that do not end as well. Asked once this one says of itself that it ends: of all that end, the last to say so finds
- * in any case that no other stays.
+ * Returns the other nodes that are not stopping. Call it only once this node reports that it is stopping. If all nodes stop, the last one
+ * to report that is then guaranteed to find that no node stays.
  */
 export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promise<string[]> {
-  if (mesh.alive().length > 1) await pause(clock, TOGETHER, new AbortController().signal)
+  if (mesh.alive().length > 1) await pause(clock, SIGNAL_SKEW_MS, new AbortController().signal)
   const others = mesh.alive().filter(peer => peer !== mesh.peer)
-  const stays = (node: string) => runtime.at(Node, node, { node }).call('stays', null, { deadline: PATIENCE })
+  const stays = (node: string) => runtime.at(Node, node, { node }).call('stays', null, { deadline: QUERY_TIMEOUT_MS })
   const answers = await Promise.all(others.map(node => stays(node).catch(() => false)))
   return others.filter((_, i) => answers[i])
 }
 
 /**
- * Before this node ends: a job that no node trains which stays writes a checkpoint, since its state would go with the trainers here.
+ * Checkpoints a job before this node stops, unless a node that stays also trains it. Otherwise its state would be lost with the trainers.
  *
- * @param staying - as {@link stayingNodes} found them
+ * @param staying - the result of {@link stayingNodes}
  * @returns 'held elsewhere' if a trainer on a node that stays holds the state, so that no checkpoint was needed
  */
-export async function saveBeforeEnd(
+export async function saveBeforeShutdown(
   job: LocalJob,
   staying: readonly string[],
-  { mesh, runtime, logger, endings, files, voters }: SavingInit
+  { mesh, runtime, logger, completion, files, voters }: SavingInit
 ): Promise<'held elsewhere' | undefined> {
   const id = job.record.job
   const trainers = [...job.trainers.values()].flatMap(({ trainer, slot }) =>
@@ -61,17 +61,17 @@ export async function saveBeforeEnd(
   if (job.result !== undefined || trainers.length === 0) return undefined
   try {
     if (staying.length > 0) {
-      // Where nobody answers, the node that watched over the job ends as well.
-      const crew = await runtime
+      // If the coordinator does not answer, its node is stopping too.
+      const status = await runtime
         .at(Coordinator, id)
-        .call('status', null, { deadline: PATIENCE, idempotent: true })
+        .call('status', null, { deadline: QUERY_TIMEOUT_MS, idempotent: true })
         .catch(() => undefined)
-      if (crew?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'
+      if (status?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'
     }
-    const { name, step } = (await endings.checkpoint(job, trainers, SAVING_PATIENCE))!
+    const { name, step } = (await completion.checkpoint(job, trainers, SAVE_TIMEOUT_MS))!
     if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and resumes when ${neededToResume(mesh, voters.of(job))}`)
     else if (await files.copied(job, partsOf(name), staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
-    else logger.warn(`job ${id} is saved at step ${step}, on this node alone: others would resume from an earlier checkpoint`)
+    else logger.warn(`job ${id} is saved at step ${step}, on this node alone: other nodes would resume from an earlier checkpoint`)
   } catch (error) {
     logger.warn(`job ${id} could not be saved and will resume from its last checkpoint: ${(error as Error).message}`)
   }
@@ -79,11 +79,11 @@ export async function saveBeforeEnd(
 }
 
 /** Has a node that stays copy the model and the newest checkpoint of a job that is not trained here, if no such node has them yet. */
-export async function copyBeforeEnd(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
+export async function copyBeforeShutdown(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
   if (job.result !== undefined || job.trainers.size > 0 || staying.length === 0) return
   const offers = offersOf(mesh, job.record.job).filter(({ holder }) => staying.includes(holder))
   const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
-  const [newest] = wholeCheckpoints([...job.files.keys(), ...elsewhere])
+  const [newest] = completeCheckpoints([...job.files.keys(), ...elsewhere])
   const inputs = [...(job.record.model ?? []), ...(job.record.resume ?? [])].map(block => block.name)
   const names = [...inputs, ...(newest === undefined ? [] : partsOf(newest))].filter(name => job.files.has(name) && !elsewhere.has(name))
   if (names.length === 0) return

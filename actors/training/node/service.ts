@@ -45,13 +45,13 @@ import type { LocalJob } from './local-job.ts'
 import { memberNamed } from './member-named.ts'
 import {
   checkBatch,
-  checkPlaces,
-  checkStanding,
+  checkEnoughDevices,
+  checkResumePoint,
   checkStrategy,
-  idleSteps,
   latestCheckpoint,
   resolveAfter,
-  withEpochs
+  withEpochs,
+  zeroLrWarning
 } from './submission.ts'
 import { version } from './version.ts'
 
@@ -63,13 +63,13 @@ export interface ServiceInit {
   node: string
   data: DataFolders
   delay: RecentDelay
-  /** Aborted when the node closes: who follows a job through it is told no more. */
+  /** Aborted when the node closes, which ends all calls that follow a job or wait for one. */
   closing: AbortSignal
   leave(): Promise<void>
   close(): Promise<void>
 }
 
-/** What a node offers to whoever stands on the same machine. */
+/** Implements the API that a node offers to the `mesh` command and to programs on the same machine. */
 export class Service implements NodeService {
   readonly actors: ActorService
   readonly #init: ServiceInit
@@ -121,7 +121,7 @@ export class Service implements NodeService {
       await dataset.close?.()
     }
     spec = { ...spec, ...(spec.after === undefined ? {} : { after: resolveAfter(spec.after, agent) }) }
-    if (!spec.wait) checkPlaces(spec, all, mesh.alive().length)
+    if (!spec.wait) checkEnoughDevices(spec, all, mesh.alive().length)
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined && !spec.wait) {
       const usable = all.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } }))
@@ -130,11 +130,11 @@ export class Service implements NodeService {
     checkBatch(spec, trainers, dataset.train.count)
     const batch = spec.globalBatch ?? samplesAStep(spec)! * trainers
     const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
-    const idle = idleSteps(spec, batch, dataset.train.count, from)
+    const idle = zeroLrWarning(spec, batch, dataset.train.count, from)
     spec = withEpochs(spec, batch, dataset.train.count, from)
     const job = randomBytes(5).toString('hex')
     const snapshot = this.#snapshot(spec, job, batch, dataset.train.count)
-    const { model, resume } = await this.#carried(spec, dataset, job, {
+    const { model, resume } = await this.#prepareInputs(spec, dataset, job, {
       ...options,
       trial,
       ...(snapshot && { snapshot }),
@@ -144,7 +144,7 @@ export class Service implements NodeService {
     const hosts = slots.length > 0 ? slots : [{ node: mesh.peer }]
     const record: JobRecord = {
       job,
-      // Elsewhere its file goes by the name that it has in the job.
+      // The submitter's path means nothing on other nodes, so the record names the model's file as the job stores it.
       spec: model.length > 0 ? { ...spec, model: modelFileName(spec.model) } : spec,
       submitted: Date.now(),
       submitter: mesh.peer,
@@ -156,14 +156,14 @@ export class Service implements NodeService {
     }
     if (options.signal?.aborted) {
       await agent.files.abandon(job)
-      throw new AbortedError('the job was given up before it was submitted')
+      throw new AbortedError('the submission of the job was cancelled')
     }
     const warnings = await agent.submit(record, options.signal)
     if (outdated !== undefined) warnings.push(outdated)
     if (idle !== undefined) warnings.push(idle)
     if (strategy.synchronous && spec.onSplit === 'wait' && record.voters.length > 1 && oneLossPauses(record.voters.length)) {
       warnings.push(
-        `with ${record.voters.length} nodes, losing one pauses this job unless that node stops in order; a third node or --on-split continue avoids that`
+        `with ${record.voters.length} nodes, losing one pauses this job unless that node shuts down gracefully; a third node or --on-split continue avoids that`
       )
     }
     return { job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
@@ -188,15 +188,15 @@ export class Service implements NodeService {
     for await (const event of follow(mesh, job, { ...options, signal })) {
       if (event.type === 'state' && isFinal(event.state)) {
         final = true
-        // Whoever hears that a job is over finds it over here too: the event may have come before the record.
-        await settled(job, signal, 5000)
+        // The event may arrive before the result record. A caller that sees a final state must also see it in the job's status.
+        await waitForResult(job, signal, 5000)
       }
       if (skip-- > 0) continue
       yield eventWithHostNames(event, mesh)
     }
     if (closing.aborted && !final)
-      throw new UnreachableError(`this node is closing; job ${job.record.job} goes on with the others, or when it runs again`)
-    // The node that reported the end may have died since; its record has not.
+      throw new UnreachableError(`this node is closing; job ${job.record.job} continues on the other nodes, or when this node restarts`)
+    // The node whose journal holds the final event may have died since, but the result record is replicated.
     if (!final && job.result !== undefined) {
       const { state, message } = job.result
       yield { type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
@@ -208,7 +208,7 @@ export class Service implements NodeService {
     if (job.result !== undefined) return
     await this.#init.agent.stop(job.record.job)
     const { closing } = this.#init
-    await settled(job, options.signal === undefined ? closing : AbortSignal.any([options.signal, closing]))
+    await waitForResult(job, options.signal === undefined ? closing : AbortSignal.any([options.signal, closing]))
     if (closing.aborted && job.result === undefined)
       throw new UnreachableError(`this node is closing before job ${job.record.job} has ended`)
   }
@@ -228,7 +228,7 @@ export class Service implements NodeService {
   async revoke(member: string): Promise<string> {
     const { mesh } = this.#init
     const peer = memberNamed(mesh.knownNodes(), member, mesh.hostName)
-    if (peer === mesh.peer) throw new InvalidParametersError('this is the node that you ask: take it out with mesh leave')
+    if (peer === mesh.peer) throw new InvalidParametersError('a node cannot revoke itself; run mesh leave to remove it')
     mesh.revoke(peer)
     return peer
   }
@@ -249,7 +249,7 @@ export class Service implements NodeService {
     return this.#init.close()
   }
 
-  /** A job that was just submitted elsewhere may be a moment away. */
+  /** Looks up a job. It retries for two seconds, because the record of a job that was just submitted elsewhere may still be in flight. */
   async #find(id: string): Promise<LocalJob> {
     for (let attempt = 0; ; attempt++) {
       try {
@@ -265,8 +265,8 @@ export class Service implements NodeService {
     }
   }
 
-  /** Checks the model, and what the job goes on from, against the data and one another, and takes up the files that the job is to carry of them. */
-  async #carried(spec: JobSpec, data: Dataset, job: string, options: PrepareOptions): Promise<{ model: Block[]; resume?: Block[] }> {
+  /** Checks the model and the starting checkpoint against the data and each other, and copies their files into the job's folder. */
+  async #prepareInputs(spec: JobSpec, data: Dataset, job: string, options: PrepareOptions): Promise<{ model: Block[]; resume?: Block[] }> {
     const { files } = this.#init.agent
     try {
       const { fingerprint, scaling } = data
@@ -276,7 +276,7 @@ export class Service implements NodeService {
       const folder = snapshot?.folder ?? checkpoint?.folder
       if (folder === undefined) return { model }
       const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
-      checkStanding(snapshot?.path ?? folder, saved, spec, fingerprint.digest)
+      checkResumePoint(snapshot?.path ?? folder, saved, spec, fingerprint.digest)
       const resume = await files.adopt(job, folder)
       if (snapshot !== undefined) await rm(folder, { recursive: true, force: true })
       return { model, resume }
@@ -286,7 +286,7 @@ export class Service implements NodeService {
     }
   }
 
-  /** What a job goes on from where that is another program's snapshot, to be made a checkpoint. */
+  /** If the job resumes from another framework's snapshot, returns the request to convert that into a checkpoint. */
   #snapshot(spec: JobSpec, job: string, samples: number, count: number): SnapshotRequest | undefined {
     if (spec.resume === undefined || !isSnapshot(spec.resume)) return undefined
     const folder = join(dirname(this.#init.agent.files.modelFolder(job)), 'snapshot')
@@ -305,8 +305,8 @@ export class Service implements NodeService {
       epoch: group?.resume.epoch ?? 0,
       samples: result?.samples ?? (group === undefined ? 0 : samplesOf(group.resume, record.fingerprint.count)),
       epochSize: record.fingerprint.count,
-      deviceSeconds: Math.round((job.standing?.account.used ?? 0) / 1000),
-      preempted: job.standing?.account.preempted ?? 0,
+      deviceSeconds: Math.round((job.usage?.account.used ?? 0) / 1000),
+      preempted: job.usage?.account.preempted ?? 0,
       submitted: record.submitted
     }
     if (result !== undefined) {
@@ -319,9 +319,9 @@ export class Service implements NodeService {
       return status
     }
     try {
-      const told = await this.#init.runtime.at(Coordinator, record.job).call('status', null, { deadline: 1500, idempotent: true })
-      const { state, message, progress, ...figures } = told
-      Object.assign(status, figures, { step: progress.step, epoch: progress.epoch })
+      const reported = await this.#init.runtime.at(Coordinator, record.job).call('status', null, { deadline: 1500, idempotent: true })
+      const { state, message, progress, ...metrics } = reported
+      Object.assign(status, metrics, { step: progress.step, epoch: progress.epoch })
       if (!job.stopping) status.state = state
       if (message !== '') status.message = this.withHostNames(message)
       if (state === 'paused') status.samplesPerSecond = 0
@@ -330,7 +330,7 @@ export class Service implements NodeService {
       // The coordinator is unreachable or is moving to another node, so the status comes from what this node knows.
       const waits = this.#init.agent.queue.waits(job)
       if (waits !== undefined) Object.assign(status, { state: 'waiting', message: this.withHostNames(waits) })
-      else if (!job.stopping && (group !== undefined || job.standing?.account.begun)) {
+      else if (!job.stopping && (group !== undefined || job.usage?.account.begun)) {
         const coordinator = this.#init.mesh.hostName(this.#init.runtime.owner(Coordinator.name, record.job))
         Object.assign(status, { state: 'running', samplesPerSecond: 0, message: `the job's coordinator on ${coordinator} does not answer` })
       }
@@ -381,8 +381,8 @@ export class Service implements NodeService {
   }
 }
 
-/** Waits for the record of a job's end. @param patience - at most so long, ms */
-async function settled(job: LocalJob, signal: AbortSignal, patience = Number.POSITIVE_INFINITY): Promise<void> {
-  const until = performance.now() + patience
+/** Waits until the job's result is known, `signal` is aborted, or the timeout has passed. */
+async function waitForResult(job: LocalJob, signal: AbortSignal, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
+  const until = performance.now() + timeoutMs
   while (job.result === undefined && !signal.aborted && performance.now() < until) await new Promise(resolve => setTimeout(resolve, 20))
 }

@@ -1,5 +1,5 @@
 /**
- * Stops a node in order.
+ * Shuts a node down gracefully.
  *
  * 1. The node asks which other nodes stay.
  * 2. It saves the jobs whose state no other node holds.
@@ -12,9 +12,9 @@ import { orAborted, pause } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalTrainers } from './local-trainers.ts'
-import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from './saving.ts'
+import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from './saving.ts'
 
-/** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` waits for trainers and actors without a limit. */
+/** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` has no limit for trainers and actors. */
 const STOP_TRAINERS_TIMEOUT_MS = 8000
 const HANDOVER_TIMEOUT_MS = 12_000
 const POLL_INTERVAL_MS = 100
@@ -34,16 +34,16 @@ export interface ShutdownInit extends SavingInit {
 export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void> {
   const { mesh, logger, jobs, voters } = init
   const staying = await stayingNodes(init)
-  // A node that leaves an otherwise empty mesh has nobody to save its jobs for.
+  // If the last node leaves the mesh, no node could resume its jobs, so they are not saved.
   const saving = leave && mesh.alive().length === 1 ? [] : jobs
   const [saved] = await Promise.all([
-    Promise.all(saving.map(job => saveBeforeEnd(job, staying, init))),
-    Promise.all(saving.map(job => copyBeforeEnd(job, staying, init)))
+    Promise.all(saving.map(job => saveBeforeShutdown(job, staying, init))),
+    Promise.all(saving.map(job => copyBeforeShutdown(job, staying, init)))
   ])
   if (staying.length === 0 && !leave) return
 
   await orAborted(stopTrainers(init), 'stopping the trainers', leave ? undefined : AbortSignal.timeout(STOP_TRAINERS_TIMEOUT_MS)).catch(
-    error => logger.warn(`the trainers did not stop in order: ${error.message}`)
+    error => logger.warn(`the trainers did not stop gracefully: ${error.message}`)
   )
   const failed = await handOver(init, () => voters.staying().filter(peer => staying.includes(peer)), leave)
   for (const [i, job] of saving.entries()) {

@@ -2,7 +2,7 @@ import { accessSync, constants, renameSync } from 'node:fs'
 import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
-import { type Logger, silentLogger, systemClock } from '../../../common/index.ts'
+import { invariant, type Logger, silentLogger, systemClock } from '../../../common/index.ts'
 import type { DataFolders } from '../../../datasets/index.ts'
 import {
   allowedFabrics,
@@ -45,15 +45,15 @@ import { serveFollow } from './events/follow.ts'
 import { Service } from './service.ts'
 import { version } from './version.ts'
 
-/** What the folders of embedded meshes begin with, among the state folders of this user's nodes. */
-const EMBEDDED = `embedded-mesh-${hostname()}-`
-/** A folder younger than this may belong to a mesh that is just starting, ms. */
-const YOUNG = 60_000
+/** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */
+const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`
+/** A folder younger than this may belong to a mesh that is just starting. */
+const MIN_ORPHAN_AGE_MS = 60_000
 
 /**
- * Starts a node in this process: joins or founds a mesh, offers its devices, runs trainers on them.
+ * Starts a node in this process. The node joins or creates a mesh, offers its devices, and runs trainers on them.
  *
- * @throws InUseError, AdmissionError, InvalidParametersError, each one line that says what to do
+ * @throws InUseError, AdmissionError or InvalidParametersError, with a one-line message that says how to fix the problem
  */
 export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
   const place = options.stateDir === undefined ? openFirstFree() : alone(openState(options.stateDir))
@@ -72,29 +72,29 @@ export async function startNode(options: StartNodeOptions = {}): Promise<Running
   }
 }
 
-/** Starts a mesh of one node on the loopback interface for the life of this process; its state goes with it. */
+/** Starts a mesh of one node on the loopback interface in this process. Its state folder is deleted when it closes. */
 export async function startEmbedded(options: StartEmbeddedOptions): Promise<EmbeddedNode> {
   const base = embeddedBase()
-  removeLeftovers(base).catch(error => options.logger?.debug(`leftovers in ${base} stay: ${error.message}`))
-  const stateDir = await mkdtemp(join(base, EMBEDDED))
+  removeOrphanedFolders(base).catch(error => options.logger?.debug(`cannot remove orphaned state folders in ${base}: ${error.message}`))
+  const stateDir = await mkdtemp(join(base, EMBEDDED_PREFIX))
   const state = openState(stateDir)
   try {
     const probe = (device: Device) => workingProviders(device, options.logger)
     const devices = await embeddedDevices(options, offered => findDevices({ ...offered, probe, ...logged(options) }))
     const node = await run(alone(state), devices, { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '' })
-    // Whoever embeds a mesh has taken what it needs out of the folder by the time it closes it.
-    // What cannot be removed now is by the next one.
+    // The caller has copied what it needs out of the folder before it closes the node.
+    // If the folder cannot be removed now, a later embedded mesh removes it.
     const forget = () => rm(stateDir, { recursive: true, force: true }).catch(() => {})
     const forgotten = node.closed.then(forget, forget)
     const close = node.close.bind(node)
     return Object.assign(node, {
-      // The process may end right after it.
+      // The process may exit right after this call, so it also waits until the folder is removed.
       async close() {
         await close()
         await forgotten
       },
       keepFiles(job: string) {
-        // On the same disk, so that it takes no room.
+        // The target is on the same disk, so the move needs no extra space.
         const kept = join(base, `files-of-${job}`)
         renameSync(join(stateDir, 'jobs', job), kept)
         return kept
@@ -107,7 +107,10 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
   }
 }
 
-/** Not among temporary files, which many systems keep in memory (checkpoints would fill it), unless there is no other place to write to. */
+/**
+ * Returns the folder in which embedded meshes store their state. The temporary folder is only a fallback, because many systems keep it in
+ * memory and checkpoints would fill it.
+ */
 function embeddedBase(): string {
   const base = stateBase()
   try {
@@ -119,20 +122,20 @@ function embeddedBase(): string {
   }
 }
 
-/** Removes what embedded meshes left behind whose processes were killed: folders that nobody holds. */
-async function removeLeftovers(base: string): Promise<void> {
+/** Removes the state folders of embedded meshes whose processes were killed. No process holds the lock of such a folder. */
+async function removeOrphanedFolders(base: string): Promise<void> {
   for (const name of await readdir(base)) {
     const folder = join(base, name)
-    // mkdtemp has added six characters. Where several machines share the folder, locks may be each one's own.
-    if (name.slice(0, -6) !== EMBEDDED) continue
+    // mkdtemp appends six characters. Folders of other hosts are skipped, because locks on a shared file system may be local to a host.
+    if (name.slice(0, -6) !== EMBEDDED_PREFIX) continue
     try {
-      // Who has just made one may not hold it yet.
+      // A process that has just created a folder may not have locked it yet.
       const { uid, mtimeMs } = await lstat(folder)
-      if (uid !== process.getuid?.() || Date.now() - mtimeMs < YOUNG) continue
+      if (uid !== process.getuid?.() || Date.now() - mtimeMs < MIN_ORPHAN_AGE_MS) continue
       openState(folder).close()
       await rm(folder, { recursive: true, force: true })
     } catch {
-      // It is held, or was removed by another that starts now.
+      // The folder is locked, or another mesh that is starting has removed it.
     }
   }
 }
@@ -162,18 +165,19 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       ...(options.stateDir === undefined && { neighbour: async () => options.neighbour?.(taken.length > 0) }),
       ...(options.labels === undefined ? {} : { labels: options.labels }),
       ...(options.mdns === undefined ? {} : { mdns: options.mdns }),
-      // What this node answers is registered before anybody can ask.
+      // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
         training = prepare(mesh, state, logger, options, bulkPorts)
       }
     },
     options.signal === undefined ? {} : { signal: options.signal }
   )
-  const { runtime, agent, actors, unserve } = training!
+  invariant(training !== undefined, 'startMesh has called prepare')
+  const { runtime, agent, actors, unserve } = training
   delay.reset()
 
   const closed = Promise.withResolvers<void>()
-  // told to whoever waits for it, now or later
+  // Callers that await `closed` receive the error. This handler only prevents an unhandled rejection if none does.
   closed.promise.catch(() => {})
   let removal: Error | undefined
   void mesh.removed.then(error => {
@@ -223,10 +227,10 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     founded: mesh.source === 'founded',
     warnings: [
       ...foreign.map(
-        path => `${path} is of another machine and was passed over; if that one is no more, --state-dir ${path} takes its place`
+        path => `skipped ${path} because it belongs to another machine; if that machine is gone, pass --state-dir ${path} to take it over`
       ),
       ...mesh.warnings,
-      ...slower(),
+      ...nativeWarnings(),
       ...(bulkPorts === undefined ? [] : fewPorts(bulkPorts, usable(devices).length)),
       ...gaps()
     ],
@@ -238,8 +242,8 @@ function logged({ logger }: { logger?: Logger }): { logger?: Logger } {
   return logger === undefined ? {} : { logger }
 }
 
-/** What to say where no native layer is: the same numbers come out, later. */
-function slower(): string[] {
+/** Returns a warning if the native addon is unavailable. Training then gives the same results, but is slower. */
+function nativeWarnings(): string[] {
   const { problem } = nativeReport()
   return problem === undefined ? [] : [`training is slower without the native layer: ${problem}`]
 }

@@ -13,37 +13,37 @@ import { checkBackups, strategyNamed } from '../strategies/index.ts'
 import type { LocalJob } from './local-job.ts'
 
 /**
- * Refuses a job for which this mesh has no devices, whoever holds them.
+ * Rejects a job for which the mesh has too few matching devices. Devices that are in use count too.
  *
- * @throws InvalidParametersError that says what there is
+ * @throws InvalidParametersError that describes the devices that the mesh has
  */
-export function checkPlaces(spec: JobSpec, slots: readonly QueueSlot[], nodes: number): void {
+export function checkEnoughDevices(spec: JobSpec, slots: readonly QueueSlot[], nodes: number): void {
   const { min } = trainersOf(spec)
   const where = Object.entries(spec.where ?? {})
   const fit = slots.filter(slot => serves(slot, { where: spec.where ?? {}, account: { unfit: [] } }))
   if (fit.length >= min) return
   if (fit.length === 0 && where.length > 0) {
     const asked = where.map(([key, value]) => `${key}=${value}`)
-    const there = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
-    const all =
-      there.length === 0 ? 'no node has a label (mesh join --label KEY=VALUE)' : `labels there are: ${there.slice(0, 20).join(', ')}`
+    const labels = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
+    const hint =
+      labels.length === 0 ? 'no node has a label (mesh join --label KEY=VALUE)' : `available labels: ${labels.slice(0, 20).join(', ')}`
     throw new InvalidParametersError(
-      `--where ${asked.join(',')}: no device is on a node with ${asked.join(' and ')}; ${all}; or give --wait`
+      `--where ${asked.join(',')}: no device is on a node with ${asked.join(' and ')}; ${hint}; pass --wait to wait for one`
     )
   }
   const of = where.length === 0 ? '' : ` with ${where.map(([key, value]) => `${key}=${value}`).join(', ')}`
   throw new InvalidParametersError(
-    `${min} trainers need as many devices${of}: this mesh of ${nodes} node${nodes === 1 ? '' : 's'} has ${fit.length}, ${min - fit.length} too few; add nodes with mesh join, ask for fewer, or give --wait`
+    `${min} trainers need as many devices${of}: this mesh of ${nodes} node${nodes === 1 ? '' : 's'} has ${fit.length}, ${min - fit.length} too few; add nodes with mesh join, ask for fewer trainers, or pass --wait`
   )
 }
 
-/** Where a job goes on from. */
-type Standing = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
+/** The point from which a job resumes. */
+type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
 
-const NOTHING: Standing = { progress: { step: 0, epoch: 0, position: 0 } }
+const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } }
 
 /**
- * Refuses what the strategy has no use for.
+ * Rejects settings that the job's strategy does not support.
  *
  * @throws InvalidParametersError
  */
@@ -52,17 +52,17 @@ export function checkStrategy(spec: JobSpec): void {
   const backups = checkBackups(strategy, strategyOptions, trainersOf(spec).max)
   if (backups > 0 && globalBatch !== undefined) {
     throw new InvalidParametersError(
-      '--backup-workers takes the batches of the first trainers of a step, and --global-batch would split them among all; give --batch'
+      '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'
     )
   }
   if (!scaleLr || strategyNamed(strategy).synchronous) return
   throw new InvalidParametersError(
-    `--scale-lr follows the total batch of a step: with ${strategy} each trainer steps by itself, on a batch that stays as it is; leave it away (--no-scale-lr for a run that is resumed)`
+    `--scale-lr requires a synchronous strategy, but ${strategy} is asynchronous; remove the flag, or pass --no-scale-lr when resuming`
   )
 }
 
 /**
- * Refuses a step of more samples than there are: of all trainers where they step together, else of one.
+ * Rejects a step with more samples than the dataset has. A synchronous step includes the batches of all trainers.
  *
  * @throws InvalidParametersError
  */
@@ -76,9 +76,9 @@ export function checkBatch(spec: JobSpec, trainers: number, samples: number): vo
 }
 
 /**
- * The jobs to come after by their ids.
+ * Resolves the names in `--after` to job ids.
  *
- * @throws InvalidParametersError when one is not known or ambiguous, or has ended otherwise than it must
+ * @throws InvalidParametersError if a name is unknown or ambiguous, or if its job has already ended in a state other than the required one
  */
 export function resolveAfter(after: NonNullable<JobSpec['after']>, jobs: { job(id: string): LocalJob }): NonNullable<JobSpec['after']> {
   return after.map(({ job: name, exit }) => {
@@ -92,32 +92,32 @@ export function resolveAfter(after: NonNullable<JobSpec['after']>, jobs: { job(i
     const readiness = readinessOf([{ job, exit }], () => found.result?.state ?? 'running')
     if (readiness.state !== 'never') return { job, exit }
     throw new InvalidParametersError(
-      `--after ${name}: job ${job} is ${found.result?.state} already; to begin however it ended: --after ${name}:any`
+      `--after ${name}: job ${job} has already ended (${found.result?.state}); to start regardless of its result, pass --after ${name}:any`
     )
   })
 }
 
-/** What a checkpoint says of its epochs: how many are trained, and how many are begun. */
-function epochsOf({ ledger: encoded, progress: { epoch, position, returned } }: Standing) {
+/** Returns how many epochs a checkpoint has completed (`whole`) and how many it has started (`begun`). */
+function epochsOf({ ledger: encoded, progress: { epoch, position, returned } }: ResumePoint) {
   const ledger = encoded === undefined ? undefined : decodeLedger('', encoded)
   const begun = ledger?.epochs.length ?? (position > 0 || returned !== undefined ? epoch + 1 : epoch)
   return { ledger, whole: ledger?.low ?? epoch, begun }
 }
 
 /**
- * Refuses a checkpoint from which the job could not train every sample exactly once: in the middle of an epoch little may change, and
- * between two epochs everything.
+ * Rejects a checkpoint from which the job could not train every sample exactly once. In the middle of an epoch, the settings that determine
+ * the order of the samples must not change. Between two epochs any setting may change.
  *
- * @param path - what the user knows the checkpoint by
- * @param data - digest of the job's data
- * @throws InvalidParametersError that says what to give
+ * @param path - the checkpoint's name in error messages
+ * @param data - the digest of the job's dataset
+ * @throws InvalidParametersError that says which flags to pass
  */
-export function checkStanding(path: string, saved: SavedRun, spec: JobSpec, data: string): void {
+export function checkResumePoint(path: string, saved: SavedRun, spec: JobSpec, data: string): void {
   const { ledger, whole, begun } = epochsOf(saved)
   const { synchronous } = strategyNamed(spec.strategy)
   if (!synchronous && begun > spec.epochs)
     throw new InvalidParametersError(
-      `${path}: epoch ${begun} is begun there, and --epochs is ${spec.epochs}; give --epochs ${begun} or more`
+      `${path}: the checkpoint has already started epoch ${begun}, but --epochs is ${spec.epochs}; pass --epochs ${begun} or more`
     )
   if (whole === begun) return
   const changed: string[] = []
@@ -127,11 +127,11 @@ export function checkStanding(path: string, saved: SavedRun, spec: JobSpec, data
   else if (ledger !== undefined && ledger.spec.rangeSize !== rangeSizeOf(spec)) changed.push('another batch')
   if (changed.length === 0) return
   throw new InvalidParametersError(
-    `${path} stands in the middle of epoch ${whole + 1}, and with ${changed.join(' and ')} samples would be left out or trained twice; go on as before with --epochs ${begun} first, then change that`
+    `${path} was saved in the middle of epoch ${whole + 1}, so with ${changed.join(' and ')} samples would be skipped or trained twice; resume with the old settings and --epochs ${begun} first, then change them`
   )
 }
 
-/** The newest checkpoint below a run's folder, or the folder itself when it is one. */
+/** Returns the newest checkpoint in a run's folder, or the folder itself if it is a checkpoint. */
 export async function latestCheckpoint(path: string): Promise<string> {
   const holds = async (folder: string) => (await stat(join(folder, 'manifest.json')).catch(() => undefined))?.isFile() === true
   if (await holds(path)) return path
@@ -142,13 +142,14 @@ export async function latestCheckpoint(path: string): Promise<string> {
 }
 
 /**
- * A job of so many steps, its epochs brought to as many as they take. An asynchronous job knows epochs only; the group of a synchronous
- * one may grow where it takes more trainers than it needs, or have had another size before it was resumed; then the steps alone end it.
+ * Reduces `epochs` to the number that `steps` requires. An asynchronous job counts only epochs, so its `steps` is removed. A synchronous
+ * job is left unchanged if its number of trainers is not fixed or if it resumes, because its samples per step may vary.
  *
- * @param total - samples of a step of all trainers
- * @param from - the checkpoint that it goes on from, whose trainers may have been more or fewer
+ * @param total - the samples per step, summed over all trainers
+ * @param count - the samples per epoch
+ * @param from - the checkpoint that the job resumes from, which may have had a different number of trainers
  */
-export function withEpochs(spec: JobSpec, total: number, count: number, from = NOTHING): JobSpec {
+export function withEpochs(spec: JobSpec, total: number, count: number, from = FRESH_START): JobSpec {
   const { steps, ...rest } = spec
   if (steps === undefined) return spec
   const { synchronous } = strategyNamed(spec.strategy)
@@ -161,11 +162,11 @@ export function withEpochs(spec: JobSpec, total: number, count: number, from = N
   return synchronous ? { ...spec, epochs } : { ...rest, epochs }
 }
 
-/** Says from which step on a job would train at rate 0, because its schedule is over before it; the parameters are those of {@link withEpochs}. */
-export function idleSteps(spec: JobSpec, total: number, count: number, { progress } = NOTHING): string | undefined {
+/** Returns a warning if the learning rate reaches 0 before the job ends. The parameters are those of {@link withEpochs}. */
+export function zeroLrWarning(spec: JobSpec, total: number, count: number, { progress } = FRESH_START): string | undefined {
   const { schedule, epochs, steps = Number.POSITIVE_INFINITY } = spec
   if (!('maxSteps' in schedule) || rateAt(schedule, 1, schedule.maxSteps) > 0) return undefined
   const last = Math.min(steps, progress.step + Math.floor((epochs * count - samplesOf(progress, count)) / total))
   if (last <= schedule.maxSteps) return undefined
-  return `from step ${schedule.maxSteps} on the rate is 0, and the job has about ${last} steps; to train in all of them: --max-steps ${last}`
+  return `the learning rate is 0 from step ${schedule.maxSteps} on, but the job has about ${last} steps; to train in all of them, pass --max-steps ${last}`
 }

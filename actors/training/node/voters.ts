@@ -97,7 +97,7 @@ export class JobVoters {
     const { clock, logger } = this.#init
     const voters = this.of(job)
     // In the other states the coordinator is about to form a generation, which gets new voters anyway.
-    const isSteady = (): boolean => ['running', 'waiting'].includes(job.crew?.status().state ?? '')
+    const isSteady = (): boolean => ['running', 'waiting'].includes(job.coordinator?.status().state ?? '')
     if (voters.length === 0 || !needsNewVoters(voters, this.staying(job.record.requires)) || this.#missing(job).length > 0 || !isSteady()) {
       this.#dueSince.delete(job)
       return

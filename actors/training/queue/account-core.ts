@@ -3,16 +3,16 @@ import { type Account, accountSchema } from './types.ts'
 
 const count = z.number().nonnegative().max(Number.MAX_SAFE_INTEGER)
 
-/** What a job's crew tells the job actor of its place in the queue. */
+/** The usage report that a job's coordinator sends to the job's actor. */
 export const usageSchema = z.object({
-  /** Tells this activation of the crew from others. */
+  /** A random id of this activation of the coordinator. `crew` is the stored name. */
   crew: z.string().max(64),
-  /** Device-milliseconds that this activation of the crew has counted so far. */
+  /** The device-milliseconds that this activation has counted so far. */
   counted: count,
   phase: accountSchema.shape.phase,
-  /** Priority by which it has come to run. */
+  /** The job's current priority, including aging. */
   granted: z.number(),
-  /** Where a job that comes now begins to count. */
+  /** The plan's `floor`, which is the starting tag of a job that becomes runnable now. */
   floor: count,
   begun: z.boolean(),
   unfit: accountSchema.shape.unfit
@@ -20,23 +20,23 @@ export const usageSchema = z.object({
 
 export type Usage = z.infer<typeof usageSchema>
 
-/** An account with what makes its bookings happen once. */
+/** An account together with the last report, which makes reports idempotent. */
 export interface Ledgered {
   account: Account
-  /** The crew that reported last, and what it had counted. */
+  /** The activation of the coordinator that reported last, and its count. */
   last: { crew: string; counted: number }
 }
 
 /**
- * Books what a crew reports. A report that comes twice books nothing more, since crews count upwards.
+ * Adds a coordinator's report to an account. A repeated report adds nothing, because the counts are cumulative.
  *
- * @param now - ms since 1970
+ * @param now - milliseconds since 1970
  */
 export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
   const { account, last } = before
   const spent = Math.max(0, usage.counted - (last.crew === usage.crew ? last.counted : 0))
   const changed = usage.phase !== account.phase
-  // Who could not run for another reason than others' shares saves nothing up meanwhile.
+  // A job earns no credit while it is blocked, only while it waits for devices that other jobs hold.
   const tag = account.phase === 'blocked' ? Math.max(account.tag, usage.floor) : account.tag
   return {
     account: {

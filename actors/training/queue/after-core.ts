@@ -1,24 +1,24 @@
-/** How a job that others come after has ended, or that it has not. */
+/** The final state of a job. */
 export type Exit = 'done' | 'failed' | 'stopped' | 'skipped'
 
-/** A job to come after, and how that must have ended. */
+/** A dependency: a job that must end first, and the state in which it must end. */
 export interface After {
   job: string
-  /** `any`: however it ends. */
+  /** `any` accepts every final state. */
   exit: 'done' | 'failed' | 'any'
 }
 
 export type Readiness =
   | { state: 'ready' }
-  /** It waits for these. */
+  /** Some dependencies have not ended. `waits` is a message that names them. */
   | { state: 'blocked'; waits: string }
-  /** What it waits for can come no more. */
+  /** The dependencies can no longer be satisfied. */
   | { state: 'never'; reason: string }
 
 /**
- * Whether a job may run as far as those before it go.
+ * Returns whether a job's dependencies allow it to run.
  *
- * @param exitOf - how a job has ended; `running` while it has not, undefined where no such job is known
+ * @param exitOf - returns a job's final state, `running` if it has not ended, or undefined if the job is unknown
  */
 export function readinessOf(after: readonly After[], exitOf: (job: string) => Exit | 'running' | undefined): Readiness {
   const waits: string[] = []
@@ -27,13 +27,13 @@ export function readinessOf(after: readonly After[], exitOf: (job: string) => Ex
     if (ended === undefined) waits.push(`job ${first}, which this node does not know`)
     else if (ended === 'running') waits.push(`job ${first}`)
     else if (exit !== 'any' && ended !== exit)
-      return { state: 'never', reason: `not begun: it comes after job ${first}, which is ${ended}` }
+      return { state: 'never', reason: `not started: it comes after job ${first}, which is ${ended}` }
   }
   if (waits.length === 0) return { state: 'ready' }
   return { state: 'blocked', waits: `waits for the end of ${waits.join(' and of ')}` }
 }
 
-/** A round of jobs each of which waits for the next, if `job` is in one or waits for one. */
+/** Returns a cycle of dependencies that `job` is part of or depends on, if there is one. */
 export function cycleFrom(job: string, afterOf: (job: string) => readonly { job: string }[]): string[] | undefined {
   const path: string[] = []
   const clear = new Set<string>()

@@ -1,7 +1,7 @@
-/** Priorities go from 0 to this; higher goes first. */
+/** Priorities range from 0 to this value. Higher priorities run first. */
 export const MAX_PRIORITY = 9
 export const DEFAULT_PRIORITY = 5
-/** A job that waits rises by one priority for each such time, up to one above the highest, ms. */
-export const AGE = 600_000
-/** How long a job that has its turn keeps its devices against others of its priority, ms, unless it says otherwise. */
+/** A waiting job gains one priority level per interval, up to one above {@link MAX_PRIORITY}. */
+export const AGING_INTERVAL_MS = 600_000
+/** The default time slice in milliseconds: how long a job keeps its devices against jobs of equal priority. */
 export const DEFAULT_SLICE = 60_000

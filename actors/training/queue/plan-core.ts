@@ -2,42 +2,42 @@ import { rendezvousOrder } from '../../../common/index.ts'
 import { before, floorOf, ranked } from './rank-core.ts'
 import type { Plan, QueuedJob, QueueSlot } from './types.ts'
 
-/** A job while the plan is made. */
+/** One job's allocation while the plan is being computed. */
 interface Claim {
   job: QueuedJob
   priority: number
-  /** Slots that could serve it, the ones it holds first. */
+  /** The slots that could run the job, in order of preference. The slots that it holds come first. */
   order: string[]
-  /** Place in `order` before which no slot is free any more. */
+  /** An index into `order`. No slot before it is still available. */
   next: number
-  /** Slots that it holds now. */
+  /** The number of slots that the job holds now. */
   held: number
   got: string[]
 }
 
-/** The slots while the plan is made. */
+/** The assignment of all slots while the plan is being computed. */
 interface Board {
-  /** Slots that no claim has. */
+  /** The slots that are not assigned to any claim. */
   free: Set<string>
-  /** Slots kept for jobs that wait for more. */
+  /** The slots that are reserved for jobs which wait for more devices than are free. */
   kept: Set<string>
   claims: Map<string, Claim>
 }
 
 /**
- * Which job should use which slots: a pure function of what all nodes are told, so that equal views give equal plans and no node keeps
- * the queue. No slot is given twice. Where views differ for a moment, a job takes only slots that are free, and their owner's ledger
- * admits or refuses.
+ * Assigns slots to jobs. This is a pure function of replicated data, so nodes with the same view compute the same plan, and no node owns
+ * the queue. A plan never assigns a slot twice. While views differ, a job still takes only free slots, and the lease table of the slot's
+ * node has the last word.
  *
- * First each job in its rank gets what it needs, or nothing: a job beyond its turn gives way to one that has used less (it is then
- * ended by a checkpoint and goes on later). What is left goes out one by one, to higher priorities first and then to whoever has the
- * fewest. A job that has waited a turn for more than is free has the slots that come free kept for it. Where GPUs are enough for a job it
- * has no CPU besides.
+ * First, each job in rank order gets its minimum or nothing. A job whose time slice has expired yields to one that has used less; it writes
+ * a checkpoint and resumes later. Then the remaining slots are handed out one at a time, by priority and then to the job with the fewest.
+ * If a job has waited a whole time slice for more slots than are free, slots are reserved for it as they become free. A job gets no CPU
+ * slots if the mesh has enough GPUs for it.
  */
 export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], now: number): Plan {
   const out: Plan = { jobs: new Map(), floor: floorOf(jobs) }
   const states = new Map(jobs.map(j => [j.job, j.state]))
-  // What anything else holds, or a job that ends, is nobody's to give before it is free.
+  // A slot that is held by something other than a job, or by a job that is ending, cannot be assigned until it is free.
   const usable = ({ holder, releasing }: QueueSlot) =>
     holder === undefined || releasing === true || (states.has(holder) && states.get(holder) !== 'ending')
   for (const { job, state } of jobs) {
@@ -49,29 +49,29 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
   const claims: Claim[] = []
   const ready = jobs.filter(j => j.state === 'ready')
   for (const { job, priority } of ranked(ready, out.floor, now)) {
-    const could = slotsFor(job, slots)
-    const open = could.filter(usable)
-    // What has trained goes on with what the mesh has left of the devices that it needs.
+    const eligible = slotsFor(job, slots)
+    const open = eligible.filter(usable)
+    // A job that has already trained continues below its minimum if the mesh has lost devices.
     const need = job.account.begun ? Math.max(1, Math.min(job.min, open.length)) : job.min
-    const runnable = could.length >= need
+    const runnable = eligible.length >= need
     const claim = open.length >= need ? claimOf(job, priority, open) : undefined
     if (claim !== undefined && fill(claim, need, board, claims)) {
       claims.push(claim)
       out.jobs.set(job.job, { slots: claim.got, runnable })
     } else {
-      // A slot that keeps being given to smaller jobs would never come to one that needs many.
-      if (runnable && now - job.account.since >= job.slice) for (const { name } of could) board.kept.add(name)
-      out.jobs.set(job.job, { slots: [], runnable, waits: runnable ? waitsFor(job, need, could) : lacks(job, could.length) })
+      // Without a reservation, smaller jobs could take every slot that becomes free and starve a job that needs many.
+      if (runnable && now - job.account.since >= job.slice) for (const { name } of eligible) board.kept.add(name)
+      out.jobs.set(job.job, { slots: [], runnable, waits: runnable ? waitsFor(job, need, eligible) : tooFewDevices(job, eligible.length) })
     }
   }
   spread(claims, board)
-  stay(claims, board)
+  keepHeldSlots(claims, board)
   return out
 }
 
 /**
- * The slots that a job may have. Where the mesh has GPUs enough for it these alone, whoever has them now: a CPU beside them would set the pace
- * of all, and who took what is free would change places as others come and go.
+ * Returns the slots that a job may use. If the mesh has enough GPUs for the job, it uses only GPUs, even if other jobs hold them now. A CPU
+ * trainer would slow down all the others, and a job that took any free device would keep moving as other jobs come and go.
  */
 function slotsFor(job: QueuedJob, slots: readonly QueueSlot[]): QueueSlot[] {
   const all = slots.filter(slot => serves(slot, job))
@@ -83,7 +83,7 @@ function isGpu({ device }: QueueSlot): boolean {
   return device.startsWith('gpu:')
 }
 
-/** Gives a claim what it needs, or leaves all as it was. */
+/** Gives a claim its minimum number of slots, and at least `need`. If that is impossible, it takes them back and returns false. */
 function fill(claim: Claim, need: number, board: Board, claims: readonly Claim[]): boolean {
   const goal = Math.min(claim.job.min, claim.order.length)
   while (claim.got.length < goal && place(claim, board, new Set())) {}
@@ -96,7 +96,7 @@ function fill(claim: Claim, need: number, board: Board, claims: readonly Claim[]
   return false
 }
 
-/** One more slot for a claim, if need be by moving another claim to a slot that serves it as well (Kuhn's augmenting paths). */
+/** Finds one more slot for a claim, if necessary by moving another claim to a different slot (Kuhn's augmenting paths). */
 function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   if (take(claim, board, false)) return true
   for (const slot of claim.order) {
@@ -111,7 +111,7 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   return false
 }
 
-/** Takes the claim's next free slot. @returns whether there was one */
+/** Assigns the next free slot to a claim, if there is one. A job that is not running gets reserved slots only with `kept`. */
 function take(claim: Claim, board: Board, kept: boolean): boolean {
   const barred = !kept && claim.job.account.phase !== 'running' ? board.kept : undefined
   for (; claim.next < claim.order.length; claim.next++) {
@@ -129,7 +129,7 @@ function give(claim: Claim, slot: string, board: Board): void {
   board.claims.set(slot, claim)
 }
 
-/** Hands out what is left, one slot at a time. */
+/** Hands out the remaining slots one at a time. */
 function spread(claims: readonly Claim[], board: Board): void {
   for (const claim of claims) claim.next = 0
   let open = claims.filter(c => c.got.length < c.job.max)
@@ -140,8 +140,8 @@ function spread(claims: readonly Claim[], board: Board): void {
   }
 }
 
-/** A job that would lose a slot and get another keeps its own, where the two can be swapped: each move costs a start and a generation. */
-function stay(claims: readonly Claim[], board: Board): void {
+/** Swaps slots between claims so that jobs keep the slots that they hold. Each move would cost a trainer start and a generation change. */
+function keepHeldSlots(claims: readonly Claim[], board: Board): void {
   for (const claim of claims) {
     const held = new Set(claim.order.slice(0, claim.held))
     for (const own of held) {
@@ -156,13 +156,16 @@ function stay(claims: readonly Claim[], board: Board): void {
   }
 }
 
-/** Who gets the next slot: the higher priority, who has fewer, who has used less. An odd one changes hands once a turn. */
+/** Orders claims for the next slot by higher priority, fewer slots and less usage. A leftover slot changes hands once per time slice. */
 function compare(a: Claim, b: Claim): number {
   const used = ({ job, held, got }: Claim) => job.account.tag - (held > got.length ? job.slice : 0)
   return b.priority - a.priority || a.got.length - b.got.length || used(a) - used(b) || before(a.job, b.job)
 }
 
-/** Slots it holds come first, then free ones, then those that are about to be, then those that others are to give back; each by rendezvous. */
+/**
+ * Creates a job's claim. It prefers the slots that it holds, then free slots, then slots that are being released, and finally the slots of
+ * other jobs. Rendezvous hashing orders the slots within each class.
+ */
 function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[]): Claim {
   const holders = new Map(open.map(s => [s.name, s.holder]))
   const grade = (slot: string) => {
@@ -173,22 +176,22 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[]): 
   return { job, priority, order, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
 }
 
-/** Whether a slot could hold a trainer of the job. */
+/** Whether a slot could host a trainer of the job. */
 export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'requires'> & { account: { unfit: string[] } }): boolean {
   const { where, requires = [], account } = job
   if (!requires.every(feature => slot.features?.includes(feature))) return false
   return Object.entries(where).every(([key, value]) => slot.labels[key] === value) && !account.unfit.includes(slot.name)
 }
 
-function lacks(job: QueuedJob, there: number): string {
-  return `waits for ${devices(job.min, job)}: this mesh has ${there} that could serve it`
+function tooFewDevices(job: QueuedJob, available: number): string {
+  return `waits for ${devices(job.min, job)}: this mesh has ${available} that could run it`
 }
 
-function waitsFor(job: QueuedJob, need: number, could: readonly QueueSlot[]): string {
-  const held = could.map(slot => slot.holder).filter(holder => holder !== undefined && holder !== '' && holder !== job.job)
+function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[]): string {
+  const held = eligible.map(slot => slot.holder).filter(holder => holder !== undefined && holder !== '' && holder !== job.job)
   const holders = [...new Set(held)].sort()
   const whom = holders.length === 0 ? '' : `, held by ${holders.length === 1 ? 'job' : 'jobs'} ${holders.slice(0, 3).join(', ')}`
-  return `waits for its share: ${devices(need, job)} of ${could.length}${whom}${holders.length > 3 ? ' and others' : ''}`
+  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}`
 }
 
 function devices(count: number, { where }: QueuedJob): string {

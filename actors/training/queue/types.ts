@@ -1,57 +1,57 @@
 /**
- * What the queue of a mesh decides on. No node keeps the queue: every job's crew decides by the same pure function (`plan-core.ts`)
- * over the jobs, accounts and leases that all nodes have been told of, and owners of devices admit or refuse.
+ * The inputs and outputs of the scheduler. No node owns the queue. Every job's coordinator evaluates the same pure function
+ * (`plan-core.ts`) over the replicated jobs, accounts and leases, and the node that owns a device grants or refuses its lease.
  */
 import { z } from 'zod'
 import { MAX_TRAINERS } from '../../../common/index.ts'
 
 const time = z.number().nonnegative().max(Number.MAX_SAFE_INTEGER)
 
-/** What is kept of a job's place in the queue, by its job actor. */
+/** A job's usage account, which the job's actor stores. */
 export const accountSchema = z.object({
-  /** `blocked`: it may not run yet, whatever is free. */
+  /** `blocked` means that the job could not run even if all devices were free. */
   phase: z.enum(['blocked', 'waiting', 'running']),
-  /** Since when it is in its phase, ms since 1970. */
+  /** When the job entered this phase, in milliseconds since 1970. */
   since: time,
-  /** Priority with which it began to run, ageing included. */
+  /** The priority with which the job started to run, including aging. */
   granted: z.number(),
-  /** Device-milliseconds that it has used, counted from where the others stood when it came: the least goes first. */
+  /** The fair-queueing tag: the device-milliseconds used, counted from the floor at the job's arrival. The smallest tag runs first. */
   tag: time,
-  /** Device-milliseconds that it has used in all. */
+  /** The total device-milliseconds that the job has used. */
   used: time,
-  /** How often it was given devices. */
+  /** How often the job was given devices. */
   turns: time,
-  /** How often it had to give them all back. */
+  /** How often the job had to release all of its devices. */
   preempted: time,
-  /** Whether it ever trained: it may then go on with fewer trainers where the mesh has lost devices. */
+  /** Whether the job has ever trained. If so, it may continue with fewer trainers when the mesh has lost devices. */
   begun: z.boolean(),
-  /** Slots that cannot serve it: their data or device is not what it needs. */
+  /** The slots that are ineligible for the job, because their data or device is unsuitable. */
   unfit: z.array(z.string().max(256)).max(MAX_TRAINERS)
 })
 
 export type Account = z.infer<typeof accountSchema>
 
-/** A job as the plan sees it. */
+/** The planner's view of a job. */
 export interface QueuedJob {
   job: string
   priority: number
-  /** Trainers that it needs to run, and that it can use. */
+  /** The minimum and maximum number of trainers. */
   min: number
   max: number
-  /** Labels that a node must carry. */
+  /** The labels that a node must have. */
   where: Record<string, string>
   /** The features that a node's release must support. */
   requires?: readonly string[] | undefined
   /** Milliseconds since 1970. */
   submitted: number
-  /** Milliseconds that a turn lasts at the least. */
+  /** The job's time slice in milliseconds. */
   slice: number
   account: Account
-  /** `blocked`: a job before it has not ended. `ending`: it keeps what it holds until it has ended. */
+  /** A `blocked` job waits for a dependency. An `ending` job keeps its slots until it has ended. */
   state: 'ready' | 'blocked' | 'ending'
 }
 
-/** One device that can hold a trainer. */
+/** A device that can host one trainer. */
 export interface QueueSlot {
   /** `NODE/DEVICE`. */
   name: string
@@ -60,32 +60,32 @@ export interface QueueSlot {
   labels: Record<string, string>
   /** The features that its node's release supports. */
   features?: readonly string[]
-  /** The job whose trainer holds it, or `''` where anything else does. */
+  /** The job whose trainer holds the slot, or `''` if something else holds it. It is absent if the slot is free. */
   holder?: string
-  /** An actor or a program has it, for as long as it likes. */
+  /** Whether an actor or a program has leased the slot, which it may keep indefinitely. */
   aside?: boolean
-  /** A job has just let go of it: it is free as soon as its trainer has ended. */
+  /** Whether a job has just released the slot. It is free as soon as the trainer has exited. */
   releasing?: boolean
 }
 
-/** What the plan says of one job. */
-export interface Allotment {
-  /** Slots that it should use now; it takes those that are free, and gives back all others. */
+/** One job's part of the plan. */
+export interface Allocation {
+  /** The slots that the job should use now. It takes those that are free, and releases any others that it holds. */
   slots: string[]
-  /** What it waits for, where it has none. */
+  /** A message that explains what the job waits for, if it has no slots. */
   waits?: string
-  /** Whether nothing but other jobs' shares keeps it from running. */
+  /** Whether the job could run if other jobs released their slots. */
   runnable: boolean
 }
 
-/** What the plan says. */
+/** The allocation of slots to all jobs. */
 export interface Plan {
-  jobs: Map<string, Allotment>
-  /** Where a job that comes now begins to count: the least tag of those that run, or could. */
+  jobs: Map<string, Allocation>
+  /** The starting tag for a new job, which is the smallest tag of the runnable jobs. */
   floor: number
 }
 
-/** The account of a job of which nothing is known yet. */
+/** Returns the account of a job that has not reported any usage yet. */
 export function freshAccount(submitted: number): Account {
   return { phase: 'blocked', since: submitted, granted: 0, tag: 0, used: 0, turns: 0, preempted: 0, begun: false, unfit: [] }
 }

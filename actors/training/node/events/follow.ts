@@ -7,18 +7,18 @@ import type { NodeAgent } from '../agent.ts'
 import type { LocalJob } from '../local-job.ts'
 import { EventFilter, type ReceivedEvent } from './event-filter.ts'
 import type { JournalEntry } from './journal.ts'
-import { parseToldEvent } from './received-event.ts'
+import { parseReceivedEvent } from './received-event.ts'
 
 export const FOLLOW_PROTOCOL = '/gradmesh/follow/1.0.0'
 const requestSchema = z.object({ job: z.string().max(256), live: z.boolean() })
-/** Entries that wait for a slow reader, over all nodes. */
-const MAX_WAITING = 10_000
-/** A node that says nothing of its past in this time is merged as it comes, ms. */
-const PAST_DEADLINE = 3000
-/** The end of a job is told once all nodes have said all, or none has said more for so long, ms. */
-const LAST_WORDS = 1000
+/** The limit on entries that are buffered for a slow reader, over all nodes. */
+const MAX_BUFFERED_ENTRIES = 10_000
+/** If a node has not sent its history in this time, its entries are passed on as they arrive instead of being sorted. */
+const HISTORY_TIMEOUT_MS = 3000
+/** The final state is emitted once all streams have ended, or no event has arrived for this long. */
+const FINAL_QUIET_MS = 1000
 
-/** Serves this node's share of a job's events to other nodes: JSON lines, `null` where the past ends. */
+/** Serves the events that this node recorded for a job to other nodes. Each frame is one JSON entry, and `null` ends the history. */
 export function serveFollow(mesh: Mesh, agent: NodeAgent): () => void {
   return mesh.handleStream(FOLLOW_PROTOCOL, async function* (request, { signal }) {
     const parsed = requestSchema.safeParse(decode(request))
@@ -38,7 +38,7 @@ interface Source {
   /** Whether the node has sent all of its history, so that its entries now arrive as they happen. */
   live: boolean
   ended: boolean
-  /** Number of the last entry taken, and the latest time of any: a node that comes back is read from its start again. */
+  /** The number of the last entry taken and the latest time of any entry. They filter repeats when a node is read again from the start. */
   last: { n: number; time: number }
 }
 
@@ -51,11 +51,11 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
   const stop = new AbortController()
   const signal = options.signal === undefined ? stop.signal : AbortSignal.any([options.signal, stop.signal])
   const sources = new Map<string, Source>()
-  /** The newest first: it is taken from the end, since many are slow to shift. */
+  /** The merged history, newest first. Entries are popped from the end, because shifting a large array is slow. */
   let past: Received[] = []
   const queue: Received[] = []
   const filter = new EventFilter()
-  /** Lets the sources go on that are ahead of the reader. */
+  /** Callbacks that resume the sources which are blocked by backpressure. */
   const blocked = new Set<() => void>()
   const release = () => {
     for (const resume of blocked) resume()
@@ -63,10 +63,10 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
   }
   let wake = () => {}
   let merged = false
-  const deadline = performance.now() + PAST_DEADLINE
+  const deadline = performance.now() + HISTORY_TIMEOUT_MS
 
   const take = (source: Source, entry: JournalEntry) => {
-    // After a power cut a node may count on from an older number.
+    // After a power failure a node may continue from an older number, so the time is compared too.
     if (entry.n <= source.last.n && entry.time <= source.last.time) return
     source.last = { n: entry.n, time: Math.max(entry.time, source.last.time) }
     const received = { ...entry, node: source.node, live: source.live }
@@ -96,11 +96,11 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
             source.live = true
             settle(source)
           } else take(source, entry)
-          // A slow reader holds up the nodes it reads from, not this one's memory.
-          while (merged && queue.length >= MAX_WAITING && !signal.aborted) await new Promise<void>(resolve => blocked.add(resolve))
+          // Backpressure: a slow reader blocks the sources instead of filling this node's memory.
+          while (merged && queue.length >= MAX_BUFFERED_ENTRIES && !signal.aborted) await new Promise<void>(resolve => blocked.add(resolve))
         }
       } catch {
-        // The node died or does not know the job yet: it is asked again while it lives.
+        // The node died or does not know the job yet. `update` reopens the stream while the node is alive.
       }
       source.ended = true
       settle(source)
@@ -121,19 +121,19 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
   const onAbort = () => wake()
   options.signal?.addEventListener('abort', onAbort)
   let end: JobEvent | undefined
-  let heard = 0
+  let lastEventAt = 0
   try {
     while (options.signal?.aborted !== true) {
       const received = past.pop() ?? queue.shift()
-      if (queue.length < MAX_WAITING) release()
+      if (queue.length < MAX_BUFFERED_ENTRIES) release()
       if (received !== undefined) {
         const { event } = received
         if (event.type === 'state' && isFinal(event.state)) end ??= event
         else yield* filter.accept(received)
-        heard = performance.now()
+        lastEventAt = performance.now()
         continue
       }
-      const silent = live && end !== undefined && performance.now() - heard > LAST_WORDS
+      const silent = live && end !== undefined && performance.now() - lastEventAt > FINAL_QUIET_MS
       const ended = merged && [...sources.values()].every(s => s.ended)
       if (silent || (ended && (!live || job.result !== undefined))) break
       await new Promise<void>(resolve => {
@@ -163,9 +163,9 @@ async function* entries(
   }
   const request = encode({ job: job.record.job, live })
   for await (const frame of mesh.stream(peer, FOLLOW_PROTOCOL, request, { signal })) {
-    // What is no entry at all ends the reading of that node.
+    // A malformed entry throws, which ends the stream from this node.
     const entry = entrySchema.parse(JSON.parse(new TextDecoder().decode(frame)))
-    const event = entry === null ? undefined : parseToldEvent(entry.event)
+    const event = entry === null ? undefined : parseReceivedEvent(entry.event)
     if (entry === null) yield undefined
     else if (event !== undefined) yield { ...entry, event }
   }

@@ -5,7 +5,7 @@ import { checkFormatVersion, type Logger, silentLogger } from '../../../../commo
 import { makeFolder } from '../../../../mesh/index.ts'
 import { type JobEvent, restoreNaN } from '../../service-types.ts'
 
-/** One event of this node's share of a job, numbered from 1. */
+/** One event that this node recorded for a job. Entries are numbered from 1. */
 export interface JournalEntry {
   n: number
   /** Milliseconds since 1970 by this node's clock. */
@@ -15,25 +15,25 @@ export interface JournalEntry {
 
 /** The format version of a line. Each line has its own, because several releases may have appended to one file. */
 const VERSION = 1
-/** Entries kept in memory; older ones are in the file alone. */
-const MAX_MEMORY = 20_000
-/** Of those, entries that stay in memory once no more are added. */
-const MAX_CLOSED = 1000
-/** Bytes at the end of its file that a journal begins from: about as many entries as it keeps in memory. */
-const RECENT = 8 * 2 ** 20
-/** Characters that wait for a disk that cannot be written; of more the oldest are lost. */
-const MAX_WAITING = 2 ** 20
+/** The limit on entries in memory. Older entries are only in the file. */
+const MAX_ENTRIES = 20_000
+/** The number of entries that stay in memory after the journal is closed. */
+const MAX_ENTRIES_WHEN_CLOSED = 1000
+/** How much of the end of its file a journal loads. That is about as many entries as it keeps in memory. */
+const LOADED_BYTES = 8 * 2 ** 20
+/** The limit on text that is buffered while the disk cannot be written. Beyond it the oldest text is dropped. */
+const MAX_UNWRITTEN_CHARS = 2 ** 20
 
-/** What one node's trainers and job actors reported about one job: a file of JSON lines, and whoever follows it. */
+/** Records the events that this node's trainers and coordinator report for one job in a file of JSON lines, and streams them to readers. */
 export class Journal {
   readonly #path: string
   readonly #logger: Logger
   readonly #entries: JournalEntry[] = []
   readonly #listeners = new Set<() => void>()
-  #waiting = ''
+  #unwritten = ''
   #scheduled = false
-  /** Whether the file may end in the middle of a line, which must not swallow the next one. */
-  #cut = true
+  /** Whether the file may end in a partial line. The next write then starts with a newline, so that its first entry stays readable. */
+  #mayEndMidLine = true
   #failing = false
   #writing: Promise<void> = Promise.resolve()
   #count = 0
@@ -43,39 +43,39 @@ export class Journal {
   constructor(path: string, logger: Logger = silentLogger) {
     this.#path = path
     this.#logger = logger
-    // Without its file a journal still serves whoever follows; the node must not end over it.
+    // A new job has no file yet. A journal also works from memory if its file is unusable, and `#write` logs that.
     this.#loaded = this.#load().catch(() => {})
   }
 
-  /** Adds an event; it is on disk a moment later. */
+  /** Adds an event. It is written to disk asynchronously. */
   add(event: JobEvent): void {
     this.#loaded = this.#loaded.then(() => {
       const entry = { n: ++this.#count, time: Date.now(), event }
       this.#keep(entry)
-      this.#waiting += JSON.stringify({ version: VERSION, ...entry }) + '\n'
+      this.#unwritten += JSON.stringify({ version: VERSION, ...entry }) + '\n'
       this.#schedule()
       for (const listener of this.#listeners) listener()
     })
   }
 
-  /** Resolves once everything added so far is written, or cannot be. */
+  /** Resolves once all events added so far have been written, or the write has failed. */
   async flush(): Promise<void> {
     await this.#loaded
-    if (this.#waiting !== '') this.#schedule()
+    if (this.#unwritten !== '') this.#schedule()
     await this.#writing
   }
 
-  /** Writes what was added. No more will be: readers come to their end. */
+  /** Flushes the journal and ends all live readers. Call it after the last event. */
   async close(): Promise<void> {
     await this.flush()
     this.#closed = true
-    this.#entries.splice(0, Math.max(0, this.#entries.length - MAX_CLOSED))
+    this.#entries.splice(0, Math.max(0, this.#entries.length - MAX_ENTRIES_WHEN_CLOSED))
     for (const listener of this.#listeners) listener()
   }
 
   /**
-   * Entries in order, those of the past first; `undefined` marks the moment where the past ends. Ends when the journal is closed,
-   * or at that mark unless `live`.
+   * Yields all entries in order, with one `undefined` between the history and the live entries. It ends when the journal is closed, or
+   * after the history if `live` is false.
    */
   async *read(options: { live: boolean; signal?: AbortSignal }): AsyncGenerator<JournalEntry | undefined> {
     await this.flush()
@@ -123,24 +123,24 @@ export class Journal {
   }
 
   #keep(entry: JournalEntry): void {
-    // Behind a gap, which a full disk may have left, memory begins anew: entries are found by their numbers.
+    // Entries are indexed by number, so memory must hold a contiguous range. A full disk may have left a gap in the file.
     if (this.#entries.length > 0 && this.#entries.at(-1)!.n !== entry.n - 1) this.#entries.length = 0
     this.#entries.push(entry)
-    if (this.#entries.length > MAX_MEMORY) this.#entries.splice(0, MAX_MEMORY / 4)
+    if (this.#entries.length > MAX_ENTRIES) this.#entries.splice(0, MAX_ENTRIES / 4)
   }
 
   async #load(): Promise<void> {
     makeFolder(dirname(this.#path))
     const { size } = await stat(this.#path)
-    for await (const entry of this.#readFile(Math.max(0, size - RECENT))) {
-      // What was written in part was written again.
+    for await (const entry of this.#readFile(Math.max(0, size - LOADED_BYTES))) {
+      // A write that failed partway was repeated, so the file may contain an entry twice.
       if (entry.n <= this.#count) continue
       this.#count = entry.n
       this.#keep(entry)
     }
   }
 
-  /** Entries of the file, from the first that begins behind `start`. Chunk by chunk, so that the node does other work in between. */
+  /** Yields the entries that begin at or after byte `start`. It reads in chunks, so that it does not block the event loop. */
   async *#readFile(start = 0): AsyncGenerator<JournalEntry> {
     let rest = ''
     let warned = false
@@ -165,7 +165,7 @@ export class Journal {
         }
       }
     } catch (error) {
-      this.#logger.warn(`past events of a job are left out: ${(error as Error).message}`)
+      this.#logger.warn(`cannot read the earlier events of a job: ${(error as Error).message}`)
     }
   }
 
@@ -176,23 +176,23 @@ export class Journal {
   }
 
   async #write(): Promise<void> {
-    const text = this.#waiting
-    this.#waiting = ''
+    const text = this.#unwritten
+    this.#unwritten = ''
     this.#scheduled = false
     try {
-      await appendFile(this.#path, this.#cut ? `\n${text}` : text)
-      this.#cut = false
+      await appendFile(this.#path, this.#mayEndMidLine ? `\n${text}` : text)
+      this.#mayEndMidLine = false
       this.#failing = false
     } catch (error) {
-      if (!this.#failing) this.#logger.warn(`events of a job wait in memory until they can be written: ${(error as Error).message}`)
+      if (!this.#failing) this.#logger.warn(`cannot write the events of a job, so they wait in memory: ${(error as Error).message}`)
       this.#failing = true
-      this.#cut = true
-      this.#waiting = (text + this.#waiting).slice(-MAX_WAITING)
+      this.#mayEndMidLine = true
+      this.#unwritten = (text + this.#unwritten).slice(-MAX_UNWRITTEN_CHARS)
     }
   }
 }
 
-/** Undefined for a line that was cut short, and for an empty one. */
+/** Parses one line of the file. Returns undefined if the line is empty or truncated. */
 function parsed(line: string): (JournalEntry & { version?: unknown }) | undefined {
   if (line === '') return undefined
   try {

@@ -2,19 +2,19 @@ import { z } from 'zod'
 import { MAX_TRAINERS } from '../../../../common/index.ts'
 import type { JobEvent } from '../../service-types.ts'
 
-/** A peer's text goes to terminals: without control characters. */
+/** Text from a peer is printed to terminals, so its control characters are removed. */
 const text = z.string().transform(printable)
 const id = z.string().max(256)
 const count = z.number().int().nonnegative()
-/** JSON has no NaN, and a loss that diverged is one. */
-const figure = z
+/** JSON encodes NaN as null, and the loss of a diverged run is NaN. */
+const metric = z
   .number()
   .nullable()
   .transform(value => value ?? Number.NaN)
 const states = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped'] as const
 
-/** A job's event as another node tells it. What a later release says besides is left as it is. */
-const toldEvent = z.discriminatedUnion('type', [
+/** A job event from another node. Unknown fields, which a later release may add, are preserved. */
+const eventSchema = z.discriminatedUnion('type', [
   z.looseObject({
     type: z.literal('metrics'),
     job: id,
@@ -23,15 +23,15 @@ const toldEvent = z.discriminatedUnion('type', [
     step: count,
     epoch: count,
     samples: count,
-    loss: figure,
-    samplesPerSecond: figure,
-    staleness: figure.optional(),
+    loss: metric,
+    samplesPerSecond: metric,
+    staleness: metric.optional(),
     bytesSent: z.number(),
     channels: z.record(id, z.number()).optional(),
-    computeMs: figure,
-    exchangeMs: figure,
-    updateMs: figure.optional(),
-    aheadMs: figure.optional(),
+    computeMs: metric,
+    exchangeMs: metric,
+    updateMs: metric.optional(),
+    aheadMs: metric.optional(),
     time: z.number()
   }),
   z.looseObject({
@@ -39,9 +39,9 @@ const toldEvent = z.discriminatedUnion('type', [
     job: id,
     epoch: count,
     step: count,
-    accuracy: figure.optional(),
-    loss: figure,
-    worstLocalAccuracy: figure.optional()
+    accuracy: metric.optional(),
+    loss: metric,
+    worstLocalAccuracy: metric.optional()
   }),
   z.looseObject({ type: z.literal('generation'), job: id, generation: count, members: z.array(id).max(MAX_TRAINERS), reason: text }),
   z.looseObject({ type: z.literal('epoch'), job: id, epoch: count, committed: count, duplicated: count }),
@@ -52,13 +52,13 @@ const toldEvent = z.discriminatedUnion('type', [
   z.looseObject({ type: z.literal('checkpoint'), job: id, step: count, name: id })
 ])
 
-/** @returns undefined for what is no event that this release knows */
-export function parseToldEvent(value: unknown): JobEvent | undefined {
-  const parsed = toldEvent.safeParse(value)
+/** Validates an event from another node. Returns undefined if it is invalid or of a type that this release does not know. */
+export function parseReceivedEvent(value: unknown): JobEvent | undefined {
+  const parsed = eventSchema.safeParse(value)
   return parsed.success ? parsed.data : undefined
 }
 
 function printable(text: string): string {
-  // biome-ignore lint/suspicious/noControlCharactersInRegex: they are what is taken out
+  // biome-ignore lint/suspicious/noControlCharactersInRegex: the purpose is to remove them
   return text.replace(/[\x00-\x1f\x7f-\x9f]/g, ' ').slice(0, 4000)
 }

@@ -6,40 +6,43 @@ import type { Agreement } from '../../../../mesh/index.ts'
 import { parseGenerationKey } from '../../job/records.ts'
 import type { LocalJob } from '../local-job.ts'
 
-/** Checkpoints offered of one job: the newest; and of one that has ended. */
-const OFFERED = 4
-const OFFERED_ENDED = 1
-/** Between two looks at registers that belong to nothing, ms. */
-const REGISTERS_LOOK = 3_600_000
-/** The file that marks the folder of a job that has ended, for when nobody knows the job any more. */
-const ENDED = 'ended'
-/** Folders of jobs that nobody knows go after so long, ms: a mesh that was off for weeks hears from their actors of those that have not ended. */
-const FORGOTTEN = 180 * 86_400_000
-const FORGOTTEN_ENDED = 14 * 86_400_000
-/** Who follows a job, or begins from it, may still be about to copy a checkpoint that has just become old, or was read, ms. */
-const GRACE = 60_000
+/** How many of a job's newest checkpoints a node offers while the job runs, and after it has ended. */
+const OFFERED_CHECKPOINTS = 4
+const OFFERED_CHECKPOINTS_ENDED = 1
+/** How often the node looks for orphaned registers. */
+const ORPHAN_CHECK_INTERVAL_MS = 3_600_000
+/** The name of a marker file in the folder of an ended job. It still shows that the job ended once the job's records have expired. */
+const ENDED_MARKER = 'ended'
+/**
+ * How long the folder of an unknown job is kept. It is long for a job that has not ended, because a mesh that was down for weeks
+ * rediscovers such jobs from their actors.
+ */
+const UNKNOWN_JOB_TTL_MS = 180 * 86_400_000
+const ENDED_JOB_TTL_MS = 14 * 86_400_000
+/** A checkpoint is kept this long after it became old or was last read, because a client or trainer may be about to copy it. */
+const GRACE_PERIOD_MS = 60_000
 
-/** The checkpoint that a job's file belongs to, if any. */
+/** Returns the name of the checkpoint that a job's file belongs to, if any. */
 function checkpointOf(name: string): string | undefined {
   return /^checkpoints\/([^/]+)\//.exec(name)?.[1]
 }
 
-/** Whether a file belongs to a checkpoint older than those of the job that this node offers. */
+/** Whether a file belongs to a checkpoint that is too old for this node to offer. */
 export function isOld(job: Pick<LocalJob, 'files' | 'result'>, name: string): boolean {
   const checkpoint = checkpointOf(name)
   if (checkpoint === undefined) return false
   const newer = new Set([...job.files.keys()].map(checkpointOf).filter(other => other !== undefined && other > checkpoint))
-  return newer.size >= (job.result === undefined ? OFFERED : OFFERED_ENDED)
+  return newer.size >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
 }
 
 interface Use {
   readers: number
-  /** When it was last seen to be read, or became old. */
+  /** When the checkpoint was last read, or when it became old. */
   at: number
   old: boolean
 }
 
-/** Removes checkpoints that this node offers no more, and none that is being read. */
+/** Deletes the checkpoints that this node no longer offers, except while they are being read. */
 export class OldCheckpoints {
   readonly #clock: Clock
   readonly #uses = new WeakMap<LocalJob, Map<string, Use>>()
@@ -48,7 +51,7 @@ export class OldCheckpoints {
     this.#clock = clock
   }
 
-  /** Keeps the checkpoint that `name` is of. @returns ends that */
+  /** Protects the checkpoint that contains the file `name` from deletion. Returns a function that ends the protection. */
   hold(job: LocalJob, name: string): () => void {
     const checkpoint = checkpointOf(name)
     if (checkpoint === undefined) return () => {}
@@ -66,7 +69,7 @@ export class OldCheckpoints {
     for (const checkpoint of new Set(old.map(name => checkpointOf(name)!))) {
       const use = this.#use(job, checkpoint)
       if (!use.old) Object.assign(use, { old: true, at: now })
-      if (use.readers > 0 || now - use.at < GRACE) continue
+      if (use.readers > 0 || now - use.at < GRACE_PERIOD_MS) continue
       for (const name of old) if (checkpointOf(name) === checkpoint) job.files.delete(name)
       this.#uses.get(job)?.delete(checkpoint)
       await rm(join(job.folder, 'checkpoints', checkpoint), { recursive: true, force: true })
@@ -82,22 +85,22 @@ export class OldCheckpoints {
   }
 }
 
-/** Marks the folders of jobs that have ended. @returns these jobs */
+/** Writes the marker file into the folders of ended jobs, and returns those jobs. */
 export async function markEnded(folder: string, find: (job: string) => LocalJob | undefined): Promise<LocalJob[]> {
   const jobs = (await readdir(folder).catch(() => [])).map(find).filter(job => job?.result !== undefined) as LocalJob[]
-  // On a full disk, which has no room for the marks, the rest of the work is wanted most.
-  for (const job of jobs) await writeFile(join(job.folder, ENDED), '').catch(() => {})
+  // A failed write is ignored. If the disk is full, it is all the more important that the cleanup continues.
+  for (const job of jobs) await writeFile(join(job.folder, ENDED_MARKER), '').catch(() => {})
   return jobs
 }
 
-/** Removes folders of jobs that nobody knows any more and in which nothing was written for long: for two weeks where the job has ended. */
+/** Deletes the folders of unknown jobs that have not been modified for 180 days, or for two weeks if the job has ended. */
 export async function removeForgotten(folder: string, known: (job: string) => boolean): Promise<void> {
   for (const job of await readdir(folder).catch(() => [])) {
     if (known(job)) continue
-    // The two weeks begin when it is first found unknown: this node may have been off for as long.
-    const [mark, found] = [join(folder, job, ENDED), join(folder, job, 'forgotten')]
+    // The rename modifies the folder, so the two weeks start when the job is first found unknown. This node may have been down that long.
+    const [mark, found] = [join(folder, job, ENDED_MARKER), join(folder, job, 'forgotten')]
     if (existsSync(mark)) await rename(mark, found)
-    const age = existsSync(found) ? FORGOTTEN_ENDED : FORGOTTEN
+    const age = existsSync(found) ? ENDED_JOB_TTL_MS : UNKNOWN_JOB_TTL_MS
     const paths = ['.', 'checkpoints', 'events.jsonl'].map(name => join(folder, job, name))
     const times = await Promise.all(
       paths.map(path =>
@@ -112,19 +115,23 @@ export async function removeForgotten(folder: string, known: (job: string) => bo
 }
 
 /**
- * Forgets registers of jobs that nobody here knows, and of nothing at all, once they are an hour old: any member can have them kept, and
- * there is room for only so many. Those of actors are the runtime's own to forget.
+ * Periodically deletes consensus registers that have belonged to no known job for an hour. Any member can create registers, and a node
+ * stores only a limited number. The registers of actors are left to the runtime.
  *
- * @returns ends that
+ * @returns a function that stops the periodic check
  */
-export function forgetStrays(agreement: Pick<Agreement, 'keys' | 'forget'>, known: (job: string) => boolean, clock: Clock): () => void {
-  let strays = new Set<string>()
+export function forgetOrphanedRegisters(
+  agreement: Pick<Agreement, 'keys' | 'forget'>,
+  known: (job: string) => boolean,
+  clock: Clock
+): () => void {
+  let orphans = new Set<string>()
   let cancel = () => {}
   const look = () => {
     const found = agreement.keys().filter(key => !key.startsWith('actor/') && !known(parseGenerationKey(key)?.job ?? ''))
-    for (const key of found) if (strays.has(key)) agreement.forget(key)
-    strays = new Set(found)
-    cancel = clock.setTimer(REGISTERS_LOOK, look)
+    for (const key of found) if (orphans.has(key)) agreement.forget(key)
+    orphans = new Set(found)
+    cancel = clock.setTimer(ORPHAN_CHECK_INTERVAL_MS, look)
   }
   look()
   return () => cancel()

@@ -7,43 +7,43 @@ import type { Mesh } from '../../../../mesh/index.ts'
 import { readManifest, startOf } from '../../checkpoint/saved-run.ts'
 import { type Block, RECORD_TTL, type Start } from '../../job/records.ts'
 import { decodeOrUndefined, type LocalJob } from '../local-job.ts'
-import { FAREWELL } from '../record-expiry.ts'
+import { FORGOTTEN_RECORD_TTL_MS } from '../record-expiry.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
-import { checkMissing, offered, offersOf, readOffer, wholeCheckpoints } from './offers.ts'
+import { checkMissing, completeCheckpoints, offered, offersOf, readOffer } from './offers.ts'
 
-/** Folder of a job's folder that holds the files of its model. */
-const MODEL = 'model'
+/** The subfolder of a job's folder that holds the model's files. */
+const MODEL_FOLDER = 'model'
 
 export const FILE_PROTOCOL = '/gradmesh/file/1.0.0'
-/** How often what jobs left behind is looked through, ms. */
-const SWEEP = 3_600_000
-/** Nodes that keep a copy of each checkpoint and model. */
+/** How often the files of old jobs are garbage collected. */
+const SWEEP_INTERVAL_MS = 3_600_000
+/** The number of nodes that keep a copy of each checkpoint and model. */
 const COPIES = 3
-/** How long a copy on another node is waited for, ms. */
-const COPY_PATIENCE = 25_000
-/** A job whose nodes were all off waits so long, ms, for the one that holds a newer checkpoint than those at hand. */
-const LATER_PATIENCE = 60_000
-/** How often a file is asked for of all that hold it, and the first pause between, ms. */
-const ATTEMPTS = 4
-const PAUSE = 100
+/** How long to wait until another node has a copy. */
+const REPLICA_TIMEOUT_MS = 25_000
+/** For this long after the node has started, a job waits for a missing node that holds a newer checkpoint than the available ones. */
+const MISSING_HOLDER_TIMEOUT_MS = 60_000
+/** How often a fetch tries all holders of a file, and the initial delay between two attempts. */
+const FETCH_ATTEMPTS = 4
+const RETRY_DELAY_MS = 100
 
 const requestSchema = z.object({ job: z.string().max(256), cid: z.string().max(128) })
 
 export interface FilesInit {
   mesh: Mesh
   logger: Logger
-  /** Where the jobs' folders lie. */
+  /** The folder that contains one folder per job. */
   folder: string
   job(id: string): LocalJob | undefined
 }
 
-/** The files that jobs leave behind: announced by their content, fetched from whoever holds them, copied to a few nodes. */
+/** Distributes the files of jobs. It announces local files by content id, fetches files from their holders, and keeps replicas. */
 export class Files {
   readonly #init: FilesInit
   readonly #offs: (() => void)[] = []
   readonly #fetching = new Map<string, { cid: string; transfer: Promise<string>; signal: AbortSignal | undefined }>()
-  /** Files of jobs that are about to be submitted here, by job. */
+  /** The input files of jobs that are about to be submitted on this node, by job id. */
   readonly #adopted = new Map<string, Block[]>()
   readonly #discovering = new WeakMap<LocalJob, Promise<void>>()
   readonly #old = new OldCheckpoints(systemClock)
@@ -56,9 +56,9 @@ export class Files {
 
   start(): void {
     const { mesh, logger } = this.#init
-    const sweep = () => void this.sweep().catch(error => logger.warn(`old jobs' folders stay: ${error.message}`))
+    const sweep = () => void this.sweep().catch(error => logger.warn(`cannot remove the folders of old jobs: ${error.message}`))
     sweep()
-    const timer = setInterval(sweep, SWEEP).unref()
+    const timer = setInterval(sweep, SWEEP_INTERVAL_MS).unref()
     this.#offs.push(
       () => clearInterval(timer),
       mesh.handleStream(FILE_PROTOCOL, request => this.#serve(request)),
@@ -75,18 +75,21 @@ export class Files {
     for (const off of this.#offs) off()
   }
 
-  /** Removes what jobs that have ended leave behind, save their newest checkpoints, and what nobody knows any more. */
+  /** Deletes all but the newest checkpoint of each ended job, and the folders of jobs that have long been forgotten. */
   async sweep(): Promise<void> {
     const { folder, job } = this.#init
     for (const ended of await markEnded(folder, job)) {
-      // Nobody may count on what goes with the next sweep.
+      // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
       if ([...ended.files.keys()].some(name => isOld(ended, name))) await this.#announce(ended)
       this.#removeOld(ended)
     }
     await removeForgotten(folder, id => job(id) !== undefined)
   }
 
-  /** Announces files below the job's folder. Of a model another node has a copy then: who hears that a job is done may end this one. */
+  /**
+   * Announces files in the job's folder. For the exported model it also waits until another node has a copy, because the user may stop
+   * this node as soon as the job is done.
+   */
   async offer(job: LocalJob, names: string[]): Promise<void> {
     for (const name of names) job.files.set(name, await describe(job.folder, name))
     await this.#announce(job)
@@ -94,41 +97,43 @@ export class Files {
     if (names.includes('model.onnx')) await this.copied(job, names)
   }
 
-  /** Forgets a job that has ended, with its folder. */
+  /** Deletes the folder of an ended job and withdraws its offer. */
   async forget(job: LocalJob): Promise<void> {
     await this.#discovering.get(job)
     const offered = job.files.size > 0
     job.files.clear()
-    // First, since on a full disk nothing can be announced before.
+    // The folder is deleted first, because the announcement cannot be stored on a full disk.
     await rm(job.folder, { recursive: true, force: true })
     if (offered) await this.#announce(job)
   }
 
-  /** Takes note of the files that a job which has just become known has here: those it was submitted with, and what an earlier life of this node left. */
+  /** Indexes and announces the local files of a newly known job: its submitted inputs, and the files from before this node restarted. */
   async discover(job: LocalJob): Promise<void> {
     for (const block of this.#adopted.get(job.record.job) ?? []) job.files.set(block.name, block)
     this.#adopted.delete(job.record.job)
-    const looked = this.#look(job)
-    this.#discovering.set(job, looked)
-    await looked
+    const scan = this.#scan(job)
+    this.#discovering.set(job, scan)
+    await scan
     if (job.files.size > 0) await this.#announce(job)
   }
 
-  async #look(job: LocalJob): Promise<void> {
+  async #scan(job: LocalJob): Promise<void> {
     const names = await readdir(job.folder, { recursive: true, withFileTypes: true }).catch(() => [])
-    // Processes that were killed while they wrote left these; nobody writes here yet.
-    const cut = names.filter(entry => entry.isFile() && entry.name.endsWith('.part'))
-    await Promise.all(cut.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
+    // Partial files are left by processes that were killed while writing. Nothing writes to this folder yet, so they are safe to delete.
+    const partial = names.filter(entry => entry.isFile() && entry.name.endsWith('.part'))
+    await Promise.all(partial.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
     for (const entry of names) {
       const name = join(entry.parentPath, entry.name).slice(job.folder.length + 1)
       if (!entry.isFile() || !offered.test(name) || job.files.has(name)) continue
       try {
         job.files.set(name, await describe(job.folder, name))
-      } catch {}
+      } catch {
+        // A file that has disappeared or cannot be read is not offered.
+      }
     }
   }
 
-  /** Takes a checkpoint's folder as the beginning of a job that is about to be submitted. */
+  /** Copies a checkpoint into the folder of a job that is about to be submitted, as the job's starting point. */
   async adopt(job: string, checkpoint: string): Promise<Block[]> {
     const folder = join(this.#init.folder, job)
     await mkdir(join(folder, 'resume'), { recursive: true })
@@ -140,42 +145,42 @@ export class Files {
     )
   }
 
-  /** Where the model's files of a job lie on this node. */
+  /** Returns the local folder of a job's model files. */
   modelFolder(job: string): string {
-    return join(this.#init.folder, job, MODEL)
+    return join(this.#init.folder, job, MODEL_FOLDER)
   }
 
-  /** Takes files that lie in {@link Files.modelFolder} as the model of a job that is about to be submitted. */
+  /** Registers files in {@link Files.modelFolder} as the model of a job that is about to be submitted. */
   async adoptModel(job: string, names: string[]): Promise<Block[]> {
     return await this.#adopt(
       job,
-      names.map(name => `${MODEL}/${name}`)
+      names.map(name => `${MODEL_FOLDER}/${name}`)
     )
   }
 
-  /** Forgets a job that was not submitted after all, with its folder. */
+  /** Deletes the folder of a job whose submission failed or was cancelled. */
   async abandon(job: string): Promise<void> {
     this.#adopted.delete(job)
     await rm(join(this.#init.folder, job), { recursive: true, force: true })
   }
 
-  /** What is known of a file once need not be read again when the job begins, a moment later. */
+  /** Hashes input files and remembers the result, so that {@link Files.discover} need not read them again a moment later. */
   async #adopt(job: string, names: string[]): Promise<Block[]> {
     const blocks = await Promise.all(names.map(name => describe(join(this.#init.folder, job), name)))
     this.#adopted.set(job, [...(this.#adopted.get(job) ?? []), ...blocks])
     return blocks
   }
 
-  /** Brings the model's files of a job to this node, where it carries any. */
+  /** Fetches the job's model files to this node, if it has any. */
   async fetchModel(job: LocalJob): Promise<void> {
     for (const block of job.record.model ?? []) {
-      if (!block.name.startsWith(`${MODEL}/`) || !offered.test(block.name))
-        throw new MalformedError(`the job names ${block.name} as its model`)
+      if (!block.name.startsWith(`${MODEL_FOLDER}/`) || !offered.test(block.name))
+        throw new MalformedError(`the job record has an invalid model file name: ${block.name}`)
       await this.#fetch(job, block)
     }
   }
 
-  /** Every file of a job that some node holds. What one that is away offered last counts while others may still have it. */
+  /** Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. */
   list(job: LocalJob): Block[] {
     const files = this.#held(job)
     const { mesh } = this.#init
@@ -188,7 +193,7 @@ export class Files {
     return [...files.values()].sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  /** Files that this node or another that lives holds, by name. */
+  /** Returns the files that this node or another live node holds, by name. */
   #held(job: LocalJob): Map<string, Block> {
     const { mesh } = this.#init
     const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))
@@ -199,7 +204,7 @@ export class Files {
     return files
   }
 
-  /** The content of a file, from this node or any that holds it. @throws NotFoundError */
+  /** Yields the content of a file, which is first fetched from another node if necessary. @throws NotFoundError */
   async *read(job: LocalJob, name: string, signal?: AbortSignal): AsyncGenerator<Uint8Array> {
     const release = this.#old.hold(job, name)
     try {
@@ -209,14 +214,14 @@ export class Files {
     }
   }
 
-  /** Where a file lies on this node, fetched if need be. @throws NotFoundError */
+  /** Returns the local path of a file, and fetches the file if necessary. @throws NotFoundError */
   async #find(job: LocalJob, name: string, signal?: AbortSignal): Promise<string> {
     const offered = () => job.files.get(name) ?? this.list(job).find(f => f.name === name)
     for (let block = offered(); block !== undefined; ) {
       try {
         return await this.#fetch(job, block, signal)
       } catch (error) {
-        // Its holder may have written it anew, as the last checkpoint when the job is stopped.
+        // The holder may have rewritten the file, as happens to the last checkpoint when a job is stopped.
         const now = offered()
         if (!(error instanceof NotFoundError) || now === undefined || now.cid === block.cid) throw error
         block = now
@@ -225,7 +230,7 @@ export class Files {
     throw new NotFoundError(`no live node holds ${name} of job ${job.record.job}`)
   }
 
-  /** Where the job's first checkpoint lies on this node, fetched if need be; undefined when the job begins from its seed. */
+  /** Returns the local paths of the `--resume` checkpoint, and fetches it if necessary. Returns undefined if the job has none. */
   async resumePaths(job: LocalJob): Promise<{ state: string; manifest: string } | undefined> {
     if (job.record.resume === undefined) return undefined
     return { state: await this.#resumePath(job, '.safetensors'), manifest: await this.#resumePath(job, 'manifest.json') }
@@ -237,7 +242,7 @@ export class Files {
     return await this.#fetch(job, block)
   }
 
-  /** Where a checkpoint that this job wrote lies on this node, fetched if need be. */
+  /** Returns the local paths of a checkpoint that this job wrote, and fetches it if necessary. */
   async checkpointPaths(job: LocalJob, checkpoint: string): Promise<{ state: string; manifest: string }> {
     const path = (part: string) => this.#find(job, `checkpoints/${checkpoint}/${part}`)
     const release = this.#old.hold(job, `checkpoints/${checkpoint}/`)
@@ -249,16 +254,17 @@ export class Files {
   }
 
   /**
-   * Where the job goes on when no trainer holds a state of it: its newest checkpoint, else where it began. Every change of
-   * generation waits for this, so only manifests are fetched; trainers that need the tensors have them fetched.
+   * Returns the point from which the job resumes if no trainer holds its state: its newest checkpoint, or else its original start. Every
+   * generation change waits for this, so only manifests are fetched. Trainers that need the tensors request them later.
    *
-   * @throws UnreachableError while a node is waited for that has yet to come back and holds a newer one
+   * @throws UnreachableError while the job waits for a missing node that holds a newer checkpoint
    */
   async beginning(job: LocalJob): Promise<Start> {
     await this.#discovering.get(job)
-    const checkpoints = wholeCheckpoints(this.#held(job).keys())
+    const checkpoints = completeCheckpoints(this.#held(job).keys())
     const { mesh } = this.#init
-    if (checkpoints.length === 0 || performance.now() - this.#started < LATER_PATIENCE) checkMissing(mesh, job.record.job, checkpoints[0])
+    if (checkpoints.length === 0 || performance.now() - this.#started < MISSING_HOLDER_TIMEOUT_MS)
+      checkMissing(mesh, job.record.job, checkpoints[0])
     for (const checkpoint of checkpoints) {
       try {
         return { ...startOf(await readManifest(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
@@ -270,7 +276,7 @@ export class Files {
     return startOf(await readManifest(await this.#resumePath(job, 'manifest.json')))
   }
 
-  /** Waits until one of `nodes`, or any other, has a copy of all these files, but not for ever. @returns whether one has */
+  /** Waits for a limited time until one of `nodes` (by default, any other node) has all of these files. Returns whether one has. */
   async copied(job: LocalJob, names: readonly string[], nodes?: readonly string[]): Promise<boolean> {
     const { mesh } = this.#init
     const live = () => mesh.alive().filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
@@ -278,9 +284,9 @@ export class Files {
       offersOf(mesh, job.record.job).some(
         ({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name))
       )
-    const end = performance.now() + COPY_PATIENCE
+    const end = performance.now() + REPLICA_TIMEOUT_MS
     while (!this.#closed && !has() && live().length > 0 && performance.now() < end)
-      await pause(systemClock, PAUSE, new AbortController().signal)
+      await pause(systemClock, RETRY_DELAY_MS, new AbortController().signal)
     return has()
   }
 
@@ -288,16 +294,16 @@ export class Files {
     const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
     const { mesh } = this.#init
     await mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
-      ttl: blocks.length === 0 ? FAREWELL : RECORD_TTL,
+      ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL,
       durable: true
     })
   }
 
   #removeOld(job: LocalJob): void {
-    this.#old.remove(job).catch(error => this.#init.logger.warn(`old checkpoints of job ${job.record.job} stay: ${error.message}`))
+    this.#old.remove(job).catch(error => this.#init.logger.warn(`cannot remove old checkpoints of job ${job.record.job}: ${error.message}`))
   }
 
-  /** Fetches a file from whoever alive announces its content. @returns its path on this node */
+  /** Fetches a file from a live node that offers its content, and returns its local path. */
   async #fetch(job: LocalJob, block: Block, signal?: AbortSignal): Promise<string> {
     const path = pathOf(job.folder, block.name)
     while (job.files.get(block.name)?.cid !== block.cid) {
@@ -307,7 +313,7 @@ export class Files {
         this.#fetching.set(path, { cid: block.cid, transfer, signal })
         return await transfer
       }
-      // Two that want the same file wait for one transfer, and share its failure; but who began it may have given it up.
+      // Concurrent callers share one transfer and its failure. If the caller that started it has cancelled it, this one tries again.
       const over = running.transfer.catch(error => {
         if (running.cid === block.cid && !running.signal?.aborted) throw error
       })
@@ -321,7 +327,7 @@ export class Files {
     await this.#discovering.get(job)
     if (job.files.get(block.name)?.cid === block.cid) return path
     let last: unknown = new NotFoundError(`no live node holds ${block.name} of job ${job.record.job}; try again when its holder is back`)
-    for (let attempt = 0; attempt < ATTEMPTS; attempt++) {
+    for (let attempt = 0; attempt < FETCH_ATTEMPTS; attempt++) {
       const alive = mesh.alive()
       const holders = offersOf(mesh, job.record.job)
         .filter(o => o.holder !== mesh.peer && alive.includes(o.holder) && o.blocks.some(b => b.cid === block.cid))
@@ -337,14 +343,14 @@ export class Files {
           last = error
         }
       }
-      // A connection that broke is soon made again; what nobody holds is not found a moment later.
+      // A retry helps if a connection broke, but not if no node holds the file.
       if (holders.length === 0 || signal?.aborted) break
-      await pause(systemClock, PAUSE * 2 ** attempt, signal ?? new AbortController().signal)
+      await pause(systemClock, RETRY_DELAY_MS * 2 ** attempt, signal ?? new AbortController().signal)
     }
     throw last
   }
 
-  /** Keeps a copy of what another node announced, when this node is among those that should. */
+  /** Replicates the files that another node has offered, if rendezvous hashing selects this node for that. */
   async #copy(key: string, payload: Uint8Array, author: string): Promise<void> {
     const { mesh, logger } = this.#init
     const job = this.#init.job(key.slice(0, key.indexOf('/')))
@@ -356,17 +362,17 @@ export class Files {
     ).slice(0, COPIES - 1)
     if (!keepers.includes(mesh.peer)) return
     const ofModel = ({ name }: Block) => name.startsWith('model.onnx')
-    // Who is about to say that the job is done waits for a copy of its model.
+    // The exported model is copied and announced first, because the job cannot finish until it has a replica.
     for (const part of [blocks.filter(ofModel), blocks.filter(block => !ofModel(block))]) {
       let copied = false
       for (const block of part) {
-        // What this node holds under a name is never replaced by a peer's word, and what it has removed stays so.
+        // A peer's offer never replaces a local file, and never brings back a file that this node has deleted.
         if (job.files.has(block.name) || isOld(job, block.name) || this.#init.job(job.record.job) !== job) continue
         try {
           await this.#fetch(job, block)
           copied = true
         } catch (error) {
-          logger.debug(`no copy of ${block.name}: ${(error as Error).message}`)
+          logger.debug(`cannot copy ${block.name}: ${(error as Error).message}`)
         }
       }
       if (copied) await this.#announce(job)

@@ -7,41 +7,41 @@ import { InvalidParametersError, MAX_BULK_CHUNK, MalformedError } from '../../..
 import { digestId } from '../../../runtime/index.ts'
 import type { Block } from '../../job/records.ts'
 
-/** Resolves a file's name below a job's folder. @throws InvalidParametersError when it leads out of it */
+/** Returns the path of a file in a job's folder. @throws InvalidParametersError if the name is invalid or leads out of the folder */
 export function pathOf(folder: string, name: string): string {
   if (!/^[\w.-]+(\/[\w.-]+)*$/.test(name) || name.split('/').some(part => part === '..' || part === '.')) {
-    throw new InvalidParametersError(`${JSON.stringify(name.slice(0, 80))} is no file name of a job`)
+    throw new InvalidParametersError(`${JSON.stringify(name.slice(0, 80))} is not a valid name for a job's file`)
   }
   return join(folder, name)
 }
 
-/** Of files this large, bytes, a note beside them says what they hold. */
-const NOTED = 2 ** 20
+/** The content id of a file of at least this size is cached in a hidden file next to it. */
+const MIN_CACHED_BYTES = 2 ** 20
 
-/** A file of a job's folder by its content: CIDv1, raw, sha2-256. A large one that has not changed since is not read again. */
+/** Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed. */
 export async function describe(folder: string, name: string): Promise<Block> {
   const path = pathOf(folder, name)
   const { size, mtimeMs } = await stat(path)
-  const note = join(dirname(path), `.${basename(path)}.cid`)
-  const [bytes, time, known, end] = size < NOTED ? [] : (await readFile(note, 'utf8').catch(() => '')).split(' ')
+  const cacheFile = join(dirname(path), `.${basename(path)}.cid`)
+  const [bytes, time, known, end] = size < MIN_CACHED_BYTES ? [] : (await readFile(cacheFile, 'utf8').catch(() => '')).split(' ')
   if (known !== undefined && end === '.' && bytes === String(size) && time === String(mtimeMs)) return { name, cid: known, bytes: size }
   const hash = createHash('sha256')
   for await (const chunk of createReadStream(path)) hash.update(chunk)
   const cid = digestId(hash.digest())
-  // Where there is no room for it the file is read again.
-  if (size >= NOTED) await writeFile(note, `${size} ${mtimeMs} ${cid} .`).catch(() => {})
+  // If the cache cannot be written, the file is simply hashed again next time.
+  if (size >= MIN_CACHED_BYTES) await writeFile(cacheFile, `${size} ${mtimeMs} ${cid} .`).catch(() => {})
   return { name, cid, bytes: size }
 }
 
-/** The bytes of a file, in chunks that fit a frame. */
+/** Yields the content of a file in chunks that fit into a frame. */
 export async function* chunks(path: string): AsyncGenerator<Uint8Array> {
   for await (const chunk of createReadStream(path, { highWaterMark: MAX_BULK_CHUNK })) yield chunk as Uint8Array
 }
 
 /**
- * Writes a file whose content is known by its id; it appears only when the content is right.
+ * Writes a file atomically. It appears under its name only once its content has been verified.
  *
- * @throws MalformedError when the bytes are not those of `block.cid`
+ * @throws MalformedError if the content does not match the size or content id in `block`
  */
 export async function store(folder: string, block: Block, content: AsyncIterable<Uint8Array>): Promise<void> {
   const path = pathOf(folder, block.name)
@@ -54,7 +54,7 @@ export async function store(folder: string, block: Block, content: AsyncIterable
       async function* () {
         for await (const chunk of content) {
           bytes += chunk.length
-          if (bytes > block.bytes) throw new MalformedError(`${block.name}: more bytes arrive than the ${block.bytes} announced`)
+          if (bytes > block.bytes) throw new MalformedError(`${block.name}: received more than the announced ${block.bytes} bytes`)
           hash.update(chunk)
           yield chunk
         }
@@ -62,7 +62,7 @@ export async function store(folder: string, block: Block, content: AsyncIterable
       createWriteStream(temporary, { flush: true })
     )
     if (bytes !== block.bytes || digestId(hash.digest()) !== block.cid) {
-      throw new MalformedError(`${block.name}: what arrived is not the content ${block.cid}`)
+      throw new MalformedError(`${block.name}: the received data does not match the content id ${block.cid}`)
     }
     await rename(temporary, path)
   } finally {

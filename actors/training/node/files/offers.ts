@@ -4,15 +4,15 @@ import type { Mesh } from '../../../../mesh/index.ts'
 import type { Block } from '../../job/records.ts'
 import { decodeOrUndefined } from '../local-job.ts'
 
-/** What a job leaves behind and nodes keep for one another; nothing else in a job's folder is a peer's to name. */
+/** Matches the names of the files that nodes exchange. A peer must not be able to name any other file in a job's folder. */
 export const offered =
   /^(model\.onnx(\.data)?|model\/\w[\w.-]{0,99}|(checkpoints\/\d{1,16}|resume)\/(state\.safetensors|manifest\.json|\w[\w.-]{0,150}\.(caffemodel|solverstate)))$/
-/** Largest file taken from a peer: parameters and optimizer state of the largest model. */
-const MAX_FILE = 64 * 2 ** 30
+/** The largest file that is accepted from a peer. It fits the parameters and optimizer state of the largest model. */
+const MAX_FILE_BYTES = 64 * 2 ** 30
 /** An offer of version 1 is a bare list of files, which release 0.1.0 reads too. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
 const offerSchema = z
-  .array(z.object({ name: z.string().regex(offered), cid: z.string().max(128), bytes: z.number().int().nonnegative().max(MAX_FILE) }))
+  .array(z.object({ name: z.string().regex(offered), cid: z.string().max(128), bytes: z.number().int().nonnegative().max(MAX_FILE_BYTES) }))
   .max(256)
 
 /** The files of a job that a node offers. @throws MalformedError if the payload is not an offer, or is one of a newer version */
@@ -24,7 +24,7 @@ export function readOffer(payload: Uint8Array): Block[] {
   return data
 }
 
-/** What every node last said that it holds of a job, those that are away included. */
+/** Returns every node's latest offer for a job, including the offers of nodes that are down. */
 export function offersOf({ records }: Pick<Mesh, 'records'>, job: string): { holder: string; blocks: Block[] }[] {
   return records
     .list('job-files')
@@ -39,13 +39,13 @@ export function offersOf({ records }: Pick<Mesh, 'records'>, job: string): { hol
     })
 }
 
-/** The files without which a checkpoint is none. */
+/** Returns the names of the files that a complete checkpoint needs. */
 export function partsOf(checkpoint: string): string[] {
   return ['state.safetensors', 'manifest.json'].map(part => `checkpoints/${checkpoint}/${part}`)
 }
 
-/** The checkpoints that are whole among files of these names, the newest first. */
-export function wholeCheckpoints(files: Iterable<string>): string[] {
+/** Returns the checkpoints that are complete among these files, newest first. */
+export function completeCheckpoints(files: Iterable<string>): string[] {
   const names = new Set(files)
   const checkpoints = new Set([...names].flatMap(name => /^checkpoints\/([^/]+)\//.exec(name)?.[1] ?? []))
   return [...checkpoints]
@@ -55,15 +55,15 @@ export function wholeCheckpoints(files: Iterable<string>): string[] {
 }
 
 /**
- * While the nodes of a restarted mesh come up: one that is yet to come may hold what the job would else lose.
+ * Keeps a job from losing progress while a mesh restarts: a node that has not returned yet may hold its newest checkpoint.
  *
- * @param newest - the checkpoint at hand
- * @throws UnreachableError when such a node holds a newer one
+ * @param newest - the newest available checkpoint
+ * @throws UnreachableError if a missing node holds a newer checkpoint
  */
 export function checkMissing(mesh: Pick<Mesh, 'records' | 'missing'>, job: string, newest = ''): void {
   const missing = mesh.missing()
   for (const { holder, blocks } of offersOf(mesh, job)) {
-    const [latest = ''] = missing.includes(holder) ? wholeCheckpoints(blocks.map(b => b.name)) : []
+    const [latest = ''] = missing.includes(holder) ? completeCheckpoints(blocks.map(b => b.name)) : []
     if (latest > newest) throw new UnreachableError(`waits for node ${holder}, which holds checkpoint ${latest}`)
   }
 }

@@ -1,7 +1,7 @@
 // How a job comes to its end: here, who writes its last checkpoint.
 import t from 'tap'
 import { evaluatorsOf } from '../../../../actors/training/job/group.ts'
-import { Endings, type EndingsInit } from '../../../../actors/training/node/completion.ts'
+import { JobCompletion, type JobCompletionInit } from '../../../../actors/training/node/completion.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, memberOn } from '../job/jobs.ts'
@@ -14,7 +14,7 @@ t.test('where the evaluator has no state yet, the next trainer writes the checkp
     trainers.map(m => m.trainer)
   ).map(trainer => trainer.slice(2))
   const asked: string[] = []
-  const endings = (able: string[]) => {
+  const completion = (able: string[]) => {
     asked.length = 0
     const at = (_: unknown, node: string) => ({
       call: async () => {
@@ -23,10 +23,10 @@ t.test('where the evaluator has no state yet, the next trainer writes the checkp
         return { name: '00000007', step: 7 }
       }
     })
-    return new Endings({ runtime: { at }, logger: silentLogger } as unknown as EndingsInit)
+    return new JobCompletion({ runtime: { at }, logger: silentLogger } as unknown as JobCompletionInit)
   }
-  t.same(await endings(order.slice(1)).checkpoint(job, trainers), { name: '00000007', step: 7 })
+  t.same(await completion(order.slice(1)).checkpoint(job, trainers), { name: '00000007', step: 7 })
   t.same(asked, order.slice(0, 2))
-  await t.rejects(endings([]).checkpoint(job, trainers), { message: `${order[2]} has no state` })
-  t.equal(await endings(order).checkpoint(job, []), undefined)
+  await t.rejects(completion([]).checkpoint(job, trainers), { message: `${order[2]} has no state` })
+  t.equal(await completion(order).checkpoint(job, []), undefined)
 })

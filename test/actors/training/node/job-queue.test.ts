@@ -9,7 +9,7 @@ import { jobOf } from '../job/jobs.ts'
 
 t.test('a job that its actor knows to have ended is not trained again: its end is told anew', async t => {
   const job = new LocalJob(jobOf(), t.testdir())
-  job.crew = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
+  job.coordinator = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
   const result = ended('done', '')
   const told = Promise.withResolvers<unknown[]>()
   const queue = new JobQueue({
@@ -18,18 +18,18 @@ t.test('a job that its actor knows to have ended is not trained again: its end i
     logger: silentLogger,
     jobs: () => [job],
     job: () => job,
-    never: () => {},
-    over: async (...word: unknown[]) => told.resolve(word)
+    skip: () => {},
+    conclude: async (...word: unknown[]) => told.resolve(word)
   } as unknown as JobQueueInit)
-  queue.tend(job)
+  queue.maintain(job)
   t.same(await told.promise, [job, result])
 })
 
-t.test('devices whose trainers a crew has yet to hear of stay the job’s; those it has let go of do not', async t => {
+t.test('devices whose trainers a coordinator does not know yet stay the job’s; those it has let go of do not', async t => {
   const job = new LocalJob(jobOf({ trainers: 'all' }), t.testdir())
   const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }], held: { 'cpu:0': holderOf(job.record.job) } }
   const share = (trainers: unknown[] | undefined) => {
-    job.crew = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
+    job.coordinator = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
     const queue = new JobQueue({
       mesh: { alive: () => ['a'], capabilities: () => capabilities, records: { on: () => () => {} } },
       jobs: () => [job],
@@ -47,8 +47,8 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
   const jobs = given.map(([spec, devices], i) => {
     const job = new LocalJob({ ...jobOf(spec), job: `job${i}`, submitted: Date.now() + i }, folder)
     const begun = devices.length > 0
-    job.crew = { trainers: [], usage: { slots: devices.map(d => `a/cpu:${d}`), begun, refused: [] } } as unknown as JobCoordinator
-    job.standing = { n: 1, account: { ...freshAccount(Date.now()), phase: begun ? 'running' : 'waiting' } }
+    job.coordinator = { trainers: [], usage: { slots: devices.map(d => `a/cpu:${d}`), begun, refused: [] } } as unknown as JobCoordinator
+    job.usage = { n: 1, account: { ...freshAccount(Date.now()), phase: begun ? 'running' : 'waiting' } }
     for (const device of devices) held[`cpu:${device}`] = holderOf(job.record.job)
     return job
   })
@@ -65,7 +65,7 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
 
 t.test('a job that gives a device up for another does not take a free one while its trainer ends', async t => {
   const { jobs, shares } = nodeOf(t.testdir(), [{ trainers: { min: 2, max: 3 } }, [0, 1, 2]], [{ trainers: 2 }, []])
-  jobs[0]!.crew!.usage.slots.pop()
+  jobs[0]!.coordinator!.usage.slots.pop()
   t.same(shares().map(String), ['0,1', '2,3'])
 })
 
@@ -80,7 +80,7 @@ t.test('one job gives way to an urgent one, and the other stays where it is, als
         [{ trainers: 2 }, [2 - first, 3 - first]],
         [{ trainers: 1, priority: 9 }, []]
       )
-      if (ending) jobs[1]!.crew!.usage.slots.length = 0
+      if (ending) jobs[1]!.coordinator!.usage.slots.length = 0
       const [kept, left, urgent] = shares()
       t.same([kept, left, urgent!.length], [stays, [], 1])
     }

@@ -2,7 +2,13 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { forgetStrays, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/training/node/files/cleanup.ts'
+import {
+  forgetOrphanedRegisters,
+  isOld,
+  markEnded,
+  OldCheckpoints,
+  removeForgotten
+} from '../../../../actors/training/node/files/cleanup.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { jobOf } from '../job/jobs.ts'
 
@@ -78,7 +84,7 @@ t.test('registers of what nobody knows go when they were there an hour before', 
     return () => {}
   }
   const agreement = { keys: () => [...keys], forget: (key: string) => void keys.delete(key) }
-  forgetStrays(agreement, job => job === 'j1' || (job === 'j2' && keys.size < 5), { now: () => 0, setTimer })
+  forgetOrphanedRegisters(agreement, job => job === 'j1' || (job === 'j2' && keys.size < 5), { now: () => 0, setTimer })
   keys.add('job/j2/1')
   t.equal(keys.size, 5)
   look()

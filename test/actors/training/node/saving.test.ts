@@ -1,11 +1,11 @@
 // What becomes of a job whose node ends: others go on with it, or it is saved. Mesh and runtime answer as the test says.
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
-import type { Endings } from '../../../../actors/training/node/completion.ts'
+import type { JobCompletion } from '../../../../actors/training/node/completion.ts'
 import type { Files } from '../../../../actors/training/node/files/file-exchange.ts'
 import { partsOf } from '../../../../actors/training/node/files/offers.ts'
 import { LocalJob } from '../../../../actors/training/node/local-job.ts'
-import { copyBeforeEnd, type SavingInit, saveBeforeEnd, stayingNodes } from '../../../../actors/training/node/saving.ts'
+import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from '../../../../actors/training/node/saving.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'
 
@@ -13,7 +13,7 @@ import { jobOf } from '../job/jobs.ts'
 const alive = setInterval(() => {}, 1000)
 t.teardown(() => clearInterval(alive))
 
-/** Node a ends, one of a, b and c. @param init.staying - those that say that they stay; `trainers` are undefined where no crew answers */
+/** Stops node a of a, b and c. `staying` are the nodes that stay, and `trainers` is undefined if no coordinator answers. */
 async function end(t: Test, init: { staying: string[]; trainers?: string[]; silent?: string[]; voters?: string[] }): Promise<string> {
   const said: string[] = []
   const job = new LocalJob(jobOf(), t.testdir())
@@ -30,10 +30,10 @@ async function end(t: Test, init: { staying: string[]; trainers?: string[]; sile
     runtime: { at: (_: unknown, node: string) => ({ call: (method: string) => answer(method, node) }) },
     clock: { ...systemClock, setTimer: (_delay: number, callback: () => void) => systemClock.setTimer(0, callback) },
     logger: { ...silentLogger, info: (text: string) => said.push(text), warn: (text: string) => said.push(text) },
-    endings: { checkpoint: async () => ({ name: '00000007', step: 7, samples: 56 }) } as unknown as Endings,
+    completion: { checkpoint: async () => ({ name: '00000007', step: 7, samples: 56 }) } as unknown as JobCompletion,
     files: { copied: async (_job: unknown, _name: string, nodes: string[]) => nodes.length > 0 } as unknown as Files
   } as unknown as SavingInit
-  const outcome = await saveBeforeEnd(job, await stayingNodes(saving), saving)
+  const outcome = await saveBeforeShutdown(job, await stayingNodes(saving), saving)
   t.equal(said.length, outcome === undefined ? 1 : 0, 'a checkpoint is reported in one line')
   return outcome ?? said[0]!
 }
@@ -58,7 +58,7 @@ t.test('the newest checkpoint of a job that is not training is copied, unless a 
     const job = new LocalJob(jobOf(), t.testdir())
     for (const block of blocksOf('00000007')) job.files.set(block.name, block)
     const names: string[] = []
-    await copyBeforeEnd(job, ['b'], {
+    await copyBeforeShutdown(job, ['b'], {
       mesh: { records: { list: () => [{ key: 'j1/b', author: 'b', payload: encode(blocksOf(elsewhere)) }] } },
       logger: silentLogger,
       files: { offer: async () => {}, copied: async (_job: LocalJob, wanted: string[]) => names.push(...wanted) > 0 }

@@ -1,7 +1,7 @@
 // What a job could not do is refused before anything begins.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../../actors/training/ledger/index.ts'
-import { checkBatch, checkStanding, checkStrategy, idleSteps, withEpochs } from '../../../../actors/training/node/submission.ts'
+import { checkBatch, checkResumePoint, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/node/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { defaults } from '../../../processes/embedded.ts'
 
@@ -46,9 +46,9 @@ t.test('in the middle of an epoch a run goes on only where every sample is train
   commit(ledger, 2, 0, 'a')
   const ahead = { ...between, ledger: encodeLedger(ledger) }
   const { ledger: _, ...synchronous } = { ...between, progress: { step: 9, epoch: 1, position: 8 } }
-  const goesOn = (saved: typeof synchronous, next: JobSpec, data = 'd') => t.doesNotThrow(() => checkStanding('run', saved, next, data))
+  const goesOn = (saved: typeof synchronous, next: JobSpec, data = 'd') => t.doesNotThrow(() => checkResumePoint('run', saved, next, data))
   const refused = (saved: typeof synchronous, next: JobSpec, message: RegExp, data = 'd') =>
-    t.throws(() => checkStanding('run', saved, next, data), { name: 'InvalidParametersError', message })
+    t.throws(() => checkResumePoint('run', saved, next, data), { name: 'InvalidParametersError', message })
 
   for (const next of [spec, gossip, { ...gossip, batch: 5, seed: 2 }]) goesOn(between, next, 'other')
   goesOn(ahead, gossip)
@@ -56,7 +56,7 @@ t.test('in the middle of an epoch a run goes on only where every sample is train
   goesOn(synchronous, { ...spec, batch: 5 })
   refused(ahead, { ...gossip, batch: 16 }, /run .*epoch 2.*another batch.*--epochs 3 first/)
   refused(ahead, spec, /--strategy allreduce/)
-  refused(ahead, { ...gossip, epochs: 2 }, /give --epochs 3 or more/)
+  refused(ahead, { ...gossip, epochs: 2 }, /pass --epochs 3 or more/)
   refused(synchronous, gossip, /--strategy gossip.*--epochs 2 first/)
   refused(synchronous, { ...spec, seed: 2 }, /another --seed/)
   refused(synchronous, spec, /other data/, 'other')
@@ -80,10 +80,10 @@ t.test('steps that are left are those of the trainers that take them', async t =
 
 t.test('steps at rate 0 are told', async t => {
   const spec: JobSpec = { ...defaults, batch: 8, epochs: 4, schedule: { policy: 'cosine', maxSteps: 16 } }
-  t.match(idleSteps(spec, 8, 64), /from step 16 on the rate is 0.*--max-steps 32/)
-  t.match(idleSteps(spec, 32, 64, { progress: { step: 16, epoch: 2, position: 0 } }), /--max-steps 20/)
-  t.equal(idleSteps({ ...spec, steps: 16 }, 8, 64), undefined)
-  t.equal(idleSteps({ ...spec, epochs: 2 }, 8, 64), undefined)
-  t.equal(idleSteps({ ...spec, schedule: { policy: 'cosine', maxSteps: 16, min: 0.1 } }, 8, 64), undefined)
-  t.equal(idleSteps({ ...spec, schedule: { policy: 'fixed' } }, 8, 64), undefined)
+  t.match(zeroLrWarning(spec, 8, 64), /the learning rate is 0 from step 16 on.*--max-steps 32/)
+  t.match(zeroLrWarning(spec, 32, 64, { progress: { step: 16, epoch: 2, position: 0 } }), /--max-steps 20/)
+  t.equal(zeroLrWarning({ ...spec, steps: 16 }, 8, 64), undefined)
+  t.equal(zeroLrWarning({ ...spec, epochs: 2 }, 8, 64), undefined)
+  t.equal(zeroLrWarning({ ...spec, schedule: { policy: 'cosine', maxSteps: 16, min: 0.1 } }, 8, 64), undefined)
+  t.equal(zeroLrWarning({ ...spec, schedule: { policy: 'fixed' } }, 8, 64), undefined)
 })

@@ -98,13 +98,13 @@ export class QueueMesh {
     }
     const view = this.#history[this.#random.int(this.#history.length)]!
     const made = plan(view.jobs, view.slots, this.now)
-    const allotment = made.jobs.get(job)
-    if (allotment === undefined) return
-    for (const slot of held) if (!allotment.slots.includes(slot)) held.delete(slot)
+    const allocation = made.jobs.get(job)
+    if (allocation === undefined) return
+    for (const slot of held) if (!allocation.slots.includes(slot)) held.delete(slot)
     const taken = new Set([...this.jobs.values()].flatMap(other => (other === running ? [] : [...other.held])))
-    const free = allotment.slots.filter(slot => !taken.has(slot))
-    if (held.size > 0 || free.length === allotment.slots.length) for (const slot of free) held.add(slot)
-    const phase = !allotment.runnable ? 'blocked' : held.size > 0 ? 'running' : 'waiting'
+    const free = allocation.slots.filter(slot => !taken.has(slot))
+    if (held.size > 0 || free.length === allocation.slots.length) for (const slot of free) held.add(slot)
+    const phase = !allocation.runnable ? 'blocked' : held.size > 0 ? 'running' : 'waiting'
     if (held.size > 0) running.waitingSince = this.now
     if (!turn && phase === running.books.account.phase) return
     const granted = priorityOf({ ...queued, account: running.books.account }, this.now)

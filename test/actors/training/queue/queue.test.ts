@@ -1,9 +1,9 @@
 import t from 'tap'
 import type { LocalJob } from '../../../../actors/training/node/local-job.ts'
-import { checkPlaces, resolveAfter } from '../../../../actors/training/node/submission.ts'
+import { checkEnoughDevices, resolveAfter } from '../../../../actors/training/node/submission.ts'
 import { book } from '../../../../actors/training/queue/account-core.ts'
 import { type After, cycleFrom, type Exit, readinessOf } from '../../../../actors/training/queue/after-core.ts'
-import { AGE, MAX_PRIORITY } from '../../../../actors/training/queue/limits.ts'
+import { AGING_INTERVAL_MS, MAX_PRIORITY } from '../../../../actors/training/queue/limits.ts'
 import { plan, serves } from '../../../../actors/training/queue/plan-core.ts'
 import { freshAccount, type QueuedJob } from '../../../../actors/training/queue/types.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
@@ -99,7 +99,7 @@ t.test('two equal jobs use the same device time, elastic or not, also where thei
 t.test('the lowest priority has its turn, however many of the highest come', async t => {
   const mesh = new QueueMesh(slotsOf([{}], 2), createRng(`${seed}/starve`), 1)
   mesh.submit('low', { priority: 0, min: 2, max: 2 })
-  const bound = (MAX_PRIORITY + 1) * AGE + 10 * 60_000
+  const bound = (MAX_PRIORITY + 1) * AGING_INTERVAL_MS + 10 * 60_000
   let next = 0
   for (let i = 0; i < bound / STEP; i++) {
     while (mesh.jobs.size < 4) mesh.submit(`high${next++}`, { priority: MAX_PRIORITY, min: 1 + (next % 2), max: 2 }, 90_000)
@@ -171,7 +171,7 @@ t.test(
     t.same([...mesh.jobs.get('picky')!.held], ['n0/cpu:0'])
     t.same([...mesh.jobs.get('any')!.held], ['n1/cpu:0'])
     const none = plan([jobOf('x', { where: { gpu: 'b300' }, min: 2 })], slots, 0).jobs.get('x')
-    t.match(none, { slots: [], runnable: false, waits: 'waits for 2 devices with gpu=b300: this mesh has 0 that could serve it' })
+    t.match(none, { slots: [], runnable: false, waits: 'waits for 2 devices with gpu=b300: this mesh has 0 that could run it' })
   }
 )
 
@@ -229,13 +229,13 @@ t.test(
   async t => {
     const spec = (overrides: Partial<JobSpec>) => recordOf({ trainers: 2, ...overrides }).spec
     const slots = slotsOf([{ gpu: 'h200' }, { gpu: 'h200', region: 'eu' }, {}])
-    checkPlaces(spec({ where: { gpu: 'h200' } }), slots, 3)
-    checkPlaces(spec({ trainers: 'all', where: { region: 'eu' } }), slots, 3)
+    checkEnoughDevices(spec({ where: { gpu: 'h200' } }), slots, 3)
+    checkEnoughDevices(spec({ trainers: 'all', where: { region: 'eu' } }), slots, 3)
     const refused = (overrides: Partial<JobSpec>, message: RegExp) =>
-      t.throws(() => checkPlaces(spec(overrides), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
+      t.throws(() => checkEnoughDevices(spec(overrides), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
     refused(
       { where: { gpu: 'b300' } },
-      /^--where gpu=b300: no device is on a node with gpu=b300; labels there are: gpu=h200, region=eu; or give --wait$/
+      /^--where gpu=b300: no device is on a node with gpu=b300; available labels: gpu=h200, region=eu; pass --wait to wait for one$/
     )
     refused({ where: { region: 'eu' } }, /^2 trainers need as many devices with region=eu: this mesh of 3 nodes has 1, 1 too few; /)
     refused({ trainers: { min: 4, max: 9 } }, /^4 trainers need as many devices: this mesh of 3 nodes has 3, 1 too few; /)
@@ -247,7 +247,7 @@ t.test(
     }
     t.same(resolveAfter([{ job: 'first', exit: 'any' }], jobs), [{ job: 'j-1', exit: 'any' }])
     const after = (job: string) => () => resolveAfter([{ job, exit: 'done' }], jobs)
-    t.throws(after('first'), { name: 'InvalidParametersError', message: /job j-1 is failed already.*--after first:any/ })
+    t.throws(after('first'), { name: 'InvalidParametersError', message: /job j-1 has already ended \(failed\).*--after first:any/ })
     t.throws(after('nobody'), { name: 'InvalidParametersError', exitCode: 2, message: '--after nobody: no job is named nobody' })
   }
 )
