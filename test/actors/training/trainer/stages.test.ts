@@ -70,9 +70,13 @@ async function train(t: Test, way: Way): Promise<Trained> {
   const ahead: number[] = []
   const told: number[] = []
   const warnings: string[] = []
+  // Both runs are opened first. The test endpoints admit any peer, and messages on a channel that opens before its Peers exists are lost.
+  const runs = await Promise.all(
+    trainers.map(({ peer }) => TrainingRun.open({ job, provider: 'cpu', threads: 1, folder: join(folder, peer) }))
+  )
   const ran = await Promise.all(
-    trainers.map(async ({ peer: self, endpoint }) => {
-      const run = await TrainingRun.open({ job, provider: 'cpu', threads: 1, folder: join(folder, self) })
+    trainers.map(async ({ peer: self, endpoint }, rank) => {
+      const run = runs[rank]!
       const done = Promise.withResolvers<void>()
       const onMessage = (from: string, message: any) => session.message(from, message)
       const peers = new Peers({ endpoint, self, logger: silentLogger, onMessage, onChange() {} })
