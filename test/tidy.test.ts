@@ -8,8 +8,8 @@ import ts from 'typescript'
 
 const root = dirname(dirname(fileURLToPath(import.meta.url)))
 
-/** What each room of the product may import besides itself; rooms by the longest prefix of a path. */
-const rooms: Record<string, string[]> = {
+/** What each module of the product may import besides itself; modules by the longest prefix of a path. */
+const modules: Record<string, string[]> = {
   common: [],
   'common/text': [],
   native: ['common'],
@@ -27,8 +27,8 @@ const rooms: Record<string, string[]> = {
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
 const around = ['test', 'bench', 'examples', 'scripts']
 
-/** Imports past another room's index.ts, each with its reason. `from` and `to` are prefixes. */
-const pastTheFace: { from: string; to: string; reason: string }[] = [
+/** Imports past another module's index.ts, each with its reason. `from` and `to` are prefixes. */
+const deepImports: { from: string; to: string; reason: string }[] = [
   {
     from: 'cli/',
     to: 'actors/training/service-types.ts',
@@ -46,7 +46,7 @@ const pastTheFace: { from: string; to: string; reason: string }[] = [
     to: 'mesh/bulk/index.ts',
     reason: "a trainer's process moves bulk bytes and nothing else of the mesh: it starts without loading libp2p"
   },
-  { from: 'index.ts', to: 'common/errors.ts', reason: "the package's face shows the errors and not the rest of the ground" },
+  { from: 'index.ts', to: 'common/errors.ts', reason: "the package exports the errors but not the rest of common" },
   { from: 'actors/runtime/sandbox/face.ts', to: 'common/errors.ts', reason: 'the same, of the package as deployed code sees it' }
 ]
 
@@ -64,38 +64,53 @@ const forbiddenNames = new Set([
 const forbiddenMembers = new Set(['Date.now', 'performance.now', 'Math.random', 'process.nextTick', 'crypto.subtle'])
 
 const sources = list('**/*.{ts,mts,mjs,js}').filter(path => !path.endsWith('.d.mts'))
-const product = sources.filter(path => roomOf(path) !== undefined)
+const product = sources.filter(path => moduleOf(path) !== undefined)
 
-t.test('imports go downwards only, and to another room only through its index.ts', async t => {
+t.test('imports go downwards only, and to another module only through its index.ts', async t => {
   const wrong: string[] = []
   for (const path of product) {
-    const from = roomOf(path) as string
+    const from = moduleOf(path) as string
     for (const specifier of importsOf(path)) {
       if (!specifier.startsWith('.')) continue
       const target = posix.normalize(posix.join(posix.dirname(path), specifier))
-      const to = roomOf(target)
+      const to = moduleOf(target)
       if (to === undefined) {
         if (target !== 'package.json') wrong.push(`${path} imports ${target}, which is no part of the product`)
         continue
       }
       if (to === from) continue
-      if (!rooms[from]?.includes(to)) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
+      if (!modules[from]?.includes(to)) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
       else if (target !== `${to}/index.ts` && !excused(path, target)) wrong.push(`${path} imports ${target} past ${to}/index.ts`)
     }
   }
   t.same(wrong, [])
 })
 
+t.test('there are no import cycles, not even between types', async t => {
+  const cycles: string[] = []
+  const done = new Set<string>()
+  const visitFile = (path: string, trail: string[]): void => {
+    if (trail.includes(path)) cycles.push([...trail.slice(trail.indexOf(path)), path].join(' → '))
+    if (trail.includes(path) || done.has(path) || !product.includes(path)) return
+    for (const specifier of importsOf(path)) {
+      if (specifier.startsWith('.')) visitFile(posix.join(posix.dirname(path), specifier), [...trail, path])
+    }
+    done.add(path)
+  }
+  for (const path of product) visitFile(path, [])
+  t.same(cycles, [])
+})
+
 t.test('the simulated world is imported by tests, tools and simulated training only', async t => {
   const wrong = product
-    .filter(path => roomOf(path) !== 'mesh/simulation' && !path.startsWith('experiments/simulator/'))
+    .filter(path => moduleOf(path) !== 'mesh/simulation' && !path.startsWith('experiments/simulator/'))
     .filter(path => importsOf(path).some(specifier => specifier.includes('mesh/simulation/')))
   t.same(wrong, [])
 })
 
-t.test('every room has a face with a module comment and an example', async t => {
-  const wrong = Object.keys(rooms)
-    .filter(room => product.some(path => roomOf(path) === room))
+t.test('every module has an index.ts with a module comment and an example', async t => {
+  const wrong = Object.keys(modules)
+    .filter(room => product.some(path => moduleOf(path) === room))
     .filter(room => room !== 'cli')
     .map(room => posix.join(room, 'index.ts'))
     .filter(path => !existsSync(join(root, path)) || !/@packageDocumentation[\s\S]*@example/.test(read(path)))
@@ -129,7 +144,7 @@ t.test('protocol cores, and what they import, touch no clock, timer, randomness 
   t.ok(cores.size > 0, 'there are cores')
   // A set is walked with what is added to it on the way.
   // The kernels are arithmetic, in whichever language; only how they are loaded is not.
-  for (const path of cores) for (const used of usedBy(path)) if (roomOf(used) !== 'native') cores.add(used)
+  for (const path of cores) for (const used of usedBy(path)) if (moduleOf(used) !== 'native') cores.add(used)
   t.ok(cores.has('mesh/membership/state.ts'), 'also what a core imports is looked at')
   for (const path of cores) {
     for (const specifier of importsOf(path)) if (specifier.startsWith('node:')) wrong.push(`${path} imports ${specifier}`)
@@ -187,7 +202,7 @@ function usedBy(path: string): Set<string> {
   return files
 }
 
-/** Follows `name` from a face to the file that defines it; undefined where it is not among what `path` exports. */
+/** Follows `name` from an index.ts to the file that defines it; undefined where it is not among what `path` exports. */
 function definedIn(path: string, name: string): string | undefined {
   const everything: string[] = []
   for (const node of parse(path).statements) {
@@ -215,14 +230,14 @@ function resolved(path: string, specifier: ts.Expression): string | undefined {
 }
 
 function excused(path: string, target: string): boolean {
-  return pastTheFace.some(({ from, to }) => path.startsWith(from) && target.startsWith(to))
+  return deepImports.some(({ from, to }) => path.startsWith(from) && target.startsWith(to))
 }
 
-/** The room a path of the product lies in; undefined for what is around it. */
-function roomOf(path: string): string | undefined {
+/** Returns the module that contains a path, or undefined for tests and tools. */
+function moduleOf(path: string): string | undefined {
   if (!path.includes('/')) return path === 'index.ts' ? '.' : undefined
   if (around.some(folder => path.startsWith(`${folder}/`))) return undefined
-  return Object.keys(rooms)
+  return Object.keys(modules)
     .filter(room => path.startsWith(`${room}/`))
     .sort((a, b) => b.length - a.length)[0]
 }

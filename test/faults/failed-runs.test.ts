@@ -87,6 +87,20 @@ t.test('the printed command resumes a run that diverged, and so does an earlier 
   t.match(await mesh(cluster, 'train', '--resume', branch), { code: 2, output: /gradmesh-checkpoint\/99/ })
 })
 
+t.test('a growing loss gives a warning, and resuming does not raise the limit for divergence', async t => {
+  const cluster = await Cluster.create(t)
+  const out = join(cluster.folder, 'out')
+  const flags = [...line(cluster, { train: 200, test: 4 }), '--trainers', '1', '--lr', '1.5', '--checkpoint-every', '1']
+  const first = await mesh(cluster, 'train', ...flags, '--evaluate-every', '1', '--steps', '40', '--out', out)
+  t.match(first.output, /the run may be diverging/)
+  const last = await checkFailedFolder(t, out)
+  const second = await mesh(cluster, 'train', '--resume', out, '--json')
+  t.equal(second.code, 1, second.output)
+  t.equal(await checkFailedFolder(t, out), last, 'no worse checkpoint is written')
+  const result = jsonLines(second.output).find(event => event.type === 'result')
+  t.ok(result.step > Number(last.slice(-8)), `the job reports the step ${result.step} at which it failed`)
+})
+
 t.test('a detached job on two nodes fails, and the commands in its message resume it', async t => {
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
