@@ -1,5 +1,6 @@
 import type { Option } from 'commander'
 import {
+  defaultOptimizer,
   type OptimizerSpec,
   optimizerNames,
   parseOptimizer,
@@ -7,8 +8,7 @@ import {
   type Schedule,
   schedulePolicies,
   scheduleSettings,
-  settingsOf,
-  usual
+  settingsOf
 } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { flag } from './options.ts'
@@ -98,7 +98,7 @@ const steps: Parser<number[]> = (name, text) => text.split(',').map(part => inte
 /** @throws InvalidParametersError naming a flag that does not belong to the optimizer */
 export function optimizerOf(flags: UpdateFlags, earlier: OptimizerSpec | undefined): OptimizerSpec {
   const name = flags.optimizer ?? earlier?.name ?? 'sgd'
-  const base = earlier?.name === name ? earlier : { ...usual(name), ...inheritedSettings(earlier, name) }
+  const base = earlier?.name === name ? earlier : { ...defaultOptimizer(name), ...inheritedSettings(earlier, name) }
   return parseOptimizer({ ...base, ...chosen(flags, optimizerFlags, settingsOf(name), `--optimizer ${name}`) })
 }
 

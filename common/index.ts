@@ -11,6 +11,7 @@
  * console.log(rendezvousOwner('job-1', ['node-a', 'node-b', 'node-c']))
  */
 export * from './abortable.ts'
+export * from './clock.ts'
 export * from './core.ts'
 export * from './deadlines.ts'
 export * from './errors.ts'
@@ -20,6 +21,5 @@ export * from './limits.ts'
 export * from './logger.ts'
 export * from './nearest.ts'
 export * from './paths.ts'
-export * from './ports.ts'
 export * from './random.ts'
 export * from './rendezvous.ts'

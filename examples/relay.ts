@@ -1,5 +1,11 @@
 // A complete custom strategy. docs/strategies.md walks through it, and `node examples/relay.ts` trains with it in the simulator.
-import { type ExchangeStrategy, numberOption, onlyKnown, type Range, type StrategyEffect } from '../actors/training/strategies/index.ts'
+import {
+  checkOptionNames,
+  type ExchangeStrategy,
+  numberOption,
+  type Range,
+  type StrategyEffect
+} from '../actors/training/strategies/index.ts'
 import { parseDelay, parseNetwork, realWorkload, simulate } from '../experiments/simulator/index.ts'
 
 interface RelayState {
@@ -39,7 +45,7 @@ export const relay: ExchangeStrategy<RelayState> = {
   synchronous: false,
 
   create(options) {
-    onlyKnown('relay', options, ['pull'])
+    checkOptionNames('relay', options, ['pull'])
     const pull = numberOption('relay', options, 'pull', 0.5, { above: 0, to: 1 })
     return { pull, self: '', size: 0, generation: -1, step: 0, phase: 'new', ring: [], given: 0 }
   },

@@ -2,7 +2,7 @@ import { AdmissionError, type Logger } from '../common/index.ts'
 import {
   type Authority,
   createAuthority,
-  foundMesh,
+  createMesh,
   keyAuthority,
   parseInvite,
   readKeyFile,
@@ -76,7 +76,7 @@ export function resolveCredentials(init: CredentialsInit): Credentials {
     }
   }
   if (key !== undefined) return { source: 'key', authority: key, addresses: [], warnings }
-  return { source: 'founded', authority: foundMesh(identity, wallClock), addresses: [], warnings }
+  return { source: 'founded', authority: createMesh(identity, wallClock), addresses: [], warnings }
 }
 
 /** Persists the node's membership for its next run. */

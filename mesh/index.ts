@@ -19,7 +19,7 @@ export {
   type Certificate,
   type CertificateChain,
   createAuthority,
-  foundMesh,
+  createMesh,
   keyAuthority,
   newKey,
   parseInvite,

@@ -35,20 +35,20 @@ export { createSession, type NativeSession, type NativeTensor } from './session.
 export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export {
   ADD,
-  createHostSum,
-  hostSumsAvailable,
+  createShmAllreduce,
   MAX_ALLREDUCE_RANKS,
   type ShmAllreduce,
   type ShmAllreduceDetails,
-  type SumSlice
+  type SumSlice,
+  shmAllreduceAvailable
 } from './shm-allreduce.ts'
 export {
   createTcpAllreduce,
   type LaneAction,
   type LaneSlice,
-  laneSumsAvailable,
   type TcpAllreduce,
-  type TcpAllreduceFailure
+  type TcpAllreduceFailure,
+  tcpAllreduceAvailable
 } from './tcp-allreduce.ts'
 export { createUcxNode, MAX_RAILS, type UcxEvent, type UcxNode, type UcxOptions, ucxReport } from './ucx.ts'
 

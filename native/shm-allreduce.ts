@@ -79,8 +79,8 @@ const COMPLETE = 1
 /** The largest world size of a native allreduce. */
 export const MAX_ALLREDUCE_RANKS = 256
 
-/** Whether {@link createHostSum} works here. */
-export const hostSumsAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
+/** Whether {@link createShmAllreduce} works here. */
+export const shmAllreduceAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
 
 /**
  * Creates this rank's end of a shared-memory allreduce.
@@ -89,7 +89,7 @@ export const hostSumsAvailable: boolean = Binding !== undefined && nativeReport(
  * @param world - the number of ranks, from 2 to {@link MAX_ALLREDUCE_RANKS}
  * @throws InvalidParametersError for invalid arguments, GradmeshError if the addon is unavailable or a system call fails
  */
-export function createHostSum(array: Float32Array, rank: number, world: number): ShmAllreduce {
+export function createShmAllreduce(array: Float32Array, rank: number, world: number): ShmAllreduce {
   const arena = arenaOf(array.buffer)
   if (arena === undefined || array.byteOffset !== 0) {
     throw new InvalidParametersError('the array of an allreduce must start at the beginning of an open arena')
@@ -98,7 +98,7 @@ export function createHostSum(array: Float32Array, rank: number, world: number):
   if (!(natural(rank) && natural(world) && rank < world && world >= 2 && world <= MAX_ALLREDUCE_RANKS)) {
     throw new InvalidParametersError(`an allreduce must have 2 to ${MAX_ALLREDUCE_RANKS} ranks, but got rank ${rank} of ${world}`)
   }
-  if (!hostSumsAvailable) throw new GradmeshError('the shared-memory allreduce requires Linux and the native addon')
+  if (!shmAllreduceAvailable) throw new GradmeshError('the shared-memory allreduce requires Linux and the native addon')
   const token = randomBytes(16)
   const plans = new WeakMap<readonly SumSlice[], number>()
   let waiting: ((error?: Error) => void) | undefined

@@ -85,7 +85,7 @@ const Binding =
   )
 
 /** Whether {@link createTcpAllreduce} works here. */
-export const laneSumsAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
+export const tcpAllreduceAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
 
 /**
  * Creates this rank's end of a native TCP allreduce.
@@ -98,7 +98,7 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
   if (arena === undefined || array.byteOffset !== 0) {
     throw new InvalidParametersError('the array of an allreduce must start at the beginning of an open arena')
   }
-  if (!laneSumsAvailable) throw new GradmeshError('the native TCP allreduce requires Linux and the native addon')
+  if (!tcpAllreduceAvailable) throw new GradmeshError('the native TCP allreduce requires Linux and the native addon')
   const plans = new WeakMap<readonly LaneSlice[], number>()
   let waiting: ((broken?: TcpAllreduceFailure) => void) | undefined
   let bytesSent = 0

@@ -46,7 +46,7 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     to: 'mesh/bulk/index.ts',
     reason: "a trainer's process moves bulk bytes and nothing else of the mesh: it starts without loading libp2p"
   },
-  { from: 'index.ts', to: 'common/errors.ts', reason: "the package exports the errors but not the rest of common" },
+  { from: 'index.ts', to: 'common/errors.ts', reason: 'the package exports the errors but not the rest of common' },
   { from: 'actors/runtime/sandbox/face.ts', to: 'common/errors.ts', reason: 'the same, of the package as deployed code sees it' }
 ]
 

@@ -21,10 +21,10 @@ import {
   encodeState,
   fieldsOf,
   isTimer,
-  type KeptState,
   listTimers,
   MAX_STATE,
   type Patch,
+  type PersistentState,
   splitTimers
 } from './state/index.ts'
 import { encodeValue } from './values.ts'
@@ -149,7 +149,7 @@ export class Administration {
     await this.#edit(target, choice, 'erase', stored => ({ version: 1, set: [], del: [...(stored?.fields.keys() ?? [])] }))
   }
 
-  async #read(target: Address, choice: number): Promise<KeptState | undefined> {
+  async #read(target: Address, choice: number): Promise<PersistentState | undefined> {
     const { activations } = this.#init
     const name = formatAddress(target)
     for (let activation = activations.get(name); activation !== undefined; activation = activations.get(name)) {
@@ -158,7 +158,7 @@ export class Administration {
       await activation.created.catch(() => {})
       await new Promise(resolve => setImmediate(resolve))
     }
-    let state: KeptState | undefined
+    let state: PersistentState | undefined
     await this.#edit(target, choice, 'read', stored => {
       state = stored
       return undefined
@@ -201,7 +201,7 @@ export class Administration {
   }
 
   /** Loads a state as an activation would, and discards the result. Returns the paths of fields that the schema does not know. */
-  async #validate(address: Address, kind: Kind, state: KeptState): Promise<string[]> {
+  async #validate(address: Address, kind: Kind, state: PersistentState): Promise<string[]> {
     const services = { address, epoch: () => 0, logger: silentLogger, callable: this.#init.router, devices: [], effect: () => {} }
     const behaviour = kind.behaviour(services)
     try {
@@ -218,7 +218,7 @@ export class Administration {
     target: Address,
     choice: number,
     mode: 'read' | 'replace' | 'erase',
-    change: (stored: KeptState | undefined) => Patch | undefined
+    change: (stored: PersistentState | undefined) => Patch | undefined
   ): Promise<void> {
     const { activations, fenced } = this.#init
     const name = formatAddress(target)
@@ -249,7 +249,7 @@ export class Administration {
   }
 }
 
-async function* chunksOf(state: KeptState | undefined): AsyncGenerator<Uint8Array> {
+async function* chunksOf(state: PersistentState | undefined): AsyncGenerator<Uint8Array> {
   const bytes = state === undefined ? new Uint8Array(0) : encodeState(state)
   for (let at = 0; at < bytes.byteLength; at += MAX_BULK_CHUNK) yield bytes.subarray(at, at + MAX_BULK_CHUNK)
 }
@@ -259,7 +259,7 @@ async function* encoded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8
 }
 
 /** @throws MalformedError, TooLargeError */
-async function receiveState(chunks: AsyncIterable<unknown>): Promise<KeptState | undefined> {
+async function receiveState(chunks: AsyncIterable<unknown>): Promise<PersistentState | undefined> {
   const parts: Uint8Array[] = []
   let size = 0
   for await (const chunk of chunks) {

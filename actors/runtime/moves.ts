@@ -4,7 +4,7 @@ import { type Address, formatAddress, parseAddress } from './address.ts'
 import type { Watches } from './calls/index.ts'
 import { DRAINING, type Places } from './placement/index.ts'
 import type { RuntimeMesh } from './runtime-types.ts'
-import { decodeState, encodeState, type KeptState, MAX_STATE } from './state/index.ts'
+import { decodeState, encodeState, MAX_STATE, type PersistentState } from './state/index.ts'
 import { decodeValue, encodeValue } from './values.ts'
 
 /** Hands an actor over to another node. The request has its name, and its state unless that is large. */
@@ -36,7 +36,7 @@ const RECALL_TIMEOUT_MS = 600_000
 interface Recall {
   /** The nodes that may still hand it over. */
   from: Set<string>
-  end(state: KeptState | undefined): void
+  end(state: PersistentState | undefined): void
 }
 
 /** An actor that is being handed over from this node. */
@@ -157,14 +157,14 @@ export class Moves {
    *
    * @param refused - whether this node or an earlier one in the placement order has refused the actor, so another may have its state
    */
-  recall(target: Address, refused: boolean): Promise<KeptState | undefined> | undefined {
+  recall(target: Address, refused: boolean): Promise<PersistentState | undefined> | undefined {
     const { mesh, places, kind, clock, logger } = this.#init
     if (!refused && performance.now() - this.#changedAt > RECALL_WINDOW_MS) return undefined
     const before = places.order(target, kind(target.actor), true).filter(peer => peer !== mesh.peer)
     const from = new Set(before.slice(0, MAX_RECALL_NODES))
     if (from.size === 0) return undefined
     const name = formatAddress(target)
-    const { promise, resolve } = Promise.withResolvers<KeptState | undefined>()
+    const { promise, resolve } = Promise.withResolvers<PersistentState | undefined>()
     const cancelTimeout = clock.setTimer(RECALL_TIMEOUT_MS, () => recall.end(undefined))
     const recall: Recall = {
       from,
@@ -255,7 +255,7 @@ export class Moves {
 
   async #moveOnce(name: string, leaving: Leaving, to: string | undefined): Promise<void> {
     const { activations } = this.#init
-    const give = (state: KeptState) => this.#handOver(name, state, leaving, to)
+    const give = (state: PersistentState) => this.#handOver(name, state, leaving, to)
     const stored = activations.passivated.take(name)
     if (stored !== undefined) await give(stored)
     else {
@@ -268,7 +268,7 @@ export class Moves {
   }
 
   /** Offers a state to the actor's new node. If it is not adopted it stays here, and an activation that started meanwhile receives it. */
-  async #handOver(name: string, state: KeptState, leaving: Leaving, to: string | undefined): Promise<void> {
+  async #handOver(name: string, state: PersistentState, leaving: Leaving, to: string | undefined): Promise<void> {
     const { mesh, places, kind, logger, activations } = this.#init
     const target = parseAddress(name)
     const others = to === undefined ? places.order(target, kind(target.actor)).filter(peer => peer !== mesh.peer) : [to]

@@ -31,7 +31,7 @@ import {
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
 import { Fenced, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
 import { Moves } from './moves.ts'
-import { Ledger, type LedgerInit, Places } from './placement/index.ts'
+import { LeaseTable, type LedgerInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { encodeValue } from './values.ts'
@@ -73,7 +73,7 @@ export interface DeployedKinds {
 
 /** Hosts the actors of one node, and routes calls to actors on other nodes. */
 export class Runtime {
-  readonly ledger: Ledger
+  readonly ledger: LeaseTable
   /** Reads, replaces and erases the state of actors, and kills activations. */
   readonly administration: Administration
   readonly #mesh: RuntimeMesh
@@ -99,7 +99,7 @@ export class Runtime {
     this.#logger = logger
     this.#deployed = init.deployed
     const life = randomBytes(6).toString('base64url')
-    this.ledger = new Ledger({
+    this.ledger = new LeaseTable({
       devices: () => usable(mesh.capabilities(mesh.peer)?.devices ?? []),
       ...(init.memory === undefined ? {} : { memory: init.memory }),
       hold: init.hold,

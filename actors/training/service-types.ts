@@ -24,7 +24,7 @@ import type { OptimizerSpec } from './optimizers/settings.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export type { JobRecovery } from './job/recovery.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
-export { type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf, usual } from './optimizers/settings.ts'
+export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from './queue/limits.ts'
 
 /** One physical device of a node. */

@@ -1,6 +1,6 @@
 import type { Command } from 'commander'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
-import { count, figure, percent, plain, table } from '../../common/text/index.ts'
+import { count, percent, plain, significant, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 
@@ -21,7 +21,7 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
     job.state,
     job.spec.steps === undefined ? `${Math.min(job.epoch + 1, job.spec.epochs)}/${job.spec.epochs}` : String(job.epoch + 1),
     job.spec.steps === undefined ? count(job.step) : `${count(job.step)}/${count(job.spec.steps)}`,
-    job.loss === undefined ? '-' : figure(job.loss),
+    job.loss === undefined ? '-' : significant(job.loss),
     job.accuracy === undefined ? '-' : percent(job.accuracy),
     job.samplesPerSecond === undefined ? '-' : count(job.samplesPerSecond),
     `${job.members.length}/${trainers(job.spec)}`,

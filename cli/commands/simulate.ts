@@ -79,7 +79,7 @@ export function simulateCommand(context: Context): Command {
 
 async function simulateAction(context: Context, flags: SimulateFlags): Promise<void> {
   const { output } = context
-  const { checkBackups, parseChurn, parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks } = await import(
+  const { checkBackupWorkers, parseChurn, parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks } = await import(
     '../../experiments/simulator/index.ts'
   )
   const { plan } = await import('../../experiments/simulate/plan.ts')
@@ -90,7 +90,7 @@ async function simulateAction(context: Context, flags: SimulateFlags): Promise<v
     throw new InvalidParametersError(`--plot takes a file that ends in .svg or .png, not '${flags.plot}'`)
   }
   const strategies = flags.strategy.map(plannedStrategy)
-  for (const { name, options } of strategies) checkBackups(name, options, Math.min(...flags.trainers))
+  for (const { name, options } of strategies) checkBackupWorkers(name, options, Math.min(...flags.trainers))
   const planned = await modelOf(flags, strategies)
   const networks = flags.network.map(parseNetwork)
   const delay = parseDelay(flags.delay)
@@ -146,12 +146,12 @@ async function simulateAction(context: Context, flags: SimulateFlags): Promise<v
 
 async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, strategies: readonly PlannedStrategy[]): Promise<PlannedModel> {
   const { plannedModel } = await import('../../experiments/simulate/models.ts')
-  const { isPower } = await import('../../experiments/simulator/index.ts')
+  const { isPowerSgd } = await import('../../experiments/simulator/index.ts')
   if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
     throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
   }
   const known = model === undefined ? undefined : plannedModel(model)
-  const factored = strategies.find(({ options }) => isPower(options['codec']))
+  const factored = strategies.find(({ options }) => isPowerSgd(options['codec']))
   if (factored !== undefined && (known === undefined || (parameters ?? known.parameters) !== known.parameters)) {
     throw new InvalidParametersError(
       `${factored.label} needs the shapes of the model's matrices, which --parameters does not provide; give --model without --parameters`

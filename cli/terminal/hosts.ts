@@ -1,10 +1,10 @@
 import type { MemberStatus, NodeService } from '../../actors/training/service-types.ts'
-import { plain, short } from '../../common/text/index.ts'
+import { plain, shortPeerId } from '../../common/text/index.ts'
 
 /** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id stands in. */
 export function hostOf({ host, peer, addresses }: MemberStatus): string {
   const address = addresses[0]?.split('/')[2]
-  return plain(host ?? (address === undefined ? short(peer) : `${short(peer)} (${address})`))
+  return plain(host ?? (address === undefined ? shortPeerId(peer) : `${shortPeerId(peer)} (${address})`))
 }
 
 /** Names the hosts of peer ids for a command. It asks the node only when it meets an id for the first time. */
@@ -20,9 +20,9 @@ export class HostLookup {
   async namesOf(peers: readonly string[]): Promise<(peer: string) => string> {
     if (peers.some(peer => !this.#names.has(peer))) {
       for (const member of (await this.#service.status()).members) this.#names.set(member.peer, hostOf(member))
-      for (const peer of peers) if (!this.#names.has(peer)) this.#names.set(peer, plain(short(peer)))
+      for (const peer of peers) if (!this.#names.has(peer)) this.#names.set(peer, plain(shortPeerId(peer)))
     }
-    return peer => this.#names.get(peer) ?? plain(short(peer))
+    return peer => this.#names.get(peer) ?? plain(shortPeerId(peer))
   }
 
   async name(peer: string): Promise<string> {

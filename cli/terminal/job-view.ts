@@ -1,5 +1,5 @@
 import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
-import { count, figure, percent, plain, short, time } from '../../common/text/index.ts'
+import { count, percent, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -42,7 +42,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       const worst = event.worstLocalAccuracy === undefined ? '' : `, worst trainer's own ${percent(event.worstLocalAccuracy)}`
       const accuracy = event.accuracy === undefined ? '' : `test accuracy ${percent(event.accuracy)}, `
       const diverged = Number.isNaN(event.loss) ? '; the run has diverged, train with a lower --lr' : ''
-      return always(`epoch ${event.epoch + 1}, step ${event.step}: ${accuracy}test loss ${figure(event.loss)}${worst}${diverged}`)
+      return always(`epoch ${event.epoch + 1}, step ${event.step}: ${accuracy}test loss ${significant(event.loss)}${worst}${diverged}`)
     }
     case 'generation': {
       view.size = event.members.length
@@ -71,7 +71,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
     }
     case 'log':
       return event.level === 'warn' || event.level === 'error'
-        ? always(`${plain(event.host ?? short(event.node))}: ${plain(event.message)}`)
+        ? always(`${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`)
         : []
     case 'checkpoint':
       return [{ text: `checkpoint ${plain(event.name)} at step ${event.step}`, live: false }]
@@ -112,7 +112,7 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       ...(view.steps === undefined
         ? [`${epoch} ${view.epoch + 1}/${view.epochs}`, `step ${view.step}`]
         : [`step ${view.step}/${view.steps}`, `${epoch} ${view.epoch + 1}`]),
-      `loss ${figure(meanLoss(metrics))}`,
+      `loss ${significant(meanLoss(metrics))}`,
       ...(view.accuracy === undefined ? [] : [long ? `accuracy ${percent(view.accuracy)}` : `acc ${(100 * view.accuracy).toFixed(1)}%`]),
       `${count(rate)}${long ? ' samples' : ''}/s`,
       ...(left === undefined ? [] : [`${time(long || left < 60_000 ? left : Math.ceil(left / 60_000) * 60_000)} left`]),

@@ -41,7 +41,7 @@ export function count(n: number): string {
 }
 
 /** Formats a number with four significant digits, or in exponential notation if it is very small or large. */
-export function figure(x: number): string {
+export function significant(x: number): string {
   if (!Number.isFinite(x)) return String(x)
   const magnitude = Math.abs(x)
   if (magnitude !== 0 && (magnitude < 1e-3 || magnitude >= 1e5)) return x.toExponential(2)
@@ -54,7 +54,7 @@ export function percent(share: number, digits = 2): string {
 }
 
 /** Abbreviates a peer id to its end, because all ids begin alike. */
-export function short(peer: string): string {
+export function shortPeerId(peer: string): string {
   return peer.length <= 12 ? peer : `…${peer.slice(-8)}`
 }
 

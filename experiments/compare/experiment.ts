@@ -1,7 +1,7 @@
 import { parse } from 'yaml'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_TRAINERS, nearest } from '../../common/index.ts'
-import { checkBackups, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
+import { checkBackupWorkers, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
 import type { Churn, Experiment, Target, Variant } from './types.ts'
 
 /** The keys of an experiment file. {@link Experiment} and docs/compare.md describe them. */
@@ -163,7 +163,8 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
       `${name}: seed ${shared} is in both seeds and tuneSeeds, which would bias the results; remove it from one of them`
     )
   }
-  for (const { strategy, options, trainers } of experiment.strategies) checkBackups(strategy, options, trainers ?? experiment.trainers)
+  for (const { strategy, options, trainers } of experiment.strategies)
+    checkBackupWorkers(strategy, options, trainers ?? experiment.trainers)
   if (s['arithmetic'] !== undefined) experiment.arithmetic = positive('arithmetic')
   if (s['testSamples'] !== undefined) experiment.testSamples = integer('testSamples', 1, 100_000_000)
   if (s['links'] !== undefined) experiment.links = text('links')

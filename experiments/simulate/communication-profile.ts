@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../../common/index.ts'
-import { isPower, modelledWorkload, networkPresets, segmentOf, simulate, strategyNamed } from '../simulator/index.ts'
+import { defaultSegmentSize, isPowerSgd, modelledWorkload, networkPresets, simulate, strategyNamed } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 
 /** A strategy to plan, with its options and display label. */
@@ -54,12 +54,12 @@ export async function profileOf(strategy: PlannedStrategy, model: PlannedModel, 
   const grows = (by4: number, by8: number) =>
     Math.abs(four.floats / two.floats - by4) < 0.01 * by4 && Math.abs(eight.floats / two.floats - by8) < 0.01 * by8
   const { floats } = two
-  const sums = isPower(options['codec']) ? 2 : 1
+  const sums = isPowerSgd(options['codec']) ? 2 : 1
   // With backup workers a step does not wait for every rank, so the cost models would overestimate its time.
   const waits = synchronous && (backups?.(create(options)) ?? 0) === 0
   if (waits && grows(2 * (3 / 4), 2 * (7 / 8))) {
-    const segment = Number(options['segment'] ?? segmentOf(floats / sums))
-    const direct = options['codec'] !== undefined && !isPower(options['codec'])
+    const segment = Number(options['segment'] ?? defaultSegmentSize(floats / sums))
+    const direct = options['codec'] !== undefined && !isPowerSgd(options['codec'])
     const pieces = (p: number) => (direct ? 1 : Math.ceil(floats / sums / p / segment))
     // Count the messages of a ring, regardless of the algorithm.
     const messages = (p: number) => (2 * p * (p - 1) * pieces(p) * sums) / period

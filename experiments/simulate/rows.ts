@@ -1,4 +1,4 @@
-import { bytes, count, figure, percent, table, width } from '../../common/text/index.ts'
+import { bytes, count, percent, significant, table, width } from '../../common/text/index.ts'
 import type { PlanRow } from './plan.ts'
 
 const BAR_COLUMNS = 12
@@ -28,11 +28,11 @@ export function planLines(rows: readonly PlanRow[], columns: number): string[] {
       row.strategy,
       row.network,
       count(row.trainers),
-      row.samplesPerSecond >= 1000 ? count(row.samplesPerSecond) : figure(row.samplesPerSecond),
+      row.samplesPerSecond >= 1000 ? count(row.samplesPerSecond) : significant(row.samplesPerSecond),
       ...ifWide(bar(row.samplesPerSecond / fastest)),
       percent(row.efficiency, 1),
       ...ifWide(bar(row.efficiency)),
-      Number.isFinite(row.stepMs) ? `${figure(row.stepMs)} ms` : 'none',
+      Number.isFinite(row.stepMs) ? `${significant(row.stepMs)} ms` : 'none',
       bytes(row.bytesPerStep),
       ...ifWide(bar(row.bytesPerStep / largest)),
       [

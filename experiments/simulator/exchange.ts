@@ -1,8 +1,8 @@
 import {
   type ArithmeticEffect,
-  carryOut,
   type ExchangeStrategy,
   isArithmetic,
+  runArithmetic,
   type StrategyEffect,
   type StrategyEvent,
   view
@@ -102,7 +102,7 @@ export class SimulatedExchange {
     for (let i = from; i < effects.length; i++) {
       const effect = effects[i]!
       if (isArithmetic(effect)) {
-        if (trainer.work.arenas !== undefined) carryOut(effect, trainer.work.arenas)
+        if (trainer.work.arenas !== undefined) runArithmetic(effect, trainer.work.arenas)
         if (byteCost > 0) {
           time += effect.into.length * 4 * byteCost
           trainer.busyUntil = time

@@ -23,11 +23,11 @@
 
 export { evaluatorOf } from '../../actors/training/job/group.ts'
 export {
-  checkBackups,
-  isPower,
+  checkBackupWorkers,
+  defaultSegmentSize,
+  isPowerSgd,
   type Matrix,
   matricesOf,
-  segmentOf,
   strategies,
   strategyNamed
 } from '../../actors/training/strategies/index.ts'

@@ -1,4 +1,4 @@
-import { writeSampleNumbers } from '../../actors/training/engines/sample-numbers.ts'
+import { writeSampleSeeds } from '../../actors/training/engines/sample-seeds.ts'
 import { labelsFor } from '../../actors/training/model/index.ts'
 import * as ort from '../../actors/training/onnx-runtime.ts'
 import {
@@ -209,7 +209,7 @@ function batchReader(dataset: Dataset, inputs: TrainingGraph['inputs'], seed: st
     }
     if (inputs.samples !== undefined) {
       const numbers = new Int32Array(count)
-      writeSampleNumbers(numbers, seed, epoch, ids)
+      writeSampleSeeds(numbers, seed, epoch, ids)
       batch[inputs.samples.name] = new ort.Tensor('int32', numbers, [count])
     }
     return batch

@@ -1,5 +1,5 @@
 import { type Progress, samplesOf } from '../../actors/training/job/records.ts'
-import { type Share, Shares } from '../../actors/training/trainer/loops/batch-slices.ts'
+import { type BatchSlice, BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, MAX_STALENESS } from './accounts.ts'
 import { type Evaluation, evaluateAll } from './evaluate.ts'
@@ -193,7 +193,7 @@ class Simulation {
   }
 
   /** Returns a rank's batch slice for its next step, or undefined if the run has no samples left. */
-  #shareOf(trainer: SimulatedTrainer): Share | undefined {
+  #shareOf(trainer: SimulatedTrainer): BatchSlice | undefined {
     if (trainer.position >= this.#init.budget && trainer.returned === undefined) return undefined
     return this.#sharesOf(trainer).next(this.#progressOf(trainer))
   }
@@ -211,7 +211,7 @@ class Simulation {
     return { step, epoch, position: position - epoch * samples, ...(returned && { returned }) }
   }
 
-  #sharesOf(trainer: SimulatedTrainer): Shares {
+  #sharesOf(trainer: SimulatedTrainer): BatchSlices {
     const { batch, budget, workload } = this.#init
     const { epoch } = this.#progressOf(trainer)
     const { generation } = this.#population
@@ -219,7 +219,7 @@ class Simulation {
       const { ranks } = this.#population
       const count = Math.min(workload.samples, budget - epoch * workload.samples)
       const init = { spec: { batch }, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
-      trainer.shares = { generation, epoch, of: new Shares(init) }
+      trainer.shares = { generation, epoch, of: new BatchSlices(init) }
     }
     return trainer.shares.of
   }

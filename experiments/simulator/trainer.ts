@@ -1,6 +1,6 @@
 import type { Progress } from '../../actors/training/job/records.ts'
 import type { Range, StrategyEvent } from '../../actors/training/strategies/index.ts'
-import type { Shares } from '../../actors/training/trainer/loops/batch-slices.ts'
+import type { BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import type { Rng } from '../../common/index.ts'
 import type { Accounts } from './accounts.ts'
 import type { Delays } from './delays.ts'
@@ -60,7 +60,7 @@ export class SimulatedTrainer {
   position = 0
   returned: Progress['returned']
   /** The assignment of samples to ranks, cached for the current generation and epoch. */
-  shares: { generation: number; epoch: number; of: Shares } | undefined
+  shares: { generation: number; epoch: number; of: BatchSlices } | undefined
   committed: Snapshot | undefined
   /** The number of samples in this trainer's local steps since the last commit. */
   uncommitted = 0

@@ -63,7 +63,7 @@ export interface AuthorityInit {
   wallClock?: () => number
 }
 
-/** Creates an authority from a chain or an invite. See also {@link foundMesh}, {@link keyAuthority} and {@link savedAuthority}. */
+/** Creates an authority from a chain or an invite. See also {@link createMesh}, {@link keyAuthority} and {@link savedAuthority}. */
 export function createAuthority(init: AuthorityInit): Authority {
   const { identity, mesh, invite } = init
   const wallClock = init.wallClock ?? Date.now
@@ -115,7 +115,7 @@ export function createAuthority(init: AuthorityInit): Authority {
 }
 
 /** Creates a new mesh with `identity` as its first member. The founding key is discarded, so no node is special afterwards. */
-export function foundMesh(identity: Identity, wallClock: () => number = Date.now): Authority {
+export function createMesh(identity: Identity, wallClock: () => number = Date.now): Authority {
   return byFoundingKey(identity, createIdentity(), wallClock)
 }
 

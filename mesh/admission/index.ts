@@ -6,15 +6,15 @@
  *
  * @example
  * import { createIdentity } from './mesh/identity/index.ts'
- * import { createAuthority, foundMesh, parseInvite } from './mesh/admission/index.ts'
- * const founder = foundMesh(createIdentity())
+ * import { createAuthority, createMesh, parseInvite } from './mesh/admission/index.ts'
+ * const founder = createMesh(createIdentity())
  * const token = founder.invite(['/ip4/127.0.0.1/tcp/4001/p2p/' + founder.identity.peer])
  * const invite = parseInvite(token, Date.now())
  * const joiner = createAuthority({ identity: createIdentity(), mesh: invite.mesh, invite })
  * const { grant, proof } = joiner.credentials().claim!
  * joiner.adopt(founder.admit(grant, proof, joiner.identity.peer).bytes)
  */
-export { type Authority, createAuthority, foundMesh, keyAuthority, savedAuthority } from './authority.ts'
+export { type Authority, createAuthority, createMesh, keyAuthority, savedAuthority } from './authority.ts'
 export {
   type Certificate,
   type CertificateChain,

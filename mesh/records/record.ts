@@ -29,7 +29,7 @@ export const RECORD_FORMAT = 1
 const MAX_KIND = 64
 const MAX_KEY = 256
 /** The maximum lifetime of a record, in milliseconds. */
-export const MAX_TTL = 10 * 365 * 86_400_000
+export const MAX_TTL_MS = 10 * 365 * 86_400_000
 const CONTEXT = new TextEncoder().encode('gradmesh record 1\n')
 
 /** Signs a record. @throws TooLargeError, MalformedError when its parts are over their limits */
@@ -54,7 +54,7 @@ export function verifyRecord(wire: Wire, authority: Authority, now: number, know
       `record ${wire.kind}/${wire.key} is from ${formatDuration(wire.sequence - now)} in the future; set the clocks of both machines`
     )
   }
-  if (wire.expiry > now + MAX_TTL + CLOCK_TOLERANCE_MS)
+  if (wire.expiry > now + MAX_TTL_MS + CLOCK_TOLERANCE_MS)
     throw new MalformedError(`record ${wire.kind}/${wire.key} lives longer than the maximum lifetime`)
   known.verify(wire.certificate, wire.author, authority, now)
   if (!verifySignature(wire.author, signedBytes(wire), wire.signature)) {

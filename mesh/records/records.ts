@@ -5,7 +5,7 @@ import type { KeyValue } from '../state/index.ts'
 import { Difference, Digest, type Entry, Records as RecordsMessage, Wanted, Record as Wire } from './pb/records.ts'
 import {
   CertificateCache,
-  MAX_TTL,
+  MAX_TTL_MS,
   type MeshRecord,
   RECORD_FORMAT,
   type SignedRecord,
@@ -126,7 +126,7 @@ class ReplicatedRecords implements Records {
       this.#store.remove(known)
       return this.put(kind, key, payload, options)
     }
-    const expiry = Math.round(now + Math.min(MAX_TTL, options.ttl ?? DEFAULT_TTL_MS))
+    const expiry = Math.round(now + Math.min(MAX_TTL_MS, options.ttl ?? DEFAULT_TTL_MS))
     const record = signRecord({ kind, key, author, sequence: Math.max(now, (known?.sequence ?? 0) + 1), expiry, payload }, authority)
     this.#store.accept(record, now)
     if (options.durable || this.#store.rule(kind).kept) this.#save(record)

@@ -6,7 +6,7 @@ export interface DiskSettings {
   meanDelay: number
 }
 
-export const calmDisk: Readonly<DiskSettings> = { minDelay: 0.2, meanDelay: 1 }
+export const defaultDisk: Readonly<DiskSettings> = { minDelay: 0.2, meanDelay: 1 }
 
 /**
  * A simulated disk: a map that survives crashes. A write is durable when its callback runs, and a crash before that loses it. Writes become

@@ -83,7 +83,7 @@ export function schedule(world: World, faults: ScheduledFault[]): void {
 }
 
 /** How often each kind of fault occurs, as the mean time between two faults in ms. A kind that is absent never occurs. */
-export interface Troubles {
+export interface FaultRates {
   /** A node is killed, and restarted after up to `downFor` ms. */
   crash?: number
   downFor?: number
@@ -112,7 +112,7 @@ export interface Troubles {
 export function drawFaults(
   random: Rng,
   nodes: string[],
-  troubles: Troubles,
+  troubles: FaultRates,
   from: number,
   until: number,
   maxDown: number,
@@ -127,7 +127,7 @@ export function drawFaults(
 }
 
 /** Chooses a permanent fault for a node outside the core: a crash, a freeze, a full disk, a cut in one or both directions, or none. */
-function drawLasting(random: Rng, node: string, nodes: string[], troubles: Troubles, at: number): ScheduledFault[] {
+function drawLasting(random: Rng, node: string, nodes: string[], troubles: FaultRates, at: number): ScheduledFault[] {
   const fates: Fault[][] = [[]]
   if (troubles.crash !== undefined) fates.push([{ type: 'crash', node, notice: random.float() < 0.5 }])
   if (troubles.freeze !== undefined) fates.push([{ type: 'freeze', node }])
@@ -142,7 +142,7 @@ function drawLasting(random: Rng, node: string, nodes: string[], troubles: Troub
   return fates[random.int(fates.length)]!.map(fault => ({ at, fault }))
 }
 
-function drawTransient(random: Rng, nodes: string[], troubles: Troubles, from: number, until: number, maxDown: number): ScheduledFault[] {
+function drawTransient(random: Rng, nodes: string[], troubles: FaultRates, from: number, until: number, maxDown: number): ScheduledFault[] {
   const faults: ScheduledFault[] = []
   const downUntil = new Map<string, number>()
   const times = (mean: number | undefined, each: (at: number, draw: Rng) => void, label: string) => {

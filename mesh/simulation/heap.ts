@@ -1,5 +1,5 @@
 /** A scheduled event. Events with equal times run in the order in which they were added. */
-export interface Moment {
+export interface ScheduledEvent {
   time: number
   sequence: number
   run(): void
@@ -7,17 +7,17 @@ export interface Moment {
 
 /** A binary heap of events, earliest first. */
 export class Heap {
-  readonly #items: Moment[] = []
+  readonly #items: ScheduledEvent[] = []
 
   get size(): number {
     return this.#items.length
   }
 
-  peek(): Moment | undefined {
+  peek(): ScheduledEvent | undefined {
     return this.#items[0]
   }
 
-  push(item: Moment): void {
+  push(item: ScheduledEvent): void {
     const items = this.#items
     let i = items.push(item) - 1
     while (i > 0) {
@@ -29,7 +29,7 @@ export class Heap {
     items[i] = item
   }
 
-  pop(): Moment | undefined {
+  pop(): ScheduledEvent | undefined {
     const items = this.#items
     const first = items[0]
     const last = items.pop()
@@ -48,6 +48,6 @@ export class Heap {
   }
 }
 
-function isBefore(a: Moment, b: Moment): boolean {
+function isBefore(a: ScheduledEvent, b: ScheduledEvent): boolean {
   return a.time < b.time || (a.time === b.time && a.sequence < b.sequence)
 }

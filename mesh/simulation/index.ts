@@ -23,10 +23,10 @@
  * world.run(1000) // only a is greeted
  * console.log(world.trace.hash)
  */
-export { calmDisk, Disk, type DiskSettings } from './disk.ts'
-export { applyFault, drawFaults, type Fault, type ScheduledFault, schedule, type Troubles } from './faults.ts'
-export { Heap, type Moment } from './heap.ts'
-export { calmNetwork, Network, type NetworkSettings } from './network.ts'
+export { Disk, type DiskSettings, defaultDisk } from './disk.ts'
+export { applyFault, drawFaults, type Fault, type FaultRates, type ScheduledFault, schedule } from './faults.ts'
+export { Heap, type ScheduledEvent } from './heap.ts'
+export { defaultNetwork, Network, type NetworkSettings } from './network.ts'
 export { type Boot, type Host, type Program, SimulatedNode } from './node.ts'
 export { Trace } from './trace.ts'
 export { type Observation, type Observer, World, type WorldOptions } from './world.ts'

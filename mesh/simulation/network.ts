@@ -14,7 +14,7 @@ export interface NetworkSettings {
 }
 
 /** A local network with connections like TCP: nothing is lost or out of order. */
-export const calmNetwork: Readonly<NetworkSettings> = { minDelay: 0.1, meanDelay: 0.5, loss: 0, duplicate: 0, reorder: 0 }
+export const defaultNetwork: Readonly<NetworkSettings> = { minDelay: 0.1, meanDelay: 0.5, loss: 0, duplicate: 0, reorder: 0 }
 
 interface Link {
   random: Rng

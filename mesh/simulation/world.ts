@@ -1,7 +1,7 @@
 import { createRng, type Rng } from '../../common/index.ts'
-import { calmDisk, Disk, type DiskSettings } from './disk.ts'
+import { Disk, type DiskSettings, defaultDisk } from './disk.ts'
 import { Heap } from './heap.ts'
-import { calmNetwork, Network, type NetworkSettings } from './network.ts'
+import { defaultNetwork, Network, type NetworkSettings } from './network.ts'
 import { type Boot, type Host, SimulatedNode } from './node.ts'
 import { Trace } from './trace.ts'
 
@@ -51,10 +51,10 @@ export class World {
 
   constructor(options: WorldOptions) {
     this.random = createRng(options.seed)
-    this.network = new Network({ ...calmNetwork, ...options.network }, this.random.fork('network'))
+    this.network = new Network({ ...defaultNetwork, ...options.network }, this.random.fork('network'))
     this.trace = new Trace(options.keepTrace)
     this.#maxEvents = options.maxEvents ?? 20_000_000
-    this.#disk = { ...calmDisk, ...options.disk }
+    this.#disk = { ...defaultDisk, ...options.disk }
   }
 
   /** Adds a machine that is down until {@link start}. */

@@ -41,7 +41,7 @@ t.test("arenas, devices and placement follow the container's limits", { skip }, 
   const program = `
     import { createArena } from './native/index.ts'
     import { findDevices } from './mesh/capabilities/index.ts'
-    import { Ledger } from './actors/runtime/placement/ledger.ts'
+    import { LeaseTable } from './actors/runtime/placement/lease-table.ts'
     import { embeddedDevices } from './actors/training/node/embedded-devices.ts'
     const allocate = bytes => { try { return createArena(bytes).bytes >= bytes } catch (error) { return error.name } }
     const find = options => findDevices({ ...options, probe: async () => ['cpu'] })
@@ -50,7 +50,7 @@ t.test("arenas, devices and placement follow the container's limits", { skip }, 
       small: allocate(2 ** 24),
       large: allocate(0.75 * 2 ** 30),
       slots: slots.map(slot => slot.memory),
-      placement: new Ledger({ devices: () => [] }).memory
+      placement: new LeaseTable({ devices: () => [] }).memory
     }))`
   const result = JSON.parse(runInContainer(t, '--input-type=module', '--eval', program))
   t.same(result, { small: true, large: 'TooLargeError', slots: [GiB], placement: GiB / 2 })

@@ -2,7 +2,7 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Logger } from '../../common/index.ts'
-import { type Authority, createAuthority, foundMesh, parseInvite } from '../../mesh/admission/index.ts'
+import { type Authority, createAuthority, createMesh, parseInvite } from '../../mesh/admission/index.ts'
 import { createHost, type Host, type HostInit } from '../../mesh/host.ts'
 import { createIdentity } from '../../mesh/identity/index.ts'
 import { type Mesh, type MeshInit, openState, type State, startMesh } from '../../mesh/index.ts'
@@ -54,7 +54,7 @@ export function recorder(): Logger & { lines: string[] } {
 }
 
 export function newAuthority(): Authority {
-  return foundMesh(createIdentity())
+  return createMesh(createIdentity())
 }
 
 /** An authority of the mesh of `member`, admitted by it without a network. */

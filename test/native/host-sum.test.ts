@@ -1,21 +1,29 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import t from 'tap'
-import { toldOfSums } from '../../actors/training/collectives/native/shared-memory.ts'
+import { describeSharedMemory } from '../../actors/training/collectives/native/shared-memory.ts'
 import { algorithmNamed } from '../../actors/training/collectives/schedules.ts'
-import { hostSums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
+import { planSharedMemorySums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
-import { ADD, createArena, createHostSum, hostSumsAvailable, liveMappings, type ShmAllreduce, type SumSlice } from '../../native/index.ts'
+import {
+  ADD,
+  createArena,
+  createShmAllreduce,
+  liveMappings,
+  type ShmAllreduce,
+  type SumSlice,
+  shmAllreduceAvailable
+} from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
-const skip = !hostSumsAvailable && 'no native layer'
+const skip = !shmAllreduceAvailable && 'no native layer'
 
 t.comment('seed', seed)
 
 /** Arrays of `world` ranks, and their parts in sums of them. */
 function group(world: number, floats: number) {
   const arrays = Array.from({ length: world }, () => createArena(Math.max(1, floats) * 4).floats(0, floats))
-  const sums = arrays.map((array, rank) => createHostSum(array, rank, world))
+  const sums = arrays.map((array, rank) => createShmAllreduce(array, rank, world))
   for (const [rank, sum] of sums.entries()) {
     for (const [other, theirs] of sums.entries()) if (other !== rank) sum.attach(other, theirs.share())
   }
@@ -57,7 +65,7 @@ t.test('sums have the bits of the order that the slices name, of every algorithm
 
 t.test('what a node ends with is spread over its ranks', { skip }, async t => {
   const { arrays, sums } = group(3, 40_000)
-  const { before, after } = hostSums({
+  const { before, after } = planSharedMemorySums({
     algorithm: algorithmNamed('hierarchical', { nodes: ['a', 'a', 'a', 'b'], length: 40_000 }),
     rank: 0,
     trainers: ['0', '1', '2', '3'],
@@ -74,24 +82,24 @@ t.test('what a node ends with is spread over its ranks', { skip }, async t => {
 })
 
 t.test('the log says what is summed in shared memory, and names the option where it could be', t => {
-  t.match(toldOfSums([0, 1], 2, undefined), /^sums gradients in memory shared with 1 of 1 others$/)
-  t.match(toldOfSums([0, 1], 4, 'hierarchical'), /^sums gradients in memory shared with 1 of 3 others$/)
-  t.match(toldOfSums([0, 1], 4, undefined), /^could sum .* 1 of 3 others.*--strategy-option algorithm=hierarchical/)
+  t.match(describeSharedMemory([0, 1], 2, undefined), /^sums gradients in memory shared with 1 of 1 others$/)
+  t.match(describeSharedMemory([0, 1], 4, 'hierarchical'), /^sums gradients in memory shared with 1 of 3 others$/)
+  t.match(describeSharedMemory([0, 1], 4, undefined), /^could sum .* 1 of 3 others.*--strategy-option algorithm=hierarchical/)
   t.end()
 })
 
 t.test('bad input is refused with the input named', { skip }, async t => {
   const { arrays, sums } = group(2, 100)
   const slices = [{ owner: 0, start: 0, end: 100, order: [1, 0, ADD] }]
-  t.throws(() => createHostSum(new Float32Array(4), 0, 2), { name: 'InvalidParametersError', message: /arena/ })
-  t.throws(() => createHostSum(arrays[0].subarray(8), 0, 2), { name: 'InvalidParametersError', message: /arena/ })
-  t.throws(() => createHostSum(arrays[0], 2, 2), { name: 'InvalidParametersError', message: /rank 2 of 2/ })
+  t.throws(() => createShmAllreduce(new Float32Array(4), 0, 2), { name: 'InvalidParametersError', message: /arena/ })
+  t.throws(() => createShmAllreduce(arrays[0].subarray(8), 0, 2), { name: 'InvalidParametersError', message: /arena/ })
+  t.throws(() => createShmAllreduce(arrays[0], 2, 2), { name: 'InvalidParametersError', message: /rank 2 of 2/ })
   const gone = createArena(400)
   const detached = gone.floats()
   gone.close()
-  t.throws(() => createHostSum(detached, 0, 2), { name: 'InvalidParametersError', message: /arena/ })
+  t.throws(() => createShmAllreduce(detached, 0, 2), { name: 'InvalidParametersError', message: /arena/ })
 
-  const alone = createHostSum(arrays[0], 0, 2)
+  const alone = createShmAllreduce(arrays[0], 0, 2)
   t.throws(() => alone.run(slices, () => {}), { name: 'InvalidParametersError' }, 'nobody is attached')
   const told = sums[1].share()
   const lies = [
@@ -163,7 +171,7 @@ t.test('a thousand aborted generations leave no mapping, descriptor or thread', 
     threads: readdirSync('/proc/self/task').length
   })
   const generation = () => {
-    const sums = arrays.map((array, rank) => createHostSum(array, rank, 2))
+    const sums = arrays.map((array, rank) => createShmAllreduce(array, rank, 2))
     sums[0].attach(1, sums[1].share())
     sums[1].attach(0, sums[0].share())
     const begun = rng.int(3)

@@ -3,23 +3,23 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { laneParts, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
+import { nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
 import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
   createArena,
   createTcpAllreduce,
   type LaneSlice,
-  laneSumsAvailable,
   liveMappings,
   type TcpAllreduce,
-  type TcpAllreduceFailure
+  type TcpAllreduceFailure,
+  tcpAllreduceAvailable
 } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
 import { seeded } from './cases.ts'
 
 const { seed, rng } = seeded()
-const skip = !laneSumsAvailable && 'no native layer'
+const skip = !tcpAllreduceAvailable && 'no native layer'
 const algorithms = ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical']
 const server = createServer({ pauseOnConnect: true }).listen(0, '127.0.0.1')
 await once(server, 'listening')
@@ -46,7 +46,7 @@ async function link(sums: TcpAllreduce[], from: number, to: number, key: Uint8Ar
 const arrayOf = (floats: number) => createArena(Math.max(1, floats) * 4).floats(0, floats)
 const same = (a: Float32Array, b: Float32Array) => Buffer.from(a.buffer, 0, a.byteLength).equals(Buffer.from(b.buffer, 0, b.byteLength))
 const run = (sum: TcpAllreduce, slices: LaneSlice[]) => new Promise<TcpAllreduceFailure | undefined>(resolve => sum.run(slices, resolve))
-const ringOf = (rank: number, length: number) => laneParts({ algorithm: ring, rank, world: 2, length })[0].slices
+const ringOf = (rank: number, length: number) => nativeBuckets({ algorithm: ring, rank, world: 2, length })[0].slices
 const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): LaneSlice[] => [
   { start: 0, end, actions: [{ kind, peer, step: 0 }] }
 ]
@@ -100,7 +100,7 @@ t.test("sums have the bits of their algorithm's order, whole or by buckets, roun
       const buckets = [rng.int(length), rng.int(length), 0].sort((a, b) => b - a)
       // Each rank at its own pace: one may be a sum ahead of another.
       const right = sums.map(async (sum, rank) => {
-        for (const parts of [[0], buckets].map(buckets => laneParts({ algorithm, rank, world, length }, buckets))) {
+        for (const parts of [[0], buckets].map(buckets => nativeBuckets({ algorithm, rank, world, length }, buckets))) {
           arrays[rank].set(given[rank])
           for (const { slices } of parts) if ((await run(sum, slices)) !== undefined) return false
           if (!same(arrays[rank], expected[0])) return false

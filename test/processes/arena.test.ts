@@ -68,12 +68,12 @@ t.test('a process killed with an arena open leaves nothing, here or in any file 
 
 t.test('a process ends with links and sums open, whatever their threads do', { skip }, async t => {
   const script = `
-    const { ADD, createArena, createHostSum, createShmLink } = await import('./native/index.ts')
+    const { ADD, createArena, createShmAllreduce, createShmLink } = await import('./native/index.ts')
     const token = new Uint8Array(16)
     const links = [createShmLink(65536, token), createShmLink(65536, token)]
     for (const [i, link] of links.entries()) link.attach(process.pid, links[1 - i].fd, 65536, token, () => {})
     const arrays = [0, 1].map(() => createArena(4000).floats(0, 1000))
-    const sums = arrays.map((array, rank) => createHostSum(array, rank, 2))
+    const sums = arrays.map((array, rank) => createShmAllreduce(array, rank, 2))
     for (const [i, sum] of sums.entries()) sum.attach(1 - i, sums[1 - i].share())
     sums[0].run([{ owner: 0, start: 0, end: 1000, order: [1, 0, ADD] }], () => {})
     for (let i = 1; i < 100; i++) links[0].publish(i)`

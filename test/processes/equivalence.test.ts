@@ -2,7 +2,7 @@
 import t from 'tap'
 import { startEmbedded } from '../../actors/training/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
-import { hostSumsAvailable } from '../../native/index.ts'
+import { shmAllreduceAvailable } from '../../native/index.ts'
 import { checkpointOf, embedded, type Run, train } from './embedded.ts'
 
 /** ‖a − b‖ / ‖b‖ in float64. */
@@ -69,7 +69,7 @@ t.test(
     t.teardown(() => apart.close())
     const [a, b, c] = [await train(node, spec), await train(apart, spec), await train(node, { ...spec, seed: 2 })]
     const sent = (run: Run) => Math.max(...run.events.map(e => (e.type === 'metrics' ? e.bytesSent : 0)))
-    if (hostSumsAvailable) t.ok(sent(a!) < 100_000, `${sent(a!)} bytes of gradients in shared memory`)
+    if (shmAllreduceAvailable) t.ok(sent(a!) < 100_000, `${sent(a!)} bytes of gradients in shared memory`)
     t.ok(sent(b!) > 10_000_000, `${sent(b!)} bytes of gradients over streams`)
     const state = [...a!.files.keys()].filter(name => name.endsWith('state.safetensors'))
     t.equal(state.length, 2)

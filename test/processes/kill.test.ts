@@ -1,8 +1,8 @@
 // starts processes
 import t, { type Test } from 'tap'
-import { createLedger, figures, mergeLedger } from '../../actors/training/ledger/index.ts'
+import { createLedger, mergeLedger, sampleCounts } from '../../actors/training/ledger/index.ts'
 import type { ControlClient } from '../../cli/control/client.ts'
-import { laneSumsAvailable } from '../../native/index.ts'
+import { tcpAllreduceAvailable } from '../../native/index.ts'
 import { Cluster, spec, until, Watch } from './cluster.ts'
 
 const all = 1200
@@ -57,7 +57,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   await b.client.stop(job)
   await watch.over
   t.equal((await d.client.job(job)).state, 'stopped')
-  t.equal(d.output().includes('sums gradients natively over encrypted lanes'), flags.length > 0 && laneSumsAvailable)
+  t.equal(d.output().includes('sums gradients natively over encrypted lanes'), flags.length > 0 && tcpAllreduceAvailable)
 
   const manifest = await lastManifest(b.client, job)
   const told = [...watch.epochs()].filter(([epoch]) => epoch < manifest.epoch)
@@ -70,7 +70,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
     mergeLedger(ledger, Buffer.from(manifest.ledger!, 'base64'))
     let twice = 0
     for (let epoch = 0; epoch < manifest.epoch; epoch++) {
-      const { committed, duplicated } = figures(ledger, epoch)
+      const { committed, duplicated } = sampleCounts(ledger, epoch)
       t.equal(committed, all, `the checkpoint's ledger: epoch ${epoch} is whole`)
       twice += duplicated
     }

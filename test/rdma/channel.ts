@@ -7,7 +7,7 @@ import { readFileSync } from 'node:fs'
 import { setFlagsFromString } from 'node:v8'
 import { runInNewContext } from 'node:vm'
 import t from 'tap'
-import { rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
+import { createRdmaTransport } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { pattern } from '../mesh/bulk/hosts.ts'
 import { generations, overVerbs, settings } from './end.ts'
 import { boarded, exchange, far, open, until } from './near.ts'
@@ -105,7 +105,7 @@ t.test('a thousand aborted generations leave no registration, and nothing of the
 })
 
 t.test('a thousand aborted links leave no registration and no memory', async t => {
-  const way = rdmaWay({ ...settings, ringBytes: 65_536 })
+  const way = createRdmaTransport({ ...settings, ringBytes: 65_536 })
   // UCX keeps no process alive
   const timer = setInterval(() => {}, 1000)
   t.teardown(() => {

@@ -3,7 +3,7 @@ import { decode, encode } from '@ipld/dag-cbor'
 import { createRng } from '../../common/index.ts'
 import type { FastTransport } from '../../mesh/bulk/channel/transport-upgrade.ts'
 import type { BulkChannel } from '../../mesh/bulk/index.ts'
-import { type RdmaOptions, rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
+import { createRdmaTransport, type RdmaOptions } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { createTrainer, pattern, type Trainer } from '../mesh/bulk/hosts.ts'
 
 const transports = process.env['GRADMESH_TEST_UCX_TLS'] ?? 'tcp'
@@ -33,13 +33,13 @@ export interface EndOptions {
 
 /** A trainer that exchanges by RDMA alone, beside its stream. */
 export interface End extends Trainer {
-  way: ReturnType<typeof rdmaWay>
+  way: ReturnType<typeof createRdmaTransport>
   /** Why it left a way, as it was told. */
   fails: string[]
 }
 
 export async function openEnd({ lie, ...options }: EndOptions = {}): Promise<End> {
-  const way = rdmaWay({ ...settings, ...options })
+  const way = createRdmaTransport({ ...settings, ...options })
   const fails: string[] = []
   const trainer = await createTrainer({
     ways: [lie === undefined ? way : lying(way, lie)],

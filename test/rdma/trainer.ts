@@ -11,7 +11,7 @@ import { TrainingRun } from '../../actors/training/trainer/run.ts'
 import { createRng, type Logger, pause, silentLogger, systemClock } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { availableTransports } from '../../mesh/bulk/index.ts'
-import { rdmaWay } from '../../mesh/bulk/transports/rdma/rdma.ts'
+import { createRdmaTransport } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { findFabrics } from '../../mesh/index.ts'
 import { createTrainer } from '../mesh/bulk/hosts.ts'
 import { settings } from './end.ts'
@@ -29,7 +29,7 @@ const say = (told: Told) => process.send?.(told)
 async function open(fabric: Fabric) {
   // an emulated processor makes peers wait: for a device to open, for one another
   const patient = { limit: 300_000 }
-  const found = 'GRADMESH_TEST_UCX_TLS' in process.env ? [rdmaWay(settings)] : await availableTransports(['rdma'])
+  const found = 'GRADMESH_TEST_UCX_TLS' in process.env ? [createRdmaTransport(settings)] : await availableTransports(['rdma'])
   if (found.length === 0) throw new Error('there is no RDMA here')
   const ways = fabric === 'stream' ? [] : found.map(way => ({ ...way, ...patient }))
   const onTravel = (_peer: string, kind: string, reason?: Error) =>

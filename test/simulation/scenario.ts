@@ -3,10 +3,10 @@ import {
   type Boot,
   type DiskSettings,
   drawFaults,
+  type FaultRates,
   type NetworkSettings,
   type ScheduledFault,
   schedule,
-  type Troubles,
   World
 } from '../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checkers/checker.ts'
@@ -26,7 +26,7 @@ export interface Scenario {
   from: number
   until: number
   end: number
-  troubles: Troubles
+  troubles: FaultRates
   /** Nodes that may be down or frozen at a time; a minority by default. */
   maxDown?: (nodes: number) => number
   /** Faults besides the drawn ones. */

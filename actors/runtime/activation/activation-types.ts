@@ -10,7 +10,7 @@ import {
 import type { Address } from '../address.ts'
 import { Moved } from '../calls/index.ts'
 import type { Needs } from '../definition.ts'
-import type { KeptState, Patch } from '../state/index.ts'
+import type { Patch, PersistentState } from '../state/index.ts'
 import { type InstanceServices, noInput } from './instance.ts'
 import { createMailbox, type MailboxState, type RefusalReason } from './mailbox-core.ts'
 import type { Turn, TurnInput } from './turn.ts'
@@ -18,7 +18,7 @@ import type { Turn, TurnInput } from './turn.ts'
 /** Runs the code of an activation, either in this process or in a sandbox process. */
 export interface Behaviour {
   /** @returns the paths of stored fields that the schema does not know */
-  open(kept: KeptState | undefined): Promise<string[]>
+  open(kept: PersistentState | undefined): Promise<string[]>
   /** @returns the result in the form that `input.reply` requests, or a promise of it */
   turn(input: TurnInput): unknown
   /** Returns the changes that were committed since the last call. */
@@ -34,7 +34,7 @@ export interface Behaviour {
 export interface Durable {
   readonly epoch: number
   /** Acquires ownership and returns the stored state. @throws NoQuorumError, FencedError */
-  open(): Promise<KeptState | undefined>
+  open(): Promise<PersistentState | undefined>
   /** Resolves once this and all earlier patches are durable and ownership has been confirmed again. @throws FencedError, NoQuorumError */
   commit(patch: Patch | undefined): Promise<void>
   /** Calls back when the activation loses the right to write. */
@@ -68,7 +68,7 @@ export interface ActivationInit {
   /** Settles when the previous activation has ended and its state is available. */
   after?: Promise<unknown> | undefined
   /** The state that a soft actor had when it was passivated or moved. */
-  previousState?: KeptState | Promise<KeptState | undefined>
+  previousState?: PersistentState | Promise<PersistentState | undefined>
   /** Peer id of this node. */
   self: string
   onMonitor?(target: Address, linked: boolean, on: boolean): void

@@ -11,7 +11,7 @@ import {
 import { formatAddress } from '../address.ts'
 import { type IncomingCall, Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
-import { type KeptState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
+import { type PersistentState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
 import type { Effect } from './context.ts'
 import { type MailboxEffect, mailboxStep } from './mailbox-core.ts'
@@ -46,7 +46,7 @@ export class Activation {
   #failure: Error | undefined
   #finishing: Promise<void> | undefined
   /** The state that a soft actor had committed when it failed. */
-  #rescued: KeptState | undefined
+  #rescued: PersistentState | undefined
   #killed = false
   /** Makes an orderly end stop waiting for the actor's code. */
   #stopWaiting: (() => void) | undefined
@@ -105,7 +105,7 @@ export class Activation {
   }
 
   /** Settles when a failed activation has released its resources. Returns the last committed state of a soft actor. */
-  async over(): Promise<KeptState | undefined> {
+  async over(): Promise<PersistentState | undefined> {
     // A failed start has already been reported to the callers.
     await waitForShutdown(this.#opening.catch(() => {}))
     await this.#finishing
@@ -113,7 +113,7 @@ export class Activation {
   }
 
   /** Returns the committed state and timers of an active actor without taking a turn. @throws FencedError, NoQuorumError */
-  async committed(): Promise<KeptState | undefined> {
+  async committed(): Promise<PersistentState | undefined> {
     const state = this.#outbox.committed()
     // An empty commit waits for earlier ones and confirms that this node still owns the actor.
     await this.#durable?.commit(undefined)
@@ -180,7 +180,7 @@ export class Activation {
    *
    * @returns the state of a soft actor
    */
-  async end(): Promise<KeptState | undefined> {
+  async end(): Promise<PersistentState | undefined> {
     if (this.#ended) return undefined
     this.#ended = true
     this.#applyEffects(mailboxStep(this.#mailbox, { type: 'closed' }))
@@ -190,7 +190,7 @@ export class Activation {
       this.#failure = new Moved()
       this.#refuseAll(this.#failure)
     }
-    let state: KeptState | undefined
+    let state: PersistentState | undefined
     if (this.#open) {
       const lost = (error: Error) => {
         if (!this.#killed) this.#init.logger.warn(`the last changes of ${this.#name} may be lost: ${error.message}`)
@@ -224,7 +224,7 @@ export class Activation {
     if (!(await waitForShutdown(stopped))) lost(new DeadlineError('its run loop did not end after its signal was aborted'))
   }
 
-  #softState(): KeptState | undefined {
+  #softState(): PersistentState | undefined {
     return this.#durable === undefined && !this.#erased ? this.#outbox.committed() : undefined
   }
 
@@ -271,7 +271,7 @@ export class Activation {
   }
 
   /** Starts the actor's code, and logs what an operator needs to know about its stored state. */
-  async #openBehaviour(state: KeptState | undefined): Promise<void> {
+  async #openBehaviour(state: PersistentState | undefined): Promise<void> {
     const { logger } = this.#init
     try {
       const unknown = await this.#behaviour.open(state)

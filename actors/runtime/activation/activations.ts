@@ -2,9 +2,9 @@ import { type Clock, CrashedError, createRng, type Logger, NotFoundError, Overlo
 import { type Address, formatAddress, parseAddress } from '../address.ts'
 import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
-import type { Lease, Ledger } from '../placement/ledger.ts'
+import type { Lease, LeaseTable } from '../placement/lease-table.ts'
 import type { ActiveActor } from '../runtime-types.ts'
-import { type KeptState, PassivationStore, versioned } from '../state/index.ts'
+import { PassivationStore, type PersistentState, versioned } from '../state/index.ts'
 import { Activation } from './activation.ts'
 import type { Behaviour, Durable, Traits } from './activation-types.ts'
 import { gated } from './gate.ts'
@@ -62,7 +62,7 @@ export interface ActivationsInit {
   life: string
   clock: Clock
   logger: Logger
-  ledger: Ledger
+  ledger: LeaseTable
   callable: Callable
   /** The most actors that may be active at a time. @default 50000 */
   most: number | undefined
@@ -76,7 +76,7 @@ export interface ActivationsInit {
    *
    * @param refused - whether this or another node has refused the actor before
    */
-  recall(target: Address, refused: boolean): Promise<KeptState | undefined> | undefined
+  recall(target: Address, refused: boolean): Promise<PersistentState | undefined> | undefined
   monitor(watcher: string, target: Address, linked: boolean, on: boolean): void
   /** Activates an actor on the node where placement puts it. */
   wake(name: string): void
@@ -95,7 +95,7 @@ interface Entry {
 /** An activation that is ending, or an operation on the stored state. The next activation of the actor waits for it. */
 interface Ending {
   /** Settles with the state that a soft actor leaves. */
-  over: Promise<KeptState | undefined>
+  over: Promise<PersistentState | undefined>
   /** Whether a later activation or operation has taken over the state and the lease. */
   followed: boolean
   lease: Lease | undefined
@@ -112,7 +112,7 @@ export class Activations {
   /** The actors whose activation is ending. */
   readonly #ending = new Map<string, Ending>()
   /** States that are in transit from another node, or that an unfinished handover may return. */
-  readonly #incoming = new Map<string, Promise<KeptState | undefined>>()
+  readonly #incoming = new Map<string, Promise<PersistentState | undefined>>()
   /** Soft actors that this node has refused. Each may be running on the next node in its placement order. */
   readonly #refused = new Set<string>()
   /** Pinned actors with a `run` loop whose restart was refused. The periodic scan retries them. */
@@ -184,7 +184,7 @@ export class Activations {
    *
    * @param returned - the state comes back from a failed handover, and the other node may have accepted it anyway
    */
-  async adopt(name: string, coming: Promise<KeptState | undefined>, returned = false): Promise<void> {
+  async adopt(name: string, coming: Promise<PersistentState | undefined>, returned = false): Promise<void> {
     // A soft actor whose state was lost in transit starts with a new one.
     const arrives = coming.catch(() => undefined)
     if (!this.#entries.has(name)) this.#incoming.set(name, arrives)
@@ -254,7 +254,7 @@ export class Activations {
    * @param refused - whether a node has refused the actor, so that another one may have its state
    * @returns a promise if an earlier activation must end first, or the state must arrive first
    */
-  #takeState(target: Address, recall: boolean, refused: boolean): KeptState | undefined | Promise<KeptState | undefined> {
+  #takeState(target: Address, recall: boolean, refused: boolean): PersistentState | undefined | Promise<PersistentState | undefined> {
     const name = formatAddress(target)
     const before = this.#ending.get(name)
     const passivated = this.#passivated.take(name)
@@ -275,7 +275,7 @@ export class Activations {
   async exclusive(
     target: Address,
     { stop, soft, choice }: { stop: boolean; soft: boolean; choice: number },
-    operation: (state: KeptState | undefined) => Promise<KeptState | undefined>
+    operation: (state: PersistentState | undefined) => Promise<PersistentState | undefined>
   ): Promise<void> {
     const name = formatAddress(target)
     const entry = this.#entries.get(name)
@@ -343,7 +343,7 @@ export class Activations {
   }
 
   /** Ends an activation gracefully. The state of a soft actor is passed to `move`, or else to the passivation store. */
-  async end(name: string, move?: (state: KeptState) => Promise<void>): Promise<void> {
+  async end(name: string, move?: (state: PersistentState) => Promise<void>): Promise<void> {
     this.#pendingRestarts.delete(name)
     const entry = this.#entries.get(name)
     if (entry === undefined) {
@@ -357,8 +357,8 @@ export class Activations {
   async #retire(
     name: string,
     { lease, activation }: Pick<Entry, 'lease'> & Partial<Entry>,
-    over: Promise<KeptState | undefined>,
-    move = async (state: KeptState) => this.#passivated.put(name, state)
+    over: Promise<PersistentState | undefined>,
+    move = async (state: PersistentState) => this.#passivated.put(name, state)
   ): Promise<void> {
     this.#entries.delete(name)
     const activations = this.#ending.get(name)?.activations ?? new Set<Activation>()

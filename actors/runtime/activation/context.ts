@@ -108,7 +108,7 @@ export class Context implements TurnContext<any, EventTable> {
     if (checked.issues !== undefined) throw new InvalidParametersError(`event ${event} of ${this.actor}: ${checked.issues[0]?.message}`)
     const trace = outgoingTrace(currentTurn()?.trace)
     const emitted: Emitted = { value: checked.value, ...(trace && { trace }) }
-    this.#actions.effect({ type: 'emit', event, value: encodeValue(emitted, `event ${event}`, MAX_EVENT) })
+    this.#actions.effect({ type: 'emit', event, value: encodeValue(emitted, `event ${event}`, MAX_EVENT_BYTES) })
   }
 
   readonly schedule = (name: string, { after, call, argument }: TimerSpec): void => {
@@ -126,7 +126,7 @@ export class Context implements TurnContext<any, EventTable> {
         `timer ${name} calls ${JSON.stringify(String(call).slice(0, 80))}, which is not a method of ${this.actor}; use one of: ${methods}`
       )
     }
-    const encoded = encodeValue(argument, `argument of timer ${name}`, MAX_TIMER)
+    const encoded = encodeValue(argument, `argument of timer ${name}`, MAX_TIMER_ARGUMENT_BYTES)
     this.#actions.effect({ type: 'timers', changes: [{ name, timer: { due: Date.now() + after, method: call, argument: encoded } }] })
   }
 
@@ -158,8 +158,8 @@ export class Context implements TurnContext<any, EventTable> {
 }
 
 /** The largest event, including its trace context, and the largest argument of a timer, in bytes. */
-export const MAX_EVENT = 256 * 1024
-export const MAX_TIMER = 16 * 1024
+export const MAX_EVENT_BYTES = 256 * 1024
+export const MAX_TIMER_ARGUMENT_BYTES = 16 * 1024
 /** The largest total size of the events that wait for a commit. */
 export const MAX_EMITTED_BYTES = 64 * 1024 * 1024
 

@@ -15,19 +15,19 @@ import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definiti
 import {
   decodeFields,
   describeIssue,
-  type Kept,
-  type KeptState,
   openState,
   type Patch,
+  type PersistentState,
   type StandardResult,
   type StandardSchema,
+  type StateTracker,
   type TimerChange,
   validate,
   versioned
 } from '../state/index.ts'
 import { encodeValue, isolate, isStream } from '../values.ts'
+import { blameActor, toActorError } from './actor-errors.ts'
 import { type Actions, Context, type Effect, eventSize, MAX_EMITTED_BYTES } from './context.ts'
-import { own, thrown } from './own-errors.ts'
 import type { TurnInput } from './turn.ts'
 import { waitForShutdown } from './wait-for-shutdown.ts'
 
@@ -78,7 +78,7 @@ export class Instance {
   /** Size of `#emitted`. */
   #bytes = 0
   #state: unknown
-  #kept: Kept | undefined
+  #kept: StateTracker | undefined
   readonly #schema: StandardSchema | undefined
   /** Settles when the latest commit that waits for an asynchronous schema is over. Later commits queue behind it. */
   #committing: Promise<void> | undefined
@@ -114,13 +114,13 @@ export class Instance {
    * @returns the paths of stored fields that the schema does not know
    * @throws VersionError, InvalidParametersError, or ActorError if the actor's code throws or its state is not serializable
    */
-  async open(kept: KeptState | undefined): Promise<string[]> {
+  async open(kept: PersistentState | undefined): Promise<string[]> {
     const definition = this.#definition
     const { key } = this.#services.address
     let unknownPaths: string[] = []
     try {
       if (definition.state !== undefined) {
-        const opened = await openState(definition.state, { name: this.#name, key }, kept, own)
+        const opened = await openState(definition.state, { name: this.#name, key }, kept, blameActor)
         this.#kept = opened.kept
         this.#state = opened.state
         unknownPaths = opened.unknownPaths
@@ -267,7 +267,7 @@ export class Instance {
       if (erased) this.#services.effect({ type: 'erase' })
     }
     try {
-      fields = erased ? undefined : own(() => kept?.changes(state))
+      fields = erased ? undefined : blameActor(() => kept?.changes(state))
       const result = fields === undefined ? undefined : this.#schema?.['~standard'].validate(state)
       if (!(result instanceof Promise)) return void apply(result)
       // The state may change while the schema runs, so the verdict must be about a copy of what is committed.
@@ -303,7 +303,7 @@ export class Instance {
   /** Logs an exception of the actor's code and returns the error for the caller. */
   #thrown(what: string, error: unknown): GradmeshError {
     this.#log(what, error)
-    return thrown(what, error)
+    return toActorError(what, error)
   }
 
   #undo(): void {
@@ -391,13 +391,13 @@ export class Instance {
     }
     if (t.give !== undefined) throw new InvalidParametersError(`${what} returns a value: use call()`)
     if (t.reply === 'as-is') return result
-    return own(() => (t.reply === 'bytes' ? encodeValue(result, `result of ${what}`) : isolate(result, `result of ${what}`)))
+    return blameActor(() => (t.reply === 'bytes' ? encodeValue(result, `result of ${what}`) : isolate(result, `result of ${what}`)))
   }
 
   async #stream(what: string, items: AsyncIterable<unknown>, give: NonNullable<TurnInput['give']>): Promise<void> {
     if (!(await give())) return
     for await (const item of items) {
-      const encoded = own(() => encodeValue(item, `item of ${what}`))
+      const encoded = blameActor(() => encodeValue(item, `item of ${what}`))
       await this.#commit()
       if (!(await give(encoded))) return
     }

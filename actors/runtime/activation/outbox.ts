@@ -1,5 +1,5 @@
 import { OutcomeUnknownError, OverloadedError } from '../../../common/index.ts'
-import { applyPatch, type KeptState, mergePatches, type Patch, type Timers } from '../state/index.ts'
+import { applyPatch, mergePatches, type Patch, type PersistentState, type Timers } from '../state/index.ts'
 import type { Behaviour, Durable } from './activation-types.ts'
 import { eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import type { Subscriptions } from './subscriptions.ts'
@@ -20,7 +20,7 @@ export class Outbox {
    * The state and timers as of the last finished turn. The node holds them, rather than the actor's code, so that they can be read while
    * a turn hangs, and so that a soft actor keeps them when it crashes or is killed.
    */
-  #committed: KeptState | undefined
+  #committed: PersistentState | undefined
   readonly #init: OutboxInit
   #emitted: { event: string; value: Uint8Array }[] = []
   #bytes = 0
@@ -34,12 +34,12 @@ export class Outbox {
   }
 
   /** Sets the state that later changes apply to. */
-  open(stored: KeptState | undefined): void {
+  open(stored: PersistentState | undefined): void {
     this.#committed = copyOf(stored)
   }
 
   /** Returns a copy of the state and timers as of the last finished turn. */
-  committed(): KeptState | undefined {
+  committed(): PersistentState | undefined {
     return copyOf(this.#committed)
   }
 
@@ -107,6 +107,6 @@ export class Outbox {
   }
 }
 
-function copyOf(state: KeptState | undefined): KeptState | undefined {
+function copyOf(state: PersistentState | undefined): PersistentState | undefined {
   return state && { version: state.version, fields: new Map(state.fields) }
 }

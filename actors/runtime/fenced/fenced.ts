@@ -3,7 +3,7 @@ import type { KeyValue } from '../../../mesh/index.ts'
 import type { Durable, Kind } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
-import type { KeptState, Patch } from '../state/index.ts'
+import type { Patch, PersistentState } from '../state/index.ts'
 import { decodeValue } from '../values.ts'
 import { checkMessage } from './checks.ts'
 import { EarlyMessages } from './early-messages.ts'
@@ -161,7 +161,7 @@ export class Fenced {
     name: string,
     kind: Kind | undefined,
     erase: boolean,
-    change: (stored: KeptState | undefined) => Patch | undefined
+    change: (stored: PersistentState | undefined) => Patch | undefined
   ): Promise<void> {
     const before = this.#epochs.get(name)
     const replicas = kind === undefined ? Math.max(REPLICAS, before?.voters.length ?? 0) : (kind.definition.replicas ?? REPLICAS)

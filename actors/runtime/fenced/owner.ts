@@ -1,6 +1,6 @@
 import { type Clock, FencedError, NoQuorumError, Timers, UnreachableError } from '../../../common/index.ts'
 import type { Durable } from '../activation/index.ts'
-import { encodePatch, type KeptState, type Patch } from '../state/index.ts'
+import { encodePatch, type Patch, type PersistentState } from '../state/index.ts'
 import { createOwner, lastRound, type OwnerEffect, type OwnerEvent, type OwnerState, ownerStep } from './owner-core.ts'
 import type { EpochRecord, ReplicaReply, ReplicaRequest, Snapshot } from './replica-core.ts'
 import { MAX_LOG_BYTES, MAX_LOG_ENTRIES } from './replicas.ts'
@@ -56,7 +56,7 @@ export class Owner implements Durable {
     this.#onLost = callback
   }
 
-  async open(): Promise<KeptState | undefined> {
+  async open(): Promise<PersistentState | undefined> {
     const { record, round } = await this.#init.claim()
     if (this.#closed) throw this.#endedError()
     this.#state = createOwner(this.#init.name, record, round)

@@ -1,7 +1,7 @@
 import { decodeFirst } from 'cborg'
 import { hash32, MalformedError } from '../../../common/index.ts'
 import { contentId } from '../content.ts'
-import { applyPatch, decodePatch, encodePatch, isTimer, type KeptState, nextTimer, patchOf } from '../state/index.ts'
+import { applyPatch, decodePatch, encodePatch, isTimer, nextTimer, type PersistentState, patchOf } from '../state/index.ts'
 import type { Block, Snapshot } from './replica-core.ts'
 
 export const MAX_BLOCK_BYTES = 256 * 1024
@@ -15,9 +15,9 @@ export function fold(base: Snapshot, log: readonly Uint8Array[]): Snapshot {
 }
 
 /** Applies a log to a snapshot and returns the state, or undefined if both are empty. @throws MalformedError */
-export function open(base: Snapshot, log: readonly Uint8Array[]): KeptState | undefined {
+export function open(base: Snapshot, log: readonly Uint8Array[]): PersistentState | undefined {
   if (base.length === 0 && log.length === 0) return undefined
-  const state: KeptState = { version: 1, fields: new Map() }
+  const state: PersistentState = { version: 1, fields: new Map() }
   let rest: Uint8Array = base.length === 1 ? base[0]!.bytes : Buffer.concat(base.map(b => b.bytes))
   while (rest.length > 0) {
     let patch: unknown
@@ -36,7 +36,7 @@ export function open(base: Snapshot, log: readonly Uint8Array[]): KeptState | un
  * Divides a state into blocks, which together hold a sequence of CBOR patches. Each large field has its own patch and small fields are
  * grouped, so that a turn leaves most blocks unchanged.
  */
-export function cut(state: KeptState): Snapshot {
+export function cut(state: PersistentState): Snapshot {
   const fields = [...state.fields].sort(([a], [b]) => (a < b ? -1 : 1))
   const small = fields.filter(([, bytes]) => bytes.length < GROUP_BYTES)
   const size = small.reduce((sum, [name, bytes]) => sum + name.length + bytes.length, 0)

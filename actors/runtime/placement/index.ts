@@ -7,5 +7,5 @@
  * const places = new Places({ mesh, kind, ownerOf })
  * places.where(address('counter', 'a'), kind, 0) // a peer id
  */
-export { type Lease, Ledger, type LedgerInit } from './ledger.ts'
+export { type Lease, LeaseTable, type LedgerInit } from './lease-table.ts'
 export { DRAINING, Places } from './places.ts'

@@ -1,7 +1,7 @@
 import { fork } from 'node:child_process'
 import { type Clock, InvalidParametersError, type Logger, UnreachableError } from '../../../common/index.ts'
+import { blameActor } from '../activation/actor-errors.ts'
 import type { IncomingCall } from '../activation/index.ts'
-import { own } from '../activation/own-errors.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import { type Callable, inTurn } from '../calls/index.ts'
 import type { ActorType, Down } from '../definition.ts'
@@ -106,7 +106,7 @@ export class Processes {
     const options = call.signal === undefined ? { deadline } : { deadline, signal: call.signal() }
     const origin = { ...(caller && { caller }), ...(chain && { chain }), ...(trace && { trace }) }
     const value = await host.call(call.method, call.argument, call.from, options, origin)
-    return call.reply === 'bytes' ? own(() => encodeValue(value, `result of ${target.actor}.${call.method}`)) : value
+    return call.reply === 'bytes' ? blameActor(() => encodeValue(value, `result of ${target.actor}.${call.method}`)) : value
   }
 
   async close(): Promise<void> {

@@ -1,7 +1,7 @@
 import { CrashedError, fromWireError, OutcomeUnknownError, OverloadedError, UnreachableError } from '../../../common/index.ts'
 import type { Behaviour, InstanceServices, TurnInput } from '../activation/index.ts'
 import { noInput } from '../activation/index.ts'
-import { decodePatch, encodeState, type KeptState, mergePatches, type Patch } from '../state/index.ts'
+import { decodePatch, encodeState, mergePatches, type Patch, type PersistentState } from '../state/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { checkReply, checkUnknownPaths } from './checks.ts'
 import type { OpenRequest, TurnRequest } from './messages.ts'
@@ -40,7 +40,7 @@ export class SandboxBehaviour implements Behaviour {
     this.#init = init
   }
 
-  async open(kept: KeptState | undefined): Promise<string[]> {
+  async open(kept: PersistentState | undefined): Promise<string[]> {
     const { defined, fenced, services } = this.#init
     const { address, epoch, callable, logger, devices } = services
     this.#size.change({ set: [...(kept?.fields ?? [])], del: [] })

@@ -1,6 +1,6 @@
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
-import { type Effect, MAX_EVENT, MAX_TIMER } from '../activation/index.ts'
+import { type Effect, MAX_EVENT_BYTES, MAX_TIMER_ARGUMENT_BYTES } from '../activation/index.ts'
 import { address } from '../address.ts'
 import { MAX_CHAIN } from '../calls/index.ts'
 import { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from '../state/index.ts'
@@ -30,13 +30,13 @@ const callSchema = z.object({
   input: id.optional()
 })
 
-const timer = z.object({ due: z.number().nonnegative(), method: text, argument: bytes(MAX_TIMER) })
+const timer = z.object({ due: z.number().nonnegative(), method: text, argument: bytes(MAX_TIMER_ARGUMENT_BYTES) })
 
 const effectSchema = z.object({
   id,
   patch,
   effect: z.discriminatedUnion('type', [
-    z.object({ type: z.literal('emit'), event: text, value: bytes(MAX_EVENT) }),
+    z.object({ type: z.literal('emit'), event: text, value: bytes(MAX_EVENT_BYTES) }),
     z.object({ type: z.literal('timers'), changes: z.array(z.object({ name: text, timer: timer.optional() })) }),
     z.object({ type: z.literal('monitor'), target, linked: z.boolean() }),
     z.object({ type: z.literal('unmonitor'), target }),

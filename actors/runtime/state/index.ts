@@ -4,7 +4,7 @@
  * Persistent actor state: its schema and versions, the patches that turns produce, durable timers, and the passivation store.
  *
  * @example
- * const kept = new Kept(1, undefined, { n: 0 })
+ * const kept = new StateTracker(1, undefined, { n: 0 })
  * kept.commit({ n: 1 }, kept.changes({ n: 1 }))
  * kept.patch() // { version: 1, set: [['sn', …]], del: [] }
  */
@@ -17,9 +17,9 @@ export {
   decodeState,
   encodePatch,
   encodeState,
-  type KeptState,
   mergePatches,
   type Patch,
+  type PersistentState,
   patchOf
 } from './patches.ts'
 export {
@@ -31,5 +31,5 @@ export {
   validate,
   versioned
 } from './schema.ts'
-export { decodeFields, fieldsOf, Kept, MAX_STATE } from './state-tracker.ts'
+export { decodeFields, fieldsOf, MAX_STATE, StateTracker } from './state-tracker.ts'
 export { isTimer, listTimers, nextTimer, splitTimers, type TimerChange, Timers, type TimerTurn } from './timers.ts'

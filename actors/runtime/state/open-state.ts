@@ -1,8 +1,8 @@
 import { VersionError } from '../../../common/index.ts'
 import { isPlain } from '../values.ts'
-import type { KeptState } from './patches.ts'
+import type { PersistentState } from './patches.ts'
 import { type StateSpec, validate, versioned } from './schema.ts'
-import { decodeFields, fieldsOf, Kept, sameFields } from './state-tracker.ts'
+import { decodeFields, fieldsOf, StateTracker, sameFields } from './state-tracker.ts'
 
 /** At most this many unknown fields are reported, each with a path of at most this length. */
 export const MAX_UNKNOWN_PATHS = 20
@@ -11,7 +11,7 @@ export const MAX_PATH_LENGTH = 200
 /** The state that an activation starts with. */
 export interface OpenedState {
   state: unknown
-  kept: Kept
+  kept: StateTracker
   /** Paths of stored fields that the schema does not know, such as `profile.name`. */
   unknownPaths: string[]
 }
@@ -21,7 +21,7 @@ export interface OpenedState {
  *
  * Validators strip fields that they do not know, which would delete stored data after a field is renamed without a migration. Such
  * fields are therefore put back: nested ones into the state itself, so that they follow their object when a handler moves or copies it,
- * and top-level ones into `Kept`, so that they also survive a handler that replaces the whole state.
+ * and top-level ones into `StateTracker`, so that they also survive a handler that replaces the whole state.
  *
  * @param encode - wraps the encoding of the state, so that the caller can choose the error for a state that is not serializable
  * @throws VersionError if the stored state is newer than the code, or a migration is missing
@@ -30,13 +30,13 @@ export interface OpenedState {
 export async function openState(
   spec: StateSpec<unknown>,
   { name, key }: { name: string; key: string },
-  stored: KeptState | undefined,
+  stored: PersistentState | undefined,
   encode: <T>(run: () => T) => T
 ): Promise<OpenedState> {
   const { schema, version, initial } = versioned(spec)
   if (stored === undefined) {
     const state = await validate(schema, initial === undefined ? {} : initial(key), `the initial state of ${name}`)
-    return { state, kept: encode(() => new Kept(version, undefined, state)), unknownPaths: [] }
+    return { state, kept: encode(() => new StateTracker(version, undefined, state)), unknownPaths: [] }
   }
   const { state, unknown, unknownPaths } = await load(spec, name, stored)
   const fields = encode(() => fieldsOf(state))
@@ -48,13 +48,13 @@ export async function openState(
     const again = await load(spec, name, stored)
     save = !encode(() => sameFields(fields, fieldsOf(again.state)))
   }
-  return { state, kept: encode(() => new Kept(version, stored, state, { unknown, save })), unknownPaths }
+  return { state, kept: encode(() => new StateTracker(version, stored, state, { unknown, save })), unknownPaths }
 }
 
 async function load(
   spec: StateSpec<unknown>,
   name: string,
-  stored: KeptState
+  stored: PersistentState
 ): Promise<{ state: unknown; unknown: Record<string, unknown>; unknownPaths: string[] }> {
   const { schema, version, migrations = {} } = versioned(spec)
   if (stored.version > version) {

@@ -1,5 +1,5 @@
 import type { Logger } from '../../../common/index.ts'
-import { decodeState, encodeState, type KeptState } from './patches.ts'
+import { decodeState, encodeState, type PersistentState } from './patches.ts'
 import { nextTimer } from './timers.ts'
 
 /** The most passivated actors on one node, and the largest total size of their states. */
@@ -32,7 +32,7 @@ export class PassivationStore {
     return [...this.#states.keys()]
   }
 
-  put(name: string, state: KeptState): void {
+  put(name: string, state: PersistentState): void {
     const bytes = encodeState(state)
     this.#remove(name)
     this.#states.set(name, bytes)
@@ -47,13 +47,13 @@ export class PassivationStore {
   }
 
   /** Stores a state from another node. A state that is already stored counts as newer and stays, unless it is marked as doubtful. */
-  adopt(name: string, state: KeptState, doubtful: boolean): void {
+  adopt(name: string, state: PersistentState, doubtful: boolean): void {
     if (this.#states.has(name) && !this.#doubtful.has(name)) return
     this.put(name, state)
     if (doubtful) this.#doubtful.add(name)
   }
 
-  take(name: string): KeptState | undefined {
+  take(name: string): PersistentState | undefined {
     const bytes = this.#states.get(name)
     if (bytes === undefined) return undefined
     this.#remove(name)

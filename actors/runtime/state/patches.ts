@@ -8,7 +8,7 @@ import { decodeValue, encodeValue } from '../values.ts'
 const PATCH_FORMAT = 1
 
 /** An actor's persistent state in its stored form, with each field encoded as CBOR. */
-export interface KeptState {
+export interface PersistentState {
   /** Version of the definition's schema. */
   version: number
   fields: Map<string, Uint8Array>
@@ -22,7 +22,7 @@ export interface Patch {
 }
 
 /** Changes `state` in place. */
-export function applyPatch(state: KeptState, patch: Patch): void {
+export function applyPatch(state: PersistentState, patch: Patch): void {
   state.version = patch.version
   for (const name of patch.del) state.fields.delete(name)
   for (const [name, bytes] of patch.set) state.fields.set(name, bytes)
@@ -62,12 +62,12 @@ export function patchOf(value: unknown): Patch {
   return { version: value[0], set: value[1], del: value[2] }
 }
 
-export function encodeState(state: KeptState): Uint8Array {
+export function encodeState(state: PersistentState): Uint8Array {
   return encodePatch({ version: state.version, set: [...state.fields], del: [] })
 }
 
 /** @throws MalformedError */
-export function decodeState(bytes: Uint8Array): KeptState {
+export function decodeState(bytes: Uint8Array): PersistentState {
   const { version, set } = decodePatch(bytes)
   return { version, fields: new Map(set) }
 }

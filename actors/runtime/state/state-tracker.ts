@@ -1,6 +1,6 @@
 import { TooLargeError } from '../../../common/index.ts'
 import { decodeValue, encodeValue, isPlain } from '../values.ts'
-import type { KeptState, Patch } from './patches.ts'
+import type { Patch, PersistentState } from './patches.ts'
 
 /** The largest persistent state, in bytes. Larger data belongs in several actors or in files. */
 export const MAX_STATE = 32 * 1024 * 1024
@@ -12,14 +12,14 @@ export const MAX_STATE = 32 * 1024 * 1024
  * The state in memory can differ from the stored state from the start, because the schema adds defaults and migrations run when the
  * actor is activated. Those differences are written only together with a real change, so a read leaves the stored state untouched.
  */
-export class Kept {
+export class StateTracker {
   readonly #version: number
   /** Stored fields that the schema does not know. Handlers do not see them, and every write carries them along. */
   readonly #unknown: Map<string, Uint8Array>
   /** The encoded fields of the state in memory at the last commit. */
   #fields: Map<string, Uint8Array>
   /** The stored state, as of the last patch. */
-  #stored: KeptState | undefined
+  #stored: PersistentState | undefined
   #dirty: boolean
   /** The state object of the last commit. A `run` loop may hold a reference to it. */
   #state: unknown
@@ -31,7 +31,7 @@ export class Kept {
    */
   constructor(
     version: number,
-    stored: KeptState | undefined,
+    stored: PersistentState | undefined,
     state: unknown,
     { unknown = {}, save = stored === undefined }: { unknown?: Record<string, unknown>; save?: boolean } = {}
   ) {
@@ -106,7 +106,7 @@ export function sameFields(a: Map<string, Uint8Array>, b: Map<string, Uint8Array
 }
 
 /** Decodes a stored state. */
-export function decodeFields(kept: KeptState): { version: number; value: unknown } {
+export function decodeFields(kept: PersistentState): { version: number; value: unknown } {
   return { version: kept.version, value: join(kept.fields) }
 }
 

@@ -1,6 +1,6 @@
 import { DeadlineError, OverloadedError } from '../../../common/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
-import type { KeptState, Patch } from './patches.ts'
+import type { Patch, PersistentState } from './patches.ts'
 
 /** The most timers that one actor may have. */
 const MAX_TIMERS = 256
@@ -171,7 +171,7 @@ export function isTimer(field: string): boolean {
 }
 
 /** Separates stored fields into the actor's state and its timers. Timers alone are no state: the actor's code sees a new actor. */
-export function splitTimers(kept: KeptState | undefined): { state: KeptState | undefined; timers: Map<string, Uint8Array> } {
+export function splitTimers(kept: PersistentState | undefined): { state: PersistentState | undefined; timers: Map<string, Uint8Array> } {
   const entries = [...(kept?.fields ?? [])]
   const fields = new Map(entries.filter(([name]) => !isTimer(name)))
   const state = kept === undefined || fields.size === 0 ? undefined : { version: kept.version, fields }

@@ -31,7 +31,7 @@ export interface CheckpointExtra {
 }
 
 /** Returns the additional manifest fields of a synchronous job. */
-export function extraOf({ generation, founders, algorithm }: GroupRecord): CheckpointExtra {
+export function synchronousManifestFields({ generation, founders, algorithm }: GroupRecord): CheckpointExtra {
   return { generation, founders, strategy: { name: algorithm, version: STRATEGY_STATE_VERSION } }
 }
 
@@ -57,7 +57,7 @@ export interface SavedRun {
 }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
-export function startOf({ progress, founders }: Pick<SavedRun, 'progress' | 'founders'>): Start {
+export function resumePointOf({ progress, founders }: Pick<SavedRun, 'progress' | 'founders'>): Start {
   return { ...progress, ...(founders !== undefined && { founders }) }
 }
 

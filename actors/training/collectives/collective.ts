@@ -1,7 +1,7 @@
 import type { Arena, Range, StrategyEffect } from '../strategies/strategy.ts'
-import { laneParts, type NativeBucket } from './native-tcp-core.ts'
+import { type NativeBucket, nativeBuckets } from './native-tcp-core.ts'
 import { type Action, type Algorithm, sliceBounds } from './schedules.ts'
-import { hostSums, type SharedMemoryPlan, type SharedMemorySum } from './shared-memory-core.ts'
+import { planSharedMemorySums, type SharedMemoryPlan, type SharedMemorySum } from './shared-memory-core.ts'
 
 /** The number of floats in 1 MiB, which is one chunk of a data connection. */
 const FLOATS_PER_MIB = 256 * 1024
@@ -10,7 +10,7 @@ const FLOATS_PER_MIB = 256 * 1024
  * The default segment size, in floats, for an array of `length` floats: a twelfth of the array, rounded down to whole MiB and kept between
  * 1 and 4 MiB. Smaller segments cost more in acknowledgements than they gain by overlapping.
  */
-export function segmentOf(length: number): number {
+export function defaultSegmentSize(length: number): number {
   return FLOATS_PER_MIB * Math.min(4, Math.max(1, Math.floor(length / 12 / FLOATS_PER_MIB)))
 }
 
@@ -28,7 +28,7 @@ export interface CollectiveInit {
   length: number
   /** The offset of this collective's receive buffers in arena `landing`. They take {@link receiveBufferSize} floats. */
   landing?: number
-  /** The segment size in floats. @default {@link segmentOf} the length */
+  /** The segment size in floats. @default {@link defaultSegmentSize} the length */
   segment?: number | undefined
   /** The ranks, including this one, that sum through shared memory ({@link Group.shared}). @default none */
   shared?: readonly number[] | undefined
@@ -106,7 +106,7 @@ export function receiveBufferSize(init: Pick<CollectiveInit, 'algorithm' | 'leng
 
 /** Creates a collective and appends the receives of its first round to `effects`. */
 export function collective(init: CollectiveInit, round: number, effects: StrategyEffect[]): Collective {
-  const sums = hostSums(init)
+  const sums = planSharedMemorySums(init)
   const { algorithm = init.algorithm } = sums
   const c: Collective = {
     init,
@@ -118,7 +118,7 @@ export function collective(init: CollectiveInit, round: number, effects: Strateg
     sums,
     summed: 0,
     summing: false,
-    parts: init.lanes ? laneParts({ ...init, algorithm, world: init.trainers.length }, init.buckets) : [],
+    parts: init.lanes ? nativeBuckets({ ...init, algorithm, world: init.trainers.length }, init.buckets) : [],
     reduced: 0,
     reducing: false,
     segments: init.lanes ? [] : segmentsOf({ ...init, algorithm }),
@@ -216,7 +216,7 @@ const MAX_SEGMENTS = 2048
 function segmentsOf(init: CollectiveInit): Segment[] {
   const world = init.trainers.length
   // The receives of all segments are posted at once, and a channel accepts only a limited number.
-  const size = Math.max(init.segment ?? segmentOf(init.length), Math.ceil(init.length / MAX_SEGMENTS))
+  const size = Math.max(init.segment ?? defaultSegmentSize(init.length), Math.ceil(init.length / MAX_SEGMENTS))
   // A segment must have the same index on every rank, although ranks process the slices in different orders.
   const first: number[] = []
   let count = 0

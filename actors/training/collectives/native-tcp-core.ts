@@ -20,7 +20,7 @@ export interface ScheduleInit {
  * Splits a rank's schedules by bucket, for the effect `allreduce`. The result is empty if the rank has nothing to do. Every float keeps the
  * schedule of its slice, so bucketing does not change the sum.
  */
-export function laneParts({ algorithm, rank, world, length }: ScheduleInit, buckets: readonly number[] = [0]): NativeBucket[] {
+export function nativeBuckets({ algorithm, rank, world, length }: ScheduleInit, buckets: readonly number[] = [0]): NativeBucket[] {
   const slices = Array.from({ length: world }, (_, slice) => {
     const [start, end] = sliceBounds(slice, world, length)
     return { start, end, actions: algorithm.program(slice, rank, world) }

@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { codingBy, codingOptions, isPower } from '../compression/coding.ts'
+import { codingBy, codingOptions, isPowerSgd } from '../compression/coding.ts'
 import { powerSgdReducer, powerSizes } from '../compression/power-sgd.ts'
 import { aggregationNamed } from '../strategies/aggregation.ts'
 import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
@@ -18,8 +18,8 @@ import { allGatherReducer, gatherSizes } from './gather.ts'
 import { partnersOf } from './native-tcp-core.ts'
 import type { Reducer, ReducerInit, ReductionOptions } from './reducer.ts'
 import { scatterCoding, scatterReducer, scatterSizes } from './scatter.ts'
-import { AUTO, algorithmNamed, algorithmNames, reductionOf } from './schedules.ts'
-import { hostSums } from './shared-memory-core.ts'
+import { AUTO, algorithmNamed, algorithmNames, reductionShapeOf } from './schedules.ts'
+import { planSharedMemorySums } from './shared-memory-core.ts'
 
 /** The options that {@link parseReductionOptions} reads. */
 export const reductionOptionNames = ['algorithm', 'segment', ...codingOptions, 'aggregate', 'trainer-momentum'] as const
@@ -28,7 +28,7 @@ export const reductionOptionNames = ['algorithm', 'segment', ...codingOptions, '
 export function parseReductionOptions(strategy: string, options: StrategyOptions): ReductionOptions {
   const { algorithm = AUTO, aggregate } = options
   if (typeof algorithm !== 'string') throw new InvalidParametersError(`option 'algorithm' must be one of ${algorithmNames.join(', ')}`)
-  algorithmNamed(algorithm, reductionOf([], 0))
+  algorithmNamed(algorithm, reductionShapeOf([], 0))
   const segment = options['segment'] === undefined ? undefined : integerOption(strategy, options, 'segment', 1, 1, 2 ** 24)
   const power = powerSgdRank(options['codec'])
   const coding = codingBy(strategy, power > 0 ? { ...options, codec: undefined } : options)
@@ -58,7 +58,7 @@ export const sendsToAll = ({ coding, rule, momentum }: ReductionOptions) => codi
 
 /** @returns the PowerSGD rank, or 0 for other codecs. @throws InvalidParametersError if the rank is invalid */
 function powerSgdRank(codec: unknown): number {
-  if (!isPower(codec)) return 0
+  if (!isPowerSgd(codec)) return 0
   const [, text = '2'] = codec.split(':')
   const rank = Number(text)
   if (Number.isInteger(rank) && rank >= 1 && rank <= 1024) return rank
@@ -85,7 +85,7 @@ export function reducerSizes(
   if (coding !== undefined) return scatterSizes(coding, { size, tail, world })
   if (sendsToAll(reduction)) return gatherSizes(reduction, { size, tail, world })
   if (shared?.length === world || lanes) return { landing: 0, outgoing: 0, state: 0 }
-  const algorithm = algorithmNamed(reduction.algorithm, reductionOf(members, size + tail))
+  const algorithm = algorithmNamed(reduction.algorithm, reductionShapeOf(members, size + tail))
   // The sizes differ slightly between ranks if the world size does not divide the length.
   const landing = Math.max(...members.map((_, rank) => receiveBufferSize({ algorithm, rank, world, length: size + tail })))
   return { landing, outgoing: 0, state: 0 }
@@ -98,8 +98,8 @@ export function allreducePartners(
 ): number[] | undefined {
   if (reduction.segment !== undefined) return undefined
   const length = size + tail
-  const whole = algorithmNamed(reduction.algorithm, reductionOf(members, length))
-  const { algorithm = whole } = hostSums({ algorithm: whole, rank, trainers: members.map(m => m.trainer), length, shared })
+  const whole = algorithmNamed(reduction.algorithm, reductionShapeOf(members, length))
+  const { algorithm = whole } = planSharedMemorySums({ algorithm: whole, rank, trainers: members.map(m => m.trainer), length, shared })
   return partnersOf({ algorithm, rank, world: members.length, length })
 }
 
@@ -114,7 +114,7 @@ export function createReducer(reduction: ReductionOptions, init: ReducerInit, ro
   if (sendsToAll(reduction)) return allGatherReducer(reduction, init, round, effects)
   const { key, trainers, rank, arena, nodes, shared, lanes, buckets } = init
   const length = init.size + init.tail
-  const algorithm = algorithmNamed(reduction.algorithm, reductionOf(nodes, length))
+  const algorithm = algorithmNamed(reduction.algorithm, reductionShapeOf(nodes, length))
   const c = collective(
     { key, trainers, rank, algorithm, arena, length, segment: reduction.segment, shared, lanes, buckets },
     round,

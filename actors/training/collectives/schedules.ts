@@ -167,7 +167,7 @@ export interface ReductionShape {
   length: number
 }
 
-export function reductionOf(members: readonly { node?: string }[], length: number): ReductionShape {
+export function reductionShapeOf(members: readonly { node?: string }[], length: number): ReductionShape {
   return { nodes: members.map(m => m.node), length }
 }
 

@@ -21,7 +21,7 @@ export interface SharedMemoryPlan {
 const nothing: Algorithm = { name: 'nothing', program: () => [], order: () => [] }
 
 /** Plans the shared-memory part of an allreduce. `shared` lists either all ranks or the ranks of this node. */
-export function hostSums(init: {
+export function planSharedMemorySums(init: {
   algorithm: Algorithm
   rank: number
   trainers: string[]

@@ -29,7 +29,7 @@ export function codingBy(strategy: string, options: StrategyOptions): Coding | u
   const feedback = booleanOption(strategy, options, 'error-feedback', true)
   const correction = numberOption(strategy, options, 'momentum-correction', 0, { from: 0, below: 1 })
   const warmUp = integerOption(strategy, options, 'warm-up', 0, 0, 1_000_000)
-  if (isPower(text)) {
+  if (isPowerSgd(text)) {
     throw new InvalidParametersError(
       `strategy '${strategy}' does not support codec ${String(text)}: its factors are sums over all trainers; use allreduce, local-sgd, bmuf, slowmo or diloco`
     )
@@ -43,7 +43,7 @@ export function codingBy(strategy: string, options: StrategyOptions): Coding | u
 }
 
 /** Whether `text` names PowerSGD, which is not a {@link Codec} because a single trainer cannot encode with it. */
-export const isPower = (text: unknown): text is string => typeof text === 'string' && /^powersgd(:|$)/.test(text)
+export const isPowerSgd = (text: unknown): text is string => typeof text === 'string' && /^powersgd(:|$)/.test(text)
 
 const conflictError = (option: string, why: string, found: string) =>
   new InvalidParametersError(

@@ -10,7 +10,7 @@ import {
   roundOver
 } from '../collectives/collective.ts'
 import type { Reducer, ReducerInit, ReductionOptions } from '../collectives/reducer.ts'
-import { algorithmNamed, reductionOf } from '../collectives/schedules.ts'
+import { algorithmNamed, reductionShapeOf } from '../collectives/schedules.ts'
 import type { ArenaSizes, Member, Range, StrategyEffect } from '../strategies/strategy.ts'
 import type { Matrix } from './matrices.ts'
 
@@ -54,7 +54,8 @@ export function powerSizes(
   const sums = [p + restSize + tail, q]
   const landing = members.map((_, rank) =>
     sums.reduce(
-      (all, length) => all + receiveBufferSize({ algorithm: algorithmNamed(algorithm, reductionOf(members, length)), rank, world, length }),
+      (all, length) =>
+        all + receiveBufferSize({ algorithm: algorithmNamed(algorithm, reductionShapeOf(members, length)), rank, world, length }),
       0
     )
   )
@@ -98,7 +99,7 @@ export function powerSgdReducer(
   const matrixOf = (range: Range, f: Factor) => part(range, f.offset, f.rows * f.columns)
 
   const sumOf = (suffix: string, range: Range, landing: number): Collective => {
-    const chosen = algorithmNamed(algorithm, reductionOf(nodes, range.length))
+    const chosen = algorithmNamed(algorithm, reductionShapeOf(nodes, range.length))
     const whole = { key: key + suffix, trainers, rank, algorithm: chosen, arena: range.arena, offset: range.offset, length: range.length }
     return collective({ ...whole, landing, segment }, first, effects)
   }

@@ -4,7 +4,7 @@ import { type ActorType, actor, type Handlers, type TurnContext } from '../../ru
 import { book, usageSchema } from '../queue/account-core.ts'
 import { accountSchema, freshAccount } from '../queue/types.ts'
 import type { JobCalls, Standing } from './definition.ts'
-import { check, jobRecord, jobResultSchema, RECORD_TTL } from './records.ts'
+import { check, jobRecord, jobResultSchema, RECORD_TTL_MS } from './records.ts'
 
 /** How often the actor checks that the mesh still has the job's record. */
 const CHECK_INTERVAL_MS = 60_000
@@ -82,7 +82,7 @@ export function jobActor(ports: JobPorts): ActorType<JobCalls> {
         const { key, state } = context
         const known = ports.record(key) !== undefined
         // The result is kept as long as a returning node could still announce the job as if it were new.
-        const old = state.result !== undefined && Date.now() - state.result.finished > RECORD_TTL
+        const old = state.result !== undefined && Date.now() - state.result.finished > RECORD_TTL_MS
         if (state.record === undefined || (old && !known)) return context.erase()
         if (!known && state.result === undefined) ports.announce(key, state.record)
         context.schedule('look', { after: state.result === undefined ? CHECK_INTERVAL_MS : ENDED_CHECK_INTERVAL_MS, call: 'look' })

@@ -8,7 +8,7 @@ import type { JobSpec } from '../service-types.ts'
 
 const name = z.string().min(1).max(256)
 /** How long the mesh keeps the records of a job and its result, in milliseconds. */
-export const RECORD_TTL = 14 * 86_400_000
+export const RECORD_TTL_MS = 14 * 86_400_000
 
 /** A job's id is also the name of its folder on every node. */
 const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
@@ -98,7 +98,7 @@ export function trainersOf({ trainers }: Pick<JobSpec, 'trainers'>): { min: numb
 }
 
 /** Returns the samples per step of one trainer, or undefined if the job sets `globalBatch` instead of `batch`. */
-export function samplesAStep({ batch, accumulate = 1 }: Pick<JobSpec, 'batch' | 'accumulate'>): number | undefined {
+export function samplesPerStep({ batch, accumulate = 1 }: Pick<JobSpec, 'batch' | 'accumulate'>): number | undefined {
   return batch === undefined ? undefined : batch * accumulate
 }
 
@@ -107,7 +107,7 @@ const RANGE_BATCHES = 4
 
 /** Returns the number of samples in one range of an asynchronous job's sample ledger. */
 export function rangeSizeOf(spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>): number {
-  return spec.globalBatch ?? samplesAStep(spec)! * RANGE_BATCHES
+  return spec.globalBatch ?? samplesPerStep(spec)! * RANGE_BATCHES
 }
 
 const fingerprintSchema = z.object({

@@ -10,7 +10,7 @@ import {
   settleGrants,
   takenRanges
 } from './claims.ts'
-import { answerTo, digestsOf, holdsAll } from './digests.ts'
+import { digestsOf, holdsAll, missingSections } from './digests.ts'
 import { bounds, commit, committedSamples, isCommitted, isComplete, isFinished } from './ledger.ts'
 import { decodeMessage, encodeMessage, FAN_OUT, type LedgerMessage, MAX_GRANT, MAX_VIEW, type RangeName } from './messages.ts'
 import { openRanges, ownerOf, ownership } from './ownership.ts'
@@ -201,7 +201,7 @@ function receive(state: LedgerState, from: string, body: Uint8Array, env: Env, e
       if (state.unwelcomed.delete(from)) finishJoinIfReady(state)
       break
     case 'digest':
-      for (const sections of answerTo(state.ledger, received.digests)) send(from, { type: 'update', claim, sections }, effects)
+      for (const sections of missingSections(state.ledger, received.digests)) send(from, { type: 'update', claim, sections }, effects)
       if (!received.reply) send(from, { type: 'digest', claim, reply: true, digests: digestsOf(state.ledger) }, effects)
       else if (state.phase === 'joining' && !state.informed) {
         // A long ledger takes many messages, and some may have been dropped. Keep asking for the rest while there is progress.

@@ -28,7 +28,7 @@ export function holdsAll(ledger: Ledger, digests: readonly Digest[]): boolean {
 }
 
 /** Returns the sections that the sender of `digests` may be missing, split into messages that fit {@link MAX_BODY_BYTES}. */
-export function answerTo(ledger: Ledger, digests: Digest[]): Uint8Array[] {
+export function missingSections(ledger: Ledger, digests: Digest[]): Uint8Array[] {
   const equal = new Set<number>()
   const parts = new Map<number, Uint32Array>()
   for (const theirs of digests) {

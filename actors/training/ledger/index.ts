@@ -22,12 +22,12 @@ export {
   committers,
   createLedger,
   type EpochRecord,
-  figures,
   isCommitted,
   isComplete,
   isFinished,
   type Ledger,
-  type LedgerSpec
+  type LedgerSpec,
+  sampleCounts
 } from './ledger.ts'
 export { resumeLedger } from './resume.ts'
 export { decodeLedger, encodeLedger, mergeLedger } from './sections.ts'

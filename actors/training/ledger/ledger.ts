@@ -116,7 +116,7 @@ export function isFinished(ledger: Ledger): boolean {
 }
 
 /** Returns an epoch's sample counts. `committed` counts each sample once, and `duplicated` counts the repetitions. */
-export function figures(ledger: Ledger, epoch: number): { committed: number; duplicated: number } {
+export function sampleCounts(ledger: Ledger, epoch: number): { committed: number; duplicated: number } {
   const record = ledger.epochs[epoch]
   return { committed: record?.samples ?? 0, duplicated: record?.duplicated ?? 0 }
 }
@@ -124,7 +124,8 @@ export function figures(ledger: Ledger, epoch: number): { committed: number; dup
 /** Returns the number of samples committed over all epochs, as far as this trainer knows. */
 export function committedSamples(ledger: Ledger): number {
   let samples = ledger.low * ledger.spec.samples
-  for (let epoch = ledger.low; epoch < Math.min(ledger.low + 2, ledger.spec.epochs); epoch++) samples += figures(ledger, epoch).committed
+  for (let epoch = ledger.low; epoch < Math.min(ledger.low + 2, ledger.spec.epochs); epoch++)
+    samples += sampleCounts(ledger, epoch).committed
   return samples
 }
 

@@ -1,7 +1,7 @@
 import { basename } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type Description, openDescription } from '../../../models/index.ts'
-import { createOptimizer, type OptimizerSpec, parseOptimizer, usual } from '../optimizers/index.ts'
+import { createOptimizer, defaultOptimizer, type OptimizerSpec, parseOptimizer } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
@@ -29,7 +29,7 @@ function jobOf({ seed, training = {} }: Description): Partial<JobSpec> {
 
 function optimizerOf({ updater, updaters, l2, l1, clipNorm }: NonNullable<Description['training']>): OptimizerSpec | undefined {
   const decay = { ...(l2 === undefined ? {} : { weightDecay: l2 }), ...(l1 === undefined ? {} : { l1 }) }
-  const spec = ({ type = 'sgd', lr: _, ...settings }: Updater) => ({ ...usual(type), ...settings, ...decay }) as OptimizerSpec
+  const spec = ({ type = 'sgd', lr: _, ...settings }: Updater) => ({ ...defaultOptimizer(type), ...settings, ...decay }) as OptimizerSpec
   const groups = updaters?.map(group => ({
     parameters: group.parameters,
     optimizer: spec(group.updater),

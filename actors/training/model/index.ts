@@ -8,9 +8,9 @@
  * const { graph, training } = await openModel(context, folder)
  */
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
+export { type CheckpointRequest, checkShapes } from './check-checkpoint.ts'
 export { modelFileName } from './file-name.ts'
-export { type CheckpointRequest, checkShapes } from './fit.ts'
-export { labelsFor, type WriteLabels } from './labels.ts'
+export { type LabelEncoder, labelsFor } from './labels.ts'
 export { openModel, sourceOf } from './open.ts'
 export { type PrepareOptions, prepareModel } from './prepare.ts'
 export { isSnapshot, type SnapshotRequest } from './restore.ts'

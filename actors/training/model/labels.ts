@@ -6,11 +6,11 @@ import type { ModelContext } from './source.ts'
 type GraphLabels = Batch['labels']
 
 /** Converts the labels of a batch from the dataset's representation to the one that a training graph takes. */
-export interface WriteLabels {
+export interface LabelEncoder {
   /** The number of values per sample. */
   readonly size: number
   allocate(samples: number): GraphLabels
-  /** @param into - at least `labels.length · size` long, from {@link WriteLabels.allocate} */
+  /** @param into - at least `labels.length · size` long, from {@link LabelEncoder.allocate} */
   write(labels: Int32Array, into: GraphLabels): void
 }
 
@@ -20,7 +20,7 @@ export interface WriteLabels {
  *
  * @throws InvalidParametersError if the loss needs any other kind of label
  */
-export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: ModelContext['data']): WriteLabels {
+export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: ModelContext['data']): LabelEncoder {
   const size = labels.shape.reduce((a, b) => a * b, 1)
   const { positions = 1, targets = false } = data
   if (targets) {

@@ -1,7 +1,7 @@
 import { fork } from 'node:child_process'
 import { AbortedError, CrashedError, fromWireError, InvalidParametersError, type WireError } from '../../../common/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
-import type { CheckpointRequest } from './fit.ts'
+import type { CheckpointRequest } from './check-checkpoint.ts'
 import type { SnapshotRequest } from './restore.ts'
 import type { ModelContext } from './source.ts'
 import type { Trial } from './trial.ts'

@@ -15,7 +15,7 @@ import {
   jobRecord,
   jobResultSchema,
   parseGenerationKey,
-  RECORD_TTL,
+  RECORD_TTL_MS,
   voterReport
 } from '../job/records.ts'
 import type { FabricChoice } from '../service-types.ts'
@@ -98,7 +98,7 @@ export class NodeAgent {
     runtime.register(
       jobActor({
         record: id => mesh.records.get('job', id)?.payload,
-        announce: (id, record) => mesh.records.put('job', id, record, { ttl: RECORD_TTL }),
+        announce: (id, record) => mesh.records.put('job', id, record, { ttl: RECORD_TTL_MS }),
         speaksFor: (node, id) => {
           if (runtime.owner(Coordinator.name, id) !== node)
             throw new FencedError(`${node} does not host the coordinator of job ${id}, according to this node`)
@@ -177,7 +177,7 @@ export class NodeAgent {
     const { mesh, runtime } = this.#init
     const bytes = jobRecord.encode(record)
     try {
-      mesh.records.put('job', record.job, bytes, { ttl: RECORD_TTL, durable: true })
+      mesh.records.put('job', record.job, bytes, { ttl: RECORD_TTL_MS, durable: true })
     } catch (error) {
       await this.files.abandon(record.job)
       throw error

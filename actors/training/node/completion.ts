@@ -5,7 +5,7 @@ import type { Runtime } from '../../runtime/index.ts'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { evaluatorsOf } from '../job/group.ts'
-import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL, samplesOf } from '../job/records.ts'
+import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../job/records.ts'
 import type { LastCheckpoint } from '../trainer/definition.ts'
 import { completeCheckpoints, offersOf } from './files/offers.ts'
 import type { LocalJob } from './local-job.ts'
@@ -146,7 +146,10 @@ export class JobCompletion {
 
   /** Publishes a `job-control` record, which is either a request to stop a job or the job's result. */
   async control(key: string, value: object): Promise<void> {
-    await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), { ttl: RECORD_TTL, durable: true })
+    await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), {
+      ttl: RECORD_TTL_MS,
+      durable: true
+    })
   }
 
   #endOnce(job: LocalJob, result: () => Promise<JobResult>): void {

@@ -8,7 +8,7 @@ import { Job } from '../actors.ts'
 import type { JobCoordinator } from '../job/coordinator.ts'
 import type { Share } from '../job/coordinator-state.ts'
 import type { Standing } from '../job/definition.ts'
-import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL, trainersOf } from '../job/records.ts'
+import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, trainersOf } from '../job/records.ts'
 import type { Usage } from '../queue/account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from '../queue/after-core.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from '../queue/limits.ts'
@@ -264,7 +264,7 @@ export class JobQueue {
 
   /** Publishes a job's account to all nodes. */
   #publish(job: string, { n, account }: Standing): void {
-    this.#init.mesh.records.put(ACCOUNT_RECORD_KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL })
+    this.#init.mesh.records.put(ACCOUNT_RECORD_KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL_MS })
   }
 
   #learn(id: string, payload: Uint8Array): void {

@@ -9,7 +9,7 @@ import { Coordinator } from '../actors.ts'
 import { readManifest, readSavedRun } from '../checkpoint/saved-run.ts'
 import { requiredFeatures } from '../job/features.ts'
 import { oneLossPauses, votersOf } from '../job/group.ts'
-import { type Block, checkSpec, type JobRecord, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
+import { type Block, checkSpec, type JobRecord, samplesOf, samplesPerStep, trainersOf } from '../job/records.ts'
 import {
   isSnapshot,
   modelFileName,
@@ -128,7 +128,7 @@ export class Service implements NodeService {
       checkEnoughUpToDate(outdated, trainersOf(spec).min, usable.length)
     }
     checkBatch(spec, trainers, dataset.train.count)
-    const batch = spec.globalBatch ?? samplesAStep(spec)! * trainers
+    const batch = spec.globalBatch ?? samplesPerStep(spec)! * trainers
     const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
     const idle = zeroLrWarning(spec, batch, dataset.train.count, from)
     spec = withEpochs(spec, batch, dataset.train.count, from)

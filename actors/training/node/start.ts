@@ -38,7 +38,7 @@ import { supportedFeatures } from '../job/features.ts'
 import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
 import { holdDeviceNow } from '../trainer/device-hold.ts'
-import { type BulkPorts, divide, fewPorts } from '../trainer/network/bulk-ports.ts'
+import { type BulkPorts, dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
 import { NodeAgent } from './agent.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { serveFollow } from './events/follow.ts'
@@ -146,7 +146,7 @@ function alone(state: State): FirstFree {
 
 async function run({ state, taken, foreign }: FirstFree, devices: Device[], options: StartNodeOptions): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
-  const bulkPorts = options.bulkPorts === undefined ? undefined : divide(options.bulkPorts, usable(devices).length)
+  const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const delay = new RecentDelay()
   let training: { runtime: Runtime; agent: NodeAgent; actors: Actors; unserve(): void } | undefined
   const mesh = await startMesh(
@@ -231,7 +231,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       ),
       ...mesh.warnings,
       ...nativeWarnings(),
-      ...(bulkPorts === undefined ? [] : fewPorts(bulkPorts, usable(devices).length)),
+      ...(bulkPorts === undefined ? [] : portWarnings(bulkPorts, usable(devices).length)),
       ...gaps()
     ],
     closed: closed.promise

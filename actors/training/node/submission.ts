@@ -2,14 +2,14 @@ import { readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
-import { rangeSizeOf, samplesAStep, samplesOf, trainersOf } from '../job/records.ts'
+import { rangeSizeOf, samplesOf, samplesPerStep, trainersOf } from '../job/records.ts'
 import { decodeLedger } from '../ledger/index.ts'
 import { rateAt } from '../optimizers/index.ts'
 import { readinessOf } from '../queue/after-core.ts'
 import { serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
 import type { JobSpec } from '../service-types.ts'
-import { checkBackups, strategyNamed } from '../strategies/index.ts'
+import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
 import type { LocalJob } from './local-job.ts'
 
 /**
@@ -49,7 +49,7 @@ const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } 
  */
 export function checkStrategy(spec: JobSpec): void {
   const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
-  const backups = checkBackups(strategy, strategyOptions, trainersOf(spec).max)
+  const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
   if (backups > 0 && globalBatch !== undefined) {
     throw new InvalidParametersError(
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'
@@ -68,7 +68,7 @@ export function checkStrategy(spec: JobSpec): void {
  */
 export function checkBatch(spec: JobSpec, trainers: number, samples: number): void {
   const together = spec.globalBatch !== undefined || strategyNamed(spec.strategy).synchronous
-  const batch = spec.globalBatch ?? samplesAStep(spec)! * (together ? trainers : 1)
+  const batch = spec.globalBatch ?? samplesPerStep(spec)! * (together ? trainers : 1)
   if (batch <= samples) return
   throw new InvalidParametersError(
     `a batch of ${batch}${together ? ' over all trainers' : ''} is larger than the ${samples} samples of ${spec.data}`

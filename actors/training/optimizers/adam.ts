@@ -1,6 +1,6 @@
 import { adam as update } from '../../../native/index.ts'
-import { optimizerOf, power } from './frame.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { optimizerOf, power } from './segments.ts'
 import type { AdamSpec } from './settings.ts'
 
 /**

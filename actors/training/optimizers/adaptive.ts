@@ -1,6 +1,6 @@
 import { adadelta as adadeltaKernel, adagrad as adagradKernel, rmsprop as rmspropKernel } from '../../../native/index.ts'
-import { optimizerOf } from './frame.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { optimizerOf } from './segments.ts'
 import type { AdadeltaSpec, AdagradSpec, RmspropSpec } from './settings.ts'
 
 /**

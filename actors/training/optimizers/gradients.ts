@@ -1,6 +1,6 @@
 import { combine } from '../../../native/index.ts'
-import { optimizerOf } from './frame.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { optimizerOf } from './segments.ts'
 import type { OptimizerSpec } from './settings.ts'
 
 /**

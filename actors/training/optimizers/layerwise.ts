@@ -1,6 +1,6 @@
 import { lambApply, lambMoments, SGD_FORMS, sgd, sumSquares } from '../../../native/index.ts'
-import { optimizerOf, power } from './frame.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { optimizerOf, power } from './segments.ts'
 import type { LambSpec, LarsSpec } from './settings.ts'
 
 /**

@@ -138,7 +138,7 @@ const settings: Record<OptimizerSpec['name'], Record<string, Rule>> = {
 export const optimizerNames = Object.keys(settings) as OptimizerSpec['name'][]
 
 /** Returns the default specification for a user who gives only the optimizer's name. */
-export function usual(name: OptimizerSpec['name']): OptimizerSpec {
+export function defaultOptimizer(name: OptimizerSpec['name']): OptimizerSpec {
   if (name === 'sgd') return { name, momentum: 0.9 }
   return name === 'adamw' ? { name, weightDecay: 0.01 } : ({ name } as OptimizerSpec)
 }

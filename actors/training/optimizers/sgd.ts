@@ -1,6 +1,6 @@
 import { SGD_FORMS, sgd as update } from '../../../native/index.ts'
-import { optimizerOf } from './frame.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { optimizerOf } from './segments.ts'
 import type { SgdSpec } from './settings.ts'
 
 /**

@@ -29,7 +29,7 @@ export type ArithmeticEffect = Extract<StrategyEffect, { type: (typeof arithmeti
 /** The float32 memory of each arena. */
 export type Arenas = Record<Arena, Float32Array>
 
-/** Whether {@link carryOut} can execute `effect`. */
+/** Whether {@link runArithmetic} can execute `effect`. */
 export function isArithmetic(effect: StrategyEffect): effect is ArithmeticEffect {
   return arithmetic.has(effect.type)
 }
@@ -45,7 +45,7 @@ export function view(arenas: Arenas, range: Range): Float32Array {
 }
 
 /** Executes an arithmetic effect. Elements are processed in ascending order, so the result is bitwise identical on every machine. */
-export function carryOut(effect: ArithmeticEffect, arenas: Arenas): void {
+export function runArithmetic(effect: ArithmeticEffect, arenas: Arenas): void {
   const into = view(arenas, effect.into)
   if (effect.type === 'fill') {
     into.fill(effect.value)

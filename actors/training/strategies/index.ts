@@ -16,10 +16,10 @@
  * console.log(strategy.step(state, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)) // apply 1, compute 2
  */
 
-export { segmentOf } from '../collectives/collective.ts'
-export { isPower } from '../compression/coding.ts'
+export { defaultSegmentSize } from '../collectives/collective.ts'
+export { isPowerSgd } from '../compression/coding.ts'
 export * from '../compression/matrices.ts'
 export * from './arithmetic.ts'
-export { integerOption, numberOption, onlyKnown } from './options.ts'
+export { checkOptionNames, integerOption, numberOption } from './options.ts'
 export * from './registry.ts'
 export * from './strategy.ts'

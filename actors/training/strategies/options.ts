@@ -15,7 +15,7 @@ const unsupportedReasons: Readonly<Record<string, string>> = {
  *
  * @throws InvalidParametersError that names the first other key
  */
-export function onlyKnown(strategy: string, options: StrategyOptions, known: readonly string[]): void {
+export function checkOptionNames(strategy: string, options: StrategyOptions, known: readonly string[]): void {
   for (const key of Object.keys(options)) {
     if (known.includes(key)) continue
     const why = unsupportedReasons[key]

@@ -67,7 +67,7 @@ export function strategyNamed(name: string): ExchangeStrategy<any> {
  * @returns the number of backup workers
  * @throws InvalidParametersError if there are too few trainers or an option is invalid
  */
-export function checkBackups(name: string, options: StrategyOptions, trainers: number): number {
+export function checkBackupWorkers(name: string, options: StrategyOptions, trainers: number): number {
   const strategy = strategyNamed(name)
   const state = strategy.create(options)
   const backups = strategy.backups?.(state) ?? 0

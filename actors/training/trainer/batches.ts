@@ -1,4 +1,4 @@
-import { rangeSizeOf, samplesAStep } from '../job/records.ts'
+import { rangeSizeOf, samplesPerStep } from '../job/records.ts'
 import type { JobSpec } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'
 
@@ -19,14 +19,14 @@ export function evaluationBatchSizes(spec: JobSpec, count: number): number[] {
 
 /** The distinct sizes of the batches that reach the model when `trainers` trainers train on `count` samples, the full batch first. */
 export function trainingBatchSizes(spec: JobSpec, trainers: number, count: number): number[] {
-  const steps = samplesPerStep(spec, trainers, count)
+  const steps = possibleStepSizes(spec, trainers, count)
   return [...new Set(steps.flatMap(samples => shareSizes(samples, spec.accumulate ?? 1)))]
 }
 
 /** The distinct numbers of samples that one trainer has in a step. */
-function samplesPerStep(spec: JobSpec, trainers: number, count: number): number[] {
+function possibleStepSizes(spec: JobSpec, trainers: number, count: number): number[] {
   const strategy = strategyNamed(spec.strategy)
-  const own = samplesAStep(spec) ?? Math.ceil(spec.globalBatch! / trainers)
+  const own = samplesPerStep(spec) ?? Math.ceil(spec.globalBatch! / trainers)
   if (!strategy.synchronous) return chunkSizes(count, rangeSizeOf(spec)).flatMap(range => chunkSizes(range, own))
   const total = spec.globalBatch ?? own * trainers
   // A job that ends within its first epoch never reaches the short last batch.

@@ -11,9 +11,9 @@ import { writeModel } from '../checkpoint/write-model.ts'
 import { accumulate } from '../engines/accumulate.ts'
 import { channelBlockSize } from '../engines/channel-block.ts'
 import { type Batch, createEngine, type Engine, type Outcome } from '../engines/engine.ts'
-import { writeSampleNumbers } from '../engines/sample-numbers.ts'
+import { writeSampleSeeds } from '../engines/sample-seeds.ts'
 import { type JobRecord, type Progress, samplesOf } from '../job/records.ts'
-import { checkShapes, labelsFor, type OpenedModel, openModel, type WriteLabels } from '../model/index.ts'
+import { checkShapes, type LabelEncoder, labelsFor, type OpenedModel, openModel } from '../model/index.ts'
 import { createGradientRule, createOptimizer, type Optimizer, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { createArenas, sharedFloats, stateHash, TAIL, type TrainerArenas } from './arenas.ts'
@@ -50,7 +50,7 @@ export class TrainingRun {
   readonly #schedule: Schedule
   /** The learning rate of the last update that this trainer applied. */
   #lastRate: number | undefined
-  readonly #labels: WriteLabels
+  readonly #labels: LabelEncoder
   /** A buffer for the labels as the dataset stores them, before they are converted for the model. */
   #rawLabels = new Int32Array(0)
   progress: Progress = { step: 0, epoch: 0, position: 0 }
@@ -418,7 +418,7 @@ export class TrainingRun {
     if (this.#rawLabels.length < given) this.#rawLabels = new Int32Array(given)
     split.read(ids, batch.data, this.#rawLabels)
     this.#labels.write(this.#rawLabels.subarray(0, given), batch.labels)
-    if (batch.samples !== undefined) writeSampleNumbers(batch.samples, this.job.spec.seed, epoch, ids)
+    if (batch.samples !== undefined) writeSampleSeeds(batch.samples, this.job.spec.seed, epoch, ids)
     return { ...batch, count }
   }
 

@@ -5,7 +5,7 @@ import { createHost, createIdentity, type Host, savedAuthority } from '../../../
 import { nativeReport } from '../../../native/index.ts'
 import { type Handle, host, type ProcessContext } from '../../runtime/index.ts'
 import { Coordinator, Node } from '../actors.ts'
-import { extraOf, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { readSavedRun, type SavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
 import type { CoordinatorCalls, HeartbeatReply } from '../job/definition.ts'
 import { type GroupRecord, groupRecord, type JobRecord, jobRecord, MAX_ENDPOINTS, MAX_REASON } from '../job/records.ts'
 import type { NodeCalls } from '../node/definition.ts'
@@ -221,7 +221,8 @@ export class Trainer {
     this.#asynchronous?.end()
     this.#phase = 'stopped'
     const record = this.#group
-    const extra = this.#asynchronous?.checkpoint() ?? (record ? extraOf(record) : { strategy: { name: this.#record.spec.strategy } })
+    const extra =
+      this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#stopTimeout.after(() => this.#reporter!.checkpoint(extra))
     return { ...written, samples: this.#asynchronous?.samples ?? this.#run.samples }
   }

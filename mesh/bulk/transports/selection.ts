@@ -8,7 +8,7 @@ import { onlyIp } from '../addresses.ts'
 import type { FastTransport } from '../channel/transport-upgrade.ts'
 import { shortOfLockedMemory } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
-import { lockedBytesPerChannel, rdmaWay } from './rdma/rdma.ts'
+import { createRdmaTransport, lockedBytesPerChannel } from './rdma/rdma.ts'
 import { createShmTransport } from './shm.ts'
 
 /** `infiniband` and `roce` mean `rdma`, but override the link layer that the system reports. */
@@ -90,7 +90,7 @@ async function detectRdma(
   if (missing !== undefined) return { absent: missing, device }
   const ports = addressed.map(port => port.addresses)
   const emulated = addressed.every(({ device }) => /^(rxe|siw)/.test(device))
-  return rdmaWay({
+  return createRdmaTransport({
     kinds: (stated.length > 0 ? stated : [...new Set(addressed.map(({ kind }) => kind))]).join(','),
     transports: CONNECTED_TRANSPORTS,
     priority: 'rdmacm',

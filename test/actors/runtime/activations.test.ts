@@ -2,7 +2,7 @@ import t, { type Test } from 'tap'
 import { Activations, type ActivationsInit } from '../../../actors/runtime/activation/activations.ts'
 import { type Kind, kindOf } from '../../../actors/runtime/activation/index.ts'
 import { type Address, address, parseAddress } from '../../../actors/runtime/address.ts'
-import { Ledger } from '../../../actors/runtime/placement/index.ts'
+import { LeaseTable } from '../../../actors/runtime/placement/index.ts'
 import { silentLogger, systemClock } from '../../../common/index.ts'
 import { until } from './meshes.ts'
 
@@ -14,7 +14,7 @@ function activationsOf(t: Test, init: Partial<ActivationsInit>): Activations {
     clock: systemClock,
     heard: (_, logger) => logger,
     logger: silentLogger,
-    ledger: new Ledger({ devices: () => [], onChange: () => {} }),
+    ledger: new LeaseTable({ devices: () => [], onChange: () => {} }),
     callable: undefined as never,
     most: undefined,
     kind: () => undefined,

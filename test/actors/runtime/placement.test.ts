@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { actor, address, event } from '../../../actors/runtime/index.ts'
-import { Ledger } from '../../../actors/runtime/placement/ledger.ts'
+import { LeaseTable } from '../../../actors/runtime/placement/lease-table.ts'
 import { type Candidate, placementOrder } from '../../../actors/runtime/placement/placement.ts'
 import { NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
@@ -64,7 +64,7 @@ t.test('nodes of one machine give a GPU to one holder among them', async t => {
     return () => void held.delete(uuid)
   }
   const devices = [0, 1].map(i => ({ ...gpu(i), uuid: `GPU-${i}` }))
-  const [one, other] = [0, 1].map(() => new Ledger({ devices: () => devices, hold }))
+  const [one, other] = [0, 1].map(() => new LeaseTable({ devices: () => devices, hold }))
   const needs = { devices: { kind: 'gpu' as const } }
   const lease = one!.admit(needs, 'actor')
   t.throws(() => other!.lease('gpu:0', 'program'), { name: 'OverloadedError', message: /held by another node of this machine/ })
@@ -96,7 +96,7 @@ t.test('pack puts a kind on one node, near puts an actor with another', async t 
 })
 
 t.test('a device has one holder; what does not fit is refused and the next node is asked', async t => {
-  const ledger = new Ledger({ devices: () => [gpu(0), gpu(1)], memory: 100 })
+  const ledger = new LeaseTable({ devices: () => [gpu(0), gpu(1)], memory: 100 })
   const lease = ledger.lease('gpu:0', 'job')
   t.throws(() => ledger.lease('gpu:0', 'other'), OverloadedError)
   t.throws(() => ledger.lease('gpu:9', 'other'), NotFoundError)

@@ -3,7 +3,7 @@ import t from 'tap'
 import { z } from 'zod'
 import { cut, fold, open } from '../../../actors/runtime/fenced/snapshot.ts'
 import { actor } from '../../../actors/runtime/index.ts'
-import { applyPatch, encodePatch, Kept, type KeptState } from '../../../actors/runtime/state/index.ts'
+import { applyPatch, encodePatch, type PersistentState, StateTracker } from '../../../actors/runtime/state/index.ts'
 import { MAX_CONTROL_MESSAGE, TooLargeError } from '../../../common/index.ts'
 import { keyOn, Meshes } from './meshes.ts'
 
@@ -16,12 +16,12 @@ const fields = fc.array(fc.tuple(fc.string(), value), { maxLength: 12 })
 t.test('a snapshot and its changes are the state that they were made of, in blocks of bounded size', async t => {
   fc.assert(
     fc.property(fields, fields, fc.array(fc.string(), { maxLength: 3 }), (first, set, del) => {
-      const state: KeptState = { version: 2, fields: new Map(first) }
+      const state: PersistentState = { version: 2, fields: new Map(first) }
       const base = cut(state)
       const patch = { version: 3, set, del }
       applyPatch(state, patch)
       const folded = fold(base, [encodePatch(patch)])
-      const same = (a: KeptState | undefined) =>
+      const same = (a: PersistentState | undefined) =>
         a?.version === 3 &&
         a.fields.size === state.fields.size &&
         [...state.fields].every(([n, b]) => Buffer.compare(a.fields.get(n)!, b) === 0)
@@ -33,7 +33,7 @@ t.test('a snapshot and its changes are the state that they were made of, in bloc
 })
 
 t.test('a change leaves the blocks of other fields as they are', async t => {
-  const state: KeptState = { version: 1, fields: new Map() }
+  const state: PersistentState = { version: 1, fields: new Map() }
   for (let i = 0; i < 1000; i++) state.fields.set(`s${i}`, new Uint8Array(1000).fill(i))
   state.fields.set('sbig', new Uint8Array(1e6))
   const before = new Set(cut(state).map(b => b.cid))
@@ -44,7 +44,7 @@ t.test('a change leaves the blocks of other fields as they are', async t => {
 
 t.test('a state over the limit is refused before it is kept', async t => {
   const part = new Uint8Array(20 * 1024 * 1024)
-  t.throws(() => new Kept(1, undefined, {}).changes({ a: part, b: part }), TooLargeError)
+  t.throws(() => new StateTracker(1, undefined, {}).changes({ a: part, b: part }), TooLargeError)
 })
 
 t.test('a state larger than any message moves with its voters, and what has not changed does not travel again', async t => {

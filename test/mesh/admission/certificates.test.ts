@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { issueCertificate, MAX_CHAIN, MAX_CHAIN_BYTES, meshName, verifyChain } from '../../../mesh/admission/certificate.ts'
-import { createAuthority, foundMesh, keyAuthority, parseInvite, savedAuthority } from '../../../mesh/admission/index.ts'
+import { createAuthority, createMesh, keyAuthority, parseInvite, savedAuthority } from '../../../mesh/admission/index.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
 import { admittedBy, newAuthority } from '../fixtures.ts'
 
@@ -65,7 +65,7 @@ t.test('a trainer admits nobody, and its certificate says what it is', async t =
 
 t.test('times are checked with ten minutes of tolerance', async t => {
   let now = Date.now()
-  const founder = foundMesh(createIdentity(), () => now)
+  const founder = createMesh(createIdentity(), () => now)
   const identity = createIdentity()
   const bytes = founder.certifyTrainer(identity.peer)
   const { leaf } = founder.verify(bytes, identity.peer)
@@ -81,7 +81,7 @@ t.test('times are checked with ten minutes of tolerance', async t => {
 
 t.test('a certificate never outlives its issuer’s', async t => {
   let now = 1_800_000_000_000
-  const founder = foundMesh(createIdentity(), () => now)
+  const founder = createMesh(createIdentity(), () => now)
   const end = founder.chain()!.leaf.expiry
   now = end - DAY
   t.equal(admittedByAt(founder, () => now).chain()!.leaf.expiry, end)
@@ -89,7 +89,7 @@ t.test('a certificate never outlives its issuer’s', async t => {
 
 t.test('a mesh lives on without its founder: whoever is admitted later is so for as long', async t => {
   let now = 1_800_000_000_000
-  const founder = foundMesh(createIdentity(), () => now)
+  const founder = createMesh(createIdentity(), () => now)
   const end = founder.chain()!.leaf.expiry
   let member = founder
   for (let i = 0; i < 5; i++) {
@@ -117,7 +117,7 @@ t.test('a member to which admission was passed on often gets a shorter chain fro
 
 t.test('a shorter chain from a member that had been revoked takes no membership away', async t => {
   let now = 1_800_000_000_000
-  const founder = foundMesh(createIdentity(), () => now)
+  const founder = createMesh(createIdentity(), () => now)
   const near = admittedByAt(founder, () => now)
   const far = admittedByAt(
     admittedByAt(near, () => now),
@@ -132,7 +132,7 @@ t.test('a shorter chain from a member that had been revoked takes no membership 
 
 t.test('who was revoked is no member, whom it had admitted before still is, whom it admits after is not', async t => {
   let now = 1_800_000_000_000
-  const founder = foundMesh(createIdentity(), () => now)
+  const founder = createMesh(createIdentity(), () => now)
   const bad = admittedByAt(founder, () => now)
   const early = admittedByAt(bad, () => now)
   now += 1000

@@ -2,7 +2,7 @@ import { spawnSync } from 'node:child_process'
 import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
-import { lockedBytesPerChannel, rdmaWay } from '../../../mesh/bulk/transports/rdma/rdma.ts'
+import { createRdmaTransport, lockedBytesPerChannel } from '../../../mesh/bulk/transports/rdma/rdma.ts'
 import { connectionManagerProblem, fastest, openedByUcx, restrictToAddress, withAddress } from '../../../mesh/bulk/transports/selection.ts'
 import { ucxReport } from '../../../native/index.ts'
 import { settings } from '../../rdma/end.ts'
@@ -12,7 +12,7 @@ import { settings } from '../../rdma/end.ts'
 const report = ucxReport()
 
 t.test('details that are none are refused', { skip: 'problem' in report && `no UCX here: ${report.problem}` }, async t => {
-  const way = rdmaWay(settings)
+  const way = createRdmaTransport(settings)
   t.teardown(() => way.close())
   // UCX keeps no process alive
   const timer = setInterval(() => {}, 1000)
@@ -60,11 +60,13 @@ t.test('RDMA is absent where no connection could be made: by default the kernel 
 })
 
 t.test('two sides make equally many further attempts, whatever ports each has', t => {
-  const [one, two, three] = [1, 2, 3].map(length => rdmaWay({ ...settings, ports: Array.from({ length }, (_, i) => [`10.0.${i}.1/24`]) }))
+  const [one, two, three] = [1, 2, 3].map(length =>
+    createRdmaTransport({ ...settings, ports: Array.from({ length }, (_, i) => [`10.0.${i}.1/24`]) })
+  )
   const attempts = (a = one!, b = one!) => [a.fallbacks!(b.proposal).length, b.fallbacks!(a.proposal).length]
   t.same(attempts(one, two), [0, 0])
   t.same(attempts(two, three), [2, 2])
-  t.notOk(two!.suits(rdmaWay({ ...settings, kinds: 'other', ports: [['10.0.0.1'], ['10.0.0.2']] }).proposal))
+  t.notOk(two!.suits(createRdmaTransport({ ...settings, kinds: 'other', ports: [['10.0.0.1'], ['10.0.0.2']] }).proposal))
   t.end()
 })
 

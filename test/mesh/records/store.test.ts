@@ -4,7 +4,7 @@ import { createRng, shuffle, systemClock } from '../../../common/index.ts'
 import { savedAuthority } from '../../../mesh/admission/index.ts'
 import type { Host } from '../../../mesh/host.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
-import { CertificateCache, MAX_TTL, type SignedRecord, signRecord, verifyRecord } from '../../../mesh/records/record.ts'
+import { CertificateCache, MAX_TTL_MS, type SignedRecord, signRecord, verifyRecord } from '../../../mesh/records/record.ts'
 import type { Records } from '../../../mesh/records/records.ts'
 import { BUCKETS, type KindRule, type Ownership, RecordStore } from '../../../mesh/records/store.ts'
 import { createRevocations } from '../../../mesh/revocation.ts'
@@ -117,7 +117,7 @@ t.test('records are what their author signed, and it was a node of the mesh', as
     t.throws(() => check({ ...good, ...change }), { name: /MalformedError|AdmissionError/ }, Object.keys(change)[0])
   }
   t.throws(() => check(signRecord({ ...draft, sequence: time + 3_600_000 }, member)), { name: 'MalformedError', message: /future/ })
-  t.throws(() => check(signRecord({ ...draft, expiry: time + 2 * MAX_TTL }, member)), { name: 'MalformedError', message: /longer/ })
+  t.throws(() => check(signRecord({ ...draft, expiry: time + 2 * MAX_TTL_MS }, member)), { name: 'MalformedError', message: /longer/ })
   t.throws(() => check({ ...good, sequence: 2 ** 60 }), { name: 'MalformedError' })
   t.throws(() => check({ ...good, kind: 'k'.repeat(1000) }), { name: 'MalformedError' })
   t.throws(() => check({ ...good, key: '' }), { name: 'MalformedError' })

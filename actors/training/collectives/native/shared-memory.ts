@@ -3,11 +3,11 @@ import { z } from 'zod'
 import { type Logger, MalformedError } from '../../../../common/index.ts'
 import { hostIdentity } from '../../../../mesh/index.ts'
 import {
-  createHostSum,
-  hostSumsAvailable,
+  createShmAllreduce,
   MAX_ALLREDUCE_RANKS,
   type ShmAllreduce,
-  type ShmAllreduceDetails
+  type ShmAllreduceDetails,
+  shmAllreduceAvailable
 } from '../../../../native/index.ts'
 import { allToAll, type NegotiationInit } from './all-to-all.ts'
 
@@ -48,7 +48,7 @@ export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup
   const { members, rank, logger } = init
   if (members.length < 2) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
-  const able = init.allowed && hostSumsAvailable && init.array.length > 0
+  const able = init.allowed && shmAllreduceAvailable && init.array.length > 0
   const identity = (able && hostIdentity()) || ''
   const theirs = await allToAll(init, 'host', others, () => Buffer.alloc(IDENTITY_BYTES, identity, 'latin1'))
   const here = others.filter(r => identity !== '' && theirs.get(r)!.equals(Buffer.alloc(IDENTITY_BYTES, identity, 'latin1')))
@@ -58,7 +58,7 @@ export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup
   let sum: ShmAllreduce | undefined
   let details: object = {}
   try {
-    sum = createHostSum(init.array, ranks.indexOf(rank), ranks.length)
+    sum = createShmAllreduce(init.array, ranks.indexOf(rank), ranks.length)
     details = sum.share()
   } catch (error) {
     logger.warn(`cannot share memory with other trainers: ${(error as Error).message}`)
@@ -76,7 +76,7 @@ export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup
 }
 
 /** Returns the log line about shared memory. If only some ranks share it, only the hierarchical algorithm uses it, and that is opt-in. */
-export function toldOfSums(ranks: readonly number[], world: number, algorithm: unknown): string {
+export function describeSharedMemory(ranks: readonly number[], world: number, algorithm: unknown): string {
   const others = `memory shared with ${ranks.length - 1} of ${world - 1} others`
   if (ranks.length === world || algorithm === 'hierarchical') return `sums gradients in ${others}`
   return `could sum gradients in ${others}, and send them over the network once per node: use --strategy-option algorithm=hierarchical`

@@ -1,6 +1,6 @@
 import { type Clock, orAborted, UnreachableError } from '../../../../common/index.ts'
 import type { DataConnection, DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
-import { createTcpAllreduce, laneSumsAvailable, MAX_ALLREDUCE_RANKS, type TcpAllreduce } from '../../../../native/index.ts'
+import { createTcpAllreduce, MAX_ALLREDUCE_RANKS, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { allToAll, type NegotiationInit } from './all-to-all.ts'
 
 /** How long it may take to establish the connections. Behind a firewall that drops packets, the first generation waits this long. */
@@ -60,7 +60,7 @@ interface Offer {
  */
 async function offer(init: TcpAllreduceInit, partners: readonly number[], over: AbortSignal): Promise<Map<number, Offer>> {
   const offers = new Map<number, Offer>()
-  for (const rank of laneSumsAvailable ? partners : []) {
+  for (const rank of tcpAllreduceAvailable ? partners : []) {
     const factory = init.lanes(init.members[rank]!.trainer)
     const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
     const bytes = await factory?.offer(connection => {

@@ -4,8 +4,8 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { type Logger, MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../../common/index.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
-import { readManifest, startOf } from '../../checkpoint/saved-run.ts'
-import { type Block, RECORD_TTL, type Start } from '../../job/records.ts'
+import { readManifest, resumePointOf } from '../../checkpoint/saved-run.ts'
+import { type Block, RECORD_TTL_MS, type Start } from '../../job/records.ts'
 import { decodeOrUndefined, type LocalJob } from '../local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../record-expiry.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
@@ -267,13 +267,13 @@ export class Files {
       checkMissing(mesh, job.record.job, checkpoints[0])
     for (const checkpoint of checkpoints) {
       try {
-        return { ...startOf(await readManifest(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
+        return { ...resumePointOf(await readManifest(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
       } catch (error) {
         this.#init.logger.warn(`checkpoint ${checkpoint} of job ${job.record.job} cannot be used: ${(error as Error).message}`)
       }
     }
     if (job.record.resume === undefined) return { step: 0, epoch: 0, position: 0 }
-    return startOf(await readManifest(await this.#resumePath(job, 'manifest.json')))
+    return resumePointOf(await readManifest(await this.#resumePath(job, 'manifest.json')))
   }
 
   /** Waits for a limited time until one of `nodes` (by default, any other node) has all of these files. Returns whether one has. */
@@ -294,7 +294,7 @@ export class Files {
     const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
     const { mesh } = this.#init
     await mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
-      ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL,
+      ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL_MS,
       durable: true
     })
   }

@@ -1,5 +1,5 @@
 import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
-import { choiceOption, integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, choiceOption, integerOption } from '../options.ts'
 import type { ExchangeStrategy, StrategyEffect, StrategyEvent } from '../strategy.ts'
 import { type AdPsgdState, askNext, average, compute, giveUp, handleMessage, release, unlock } from './ad-psgd-average.ts'
 import { decodeLockMessage } from './ad-psgd-lock.ts'
@@ -26,7 +26,7 @@ export const adPsgd: ExchangeStrategy<AdPsgdState> = {
   synchronous: false,
 
   create(options) {
-    onlyKnown('ad-psgd', options, ['topology', 'patience'])
+    checkOptionNames('ad-psgd', options, ['topology', 'patience'])
     const graph = choiceOption('ad-psgd', options, 'topology', graphNames)
     const patience = integerOption('ad-psgd', options, 'patience', 2000, 1, 3_600_000)
     const fresh = { self: '', job: '', size: 0, generation: -1, step: 0, asked: 0 }

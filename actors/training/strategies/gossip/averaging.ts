@@ -1,5 +1,5 @@
 import { type Env, invariant, MAX_TRAINERS } from '../../../../common/index.ts'
-import { integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect } from '../strategy.ts'
 import { addParticipant, announceHello, onParametersReceived, onWelcome, requestParameters, sendParameters } from './averaging-joins.ts'
 import { decodeAveragingMessage, sendAveragingMessage } from './averaging-messages.ts'
@@ -39,7 +39,7 @@ export function neighbourAveraging<O>(variant: AveragingVariant<O>): ExchangeStr
     synchronous: false,
 
     create(options) {
-      onlyKnown(name, options, ['patience', 'slots', ...variant.known])
+      checkOptionNames(name, options, ['patience', 'slots', ...variant.known])
       return {
         options: variant.options(options),
         variant,

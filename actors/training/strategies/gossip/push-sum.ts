@@ -1,5 +1,5 @@
 import { type Env, MAX_TRAINERS, MalformedError } from '../../../../common/index.ts'
-import { integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent, StrategyOptions } from '../strategy.ts'
 import { decodeGossip } from './push-sum-messages.ts'
 import { advance, compute, freshRounds, idle, onGradients, onRoundTimer, peersChanged } from './push-sum-rounds.ts'
@@ -49,7 +49,7 @@ export function pushSum({ name, known, rule }: GossipVariant): ExchangeStrategy<
     synchronous: false,
 
     create(options) {
-      onlyKnown(name, options, ['slots', ...known])
+      checkOptionNames(name, options, ['slots', ...known])
       return {
         rule: rule(options),
         self: '',

@@ -1,6 +1,6 @@
 import { MAX_TRAINERS } from '../../../../common/index.ts'
 import { codingBy, codingOptions } from '../../compression/coding.ts'
-import { integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../strategy.ts'
 import {
   applyFetched,
@@ -68,7 +68,7 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
     ownRules: variant.optimizer !== true,
 
     create(options) {
-      onlyKnown(name, options, ['shards', 'slots', ...(variant.whole ? [] : codingOptions), ...variant.known])
+      checkOptionNames(name, options, ['shards', 'slots', ...(variant.whole ? [] : codingOptions), ...variant.known])
       const slots = integerOption(name, options, 'slots', 8, 1, 1024)
       return {
         options: variant.options(options),

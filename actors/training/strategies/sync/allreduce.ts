@@ -8,7 +8,7 @@ import {
   reductionOptionNames,
   sendsToAll
 } from '../../collectives/reduction.ts'
-import { integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, StrategyEffect } from '../strategy.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
@@ -55,7 +55,7 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   synchronous: true,
 
   create(options) {
-    onlyKnown('allreduce', options, [...reductionOptionNames, 'stages', 'backup-workers'])
+    checkOptionNames('allreduce', options, [...reductionOptionNames, 'stages', 'backup-workers'])
     const reduction = parseReductionOptions('allreduce', options)
     const stages = integerOption('allreduce', options, 'stages', 1, 1, MAX_STAGES)
     if (stages > 1 && (sendsToAll(reduction) || reduction.power > 0)) {

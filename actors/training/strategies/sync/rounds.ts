@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { interruptedRound, type Reducer, type ReductionOptions } from '../../collectives/reducer.ts'
 import { createReducer, parseReductionOptions, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
-import { integerOption, onlyKnown } from '../options.ts'
+import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 
 /** The inputs and the output of an outer update, which runs after the averaging at the end of a round. */
@@ -184,7 +184,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     counts: countsOf,
 
     create(options) {
-      onlyKnown(outer.name, options, ['h', ...reductionOptionNames, ...outer.known])
+      checkOptionNames(outer.name, options, ['h', ...reductionOptionNames, ...outer.known])
       const reduction = parseReductionOptions(outer.name, options)
       const h = integerOption(outer.name, options, 'h', outer.h, 1, 1_000_000)
       const fresh = {

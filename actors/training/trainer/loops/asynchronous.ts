@@ -20,8 +20,8 @@
 import { AbortedError, pause } from '../../../../common/index.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { evaluatorOf } from '../../job/group.ts'
-import { type Progress, samplesAStep, samplesOf } from '../../job/records.ts'
-import { committedSamples, encodeLedger, figures, type Ledger } from '../../ledger/index.ts'
+import { type Progress, samplesOf, samplesPerStep } from '../../job/records.ts'
+import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../ledger/index.ts'
 import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas, TAIL } from '../arenas.ts'
 import type { TrainerMessage } from '../network/messages.ts'
@@ -241,7 +241,7 @@ export class AsynchronousSession {
   progress(): Progress {
     const ledger = this.#ledger
     const epoch = ledger.low
-    return { step: this.#init.run.progress.step, epoch, position: epoch < ledger.spec.epochs ? figures(ledger, epoch).committed : 0 }
+    return { step: this.#init.run.progress.step, epoch, position: epoch < ledger.spec.epochs ? sampleCounts(ledger, epoch).committed : 0 }
   }
 
   /** Returns the fields that this session adds to a checkpoint's manifest. */
@@ -309,7 +309,7 @@ export class AsynchronousSession {
   /** Returns the number of samples in one local step. */
   #batchSize(): number {
     const { spec } = this.#init.run.job
-    return samplesAStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
+    return samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
   }
 
   #compute(step: number): void {

@@ -1,11 +1,11 @@
 import { stepSlice } from '../../../../datasets/index.ts'
-import { type Progress, samplesAStep } from '../../job/records.ts'
+import { type Progress, samplesPerStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
 type Positions = [start: number, end: number]
 
 /** The positions [start, end) of an epoch's order that a rank trains on in one step. The slice may be empty. */
-export interface Share {
+export interface BatchSlice {
   epoch: number
   start: number
   end: number
@@ -13,7 +13,7 @@ export interface Share {
   sharers: number
 }
 
-export interface SharesInit {
+export interface BatchSlicesInit {
   spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>
   /** The number of samples in an epoch. */
   count: number
@@ -27,18 +27,18 @@ export interface SharesInit {
  * Assigns each step's samples to the ranks of a generation, so that every sample counts exactly once. All ranks compute the same result,
  * because it depends only on the job's progress and, with backup workers, on whose gradients counted in the generation's last step.
  */
-export class Shares {
-  readonly #init: SharesInit
+export class BatchSlices {
+  readonly #init: BatchSlicesInit
   /** The order in which ranks get samples. Those that counted in the last step come first, so that a straggler cannot keep delaying one. */
   #order: number[]
 
-  constructor(init: SharesInit) {
+  constructor(init: BatchSlicesInit) {
     this.#init = init
     this.#order = Array.from({ length: init.world }, (_, rank) => rank)
   }
 
   /** Returns this rank's slice of the step that follows `progress`. */
-  next(progress: Progress): Share {
+  next(progress: Progress): BatchSlice {
     const { rank, world, backups } = this.#init
     const { epoch } = progress
     if (backups === 0 && progress.returned === undefined) return { epoch, ...this.#slice(progress.position), sharers: world }
@@ -72,14 +72,14 @@ export class Shares {
 
   #slice(position: number) {
     const { spec, count, world, rank } = this.#init
-    const batch = samplesAStep(spec) ?? 1
+    const batch = samplesPerStep(spec) ?? 1
     return stepSlice({ count, position, world, rank, batch, ...(spec.globalBatch === undefined ? {} : { globalBatch: spec.globalBatch }) })
   }
 
   /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
   #assign({ position, returned = [] }: Progress): { assigned: Positions[]; rest: Positions[]; next: number } {
     const { spec, count, world } = this.#init
-    const batch = samplesAStep(spec) ?? Math.ceil(spec.globalBatch! / world)
+    const batch = samplesPerStep(spec) ?? Math.ceil(spec.globalBatch! / world)
     const assigned = returned.slice(0, world)
     let next = position
     while (assigned.length < world && next < count) {

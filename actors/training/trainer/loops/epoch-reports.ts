@@ -1,4 +1,4 @@
-import { figures, type Ledger } from '../../ledger/index.ts'
+import { type Ledger, sampleCounts } from '../../ledger/index.ts'
 
 /** Reports the sample counts of an asynchronous job's epochs. An epoch is reported again only if its counts have changed. */
 export class EpochReports {
@@ -15,7 +15,7 @@ export class EpochReports {
   }
 
   report(epoch: number): void {
-    const { committed, duplicated } = figures(this.#ledger, epoch)
+    const { committed, duplicated } = sampleCounts(this.#ledger, epoch)
     const text = `${committed}/${duplicated}`
     if (this.#reported.get(epoch) === text) return
     this.#reported.set(epoch, text)

@@ -1,5 +1,5 @@
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
-import { samplesAStep } from '../../job/records.ts'
+import { samplesPerStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
 /**
@@ -39,7 +39,7 @@ export function stepsTaken(
   samples: () => number,
   saved?: Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
 ): () => number {
-  const total = spec.globalBatch ?? samplesAStep(spec)! * founders
+  const total = spec.globalBatch ?? samplesPerStep(spec)! * founders
   const before = samples()
   // A checkpoint without a ledger comes from a synchronous job, in which all trainers took every step together.
   const steps = saved?.taken ?? (saved !== undefined && saved.ledger === undefined ? saved.progress.step : before / total)

@@ -3,11 +3,11 @@ import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import type { LaneSlice, SumSlice } from '../../../../native/index.ts'
 import {
   type Arenas,
-  carryOut,
   type ExchangeStrategy,
   type Group,
   isArithmetic,
   type Range,
+  runArithmetic,
   type StrategyEffect,
   type StrategyEvent,
   view
@@ -143,7 +143,7 @@ export class StrategyExecutor {
   #execute(effect: StrategyEffect): void {
     const ports = this.#ports
     if (isArithmetic(effect)) {
-      carryOut(effect, ports.arenas)
+      runArithmetic(effect, ports.arenas)
       return
     }
     switch (effect.type) {

@@ -8,20 +8,20 @@
  * 1. The strategy emits `compute`, which calls `#compute`.
  * 2. `#atStepBoundary` writes a checkpoint and evaluates the model if these are due and this rank is the evaluator. After the last step it
  *    also writes the trained model (`Reporter.finish`), and the loop ends.
- * 3. `Shares.next` picks this rank's slice of the global batch, and `TrainingRun.read` loads it unless it was prefetched.
+ * 3. `BatchSlices.next` picks this rank's slice of the global batch, and `TrainingRun.read` loads it unless it was prefetched.
  * 4. `TrainingRun.compute` runs the forward and backward pass. The strategy receives `ready` as gradient buckets complete, so that the
  *    exchange can overlap with the backward pass, and `gradients` at the end.
  * 5. The strategy reduces the gradients, through the transfers of `StrategyExecutor` or through a `NativeAllreduce`.
- * 6. The strategy emits `apply`. `#apply` takes the optimizer step (`TrainingRun.apply`), advances the progress (`Shares.after` and
+ * 6. The strategy emits `apply`. `#apply` takes the optimizer step (`TrainingRun.apply`), advances the progress (`BatchSlices.after` and
  *    `SampleCounter`) and reports metrics (`Reporter.applied`). The loop continues at step 1.
  *
  * A strategy with averaging rounds skips step 5 and applies local gradients. Every few steps it averages the replicas and emits `commit`,
  * which calls `#commitRound`. `end` can interrupt the loop anywhere except within `#apply`, and rolls back uncommitted local steps.
  */
 import { AbortedError, type Clock, type Logger, type Rng } from '../../../../common/index.ts'
-import { extraOf } from '../../checkpoint/saved-run.ts'
+import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
 import { joinNativeAllreduce, type NativeAllreduce } from '../../collectives/native/allreduce.ts'
-import { toldOfSums } from '../../collectives/native/shared-memory.ts'
+import { describeSharedMemory } from '../../collectives/native/shared-memory.ts'
 import type { Batch, Outcome } from '../../engines/engine.ts'
 import { evaluatorOf } from '../../job/group.ts'
 import { type GroupMember, type GroupRecord, parseProgress, samplesOf } from '../../job/records.ts'
@@ -31,7 +31,7 @@ import type { TrainerMessage } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 import type { Reporter } from '../reporter.ts'
 import type { TrainingRun } from '../run.ts'
-import { type Share, Shares } from './batch-slices.ts'
+import { type BatchSlice, BatchSlices } from './batch-slices.ts'
 import { CommittedState } from './committed-state.ts'
 import type { RoundCountsProbe } from './round-counts.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
@@ -84,10 +84,10 @@ export class SynchronousSession {
   readonly #stateSentTo = new Set<string>()
   /** The trainer that reports epochs, evaluates the model and writes checkpoints. */
   readonly #evaluator: string
-  readonly #shares: Shares
+  readonly #shares: BatchSlices
   /** How many ranks a step may leave out. If there are any, steps can be applied while this rank is still computing. */
   readonly #backups: number
-  #prefetched: { share: Share; batch: Batch } | undefined
+  #prefetched: { share: BatchSlice; batch: Batch } | undefined
   #outcome: Outcome | undefined
   readonly #times: StepTimes
   /** Whether this trainer has reached the generation's starting state and can send it to others. */
@@ -132,7 +132,7 @@ export class SynchronousSession {
     this.#usesNativeAllreduce = strategy.sums?.(this.strategyState) ?? false
     const { count } = init.run.dataset.train
     this.#counter = new SampleCounter(count)
-    this.#shares = new Shares({ spec: job.spec, count, world: group.members.length, rank: this.#rank, backups: this.#backups })
+    this.#shares = new BatchSlices({ spec: job.spec, count, world: group.members.length, rank: this.#rank, backups: this.#backups })
     this.#executor = new StrategyExecutor(strategy, this.strategyState, {
       clock: init.clock,
       random: init.random,
@@ -280,7 +280,7 @@ export class SynchronousSession {
       if (this.over) this.#nativeAllreduce.stop()
       this.#ended.signal.throwIfAborted()
       const { shared, lanes } = this.#nativeAllreduce.group
-      if (shared) logger.info(toldOfSums(shared, members.length, run.job.spec.strategyOptions?.['algorithm']))
+      if (shared) logger.info(describeSharedMemory(shared, members.length, run.job.spec.strategyOptions?.['algorithm']))
       if (lanes) logger.info('sums gradients natively over encrypted lanes')
     }
     const statistics = run.training.state.total
@@ -497,7 +497,7 @@ export class SynchronousSession {
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const parameters = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : run.arenas.parameters
     // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-    if (due.checkpoint || finished) await reporter.checkpoint(extraOf(this.group))
+    if (due.checkpoint || finished) await reporter.checkpoint(synchronousManifestFields(this.group))
     // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
     if (due.evaluate || finished) {
       const evaluation = await reporter.evaluate(parameters, this.#ended.signal)

@@ -17,7 +17,7 @@ export interface BulkPorts {
  * @param trainers - the most trainers that the node runs at once
  * @throws InvalidParametersError if the range has fewer ports than trainers
  */
-export function divide([first, last]: PortRange, trainers: number): BulkPorts {
+export function dividePorts([first, last]: PortRange, trainers: number): BulkPorts {
   const count = last - first + 1
   if (count >= trainers) return { endpoints: [first, last], lanes: [first + trainers, last] }
   throw new InvalidParametersError(
@@ -27,7 +27,7 @@ export function divide([first, last]: PortRange, trainers: number): BulkPorts {
 }
 
 /** Returns a warning if some trainers will have no port for their data connections. */
-export function fewPorts({ endpoints: [first, last] }: BulkPorts, trainers: number): string[] {
+export function portWarnings({ endpoints: [first, last] }: BulkPorts, trainers: number): string[] {
   const count = last - first + 1
   if (count >= 2 * trainers) return []
   return [`gradient traffic from other machines will be slower: ${trainers} trainers use ${2 * trainers} ports, --bulk-ports has ${count}`]

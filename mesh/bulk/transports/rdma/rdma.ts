@@ -55,7 +55,7 @@ export function lockedBytesPerChannel(ringBytes = RING_BYTES, rails = 1): number
  * and nothing is accepted from that endpoint until its first message presents the whole token. Before any frame is sent, both sides write 4
  * KiB into each other's ring and verify it.
  */
-export function rdmaWay(options: RdmaOptions): FastTransport & { close(): void; readonly held: number } {
+export function createRdmaTransport(options: RdmaOptions): FastTransport & { close(): void; readonly held: number } {
   const { ringBytes = RING_BYTES } = options
   const kinds = options.kinds.split(',')
   const ports = options.ports.slice(0, MAX_PORTS).map(port => port.slice(0, MAX_ADDRESSES))

@@ -5,13 +5,13 @@ import {
   createLedger,
   createLedgerCore,
   encodeLedger,
-  figures,
   isFinished,
   type LedgerEvent,
   type LedgerSpec,
   type LedgerState,
   ledgerStep,
-  mergeLedger
+  mergeLedger,
+  sampleCounts
 } from '../../../../actors/training/ledger/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
 import { MAX_MESSAGE_BYTES } from '../../../../mesh/bulk/index.ts'
@@ -199,8 +199,8 @@ class World {
   figures() {
     const { ledger } = this.alive[0].state
     let duplicated = 0
-    for (let epoch = 0; epoch < this.spec.epochs; epoch++) duplicated += figures(ledger, epoch).duplicated
-    return { committed: Array.from({ length: this.spec.epochs }, (_, e) => figures(ledger, e).committed), duplicated }
+    for (let epoch = 0; epoch < this.spec.epochs; epoch++) duplicated += sampleCounts(ledger, epoch).duplicated
+    return { committed: Array.from({ length: this.spec.epochs }, (_, e) => sampleCounts(ledger, e).committed), duplicated }
   }
 }
 
@@ -394,5 +394,5 @@ t.test('bytes that no trainer sends change nothing that counts', async t => {
     ledgerStep(state, { type: 'message', from: rng.int(2) === 0 ? 'b' : `x${rng.int(9)}`, body }, env)
   }
   t.ok(state.grants.size <= 400 && state.claims.size <= 20 && state.ledger.epochs.length <= 3)
-  for (let epoch = 0; epoch < 3; epoch++) t.ok(figures(state.ledger, epoch).committed <= spec.samples)
+  for (let epoch = 0; epoch < 3; epoch++) t.ok(sampleCounts(state.ledger, epoch).committed <= spec.samples)
 })

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { Reader } from '../../../../actors/training/bytes.ts'
-import { answerTo, digestsOf } from '../../../../actors/training/ledger/digests.ts'
+import { digestsOf, missingSections } from '../../../../actors/training/ledger/digests.ts'
 import { commit, createLedger, type Ledger } from '../../../../actors/training/ledger/index.ts'
 import { decodeMessage, encodeMessage } from '../../../../actors/training/ledger/messages.ts'
 import { readSection } from '../../../../actors/training/ledger/sections.ts'
@@ -14,7 +14,7 @@ function exchange(from: Ledger, to: Ledger): number {
   const heard = decodeMessage(asked, from)
   if (heard.type !== 'digest') throw new Error(heard.type)
   let bytes = 0
-  for (const sections of answerTo(from, heard.digests)) {
+  for (const sections of missingSections(from, heard.digests)) {
     bytes += sections.length
     const reader = new Reader(sections, 'sections')
     while (!reader.done) readSection(reader, to)

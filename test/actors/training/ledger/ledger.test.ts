@@ -5,12 +5,12 @@ import {
   committers,
   createLedger,
   encodeLedger,
-  figures,
   isComplete,
   isFinished,
   type Ledger,
   mergeLedger,
-  resumeLedger
+  resumeLedger,
+  sampleCounts
 } from '../../../../actors/training/ledger/index.ts'
 import { createRng } from '../../../../common/index.ts'
 
@@ -38,7 +38,7 @@ function merged(...parts: Ledger[]): Ledger {
 /** All that can be asked of a ledger, apart from the order in which it learnt it. */
 function contents(ledger: Ledger) {
   return Array.from({ length: spec.epochs }, (_, epoch) => ({
-    ...figures(ledger, epoch),
+    ...sampleCounts(ledger, epoch),
     complete: isComplete(ledger, epoch),
     digest: ledger.epochs[epoch]?.digest ?? [0, 0],
     committers: Array.from({ length: ledger.ranges }, (_, range) => committers(ledger, epoch, range).sort())
@@ -64,15 +64,15 @@ t.test('every sample counts once, and what is trained again is duplicated', asyn
   const ledger = createLedger({ job: 'j', samples: 23, rangeSize: 10, epochs: 2 })
   t.equal(ledger.ranges, 3)
   t.ok(commit(ledger, 0, 2, 'a'))
-  t.same(figures(ledger, 0), { committed: 3, duplicated: 0 })
+  t.same(sampleCounts(ledger, 0), { committed: 3, duplicated: 0 })
   t.notOk(commit(ledger, 0, 2, 'a'))
   t.ok(commit(ledger, 0, 2, 'b'))
   t.ok(commit(ledger, 0, 2, 'c'))
-  t.same(figures(ledger, 0), { committed: 3, duplicated: 6 })
+  t.same(sampleCounts(ledger, 0), { committed: 3, duplicated: 6 })
   commit(ledger, 0, 0, 'b')
   t.notOk(isComplete(ledger, 0))
   commit(ledger, 0, 1, 'b')
-  t.same(figures(ledger, 0), { committed: 23, duplicated: 6 })
+  t.same(sampleCounts(ledger, 0), { committed: 23, duplicated: 6 })
   t.ok(isComplete(ledger, 0))
   for (const range of [0, 1, 2]) commit(ledger, 1, range, 'a')
   t.ok(isFinished(ledger))
@@ -84,7 +84,7 @@ t.test('a checkpoint says how often each range was trained, and not by whom', as
     for (const name of names.slice(0, 1 + (range % 3))) commit(ledger, 1, range, `${name}${range}`)
   const bytes = encodeLedger(ledger, true)
   const resumed = resumeLedger(spec, { epoch: 0, ledger: bytes })
-  t.same([figures(resumed, 1), resumed.names.length], [figures(ledger, 1), 3])
+  t.same([sampleCounts(resumed, 1), resumed.names.length], [sampleCounts(ledger, 1), 3])
   t.ok(bytes.length < encodeLedger(ledger).length)
 })
 
@@ -99,7 +99,7 @@ t.test('a run that cuts its epochs otherwise goes on from those that are whole',
     t.throws(() => mergeLedger(createLedger(other), saved.ledger), { name: 'MalformedError', message: /ranges of 5/ })
     for (const from of [saved, { epoch: 1 }]) {
       const resumed = resumeLedger(other, from)
-      t.same([figures(resumed, 0).committed, figures(resumed, 1).committed, resumed.low], [47, 0, 1])
+      t.same([sampleCounts(resumed, 0).committed, sampleCounts(resumed, 1).committed, resumed.low], [47, 0, 1])
     }
   }
   t.throws(() => resumeLedger({ ...spec, epochs: 1 }, { epoch: 2 }), { name: 'InvalidParametersError' })
@@ -127,7 +127,7 @@ t.test('sparse, dense and mixed sets come back from bytes, and take few of them'
     const bytes = encodeLedger(ledger)
     const copy = createLedger(big)
     t.ok(mergeLedger(copy, bytes))
-    t.same(figures(copy, 0), figures(ledger, 0))
+    t.same(sampleCounts(copy, 0), sampleCounts(ledger, 0))
     t.same(copy.epochs[0]!.digest, ledger.epochs[0]!.digest)
     const limits: Record<string, number> = {
       'one trainer': 40,
@@ -154,7 +154,7 @@ t.test('bytes of a hostile peer are refused or harmless', async t => {
       refused++
       t.equal((error as Error).name, 'MalformedError')
     }
-    for (let epoch = 0; epoch < spec.epochs; epoch++) t.ok(figures(ledger, epoch).committed <= spec.samples)
+    for (let epoch = 0; epoch < spec.epochs; epoch++) t.ok(sampleCounts(ledger, epoch).committed <= spec.samples)
     t.ok(ledger.epochs.length <= spec.epochs)
   }
   t.ok(refused > 100)

@@ -2,7 +2,7 @@
 import t from 'tap'
 import { jobNamed, type LocalJob } from '../../../../actors/training/node/local-job.ts'
 import { memberNamed } from '../../../../actors/training/node/member-named.ts'
-import { short } from '../../../../common/text/index.ts'
+import { shortPeerId } from '../../../../common/text/index.ts'
 import { createIdentity } from '../../../../mesh/index.ts'
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
@@ -10,10 +10,10 @@ const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 t.test('a member is called by its id, by the end that status shows or by a beginning, and one that is gone by its id', async t => {
   const [a, b, gone] = [1, 2, 3].map(() => createIdentity().peer) as [string, string, string]
   const members = [a, b]
-  for (const name of [a, short(a), a.slice(-8), a.slice(0, -8)]) t.equal(memberNamed(members, name), a, name)
+  for (const name of [a, shortPeerId(a), a.slice(-8), a.slice(0, -8)]) t.equal(memberNamed(members, name), a, name)
   t.equal(memberNamed(members, gone), gone)
   t.throws(() => memberNamed(members, a.slice(0, 8)), { ...wrong, message: /2 nodes match '12D3KooW'/ })
-  for (const name of ['', '…', a.slice(-1), short(gone), `${gone}x`])
+  for (const name of ['', '…', a.slice(-1), shortPeerId(gone), `${gone}x`])
     t.throws(() => memberNamed(members, name), { name: 'NotFoundError' }, name)
 })
 

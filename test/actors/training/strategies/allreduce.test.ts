@@ -1,5 +1,5 @@
 import t from 'tap'
-import { segmentOf } from '../../../../actors/training/collectives/collective.ts'
+import { defaultSegmentSize } from '../../../../actors/training/collectives/collective.ts'
 import { algorithmNamed } from '../../../../actors/training/collectives/schedules.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
@@ -188,7 +188,7 @@ t.test('ranks that share memory, all or the ones of a node, sum there to the sam
 })
 
 t.test('segments grow with the array, from 1 to 4 MiB', async t => {
-  const mebibytes = (bytes: number) => segmentOf(bytes / 4) / 2 ** 18
+  const mebibytes = (bytes: number) => defaultSegmentSize(bytes / 4) / 2 ** 18
   t.same([0, 4096, 7e6, 26e6, 40e6, 100e6, 4e9].map(mebibytes), [1, 1, 1, 2, 3, 4, 4])
 })
 

@@ -2,9 +2,9 @@ import t from 'tap'
 import {
   type Arenas,
   type ArithmeticEffect,
-  carryOut,
   isArithmetic,
   type Range,
+  runArithmetic,
   view
 } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
@@ -44,7 +44,7 @@ t.test('every effect touches exactly its range and rounds each operation to floa
     const landing = arenas.landing.slice()
     const made = effect(range('gradients', 10, 20), range('landing', 3, 20))
     t.ok(isArithmetic(made))
-    carryOut(made, arenas)
+    runArithmetic(made, arenas)
     t.same(arenas.gradients, expected, made.type)
     t.same(arenas.landing, landing)
   }
@@ -64,5 +64,5 @@ t.test('ranges outside their arena, or of different lengths, are refused', async
     t.throws(() => view(arenas, bad), RangeError)
   }
   t.equal(view(arenas, range('outgoing', 0, 0)).length, 0)
-  t.throws(() => carryOut({ type: 'copy', into: range('gradients', 0, 3), from: range('landing', 0, 2) }, arenas), RangeError)
+  t.throws(() => runArithmetic({ type: 'copy', into: range('gradients', 0, 3), from: range('landing', 0, 2) }, arenas), RangeError)
 })

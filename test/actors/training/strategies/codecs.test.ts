@@ -1,7 +1,7 @@
 import t from 'tap'
 import { codecNamed } from '../../../../actors/training/compression/codecs.ts'
 import { codecAt, codingBy } from '../../../../actors/training/compression/coding.ts'
-import { carryOut, strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { runArithmetic, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import { descend, names, SIZE, seed, train } from './descent.ts'
 import { World } from './harness.ts'
@@ -282,7 +282,7 @@ t.test('DGC: momentum is corrected, masked where something was sent, and the sha
     const g = [1, 0.3, -0.2, 0.1].map(x => x / step)
     arenas.gradients.set(g)
     const from = { arena: 'gradients' as const, offset: 0, length: 4 }
-    carryOut({ type: 'encode', codec: 'top-k:0.25', from, into: words, residual, velocity, momentum: 0.5, seed: 0 }, arenas)
+    runArithmetic({ type: 'encode', codec: 'top-k:0.25', from, into: words, residual, velocity, momentum: 0.5, seed: 0 }, arenas)
     u = u.map((x, i) => 0.5 * x + g[i])
     v = v.map((x, i) => x + u[i])
     const largest = v.map(Math.abs).indexOf(Math.max(...v.map(Math.abs)))

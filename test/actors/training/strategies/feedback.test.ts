@@ -1,7 +1,7 @@
 // Error feedback: what a codec leaves out of one update is added to the next, once and in the same unit.
 import t from 'tap'
 import { codecNamed } from '../../../../actors/training/compression/codecs.ts'
-import { type Arenas, carryOut, strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { type Arenas, runArithmetic, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import { names, seed } from './descent.ts'
 import { World } from './harness.ts'
@@ -74,7 +74,7 @@ t.test('one gradient that is no number silences a trainer for one step, and what
         arenas.gradients.set(gradients)
         const from = { arena: 'gradients' as const, offset: 0, length: 4 }
         const own = { residual, velocity, momentum: 0.5, ...(memory > 0 && { memory: at(16, memory) }) }
-        carryOut({ type: 'encode', codec, from, into, seed: 0, ...own }, arenas)
+        runArithmetic({ type: 'encode', codec, from, into, seed: 0, ...own }, arenas)
         const sent = new Float32Array(4)
         codecNamed(codec).decode(arenas.outgoing.subarray(0, words(4)), sent)
         return sent

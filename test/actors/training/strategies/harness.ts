@@ -1,16 +1,16 @@
 import assert from 'node:assert/strict'
 import {
   type Arenas,
-  carryOut,
   type Group,
   isArithmetic,
   type Range,
+  runArithmetic,
   type StrategyEffect,
   type StrategyEvent,
   view
 } from '../../../../actors/training/strategies/index.ts'
 import type { Rng } from '../../../../common/index.ts'
-import { Heap, type Moment } from '../../../../mesh/simulation/heap.ts'
+import { Heap, type ScheduledEvent } from '../../../../mesh/simulation/heap.ts'
 import { addUp } from './add-up.ts'
 import { carryOutDouble } from './double.ts'
 import { overlap } from './overlap.ts'
@@ -44,7 +44,7 @@ export class TestTrainer {
   bytesSent = 0
   sends = new Map<string, Transfer>()
   receives = new Map<string, { from: string; into: Range }>()
-  timers = new Map<string, Moment>()
+  timers = new Map<string, ScheduledEvent>()
   /** Who shares memory with it, and the sum there that is under way. */
   shared: string[] = []
   sum: { effect: Extract<StrategyEffect, { type: 'sum' }>; made: boolean } | undefined
@@ -149,12 +149,12 @@ export class World {
     return true
   }
 
-  at(delay: number, run: () => void): Moment {
+  at(delay: number, run: () => void): ScheduledEvent {
     return this.#when(this.time + delay, run)
   }
 
   /** Moments of one time keep their order, which two delays to it would lose by rounding. */
-  #when(time: number, run: () => void): Moment {
+  #when(time: number, run: () => void): ScheduledEvent {
     const moment = { time, sequence: this.#order++, run }
     this.#queue.push(moment)
     return moment
@@ -224,7 +224,7 @@ export class World {
     if (isArithmetic(effect)) {
       this.#free(trainer, effect.into, `${effect.type} into`)
       if (this.init.double === true) carryOutDouble(effect, trainer.arenas)
-      else carryOut(effect, trainer.arenas)
+      else runArithmetic(effect, trainer.arenas)
       return
     }
     switch (effect.type) {

@@ -1,7 +1,7 @@
 import t from 'tap'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../../../../actors/training/trainer/batches.ts'
-import { Shares } from '../../../../actors/training/trainer/loops/batch-slices.ts'
+import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { jobOf } from '../job/jobs.ts'
 
 const specOf = (change: Partial<JobSpec>): JobSpec => ({ ...jobOf().spec, strategy: 'allreduce', batch: 8, ...change })
@@ -11,7 +11,7 @@ t.test('the planned sizes are those that the ranks of a synchronous job get', as
     for (const count of [48, 50, 61]) {
       const seen = new Set<number>()
       for (const rank of [0, 1, 2]) {
-        const shares = new Shares({ spec, count, world: 3, rank, backups: 0 })
+        const shares = new BatchSlices({ spec, count, world: 3, rank, backups: 0 })
         for (let at = { step: 0, epoch: 0, position: 0 }; at.epoch === 0; at = { step: 0, ...shares.after(at) }) {
           const { start, end } = shares.next(at)
           if (end > start) seen.add(end - start)

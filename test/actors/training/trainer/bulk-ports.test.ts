@@ -1,13 +1,13 @@
 import t from 'tap'
-import { divide, fewPorts, onFreePort, withIpv4Fallback } from '../../../../actors/training/trainer/network/bulk-ports.ts'
+import { dividePorts, onFreePort, portWarnings, withIpv4Fallback } from '../../../../actors/training/trainer/network/bulk-ports.ts'
 import { InUseError } from '../../../../common/index.ts'
 
 t.test('lanes never take the last port that a trainer could have', t => {
-  t.same(divide([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007] })
-  t.same(fewPorts(divide([7000, 7007], 4), 4), [])
-  t.same(divide([7000, 7000], 1), { endpoints: [7000, 7000], lanes: [7001, 7000] }, 'none is left for lanes')
-  t.match(fewPorts(divide([7000, 7000], 1), 1), [/1 trainers use 2 ports, --bulk-ports has 1/])
-  t.throws(() => divide([7000, 7002], 4), { name: 'InvalidParametersError', message: /3 of the 4 trainers.*give 4 ports/ })
+  t.same(dividePorts([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007] })
+  t.same(portWarnings(dividePorts([7000, 7007], 4), 4), [])
+  t.same(dividePorts([7000, 7000], 1), { endpoints: [7000, 7000], lanes: [7001, 7000] }, 'none is left for lanes')
+  t.match(portWarnings(dividePorts([7000, 7000], 1), 1), [/1 trainers use 2 ports, --bulk-ports has 1/])
+  t.throws(() => dividePorts([7000, 7002], 4), { name: 'InvalidParametersError', message: /3 of the 4 trainers.*give 4 ports/ })
   t.end()
 })
 

@@ -1,14 +1,14 @@
 import t from 'tap'
 import { keepCertified } from '../../../../actors/training/trainer/network/certificate-renewal.ts'
 import { silentLogger } from '../../../../common/index.ts'
-import { createIdentity, foundMesh, savedAuthority } from '../../../../mesh/index.ts'
+import { createIdentity, createMesh, savedAuthority } from '../../../../mesh/index.ts'
 
 const DAY = 86_400_000
 
 t.test('a trainer that runs for months has a valid certificate all the time, though its node is silent for a while', async t => {
   let now = Date.now()
   const wallClock = () => now
-  const node = foundMesh(createIdentity(), wallClock)
+  const node = createMesh(createIdentity(), wallClock)
   const identity = createIdentity()
   const trainer = savedAuthority(identity, node.mesh, node.certifyTrainer(identity.peer), wallClock)
   let timer: (() => void) | undefined

@@ -1,7 +1,7 @@
 // Ranks in one process, on real channels: what they agree to leave to the native layer, and that allreduce has the same bits whatever it is.
 import t, { type Test } from 'tap'
 import { joinNativeAllreduce, type NativeAllreduceInit, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
-import { algorithmNamed, reductionOf } from '../../../../actors/training/collectives/schedules.ts'
+import { algorithmNamed, reductionShapeOf } from '../../../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
 import { type Arenas, type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createArenas, resizeArenas, TAIL } from '../../../../actors/training/trainer/arenas.ts'
@@ -9,14 +9,14 @@ import { StrategyExecutor } from '../../../../actors/training/trainer/loops/stra
 import { type Clock, silentLogger } from '../../../../common/index.ts'
 import { availableTransports, type BulkEndpointOptions, type DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
 import { OFFER_BYTES } from '../../../../mesh/bulk/transports/tcp/data-connection.ts'
-import { laneSumsAvailable } from '../../../../native/index.ts'
+import { tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { ManualClock } from '../../../manual-clock.ts'
 import { createTrainer, type Trainer, until } from '../../../mesh/bulk/hosts.ts'
 import { seeded } from '../../../native/cases.ts'
 import { addUp } from '../strategies/add-up.ts'
 
 const { seed, rng } = seeded()
-const skip = !laneSumsAvailable && 'no native layer'
+const skip = !tcpAllreduceAvailable && 'no native layer'
 const allreduce = strategyNamed('allreduce')
 const size = 50_000 + rng.int(1000)
 /** Time passes only when a test says so. */
@@ -74,7 +74,10 @@ async function generation(
     const length = size + TAIL
     const given = ranks.map(() => Float32Array.from({ length }, (_, i) => (rng.float() - 0.5) * (1 << (i % 20))))
     const expected = given.map(array => array.slice())
-    addUp(sumOrder(algorithmNamed(String(options['algorithm'] ?? 'auto'), reductionOf(members, length)), ranks.length, length), expected)
+    addUp(
+      sumOrder(algorithmNamed(String(options['algorithm'] ?? 'auto'), reductionShapeOf(members, length)), ranks.length, length),
+      expected
+    )
     const right = ranks.map(({ state, arenas, channel, sums, group }) => {
       const { promise, resolve, reject } = Promise.withResolvers<boolean>()
       const driver = new StrategyExecutor(allreduce, state, {

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict'
 import t from 'tap'
 import { type Progress, parseProgress, samplesOf } from '../../../../actors/training/job/records.ts'
-import { Shares } from '../../../../actors/training/trainer/loops/batch-slices.ts'
+import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
@@ -20,7 +20,7 @@ t.test('every sample of an epoch counts once, whoever is left out and however gr
       const world = 1 + rng.int(6)
       // a job may go on with others than it had, or with none
       const backups = rng.int(4)
-      const ranks = Array.from({ length: world }, (_, rank) => new Shares({ spec: { batch }, count, world, rank, backups }))
+      const ranks = Array.from({ length: world }, (_, rank) => new BatchSlices({ spec: { batch }, count, world, rank, backups }))
       for (let step = rng.int(10); step >= 0 && progress.epoch === 0; step--) {
         const shares = ranks.map(rank => rank.next(progress))
         const having = shares.flatMap(({ start, end }, rank) => (start < end ? [rank] : []))

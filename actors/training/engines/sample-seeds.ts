@@ -6,6 +6,6 @@ import { hash32 } from '../../../common/index.ts'
  *
  * @param epoch - the training epoch, or undefined during evaluation
  */
-export function writeSampleNumbers(into: Int32Array, seed: string | number, epoch: number | undefined, ids: ArrayLike<number>): void {
+export function writeSampleSeeds(into: Int32Array, seed: string | number, epoch: number | undefined, ids: ArrayLike<number>): void {
   for (let i = 0; i < ids.length; i++) into[i] = hash32(`${seed}/${epoch ?? 'test'}/${ids[i]}`) >>> 1
 }

@@ -27,7 +27,7 @@ export interface LedgerInit {
 }
 
 /** The lease table of one node. Each device has at most one holder, and this table decides regardless of what other nodes believe. */
-export class Ledger {
+export class LeaseTable {
   readonly #init: LedgerInit
   readonly #leases = new Set<Lease>()
   readonly #holders = new Map<string, string>()
