@@ -55,7 +55,7 @@ export function backward(e: Emitter, result: string, sources: Iterable<string>):
     const shortcut = e.shortcuts.get(node.outputs[0])
     const rule = shortcut === undefined ? ruleOf(node) : (c: RuleContext) => shortcut.rule(c.g)
     const reject: (why: string) => never = why => refuse(e.graph, nodes, node, sources, why)
-    if (rule === undefined) reject(e.notLowered.get(node) ?? 'has no gradient rule')
+    if (rule === undefined) reject(e.unlowered.get(node) ?? 'has no gradient rule')
     // Read the inputs first, because a rule may decompose the node and change them.
     const inputs = shortcut?.inputs ?? node.inputs
     const context = new RuleContext(node, e, node.outputs.map(collect), wanted, reject)

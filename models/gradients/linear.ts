@@ -37,7 +37,7 @@ const gemm: Rule = c => {
 
 function batched(c: RuleContext, a: string, transA: boolean, b: string, transB: boolean): string {
   const attributes = { ...(transA ? { transA: 1 } : {}), ...(transB ? { transB: 1 } : {}) }
-  return transA || transB ? c.e.contrib('FusedMatMul', [a, b], attributes) : c.op('MatMul', a, b)
+  return transA || transB ? c.e.contributed('FusedMatMul', [a, b], attributes) : c.op('MatMul', a, b)
 }
 
 const matmul: Rule = c => {

@@ -93,7 +93,7 @@ function byProducts(c: RuleContext, input: string, gradient: string, w: number[]
       return tap(e, around, at, window.strides, g)
     })
     const columns = reshape(e, concat(e, slices, 1), [0, length * channels, -1])
-    return e.contrib('FusedMatMul', [flat, columns], { transB: 1 })
+    return e.contributed('FusedMatMul', [flat, columns], { transB: 1 })
   })
   // The products are pieces of [batch·group, outputs, taps·channels] along the last axis. Sum each piece over the batch.
   const pieces = products.map(p => {

@@ -29,7 +29,7 @@ export class Emitter {
   /** Values that are means, with their sum and count. Both are needed to average a batch that is spread over several trainers. */
   readonly means = new Map<string, { sum: string; count: string }>()
   /** Nodes that need lowering to be differentiable but could not be lowered, with the reason. A gradient cannot pass through them. */
-  readonly notLowered = new Map<GraphNode, string>()
+  readonly unlowered = new Map<GraphNode, string>()
   /** The channels per block of the blocked layout (see blocked.ts) on the target machine, or 1 to disable that layout. */
   readonly block: number
   readonly #prefix: string
@@ -49,7 +49,7 @@ export class Emitter {
   }
 
   /** Emits one of ONNX Runtime's contrib operators (domain `com.microsoft`). */
-  contrib(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
+  contributed(op: string, inputs: string[], attributes: Record<string, Attribute> = {}): string {
     return this.#emit('com.microsoft', op, inputs, attributes, 1)[0]
   }
 

@@ -101,7 +101,7 @@ function unrolled(cell: Cell, states: number): Lowering {
   return ({ e }, node) => {
     const why = whyNotUnrollable(node, e, states)
     if (why !== undefined) {
-      e.notLowered.set(node, why)
+      e.unlowered.set(node, why)
       return false
     }
     const [x, w, r, b, lengths] = node.inputs
