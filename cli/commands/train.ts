@@ -398,6 +398,8 @@ async function followInto(context: Context, target: Target, job: string, folder:
       if (event.type === 'checkpoint') sync()
     }
   })
+  // The last metrics can be several steps older than a failure.
+  if (view.state === 'failed') view.step = Math.max(view.step, (await target.service.job(job, { signal })).step)
   await syncing
   try {
     await folder.finish(target.service, job, view.state === 'done', options)

@@ -82,7 +82,7 @@ t.test('nodes that stopped one after another wait for the last one, and then res
 
   const c = await hosts.start('c')
   const { step } = await trainsOn([a, b, c], job)
-  t.ok(step > saved, `it resumed after step ${saved}`)
+  t.ok(step >= saved, `it resumed from step ${saved} and is at step ${step}`)
   t.same([await counter(a, 'x', 'get'), await counter(a, 'late', 'get')], [2, 1])
 })
 
@@ -113,5 +113,5 @@ t.test('a gossip job does not resume from an old checkpoint on the node that sto
   const first = await hosts.start('a')
   await new Watch(first.client, job).event('the reason to wait', e => e.type === 'log' && /it last ran on .*mesh recover/.test(e.message))
   const { step } = await trainsOn([first, await hosts.start('b')], job)
-  t.ok(step > saved, `it resumed after step ${saved}`)
+  t.ok(step >= saved, `it resumed from step ${saved} and is at step ${step}`)
 })
