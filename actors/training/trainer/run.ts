@@ -15,7 +15,7 @@ import { writeSampleSeeds } from '../engines/sample-seeds.ts'
 import { type JobRecord, type Progress, samplesOf } from '../job/records.ts'
 import { checkShapes, type LabelEncoder, labelsFor, type OpenedModel, openModel } from '../model/index.ts'
 import { createGradientRule, createOptimizer, type Optimizer, parseSchedule, rateAt, type Schedule } from '../optimizers/index.ts'
-import { strategyNamed } from '../strategies/index.ts'
+import { matricesOf, strategyNamed } from '../strategies/index.ts'
 import { createArenas, sharedFloats, stateHash, TAIL, type TrainerArenas } from './arenas.ts'
 import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
@@ -29,6 +29,8 @@ export interface RunInit extends DataFolders {
   job: JobRecord
   provider: string
   threads: number
+  /** The URLs of the modules that define this node's additional engines. */
+  engines?: string[]
   /** The job's folder, which holds the model's files and receives the checkpoints and the trained model. */
   folder: string
   signal?: AbortSignal
@@ -172,6 +174,21 @@ export class TrainingRun {
     const batch = this.#readBatch(this.dataset.train, ids, epoch)
     if (this.#probe === undefined) this.#idsOf.set(batch, ids.slice(0, PROBE_SAMPLES))
     return batch
+  }
+
+  /** Reads training batches. `prefetch` is a hint that a slice will be read soon. */
+  readonly batches = {
+    read: async ({ epoch, start, end }: { epoch: number; start: number; end: number }): Promise<Batch> => this.read(epoch, start, end),
+    prefetch: (_slices: { epoch: number; start: number; end: number }[]): void => {},
+    waitMs: 0
+  }
+
+  /** The sizes that a strategy's `Group` needs. */
+  get sizes() {
+    const { layout, state } = this.training
+    const size = this.arenas.parameters.length
+    const matrices = matricesOf(layout.parameters)
+    return { size, tail: TAIL, optimizer: this.arenas.optimizer.length, statistics: state.total, matrices, buckets: this.buckets }
   }
 
   /** See {@link Group.buckets}. */
