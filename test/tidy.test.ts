@@ -18,10 +18,22 @@ const modules: Record<string, string[]> = {
   mesh: ['common', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
-  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'models', 'datasets'],
-  experiments: ['common', 'common/text', 'native', 'mesh', 'mesh/simulation', 'actors/runtime', 'actors/training', 'models', 'datasets'],
-  cli: ['common', 'common/text', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets'],
-  '.': ['common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/training', 'models', 'datasets']
+  'actors/jobs': ['common', 'mesh', 'actors/runtime', 'actors/training', 'datasets'],
+  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  experiments: [
+    'common',
+    'common/text',
+    'native',
+    'mesh',
+    'mesh/simulation',
+    'actors/runtime',
+    'actors/jobs',
+    'actors/training',
+    'models',
+    'datasets'
+  ],
+  cli: ['common', 'common/text', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
+  '.': ['common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets']
 }
 
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
@@ -34,7 +46,11 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     to: 'actors/training/service-types.ts',
     reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
   },
-  { from: 'cli/', to: 'actors/training/node/version.ts', reason: 'the same; it reads one file' },
+  { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
+  { from: 'actors/jobs/', to: 'actors/training/', reason: 'until job kinds replace these imports' },
+  { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
+  { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
+  { from: 'cli/', to: 'actors/training/node/version.ts', reason: 'the same' },
   { from: 'cli/', to: 'experiments/', reason: 'each command loads only the part that it needs' },
   { from: 'experiments/', to: 'actors/training/', reason: 'simulated runs start without loading libp2p' },
   { from: 'experiments/', to: 'mesh/state/index.ts', reason: 'the same; it creates folders' },
@@ -182,7 +198,7 @@ t.test('the lock file names no registry', async t => {
 function isCore(path: string): boolean {
   const name = posix.basename(path)
   if (name === 'core.ts' || name.endsWith('-core.ts')) return true
-  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/)|ledger|job\/group\.)|runtime\/placement\/placement\.)/.test(
+  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/))|jobs\/(ledger\/|coordinator\/group\.)|runtime\/placement\/placement\.)/.test(
     path
   )
 }

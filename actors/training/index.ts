@@ -15,11 +15,11 @@
  * await node.close()
  */
 
+export { version } from '../jobs/version.ts'
 export { readSafetensors, writeSafetensors } from './checkpoint/safetensors.ts'
 export { tryProvider } from './engines/probe.ts'
 export { checkSpec } from './job/records.ts'
 export { checkModel, modelData, modelFileName, modelNotes, modelSettings, sourceOf } from './model/index.ts'
 export { startEmbedded, startNode } from './node/start.ts'
-export { version } from './node/version.ts'
 export * from './service-types.ts'
 export { type ExchangeStrategy, strategies, strategyNamed } from './strategies/index.ts'

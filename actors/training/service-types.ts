@@ -3,6 +3,7 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
+import type { AnyJobStatus, CallOptions, CommonSpec, EventLoopDelay, JobEvent, JobFile, JobRecovery, TrainerStatus } from '../jobs/types.ts'
 import type {
   ActorService,
   ActorType,
@@ -17,15 +18,14 @@ import type {
   Recovery,
   SpawnOptions
 } from '../runtime/index.ts'
-import type { JobRecovery } from './job/recovery.ts'
 import type { Schedule } from './optimizers/schedules.ts'
 import type { OptimizerSpec } from './optimizers/settings.ts'
 
+export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
+export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
-export type { JobRecovery } from './job/recovery.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
-export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from './queue/limits.ts'
 
 /** One physical device of a node. */
 export interface DeviceStatus {
@@ -50,13 +50,6 @@ export interface FabricStatus {
   rate?: number | string
 }
 
-/** Percentiles of a process's event loop delay over the last one to two minutes, in milliseconds. */
-export interface EventLoopDelay {
-  p50: number
-  p99: number
-  max: number
-}
-
 /** One node of the mesh, as seen by the node that answers. */
 export interface MemberStatus {
   peer: string
@@ -75,18 +68,6 @@ export interface MemberStatus {
   devices: DeviceStatus[]
   fabrics: FabricStatus[]
   labels: Record<string, string>
-}
-
-/** One trainer process. */
-export interface TrainerStatus {
-  job: string
-  slot: string
-  pid: number
-  state: string
-  step: number
-  /** The number of channels to other trainers that currently use each transport. */
-  channels?: Record<string, number>
-  eventLoopDelay?: EventLoopDelay
 }
 
 /** The state of a node, and its view of the mesh. */
@@ -115,7 +96,7 @@ export interface NodeStatus {
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 
 /** Describes a training job. */
-export interface JobSpec {
+export interface JobSpec extends CommonSpec {
   /** The name of a built-in model, with options after a question mark, or the path of a model file. The file is copied to the nodes. */
   model: string
   /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for an output of the model. @default softmax-ce */
@@ -128,16 +109,6 @@ export interface JobSpec {
   strategy: string
   /** The strategy's options by name. docs/strategies.md lists them. */
   strategyOptions?: Record<string, string | number | boolean>
-  /** The number of trainers: an exact number, a range that is filled as devices are available, or `all` for one to any number. */
-  trainers: number | 'all' | { min: number; max: number }
-  /** The priority from 0 to 9. Higher priorities run first. @default 5 */
-  priority?: number
-  /** The time slice in milliseconds: how long the job keeps its devices against jobs of equal priority. @default 60000 */
-  slice?: number
-  /** The labels that a node must have to host the job's trainers. The label `device` is `gpu` or `cpu`, unless the node overrides it. */
-  where?: Record<string, string>
-  /** The jobs that must end before this one starts, each with the state in which it must end. */
-  after?: { job: string; exit: 'done' | 'failed' | 'any' }[]
   epochs: number
   /** Ends the job after this many steps, unless `epochs` ends it first. An asynchronous job rounds the steps up to whole epochs. */
   steps?: number
@@ -173,110 +144,10 @@ export interface JobSpec {
   evaluateSamples?: number
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
   resume?: string
-  name?: string
 }
 
-/** The state of a job. A job is `skipped` if its `after` condition can no longer be met. */
-export type JobState = 'waiting' | 'starting' | 'running' | 'paused' | 'stopping' | 'done' | 'failed' | 'stopped' | 'skipped'
-
-export interface JobStatus {
-  job: string
+export interface JobStatus extends AnyJobStatus {
   spec: JobSpec
-  state: JobState
-  /** Why the job is waiting, is paused or has failed. */
-  message?: string
-  generation: number
-  /** The trainers that hold the job's state. For a synchronous job they are the current generation, in rank order. */
-  members: { trainer: string; peer: string }[]
-  step: number
-  epoch: number
-  /** The samples committed so far, over all epochs. */
-  samples: number
-  /** The number of training samples per epoch. */
-  epochSize: number
-  /** The mean loss of the trainers' latest steps. Once the job is done, it is the loss on the test set. */
-  loss?: number
-  /** The test accuracy of the last evaluation, in [0, 1]. It is absent if the loss does not define correct predictions. */
-  accuracy?: number
-  /** The throughput, summed over all trainers. */
-  samplesPerSecond?: number
-  /** The device time that the job has used, summed over its devices. */
-  deviceSeconds: number
-  /** How often the job had to release all of its devices to other jobs. */
-  preempted: number
-  /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
-  submitted: number
-  finished?: number
-  /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
-  checkpoint?: string
-}
-
-/** An event in a job's log. Epochs are numbered from 0 in all events. */
-export type JobEvent =
-  | {
-      type: 'metrics'
-      job: string
-      trainer: string
-      rank: number
-      step: number
-      epoch: number
-      /** The samples that the whole job has committed over all epochs, as far as this trainer knows. */
-      samples: number
-      /** The mean loss over this trainer's samples in this step. */
-      loss: number
-      samplesPerSecond: number
-      staleness?: number
-      bytesSent: number
-      /** The number of channels to other trainers that use each transport: `shm`, `rdma` or `stream`. */
-      channels?: Record<string, number>
-      computeMs: number
-      exchangeMs: number
-      /** The time of the optimizer step after the exchange. In asynchronous jobs that time is part of `exchangeMs`. */
-      updateMs?: number
-      /** How long the exchange overlapped with the backward pass. It is absent if the exchange starts after the backward pass. */
-      aheadMs?: number
-      /** Milliseconds since 1970. */
-      time: number
-    }
-  /** A result on the test set. `accuracy` is absent if the loss does not define correct predictions. */
-  | { type: 'evaluation'; job: string; epoch: number; step: number; accuracy?: number; loss: number; worstLocalAccuracy?: number }
-  /** The set of trainers has changed. An asynchronous job has only one generation, which is reported again after each change. */
-  | { type: 'generation'; job: string; generation: number; members: string[]; reason: string }
-  | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }
-  | { type: 'paused'; job: string; missing: string[]; message: string }
-  | { type: 'resumed'; job: string }
-  | { type: 'state'; job: string; state: JobState; message?: string }
-  | {
-      type: 'log'
-      level: 'debug' | 'info' | 'warn' | 'error'
-      message: string
-      node: string
-      host?: string
-      /** Set on the warning that the history is incomplete: the peer ids of the nodes whose events are missing. */
-      absent?: string[]
-    }
-  | { type: 'checkpoint'; job: string; step: number; name: string }
-
-/** An output file of a job: a part of a checkpoint, a manifest, or the exported model. */
-export interface JobFile {
-  /** A relative path with forward slashes, such as `model.onnx` or `checkpoints/000123/manifest.json`. */
-  name: string
-  bytes: number
-  cid: string
-}
-
-/** Replaces null with NaN in a job's status or event that was read from JSON. A diverged run reports NaN, and null has no other use. */
-export function restoreNaN<T extends object>(parsed: T): T {
-  return Object.fromEntries(Object.entries(parsed).map(([name, value]) => [name, value === null ? Number.NaN : value])) as T
-}
-
-/** Whether a job in `state` will not run again by itself. */
-export function isFinal(state: JobState): boolean {
-  return state === 'done' || state === 'failed' || state === 'stopped' || state === 'skipped'
-}
-
-export interface CallOptions {
-  signal?: AbortSignal
 }
 
 /** The operations of a node. Methods that take a job's id also accept a unique prefix of it, or the job's name. */

@@ -1,7 +1,7 @@
 import { existsSync } from 'node:fs'
 import { basename, join, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { version } from '../../actors/training/node/version.ts'
+import { version } from '../../actors/jobs/version.ts'
 import {
   causeOf,
   DEFAULT_PRIORITY,

@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { fileURLToPath, pathToFileURL } from 'node:url'
 import t, { type Test } from 'tap'
-import { version } from '../../actors/training/node/version.ts'
+import { version } from '../../actors/jobs/version.ts'
 import { isNewEnough, OLDEST, projectNode } from '../../cli/relaunch.mjs'
 
 const root = dirname(dirname(dirname(fileURLToPath(import.meta.url))))

@@ -1,8 +1,9 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import t from 'tap'
+import { readJobRecord } from '../../actors/jobs/compatibility.ts'
+import { requirementsOf } from '../../actors/jobs/records.ts'
 import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
-import { jobRecord, requirementsOf } from '../../actors/training/job/records.ts'
-import { readJobRecord } from '../../actors/training/node/compatibility.ts'
+import { jobRecord } from '../../actors/training/job/records.ts'
 import { defaults } from '../processes/embedded.ts'
 
 const spec = { ...defaults, batch: 8 }

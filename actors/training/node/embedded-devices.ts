@@ -1,6 +1,6 @@
 import { type Device, usable } from '../../../mesh/index.ts'
 import { availableCores } from '../../../native/index.ts'
-import { trainersOf } from '../job/records.ts'
+import { trainersOf } from '../../jobs/records.ts'
 import type { StartEmbeddedOptions } from '../service-types.ts'
 
 /**

@@ -4,12 +4,31 @@ import { dirname, join } from 'node:path'
 import { AbortedError, InvalidParametersError, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, openDataset } from '../../../datasets/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
+import { Coordinator } from '../../jobs/actors.ts'
+import type { NodeAgent } from '../../jobs/agent/agent.ts'
+import type { LocalJob } from '../../jobs/agent/local-job.ts'
+import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from '../../jobs/compatibility.ts'
+import { oneLossPauses, votersOf } from '../../jobs/coordinator/group.ts'
+import { absentHistoryWarning } from '../../jobs/events/absent-history.ts'
+import { follow } from '../../jobs/events/follow.ts'
+import { eventWithHostNames } from '../../jobs/events/host-names.ts'
+import { serves } from '../../jobs/queue/plan-core.ts'
+import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
+import { version } from '../../jobs/version.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery, type Runtime } from '../../runtime/index.ts'
-import { Coordinator } from '../actors.ts'
 import { readManifest, readSavedRun } from '../checkpoint/saved-run.ts'
 import { requiredFeatures } from '../job/features.ts'
-import { oneLossPauses, votersOf } from '../job/group.ts'
-import { type Block, checkSpec, type JobRecord, samplesOf, samplesPerStep, trainersOf } from '../job/records.ts'
+import { checkSpec, type JobRecord, samplesPerStep } from '../job/records.ts'
+import {
+  checkBatch,
+  checkEnoughDevices,
+  checkResumePoint,
+  checkStrategy,
+  latestCheckpoint,
+  resolveAfter,
+  withEpochs,
+  zeroLrWarning
+} from '../job/submission.ts'
 import {
   isSnapshot,
   modelFileName,
@@ -19,7 +38,6 @@ import {
   type SnapshotRequest,
   type Trial
 } from '../model/index.ts'
-import { serves } from '../queue/plan-core.ts'
 import type { RecentDelay } from '../recent-delay.ts'
 import {
   type CallOptions,
@@ -36,24 +54,7 @@ import {
 } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import type { TrainerState } from '../trainer/definition.ts'
-import type { NodeAgent } from './agent.ts'
-import { checkEnoughUpToDate, describeOutdated, readJobRecord, releaseOf } from './compatibility.ts'
-import { absentHistoryWarning } from './events/absent-history.ts'
-import { follow } from './events/follow.ts'
-import { eventWithHostNames } from './events/host-names.ts'
-import type { LocalJob } from './local-job.ts'
 import { memberNamed } from './member-named.ts'
-import {
-  checkBatch,
-  checkEnoughDevices,
-  checkResumePoint,
-  checkStrategy,
-  latestCheckpoint,
-  resolveAfter,
-  withEpochs,
-  zeroLrWarning
-} from './submission.ts'
-import { version } from './version.ts'
 
 export interface ServiceInit {
   mesh: Mesh

@@ -21,6 +21,9 @@ import {
   usable
 } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
+import { NodeAgent } from '../../jobs/agent/agent.ts'
+import { serveFollow } from '../../jobs/events/follow.ts'
+import { version } from '../../jobs/version.ts'
 import {
   Actors,
   type ActorType,
@@ -39,11 +42,8 @@ import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
 import { holdDeviceNow } from '../trainer/device-hold.ts'
 import { type BulkPorts, dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
-import { NodeAgent } from './agent.ts'
 import { embeddedDevices } from './embedded-devices.ts'
-import { serveFollow } from './events/follow.ts'
 import { Service } from './service.ts'
-import { version } from './version.ts'
 
 /** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */
 const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`

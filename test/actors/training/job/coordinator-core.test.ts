@@ -1,6 +1,6 @@
 import t from 'tap'
-import type { CoordinatorEffect } from '../../../../actors/training/job/coordinator-state.ts'
-import { HEARTBEAT_TIMEOUT_MS } from '../../../../actors/training/job/heartbeats.ts'
+import { HEARTBEAT_TIMEOUT_MS } from '../../../../actors/jobs/coordinator/heartbeats.ts'
+import type { CoordinatorEffect } from '../../../../actors/jobs/coordinator/state.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
-import { type CoordinatorPorts, JobCoordinator } from '../../../../actors/training/job/coordinator.ts'
-import { type GroupRecord, groupRecord, type Heartbeat, voterReport } from '../../../../actors/training/job/records.ts'
+import { type CoordinatorPorts, JobCoordinator } from '../../../../actors/jobs/coordinator/coordinator.ts'
+import { type GroupRecord, groupRecord, type Heartbeat, voterReport } from '../../../../actors/jobs/records.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { encodeAgreement } from '../../../../mesh/agreement/codec.ts'
 import { createAgreement, type ProposeOptions } from '../../../../mesh/agreement/index.ts'

@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { chooseEvicted, probeTargets } from '../../../../actors/training/job/eviction.ts'
-import type { GroupRecord } from '../../../../actors/training/job/records.ts'
+import { chooseEvicted, probeTargets } from '../../../../actors/jobs/coordinator/eviction.ts'
+import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import { proposals, running, type World } from './coordinator-world.ts'
 
 /** Trainers such as `a1`, on node `a`; `from` hold the job's state. */

@@ -1,4 +1,5 @@
-import type { GroupMember, JobRecord } from '../../../../actors/training/job/records.ts'
+import type { GroupMember } from '../../../../actors/jobs/records.ts'
+import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 
 /** A job's record for tests. */

@@ -1,5 +1,4 @@
 import t from 'tap'
-import { type GroupRecord, groupRecord, type VoterReport } from '../../../../actors/training/job/records.ts'
 import {
   catchUp,
   composeVoterChange,
@@ -7,7 +6,8 @@ import {
   hasTrainers,
   needsNewVoters,
   type VoterChange
-} from '../../../../actors/training/job/voter-change.ts'
+} from '../../../../actors/jobs/coordinator/voter-change.ts'
+import { type GroupRecord, groupRecord, type VoterReport } from '../../../../actors/jobs/records.ts'
 import { jobOf, memberOn } from './jobs.ts'
 
 const running: GroupRecord = {

@@ -12,7 +12,7 @@ import {
   ledgerStep,
   mergeLedger,
   sampleCounts
-} from '../../../../actors/training/ledger/index.ts'
+} from '../../../../actors/jobs/ledger/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
 import { MAX_MESSAGE_BYTES } from '../../../../mesh/bulk/index.ts'
 

@@ -1,9 +1,9 @@
 import t from 'tap'
-import { Reader } from '../../../../actors/training/bytes.ts'
-import { digestsOf, missingSections } from '../../../../actors/training/ledger/digests.ts'
-import { commit, createLedger, type Ledger } from '../../../../actors/training/ledger/index.ts'
-import { decodeMessage, encodeMessage } from '../../../../actors/training/ledger/messages.ts'
-import { readSection } from '../../../../actors/training/ledger/sections.ts'
+import { Reader } from '../../../../actors/jobs/bytes.ts'
+import { digestsOf, missingSections } from '../../../../actors/jobs/ledger/digests.ts'
+import { commit, createLedger, type Ledger } from '../../../../actors/jobs/ledger/index.ts'
+import { decodeMessage, encodeMessage } from '../../../../actors/jobs/ledger/messages.ts'
+import { readSection } from '../../../../actors/jobs/ledger/sections.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const spec = { job: 'j', samples: 300_000, rangeSize: 1, epochs: 2 }

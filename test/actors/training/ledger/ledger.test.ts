@@ -11,7 +11,7 @@ import {
   mergeLedger,
   resumeLedger,
   sampleCounts
-} from '../../../../actors/training/ledger/index.ts'
+} from '../../../../actors/jobs/ledger/index.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const seed = Number(process.env['SEED'] ?? Date.now() % 1_000_000)

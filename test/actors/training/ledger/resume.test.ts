@@ -1,5 +1,5 @@
 import t from 'tap'
-import { commit, createLedger, createLedgerCore, type LedgerEvent, ledgerStep } from '../../../../actors/training/ledger/index.ts'
+import { commit, createLedger, createLedgerCore, type LedgerEvent, ledgerStep } from '../../../../actors/jobs/ledger/index.ts'
 import { createRng } from '../../../../common/index.ts'
 
 t.test('epochs that a checkpoint holds are not reported again', async t => {

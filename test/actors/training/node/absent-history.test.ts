@@ -1,6 +1,6 @@
 import { encode } from 'cborg'
 import t from 'tap'
-import { absentHistoryWarning } from '../../../../actors/training/node/events/absent-history.ts'
+import { absentHistoryWarning } from '../../../../actors/jobs/events/absent-history.ts'
 
 const offer = { key: 'job-1/late', author: 'late', payload: encode([{ name: 'model.onnx', cid: 'c', bytes: 1 }]) }
 const meshOf = (...alive: string[]) => ({ peer: 'a', alive: () => alive, records: { list: () => [offer] } })

@@ -1,8 +1,8 @@
 // How a job comes to its end: here, who writes its last checkpoint.
 import t from 'tap'
-import { evaluatorsOf } from '../../../../actors/training/job/group.ts'
-import { JobCompletion, type JobCompletionInit } from '../../../../actors/training/node/completion.ts'
-import { LocalJob } from '../../../../actors/training/node/local-job.ts'
+import { JobCompletion, type JobCompletionInit } from '../../../../actors/jobs/agent/completion.ts'
+import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { evaluatorsOf } from '../../../../actors/jobs/coordinator/group.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, memberOn } from '../job/jobs.ts'
 

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { EventFilter } from '../../../../actors/training/node/events/event-filter.ts'
+import { EventFilter } from '../../../../actors/jobs/events/event-filter.ts'
 import type { JobEvent } from '../../../../actors/training/service-types.ts'
 
 const job = 'j'

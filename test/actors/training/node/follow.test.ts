@@ -1,6 +1,6 @@
 import t from 'tap'
-import { follow } from '../../../../actors/training/node/events/follow.ts'
-import type { LocalJob } from '../../../../actors/training/node/local-job.ts'
+import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { follow } from '../../../../actors/jobs/events/follow.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { goodRun } from '../../../cli/fake-node.ts'
 

@@ -1,8 +1,8 @@
 import { appendFile, mkdir, rmdir, stat, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import { Journal, type JournalEntry } from '../../../../actors/training/node/events/journal.ts'
-import { describe, pathOf, store } from '../../../../actors/training/node/files/file-store.ts'
+import { Journal, type JournalEntry } from '../../../../actors/jobs/events/journal.ts'
+import { describe, pathOf, store } from '../../../../actors/jobs/files/file-store.ts'
 import type { JobEvent } from '../../../../actors/training/service-types.ts'
 import { InvalidParametersError, MalformedError, silentLogger } from '../../../../common/index.ts'
 

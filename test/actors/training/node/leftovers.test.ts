@@ -2,14 +2,8 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import {
-  forgetOrphanedRegisters,
-  isOld,
-  markEnded,
-  OldCheckpoints,
-  removeForgotten
-} from '../../../../actors/training/node/files/cleanup.ts'
-import { LocalJob } from '../../../../actors/training/node/local-job.ts'
+import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { forgetOrphanedRegisters, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/jobs/files/cleanup.ts'
 import { jobOf } from '../job/jobs.ts'
 
 t.test('all but the newest four checkpoints are removed once nobody has read them for a minute', async t => {

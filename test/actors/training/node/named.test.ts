@@ -1,6 +1,6 @@
 // What people call jobs and members.
 import t from 'tap'
-import { jobNamed, type LocalJob } from '../../../../actors/training/node/local-job.ts'
+import { jobNamed, type LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { memberNamed } from '../../../../actors/training/node/member-named.ts'
 import { shortPeerId } from '../../../../common/text/index.ts'
 import { createIdentity } from '../../../../mesh/index.ts'

@@ -1,6 +1,6 @@
 import { encode } from 'cborg'
 import t from 'tap'
-import { readOffer } from '../../../../actors/training/node/files/offers.ts'
+import { readOffer } from '../../../../actors/jobs/files/offers.ts'
 
 t.test('a bare list is an offer of version 1, and a newer offer is refused with its version', async t => {
   const files = [{ name: 'model.onnx', cid: 'c', bytes: 1 }]

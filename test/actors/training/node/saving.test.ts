@@ -1,11 +1,11 @@
 // What becomes of a job whose node ends: others go on with it, or it is saved. Mesh and runtime answer as the test says.
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
-import type { JobCompletion } from '../../../../actors/training/node/completion.ts'
-import type { Files } from '../../../../actors/training/node/files/file-exchange.ts'
-import { partsOf } from '../../../../actors/training/node/files/offers.ts'
-import { LocalJob } from '../../../../actors/training/node/local-job.ts'
-import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from '../../../../actors/training/node/saving.ts'
+import type { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
+import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from '../../../../actors/jobs/agent/saving.ts'
+import type { Files } from '../../../../actors/jobs/files/file-exchange.ts'
+import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'
 

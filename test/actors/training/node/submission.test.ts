@@ -1,7 +1,7 @@
 // What a job could not do is refused before anything begins.
 import t from 'tap'
-import { commit, createLedger, encodeLedger } from '../../../../actors/training/ledger/index.ts'
-import { checkBatch, checkResumePoint, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/node/submission.ts'
+import { commit, createLedger, encodeLedger } from '../../../../actors/jobs/ledger/index.ts'
+import { checkBatch, checkResumePoint, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { defaults } from '../../../processes/embedded.ts'
 

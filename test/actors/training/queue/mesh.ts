@@ -1,8 +1,8 @@
-import { book, type Ledgered } from '../../../../actors/training/queue/account-core.ts'
-import { DEFAULT_PRIORITY } from '../../../../actors/training/queue/limits.ts'
-import { plan } from '../../../../actors/training/queue/plan-core.ts'
-import { priorityOf } from '../../../../actors/training/queue/rank-core.ts'
-import { freshAccount, type QueuedJob, type QueueSlot } from '../../../../actors/training/queue/types.ts'
+import { book, type Ledgered } from '../../../../actors/jobs/queue/account-core.ts'
+import { DEFAULT_PRIORITY } from '../../../../actors/jobs/queue/limits.ts'
+import { plan } from '../../../../actors/jobs/queue/plan-core.ts'
+import { priorityOf } from '../../../../actors/jobs/queue/rank-core.ts'
+import { freshAccount, type QueuedJob, type QueueSlot } from '../../../../actors/jobs/queue/types.ts'
 import type { Rng } from '../../../../common/index.ts'
 
 /** Between two steps of the queue's small world, ms. */

@@ -1,0 +1,134 @@
+// The addresses and methods of the three actors that run jobs. `NodeAgent` registers their implementations.
+import type { ActorType } from '../runtime/index.ts'
+import type { Usage } from './queue/account-core.ts'
+import type { Account } from './queue/types.ts'
+import type { Heartbeat, JobResult, Progress } from './records.ts'
+import type { JobState } from './types.ts'
+import type { LastCheckpoint, WorkerNotice } from './worker.ts'
+
+/** The part of a job's durable state that changes. */
+export interface JobSummary {
+  /** A sequence number that increases with each change. */
+  n: number
+  account: Account
+  /** The result, once the job has ended. */
+  result?: JobResult
+}
+
+/** The methods of the job actor. It is a fenced actor that replicates a job's record, usage and result, so the job outlives any host. */
+export type JobCalls = {
+  /** Stores the job's record. A second record is ignored. */
+  submit(record: Uint8Array): JobSummary
+  /** Adds the device time that the coordinator has counted. */
+  report(usage: Usage): JobSummary
+  /** Ends the job. The first result is kept and returned. */
+  end(result: JobResult): JobResult
+  status(argument: null): JobSummary
+  /** The actor's own timer. It announces the job again after a restart of the whole mesh. */
+  look(argument: null): void
+}
+
+/** The coordinator's reply to a heartbeat. */
+export interface HeartbeatReply {
+  /** The latest group record, encoded, if it is newer than the trainer's. */
+  group?: Uint8Array
+  /** For an asynchronous job that has started: its initial trainers. */
+  founders?: string[]
+  /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */
+  checkpoint?: string
+  /** For an asynchronous job: every live trainer. */
+  peers?: { trainer: string; node?: string; endpoints: string[] }[]
+  /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
+  probe?: { trainer: string; endpoints: string[] }[]
+  /** For an asynchronous job: the version of `founders`, `checkpoint` and `peers`. They are omitted if the trainer has this version. */
+  version?: string
+  /** For an asynchronous job: the highest step of any live trainer. */
+  step?: number
+}
+
+/** The state of a job as its coordinator sees it. */
+export interface CoordinatorStatus {
+  state: JobState
+  message: string
+  generation: number
+  members: { trainer: string; peer: string }[]
+  progress: Progress
+  /** The samples committed so far, over all epochs. */
+  samples: number
+  /** The mean of the trainers' last training losses. */
+  loss?: number
+  /** The accuracy of the last evaluation. */
+  accuracy?: number
+  /** The sum over all trainers. */
+  samplesPerSecond?: number
+}
+
+/** The devices that a coordinator uses, for usage accounting. */
+export interface CoordinatorUsage {
+  /** The slots of its trainers, including those that are starting. */
+  slots: string[]
+  /** Device-milliseconds since this activation began. */
+  counted: number
+  /** Whether the job has started training. */
+  begun: boolean
+  unfit: string[]
+  /** The slots that were refused recently, including those in `unfit`. */
+  refused: string[]
+}
+
+/** A report that a channel of this generation broke, or that `trainer` cannot connect to the trainers in `unreachable`. */
+export interface Complaint {
+  generation: number
+  trainer: string
+  unreachable: string[]
+  /** The trainers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
+  reachable?: string[] | undefined
+  /** The error of the last attempt. */
+  reason: string
+}
+
+/**
+ * The methods of a job's coordinator. It is a soft actor that runs next to the job actor and receives the trainers' heartbeats. If its node
+ * dies, another node rebuilds it from heartbeats and the generation register. It also runs in a partition that has no quorum.
+ */
+export type CoordinatorCalls = {
+  /** A trainer's heartbeat. */
+  enrol(request: Heartbeat): HeartbeatReply
+  /** A node reports that a trainer has exited. `reason` is set if it exited by itself, and `leaves` if the node is stopping too. */
+  gone(request: { trainer: string; reason?: string; leaves?: boolean }): void
+  /** A node reports that the data or device of this slot cannot run the job. */
+  unfit(request: { slot: string; reason: string }): void
+  complain(complaint: Complaint): void
+  status(argument: null): CoordinatorStatus
+}
+
+/** The calls of a node's own actor. The actor is pinned to the node, and its key is the node's peer id. */
+export type NodeCalls = {
+  /**
+   * Starts a trainer of `job` on `device`.
+   *
+   * @throws OverloadedError if the device is leased, or NotFoundError if this node does not know the job or the device
+   */
+  start(request: { job: string; slot: string; device: string }): void
+  /** Stops the trainer in `slot`. With `leaves`, the trainer first hands over the state that no other trainer holds. */
+  dismiss(request: { job: string; slot: string; leaves?: boolean }): void
+  /** Issues a certificate for a trainer's key. Only the node's own trainers may call this. */
+  certify(request: { job: string; slot: string; peer: string }): { mesh: string; certificate: Uint8Array }
+  /** Makes the trainer in `slot` stop and write a checkpoint. */
+  checkpoint(request: { job: string; slot: string }): LastCheckpoint
+  /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */
+  locate(request: { job: string; checkpoint: string }): { state: string; manifest: string }
+  /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
+  stays(argument: null): boolean
+  /** Delivers a notice from one of the node's own trainers. */
+  notice(request: { job: string; slot: string; trainer: string; notice: WorkerNotice }): void
+}
+
+/** Addresses a job's actor. */
+export const Job: ActorType<JobCalls> = { name: 'job' }
+
+/** Addresses a job's coordinator. `crew` is its stored name, which all releases share. */
+export const Coordinator: ActorType<CoordinatorCalls> = { name: 'crew' }
+
+/** Addresses a node's own actor. */
+export const Node: ActorType<NodeCalls> = { name: 'node' }

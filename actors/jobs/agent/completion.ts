@@ -1,0 +1,162 @@
+import { encode } from 'cborg'
+import type { Logger } from '../../../common/index.ts'
+import type { Mesh } from '../../../mesh/index.ts'
+import type { Runtime } from '../../runtime/index.ts'
+import { resumeFlags, withResumeAdvice } from '../../training/failure-message.ts'
+import { Coordinator, Job, Node } from '../actors.ts'
+import { evaluatorsOf } from '../coordinator/group.ts'
+import { completeCheckpoints, offersOf } from '../files/offers.ts'
+import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
+import type { LastCheckpoint } from '../worker.ts'
+import type { LocalJob } from './local-job.ts'
+
+/** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
+const JOB_ACTOR_TIMEOUT_MS = 4000
+/** How long to wait for the coordinator to report the job's progress. */
+const COORDINATOR_TIMEOUT_MS = 1500
+/** How long one trainer may take to write a checkpoint. States are large and disks are slow, and a crash is detected at once anyway. */
+export const CHECKPOINT_TIMEOUT_MS = 300_000
+/** The total time for a checkpoint, over all trainers that are tried. */
+const TOTAL_CHECKPOINT_TIMEOUT_MS = 600_000
+/** The cause of a failure is cut to this length, so that the advice after it fits into the job's result. */
+const MAX_CAUSE_LENGTH = 1700
+
+export interface JobCompletionInit {
+  mesh: Mesh
+  runtime: Runtime
+  logger: Logger
+}
+
+/** Returns a result without progress, to which the caller adds what it knows. */
+export function ended(state: JobResult['state'], message: string): JobResult {
+  return { state, message, step: 0, samples: 0, finished: Date.now() }
+}
+
+/** Ends jobs: it has a trainer write the last checkpoint, stores the result in the job's actor, and publishes the result to all nodes. */
+export class JobCompletion {
+  readonly #init: JobCompletionInit
+
+  constructor(init: JobCompletionInit) {
+    this.#init = init
+  }
+
+  /** Ends a job that was asked to stop, after one of its trainers has written a checkpoint. */
+  async stop(job: LocalJob): Promise<void> {
+    job.ending = true
+    let written: LastCheckpoint | undefined
+    let message = 'stopped'
+    try {
+      written = await this.checkpoint(job, job.coordinator?.trainers ?? [])
+    } catch (error) {
+      message = `stopped without a checkpoint: ${(error as Error).message}`
+    }
+    const reached = await this.#progress(job)
+    // The checkpoint counts: the last heartbeats are older, and may include local steps that were rolled back.
+    const last = written && { step: written.step, samples: written.samples, checkpoint: written.name }
+    await this.conclude(job, { ...ended('stopped', message), ...reached, ...last })
+  }
+
+  /** Ends a job that can never start, because its `--after` condition can no longer be met. */
+  skip(job: LocalJob, reason: string): void {
+    this.#endOnce(job, async () => ended('skipped', reason))
+  }
+
+  /** Ends a job that cannot continue. Its message names the newest checkpoint, if there is one, and the command that resumes from it. */
+  fail(job: LocalJob, cause: string): void {
+    this.#endOnce(job, async () => {
+      const reached = await this.#progress(job)
+      const { job: id, spec } = job.record
+      const offered = offersOf(this.#init.mesh, id).flatMap(offer => offer.blocks.map(block => block.name))
+      const [checkpoint] = completeCheckpoints([...job.files.keys(), ...offered])
+      if (checkpoint === undefined) return { ...ended('failed', cause), ...reached }
+      const command = `mesh fetch ${id} --out runs/${id} && mesh train --resume runs/${id}${resumeFlags(cause, spec.lr)}`
+      return { ...ended('failed', withResumeAdvice(cause.slice(0, MAX_CAUSE_LENGTH), checkpoint, command)), ...reached, checkpoint }
+    })
+  }
+
+  /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */
+  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'accuracy'>> {
+    try {
+      const { progress, samples, loss, accuracy } = await this.#init.runtime
+        .at(Coordinator, job.record.job)
+        .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
+      return { step: progress.step, samples, ...(loss === undefined ? {} : { loss }), ...(accuracy === undefined ? {} : { accuracy }) }
+    } catch {
+      const resume = job.group?.resume ?? { step: 0, epoch: 0, position: 0 }
+      return { step: resume.step, samples: samplesOf(resume, job.record.fingerprint.count) }
+    }
+  }
+
+  /**
+   * Asks one of these trainers to stop and write a checkpoint. It tries the evaluator first and then the others in order, because a
+   * trainer may be unable to, for example if it has just started and holds no state.
+   *
+   * @param timeoutMs - the total time for all trainers that are tried
+   * @returns undefined if there are no trainers
+   * @throws the error of the last trainer that was tried
+   */
+  async checkpoint(
+    job: LocalJob,
+    trainers: readonly Pick<GroupMember, 'trainer' | 'node' | 'slot'>[],
+    timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS
+  ): Promise<LastCheckpoint | undefined> {
+    const id = job.record.job
+    const order = evaluatorsOf(
+      id,
+      trainers.map(t => t.trainer)
+    )
+    const until = performance.now() + timeoutMs
+    let last: unknown
+    for (const trainer of order) {
+      const { node, slot } = trainers.find(t => t.trainer === trainer)!
+      const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
+      if (deadline <= 0) break
+      try {
+        return await this.#init.runtime.at(Node, node, { node }).call('checkpoint', { job: id, slot }, { deadline })
+      } catch (error) {
+        this.#init.logger.debug(`${slot} did not write a checkpoint of job ${id}: ${(error as Error).message}`)
+        last = error
+      }
+    }
+    if (last !== undefined) throw last
+    return undefined
+  }
+
+  /** Records a job's result and publishes it to all nodes. If several results are proposed, the job's actor keeps the first. */
+  async conclude(job: LocalJob, found: JobResult): Promise<void> {
+    if (job.result !== undefined) return
+    // A job's result cannot hold NaN, which is the last loss of a run that diverged.
+    const { accuracy, loss, ...rest } = { ...found, message: found.message.slice(0, 2000) }
+    const proposed: JobResult = {
+      ...rest,
+      ...(Number.isFinite(accuracy) ? { accuracy } : {}),
+      ...(Number.isFinite(loss) ? { loss } : {})
+    }
+    // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
+    const result = await this.#init.runtime
+      .at(Job, job.record.job)
+      .call('end', proposed, { deadline: JOB_ACTOR_TIMEOUT_MS, idempotent: true })
+      .catch(() => proposed)
+    if (job.result !== undefined) return
+    const { state, message } = result
+    job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
+    await job.journal.flush()
+    await this.control(`${job.record.job}/result`, result)
+  }
+
+  /** Publishes a `job-control` record, which is either a request to stop a job or the job's result. */
+  async control(key: string, value: object): Promise<void> {
+    await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), {
+      ttl: RECORD_TTL_MS,
+      durable: true
+    })
+  }
+
+  #endOnce(job: LocalJob, result: () => Promise<JobResult>): void {
+    if (job.ending) return
+    job.ending = true
+    result()
+      .then(found => this.conclude(job, found))
+      .catch(error => this.#init.logger.error(`cannot publish the result of job ${job.record.job}: ${(error as Error).message}`))
+  }
+}

@@ -1,0 +1,104 @@
+import { type Clock, type Logger, orAborted, pause } from '../../../common/index.ts'
+import type { Mesh } from '../../../mesh/index.ts'
+import type { Runtime } from '../../runtime/index.ts'
+import { Coordinator, Node } from '../actors.ts'
+import { majority } from '../coordinator/group.ts'
+import type { Files } from '../files/file-exchange.ts'
+import { completeCheckpoints, offersOf, partsOf } from '../files/offers.ts'
+import type { JobCompletion } from './completion.ts'
+import type { LocalJob } from './local-job.ts'
+import type { JobVoters } from './voters.ts'
+
+/** Nodes that are stopped together get their signals at slightly different times. After this delay each knows that the others stop too. */
+const SIGNAL_SKEW_MS = 500
+
+/** How long to wait for another node to report whether it stays, or which trainers a job has. */
+const QUERY_TIMEOUT_MS = 1500
+
+/** How long a stopping node waits for a checkpoint. Its supervisor kills it a little later. */
+const SAVE_TIMEOUT_MS = 60_000
+
+/** How long a stopping node waits until another node has the files of a job that it does not train. */
+const COPY_TIMEOUT_MS = 5000
+
+export interface SavingInit {
+  mesh: Mesh
+  runtime: Runtime
+  clock: Clock
+  logger: Logger
+  completion: JobCompletion
+  files: Files
+  voters: JobVoters
+}
+
+/**
+ * Returns the other nodes that are not stopping. Call it only once this node reports that it is stopping. If all nodes stop, the last one
+ * to report that is then guaranteed to find that no node stays.
+ */
+export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promise<string[]> {
+  if (mesh.alive().length > 1) await pause(clock, SIGNAL_SKEW_MS, new AbortController().signal)
+  const others = mesh.alive().filter(peer => peer !== mesh.peer)
+  const stays = (node: string) => runtime.at(Node, node, { node }).call('stays', null, { deadline: QUERY_TIMEOUT_MS })
+  const answers = await Promise.all(others.map(node => stays(node).catch(() => false)))
+  return others.filter((_, i) => answers[i])
+}
+
+/**
+ * Checkpoints a job before this node stops, unless a node that stays also trains it. Otherwise its state would be lost with the trainers.
+ *
+ * @param staying - the result of {@link stayingNodes}
+ * @returns 'held elsewhere' if a trainer on a node that stays holds the state, so that no checkpoint was needed
+ */
+export async function saveBeforeShutdown(
+  job: LocalJob,
+  staying: readonly string[],
+  { mesh, runtime, logger, completion, files, voters }: SavingInit
+): Promise<'held elsewhere' | undefined> {
+  const id = job.record.job
+  const trainers = [...job.trainers.values()].flatMap(({ trainer, slot }) =>
+    trainer === undefined ? [] : [{ trainer, node: mesh.peer, slot }]
+  )
+  if (job.result !== undefined || trainers.length === 0) return undefined
+  try {
+    if (staying.length > 0) {
+      // If the coordinator does not answer, its node is stopping too.
+      const status = await runtime
+        .at(Coordinator, id)
+        .call('status', null, { deadline: QUERY_TIMEOUT_MS, idempotent: true })
+        .catch(() => undefined)
+      if (status?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'
+    }
+    const { name, step } = (await completion.checkpoint(job, trainers, SAVE_TIMEOUT_MS))!
+    if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and resumes when ${neededToResume(mesh, voters.of(job))}`)
+    else if (await files.copied(job, partsOf(name), staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
+    else logger.warn(`job ${id} is saved at step ${step}, on this node alone: other nodes would resume from an earlier checkpoint`)
+  } catch (error) {
+    logger.warn(`job ${id} could not be saved and will resume from its last checkpoint: ${(error as Error).message}`)
+  }
+  return undefined
+}
+
+/** Has a node that stays copy the model and the newest checkpoint of a job that is not trained here, if no such node has them yet. */
+export async function copyBeforeShutdown(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
+  if (job.result !== undefined || job.trainers.size > 0 || staying.length === 0) return
+  const offers = offersOf(mesh, job.record.job).filter(({ holder }) => staying.includes(holder))
+  const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
+  const [newest] = completeCheckpoints([...job.files.keys(), ...elsewhere])
+  const inputs = [...(job.record.model ?? []), ...(job.record.resume ?? [])].map(block => block.name)
+  const names = [...inputs, ...(newest === undefined ? [] : partsOf(newest))].filter(name => job.files.has(name) && !elsewhere.has(name))
+  if (names.length === 0) return
+  // Nodes copy files when they are announced, so a node that joined later needs another announcement.
+  const copying = files.offer(job, []).then(() => files.copied(job, names, staying))
+  // Whatever kept the copy from being made, the warning is the same.
+  const isCopied = await orAborted(copying, 'the copy', AbortSignal.timeout(COPY_TIMEOUT_MS)).catch(() => false)
+  if (!isCopied) logger.warn(`no other node has a copy of ${names.join(', ')} of job ${job.record.job}`)
+}
+
+/** Describes the nodes that must run again before a job with these voters resumes. */
+function neededToResume(mesh: Mesh, voters: readonly string[]): string {
+  const others = voters.filter(voter => voter !== mesh.peer)
+  if (others.length === 0) return 'this node is started again'
+  const needed = majority(voters.length) - (voters.length - others.length)
+  const hosts = others.map(voter => mesh.hostName(voter)).join(', ')
+  return `this node and ${needed < others.length ? `${needed} of ${hosts}` : hosts} are running again`
+}

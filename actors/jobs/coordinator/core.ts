@@ -1,0 +1,313 @@
+import type { Env } from '../../../common/index.ts'
+import type { JobRecord } from '../../training/job/records.ts'
+import type { GroupMember, GroupRecord } from '../records.ts'
+import { admits, dismiss, end, evict, stays } from './eviction.ts'
+import { allDevicesFailed, createFailures, recordExit, recordGivenUp, recordProgress } from './failures-core.ts'
+import { renewsVoters } from './group.ts'
+import { HEARTBEAT_TIMEOUT_MS, heardFromAll, LISTEN_MS } from './heartbeats.ts'
+import { allReady, evictionCandidates, holdsState, isAllocated, reportMembers, SETTLE_MS, slotName, training } from './members.ts'
+import { stallMessage } from './stall.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, TrainerRecord } from './state.ts'
+
+/** A trainer process that has started must send its first heartbeat within this time. */
+const START_TIMEOUT_MS = 30_000
+/** The first delay before a slot whose node refused to start a trainer is tried again. It doubles with each refusal. */
+const REFUSED_RETRY_MS = 2000
+/** The first delay before a slot that cannot run the job is tried again. */
+const INELIGIBLE_RETRY_MS = 60_000
+/** A channel also breaks when its peer dies. Waiting this long for the failure detector saves a second generation change. */
+const BROKEN_CHANNEL_DELAY_MS = 2000
+/** The delay after a proposal that found no quorum. */
+const PROPOSAL_RETRY_MS = 1000
+
+/** @param fresh - whether the job was just submitted, so that no trainer can be running and there are no heartbeats to wait for */
+export function createCoordinator(record: JobRecord, synchronous: boolean, fresh: boolean, env: Env): CoordinatorState {
+  return {
+    record,
+    synchronous,
+    listenUntil: fresh ? Number.NEGATIVE_INFINITY : env.now + LISTEN_MS,
+    phase: 'starting',
+    message: '',
+    group: undefined,
+    initial: undefined,
+    told: undefined,
+    trainers: new Map(),
+    starting: new Map(),
+    refused: new Map(),
+    unfit: new Set(),
+    refusals: new Map(),
+    evictions: new Map(),
+    failures: createFailures(),
+    ended: new Set(),
+    share: { slots: [], fit: [] },
+    requeueing: false,
+    alive: [],
+    left: [],
+    proposing: false,
+    notBefore: 0,
+    complaint: undefined,
+    pace: { step: 0, since: env.now }
+  }
+}
+
+/**
+ * The coordinator's state machine. It requests trainers for free slots, and proposes a generation whenever the live trainers differ from
+ * the group. It decides nothing by itself: the node that owns a slot grants or refuses it, and the voters decide each generation.
+ */
+export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, env: Env): CoordinatorEffect[] {
+  switch (event.type) {
+    case 'enrolled': {
+      if (s.ended.has(event.member.trainer)) return []
+      const known = s.trainers.get(event.member.trainer)
+      s.starting.delete(event.member.slot)
+      if (event.progress.step > s.failures.furthest) s.refusals.delete(event.member.slot)
+      recordProgress(s.failures, event.member.slot, event.progress.step)
+      // A restarted process in the same slot replaces its predecessor.
+      for (const [trainer, e] of s.trainers) {
+        if (e.member.slot === event.member.slot && trainer !== event.member.trainer) s.trainers.delete(trainer)
+      }
+      const ready = admits(s, event.member.slot, event.probed) && event.ready
+      const unchanged = known?.progress.step === event.progress.step
+      s.trainers.set(event.member.trainer, {
+        member: event.member,
+        generation: event.generation,
+        fence: event.fence ?? 0,
+        progress: event.progress,
+        ready,
+        first: known?.first ?? env.now,
+        seen: env.now,
+        since: known?.ready === true ? known.since : env.now,
+        steppedAt: unchanged ? known.steppedAt : env.now,
+        activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
+        probes: event.probed !== undefined,
+        leaves: known?.leaves ?? false
+      })
+      if (event.broken && event.generation === s.group?.generation && s.complaint?.generation !== event.generation)
+        s.complaint = { generation: event.generation, at: env.now }
+      return ready && known?.ready !== true ? reconcile(s, env) : []
+    }
+    case 'gone': {
+      const member = s.trainers.get(event.trainer)?.member
+      end(s, event.trainer)
+      if (member === undefined) return []
+      s.trainers.delete(event.trainer)
+      if (event.reason === undefined || !recordExit(s.failures, member.slot)) return reconcile(s, env)
+      const refused = coordinatorStep(s, { type: 'refused', slot: member.slot, reason: event.reason, unfit: true }, env)
+      return [{ type: 'dismiss', node: member.node, slot: member.slot, trainer: event.trainer }, ...refused]
+    }
+    case 'stayed':
+      stays(s, event.trainer)
+      return []
+    case 'complained': {
+      const { trainer, unreachable = [], reachable, reason = '' } = event
+      const current = event.generation === (s.synchronous ? s.group?.generation : 1)
+      // A report that probes have confirmed holds in any generation, and the stall has often ended one while they ran.
+      if (trainer !== undefined && unreachable.length > 0 && (current || reachable !== undefined)) {
+        return [...evict(s, evictionCandidates(s, trainer), { trainer, unreachable, reachable }, reason, env), ...reconcile(s, env)]
+      }
+      if (!current) return reconcile(s, env)
+      if (s.complaint?.generation !== event.generation) s.complaint = { generation: event.generation, at: env.now }
+      return reconcile(s, env)
+    }
+    case 'view':
+      s.alive = event.alive
+      // Membership eventually forgets the nodes that left, but the last group may still list them as voters.
+      s.left = [...new Set([...s.left, ...(event.left ?? [])])].filter(peer => !event.alive.includes(peer))
+      s.share = event.share
+      return reconcile(s, env)
+    case 'refused': {
+      s.starting.delete(event.slot)
+      for (const [trainer, e] of s.trainers) if (e.member.slot === event.slot) s.trainers.delete(trainer)
+      // A device that keeps failing backs off, because each attempt preempts another job and costs it work.
+      const times = s.refusals.get(event.slot) ?? 0
+      const loses = s.share.begun || s.group !== undefined || s.initial !== undefined
+      if (event.unfit ? loses : times < 5) s.refusals.set(event.slot, times + 1)
+      if (!event.unfit) {
+        s.refused.set(event.slot, env.now + REFUSED_RETRY_MS * 2 ** Math.min(times, 5))
+        return []
+      }
+      s.refused.set(event.slot, env.now + INELIGIBLE_RETRY_MS * 2 ** Math.min(Math.max(0, times - 2), 10))
+      s.unfit.add(event.slot)
+      if (s.share.fit.includes(event.slot)) recordGivenUp(s.failures, event.slot)
+      // The node that made the job's progress may be away, and this coordinator may never have heard from it.
+      const away = s.group?.members.some(m => !s.alive.includes(m.node)) ?? false
+      const begun = s.share.begun || s.group !== undefined || s.initial !== undefined || s.trainers.size + s.starting.size > 0
+      const elsewhere = s.share.begun === true && s.group === undefined && s.initial === undefined
+      const never = !begun && s.share.fit.every(slot => s.unfit.has(slot))
+      return !away && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere)) ? [{ type: 'fail', message: event.reason }] : []
+    }
+    case 'decided':
+      s.proposing = false
+      learn(s, event.group)
+      return s.phase === 'running' ? [] : enter(s, 'running', '', [])
+    case 'learned':
+      learn(s, event.group)
+      return []
+    case 'undecided':
+      s.proposing = false
+      s.notBefore = env.now + PROPOSAL_RETRY_MS
+      return enter(s, 'paused', event.message, event.missing)
+    case 'started':
+      if (s.starting.has(event.slot)) s.starting.set(event.slot, { since: env.now, started: true })
+      return []
+    case 'requeued':
+      s.requeueing = false
+      // Trainers in other slots may have appeared in the meantime, and they keep running.
+      for (const [trainer, e] of s.trainers) {
+        if (!event.slots.includes(e.member.slot)) continue
+        end(s, trainer)
+        s.trainers.delete(trainer)
+      }
+      for (const slot of event.slots) s.starting.delete(slot)
+      s.initial = undefined
+      return reconcile(s, env)
+    case 'tick':
+      return reconcile(s, env)
+  }
+}
+
+function learn(s: CoordinatorState, group: GroupRecord): void {
+  if (s.group === undefined || group.generation > s.group.generation) s.group = group
+}
+
+function enter(s: CoordinatorState, phase: CoordinatorState['phase'], message: string, missing: string[]): CoordinatorEffect[] {
+  if (s.phase === phase && s.message === message) return []
+  s.phase = phase
+  s.message = message
+  return [{ type: 'phase', phase, message, missing }]
+}
+
+function lives(s: CoordinatorState, e: TrainerRecord, now: number): boolean {
+  return s.alive.includes(e.member.node) && now - e.seen < HEARTBEAT_TIMEOUT_MS
+}
+
+function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  if (s.phase !== 'running') s.pace.since = env.now
+  for (const [trainer, e] of s.trainers) if (!lives(s, e, env.now)) s.trainers.delete(trainer)
+  for (const [slot, { since, started }] of s.starting) {
+    const lives = s.alive.some(node => slot.startsWith(`${node}/`))
+    if (!lives || (started && env.now - since > START_TIMEOUT_MS)) s.starting.delete(slot)
+  }
+  for (const [slot, until] of s.refused) {
+    if (env.now <= until && s.alive.some(node => slot.startsWith(`${node}/`))) continue
+    s.refused.delete(slot)
+    s.unfit.delete(slot)
+  }
+  for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
+  // A new coordinator first waits for the heartbeats of running trainers. Only after that can it tell which are missing.
+  if ((env.now < s.listenUntil && !heardFromAll(s)) || s.requeueing) return []
+  const effects = reconcileSlots(s, env)
+  if (s.share.slots.length === 0) return effects
+  effects.push(...(s.synchronous ? regroup(s, env) : begin(s, env)))
+  return effects
+}
+
+/** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */
+function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  const { slots, waits = 'waits for a device' } = s.share
+  if (slots.length === 0) {
+    // The reason changes as other jobs come and go, so the status is updated without an event.
+    if (s.phase === 'waiting') s.message = waits
+    const effects = enter(s, 'waiting', waits, [])
+    // The plan does not yet account for a trainer that has only just appeared.
+    if (s.trainers.size + s.starting.size === 0 || [...s.trainers.values()].some(e => env.now - e.first < SETTLE_MS)) return effects
+    s.requeueing = true
+    return [...effects, { type: 'requeue', waits }]
+  }
+  const effects: CoordinatorEffect[] = []
+  const used = new Set([...s.trainers.values()].map(e => e.member.slot))
+  for (const slot of s.starting.keys()) used.add(slot)
+  const missing = slots.filter(slot => s.alive.includes(slot.node) && !used.has(slotName(slot)))
+  // The first slots are taken together, so that two large jobs cannot each hold a few and wait for the other's.
+  const whole = missing.every(slot => slot.free)
+  for (const slot of missing) {
+    const name = slotName(slot)
+    if (!slot.free || s.refused.has(name) || (used.size === 0 && !whole)) continue
+    s.starting.set(name, { since: env.now, started: false })
+    effects.push({ type: 'start', node: slot.node, slot: name, device: slot.device })
+  }
+  if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
+  else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
+    effects.push(...enter(s, 'waiting', 'waits for devices that others are giving back', []))
+  // A member of the group is released by the next generation.
+  const grouped = new Set(s.group?.members.map(m => m.trainer))
+  for (const e of s.trainers.values()) {
+    // The plan does not yet account for a trainer that has only just appeared, such as one that was restarted.
+    if (e.leaves || grouped.has(e.member.trainer) || isAllocated(s, e.member.slot) || env.now - e.first < SETTLE_MS) continue
+    if (!s.synchronous && e.generation > 0 && !training(s).some(m => isAllocated(s, m.slot))) continue
+    effects.push(dismiss(s, e))
+  }
+  return effects
+}
+
+/** Proposes the next generation of a synchronous job if its members differ from the live trainers. */
+function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  if (s.proposing || env.now < s.notBefore) return []
+  const ready = [...s.trainers.values()].filter(e => e.ready)
+  if (s.group === undefined) {
+    if (!allReady(s, env)) return []
+    return propose(
+      s,
+      ready.filter(e => isAllocated(s, e.member.slot)).map(e => e.member),
+      s.record.voters,
+      'start'
+    )
+  }
+  const group = s.group
+  const current = new Set(group.members.map(m => m.trainer))
+  const lost = group.members.filter(m => !s.trainers.has(m.trainer))
+  const given = group.members.filter(m => s.trainers.has(m.trainer) && isAllocated(s, m.slot))
+  // A trainer that has to release its device stays until another one has copied the model state.
+  const kept = given.some(m => holdsState(s, m)) ? given : group.members.filter(m => s.trainers.has(m.trainer))
+  const released = group.members.length - lost.length - kept.length
+  const fresh = ready.filter(e => !current.has(e.member.trainer) && isAllocated(s, e.member.slot))
+  const settled = fresh.length > 0 && fresh.every(e => env.now - e.since >= SETTLE_MS)
+  const joining = kept.length > 0 ? settled : allReady(s, env)
+  const members = [...kept, ...(joining ? fresh.map(e => e.member) : [])]
+  const changed = members.length !== group.members.length || members.length > kept.length
+  // A vote for a generation that was never decided leaves its trainers frozen.
+  const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
+  const parted = renewsVoters(group.voters, s.alive, s.left)
+  const broken = frozen || parted || (s.complaint?.generation === group.generation && env.now - s.complaint.at >= BROKEN_CHANNEL_DELAY_MS)
+  if (!changed && !broken) return enter(s, 'running', stallMessage(s.pace, group.members, s.trainers, env.now), [])
+  if (members.length === 0) {
+    // A job that was preempted restarts in the same way as it first started.
+    if (s.phase === 'waiting' || s.phase === 'starting') return []
+    return enter(s, 'paused', `every trainer of generation ${group.generation} is gone; waits for a free device`, [
+      ...new Set(lost.map(m => m.node))
+    ])
+  }
+  const reasons = [
+    lost.length > 0 ? `lost ${lost.length}` : '',
+    released > 0 ? `gave up ${released}` : '',
+    members.length > kept.length ? `joined ${members.length - kept.length}` : '',
+    !changed ? (frozen ? 'stood still' : parted ? 'a voter left' : 'a channel broke') : ''
+  ]
+  return propose(s, members, group.voters, reasons.filter(r => r !== '').join(', '))
+}
+
+function propose(s: CoordinatorState, members: GroupMember[], voters: string[], reason: string): CoordinatorEffect[] {
+  s.proposing = true
+  return [{ type: 'propose', generation: (s.group?.generation ?? 0) + 1, voters, members, reason }]
+}
+
+/** Starts an asynchronous job once its initial trainers are ready. Later trainers join without a vote. */
+function begin(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  const running = [...s.trainers.values()].filter(e => e.generation > 0)
+  // If every trainer that held the model state is gone, the live ones restart from the last checkpoint.
+  const lost = running.length === 0 && s.initial?.every(t => !s.trainers.has(t))
+  if (s.initial !== undefined && !lost) {
+    return [...enter(s, 'running', stallMessage(s.pace, training(s), s.trainers, env.now), []), ...reportMembers(s)]
+  }
+  if (running.length > 0) {
+    // An earlier coordinator started the job, so the trainers that are not training yet join it.
+    s.initial = []
+    return [...enter(s, 'running', '', []), ...reportMembers(s)]
+  }
+  if (!allReady(s, env)) return []
+  s.initial = [...s.trainers.values()]
+    .filter(e => e.ready && isAllocated(s, e.member.slot))
+    .map(e => e.member.trainer)
+    .sort()
+  return [...enter(s, 'running', '', []), ...reportMembers(s)]
+}

@@ -1,0 +1,141 @@
+import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
+import type { JobRecord } from '../../training/job/records.ts'
+import type { GroupMember, GroupRecord, Start, VoterReport } from '../records.ts'
+
+/** Returns the size of a majority of this many voters, including unreachable ones. */
+export function majority(voters: number): number {
+  return Math.floor(voters / 2) + 1
+}
+
+/**
+ * Returns how many of these voters must agree. That is a majority of all of them or, if too few are alive, a majority of those that have not
+ * left the mesh. The list of voters stays the same either way, because a vote is valid only for the list that it was cast for.
+ */
+export function votesNeeded(voters: readonly string[], alive: readonly string[], left: readonly string[]): number {
+  const all = majority(voters.length)
+  return living(voters, alive) >= all ? all : majority(voters.filter(v => !left.includes(v)).length)
+}
+
+/** Returns the nodes that decide the next generation and how many must agree. If all recorded voters have left, live nodes replace them. */
+export function quorumOf(
+  job: string,
+  recorded: string[],
+  alive: readonly string[],
+  left: readonly string[]
+): { voters: string[]; needed: number } {
+  const voters = recorded.every(voter => left.includes(voter)) ? votersOf(job, [], alive) : recorded
+  return { voters, needed: votesNeeded(voters, alive, left) }
+}
+
+/** Whether voters that left can and should be replaced. Membership eventually forgets that they left, and they would then count as missing. */
+export function renewsVoters(voters: readonly string[], alive: readonly string[], left: readonly string[]): boolean {
+  return voters.some(v => left.includes(v) && !alive.includes(v)) && living(voters, alive) >= votesNeeded(voters, alive, left)
+}
+
+function living(voters: readonly string[], alive: readonly string[]): number {
+  return voters.filter(v => alive.includes(v)).length
+}
+
+/** Returns the voters of the next generation: the nodes that host these members, topped up to three with other live nodes. */
+export function votersOf(job: string, members: readonly { node: string }[], alive: readonly string[]): string[] {
+  const voters = [...new Set(members.map(m => m.node))]
+  for (const peer of rendezvousOrder(`${job}/voters`, alive)) {
+    if (voters.length >= 3) break
+    if (!voters.includes(peer)) voters.push(peer)
+  }
+  return voters.sort()
+}
+
+/** Whether losing one node of `voters` would leave no majority. */
+export function oneLossPauses(voters: number): boolean {
+  return voters - 1 < majority(voters)
+}
+
+/** Returns the trainer that evaluates the model, which is the first in rendezvous order. */
+export function evaluatorOf(job: string, trainers: readonly string[]): string | undefined {
+  return evaluatorsOf(job, trainers)[0]
+}
+
+/** Returns the evaluator, followed by its replacements in order. */
+export function evaluatorsOf(job: string, trainers: readonly string[]): string[] {
+  return rendezvousOrder(`${job}/evaluation`, trainers)
+}
+
+type State = VoterReport['trainers'][number]
+
+/** A state from a later generation wins at any step, because a trainer of an earlier one may have continued alone. */
+function later(a: State, b: State): boolean {
+  return a.generation !== b.generation ? a.generation > b.generation : a.progress.step > b.progress.step
+}
+
+/** Whether a trainer has at least the state that a generation began with. Its generation number alone does not prove that. */
+function holds({ initialised, progress, trainer, generation }: State, group: GroupRecord): boolean {
+  if (!initialised || generation < group.generation) return false
+  return progress.step >= group.resume.step && group.members.some(m => m.trainer === trainer)
+}
+
+/**
+ * Builds the record of the next generation from the voters' reports. It resumes from the highest step that one of its members has applied.
+ * Every member of the old generation has applied each committed step, so no such step is lost while one of them remains.
+ *
+ * @throws UnreachableError if only voters that did not answer can know the state of the previous generation
+ * @throws `start` if that is an error and no member has a state
+ */
+export function composeGroup(init: {
+  job: JobRecord
+  generation: number
+  members: readonly GroupMember[]
+  alive: readonly string[]
+  reports: readonly VoterReport[]
+  forced: boolean
+  reason: string
+  /** The previous generation, unless this is the first. */
+  before?: GroupRecord
+  /** Its trainers that had sent no heartbeat when the members were chosen. After a partition they may be about to return. */
+  lost?: readonly GroupMember[]
+  /** Where to start if no member has a state, or why that is not known yet. */
+  start: Start | Error
+}): GroupRecord {
+  const { before, start, lost = [] } = init
+  // If a later checkpoint may still arrive, no state that was left behind counts as recent enough.
+  const reached = !(start instanceof Error) ? start.step : before === undefined ? 0 : Number.POSITIVE_INFINITY
+  const members = [...init.members].sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
+  const joins = ({ trainer }: { trainer: string }) => members.some(m => m.trainer === trainer)
+  const told = new Map(init.reports.flatMap(r => r.trainers).map(state => [state.trainer, state] as const))
+  const states = [...told.values()].filter(s => s.initialised && joins(s))
+  const current = before === undefined ? [] : states.filter(s => holds(s, before))
+  if (before !== undefined && current.length === 0) {
+    const silent = before.members.filter(m => joins(m) && !told.has(m.trainer))
+    if (silent.length > 0) {
+      throw new UnreachableError(
+        `the nodes of ${silent.map(m => m.trainer).join(', ')}, who may hold the job's state, did not vote: asks again`
+      )
+    }
+    const ahead = lost.filter(m => {
+      const state = told.get(m.trainer)
+      return !joins(m) && state !== undefined && holds(state, before) && (start instanceof Error || state.progress.step > start.step)
+    })
+    if (ahead.length > 0) {
+      throw new UnreachableError(`${ahead.map(m => m.trainer).join(', ')}, who hold the job's state, have yet to enrol: asks again`)
+    }
+  }
+  // A state that was left behind may be older than the last checkpoint.
+  const usable = current.length > 0 ? current : states.filter(s => s.progress.step >= reached)
+  let best: State | undefined
+  for (const state of usable) if (best === undefined || later(state, best)) best = state
+  if (best === undefined && start instanceof Error) throw start
+  const from = usable.filter(s => s.progress.step === best?.progress.step && s.hash === best.hash).map(s => s.trainer)
+  const beginning: Start = start instanceof Error ? best!.progress : start
+  const { founders = members.length, ...begin } = beginning
+  return {
+    job: init.job.job,
+    generation: init.generation,
+    members,
+    voters: votersOf(init.job.job, members, init.alive),
+    algorithm: init.job.spec.strategy,
+    founders: before?.founders ?? founders,
+    resume: best === undefined ? { ...begin, hash: '', from: [] } : { ...best.progress, hash: best.hash, from: from.sort() },
+    forced: init.forced,
+    reason: init.reason
+  }
+}

@@ -1,0 +1,84 @@
+import type { Env } from '../../../common/index.ts'
+import type { GroupMember } from '../records.ts'
+import type { CoordinatorEffect, CoordinatorState } from './state.ts'
+
+/** A job does not wait longer than this for a node that has not yet started its trainer. */
+const SLOW_START_MS = 5000
+/** Joining trainers are collected for this long, so that one generation admits all of them. */
+export const SETTLE_MS = 300
+
+export function slotName(slot: { node: string; device: string }): string {
+  return `${slot.node}/${slot.device}`
+}
+
+/** Whether a slot is allocated to the job. */
+export function isAllocated(s: CoordinatorState, slot: string): boolean {
+  return s.share.slots.some(given => slotName(given) === slot)
+}
+
+/** Whether all trainers that the job starts with are ready. */
+export function allReady(s: CoordinatorState, env: Env): boolean {
+  const ready = [...s.trainers.values()].filter(e => e.ready && isAllocated(s, e.member.slot))
+  const wanted = s.share.slots.length
+  if (wanted === 0) return false
+  const { trainers, scaleLr } = s.record.spec
+  if (typeof trainers === 'number') return ready.length >= wanted
+  const settled = ready.length > 0 && ready.every(e => env.now - e.since >= SETTLE_MS)
+  // Nodes that are still fetching a large model join later, unless the learning rate depends on the initial world size.
+  const late = [...s.starting.values()].filter(({ since, started }) => !started && env.now - since > SLOW_START_MS)
+  const slow =
+    scaleLr && s.synchronous && s.group === undefined
+      ? 0
+      : Math.min(late.length, Math.max(0, wanted - (trainers === 'all' ? 1 : trainers.min)))
+  return settled && s.starting.size === slow && ready.length === s.trainers.size && ready.length >= wanted - slow
+}
+
+/** Whether a member of a synchronous group has the state that the generation began with. A joining trainer must copy it first. */
+export function holdsState({ group, trainers }: CoordinatorState, { trainer }: GroupMember): boolean {
+  if (group?.resume.from.includes(trainer)) return true
+  return (trainers.get(trainer)?.progress.step ?? 0) >= (group?.resume.step ?? 0)
+}
+
+/** Returns the members of a synchronous group that hold the model state. */
+export function holders(s: CoordinatorState): GroupMember[] {
+  return s.group?.members.filter(m => s.trainers.has(m.trainer) && holdsState(s, m)) ?? []
+}
+
+/** The trainers among which an eviction is decided, and those of them that hold the model state. */
+export interface EvictionCandidates {
+  members: readonly GroupMember[]
+  resume: { from: readonly string[] }
+}
+
+/** Returns the live trainers among which an eviction is decided. In an asynchronous job, the reporter may still be joining. */
+export function evictionCandidates(s: CoordinatorState, reporter: string): EvictionCandidates {
+  const members = s.synchronous
+    ? (s.group?.members.filter(m => s.trainers.has(m.trainer)) ?? [])
+    : [...s.trainers.values()].filter(e => e.generation > 0 || e.member.trainer === reporter).map(e => e.member)
+  return { members, resume: { from: (s.synchronous ? holders(s) : training(s)).map(m => m.trainer) } }
+}
+
+/** Returns the trainers of an asynchronous job that hold the model state. */
+export function training(s: CoordinatorState): GroupMember[] {
+  return [...s.trainers.values()].filter(e => e.generation > 0 || s.initial?.includes(e.member.trainer)).map(e => e.member)
+}
+
+/** Reports the trainers of an asynchronous job if they have changed. */
+export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
+  const members = training(s)
+    .map(m => m.trainer)
+    .sort()
+  const before = s.told
+  const lost = before?.filter(t => !members.includes(t)).length ?? 0
+  const joined = members.filter(t => !before?.includes(t)).length
+  if (members.length === 0 || lost + joined === 0) return []
+  s.told = members
+  const changes = [lost > 0 ? `lost ${lost}` : '', joined > 0 ? `joined ${joined}` : '']
+  const reason =
+    before === undefined
+      ? s.initial?.length === 0
+        ? 'watched over by another node now'
+        : 'start'
+      : changes.filter(c => c !== '').join(', ')
+  return [{ type: 'members', members, reason }]
+}

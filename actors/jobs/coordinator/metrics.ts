@@ -1,0 +1,27 @@
+import type { CoordinatorStatus } from '../actors.ts'
+import type { Heartbeat } from '../records.ts'
+
+/** Combines the metrics in the trainers' heartbeats into the metrics of the whole job. */
+export class JobMetrics {
+  readonly #work = new Map<string, NonNullable<Heartbeat['work']>>()
+  /** The latest evaluation. It is kept when the trainer that reported it is gone. */
+  #score: Heartbeat['score']
+
+  /** @param live - the job's live trainers; the metrics of all others are dropped */
+  record({ member, work, score }: Heartbeat, live: { size: number; has(trainer: string): boolean }): void {
+    if (work !== undefined) this.#work.set(member.trainer, work)
+    if (this.#work.size > live.size) for (const trainer of this.#work.keys()) if (!live.has(trainer)) this.#work.delete(trainer)
+    if (score !== undefined && score.step >= (this.#score?.step ?? 0)) this.#score = score
+  }
+
+  /** @param samples - the committed samples that the coordinator knows of; a trainer may report more */
+  of(trainers: Iterable<string>, samples: number): Pick<CoordinatorStatus, 'samples' | 'loss' | 'accuracy' | 'samplesPerSecond'> {
+    const work = [...trainers].flatMap(trainer => this.#work.get(trainer) ?? [])
+    const sum = (name: 'loss' | 'samplesPerSecond') => work.reduce((total, w) => total + w[name], 0)
+    return {
+      samples: Math.max(samples, ...work.map(w => w.samples)),
+      ...(work.length > 0 && { loss: sum('loss') / work.length, samplesPerSecond: sum('samplesPerSecond') }),
+      ...(this.#score && { accuracy: this.#score.accuracy })
+    }
+  }
+}

@@ -1,0 +1,30 @@
+import type { GroupMember } from '../records.ts'
+import type { Pace, TrainerRecord } from './state.ts'
+
+/** A job has stalled when none of its trainers has computed or received anything for this long. */
+const STALLED_AFTER_MS = 5000
+/** A step, an evaluation or a checkpoint may take long, so a trainer that is still busy is only mentioned after this long. */
+const SLOW_AFTER_MS = 300_000
+
+/**
+ * Returns the status message of a running job that makes no steps although its trainers send heartbeats, or '' if it makes progress. The
+ * message stays the same while the stall lasts, so that it is printed once.
+ */
+export function stallMessage(
+  pace: Pace,
+  members: readonly GroupMember[],
+  trainers: ReadonlyMap<string, TrainerRecord>,
+  now: number
+): string {
+  const enrolled = members.flatMap(member => trainers.get(member.trainer) ?? [])
+  const step = Math.max(0, ...enrolled.map(e => e.progress.step))
+  if (step !== pace.step) Object.assign(pace, { step, since: now })
+  // Heartbeats that have stopped are a matter for the failure detector, so only what the trainers last reported counts here.
+  const busy = enrolled.filter(e => e.seen - e.activeAt < STALLED_AFTER_MS)
+  const stalled = busy.length === 0 && step > 0 && now - pace.since >= STALLED_AFTER_MS
+  if (stalled) return `stalled after step ${step}: the trainers are waiting for each other and no data is arriving`
+  const lastStepAt = Math.max(pace.since, ...enrolled.map(e => e.steppedAt))
+  if (now - lastStepAt < SLOW_AFTER_MS) return ''
+  const nodes = [...new Set((busy.length > 0 ? busy : enrolled).map(e => e.member.node))].join(', ')
+  return `no step after step ${step} for 5 minutes: a trainer hangs, its steps take long, or its channels break; look at those on ${nodes}`
+}

@@ -1,0 +1,148 @@
+// The state, events and effects of the coordinator's state machine, which is in coordinator-core.ts.
+
+import type { JobRecord } from '../../training/job/records.ts'
+import type { GroupMember, GroupRecord, Heartbeat, Progress } from '../records.ts'
+import type { Failures } from './failures-core.ts'
+
+/** A device that the plan has allocated to the job. */
+export interface Slot {
+  node: string
+  device: string
+  /** Whether its node last reported it as free. The node can still refuse it. */
+  free: boolean
+}
+
+/** The devices that the job may use now. */
+export interface Share {
+  slots: Slot[]
+  /** Every slot of the mesh that could run the job, whether or not it is in use. */
+  fit: string[]
+  /** What the job is waiting for, if it has no slots. */
+  waits?: string
+  /** Whether the job has trained, under any coordinator. */
+  begun?: boolean
+}
+
+/** What the coordinator knows of a trainer from its heartbeats. */
+export interface TrainerRecord {
+  member: GroupMember
+  generation: number
+  /** The trainer is frozen in every generation below this one. */
+  fence: number
+  progress: Progress
+  ready: boolean
+  /** The time of its first heartbeat. */
+  first: number
+  /** The time of its last heartbeat. */
+  seen: number
+  /** When it became ready. */
+  since: number
+  /** When its step last changed. */
+  steppedAt: number
+  /** When it last made a step, computed or received data. */
+  activeAt: number
+  /** Whether it can probe other trainers, which those of 0.1.0 cannot. */
+  probes: boolean
+  /** Whether it has been asked to stop. */
+  leaves: boolean
+}
+
+/** The last eviction of a slot. */
+export interface Eviction {
+  node: string
+  at: number
+  /** The number of earlier evictions in a row. */
+  repeats: number
+  /** The nodes with which it could not exchange data. They are probed first. */
+  partners: string[]
+  /** Whether its trainer still has to pass its probes. */
+  probation: boolean
+}
+
+/** The last step that a job was seen to make, and when. It spans generations, which may follow one another without any step. */
+export interface Pace {
+  step: number
+  since: number
+}
+
+/** A job's trainers as its coordinator sees them. It is not replicated: a new coordinator rebuilds it from heartbeats and the register. */
+export interface CoordinatorState {
+  record: JobRecord
+  synchronous: boolean
+  /** Until this time a new coordinator only collects heartbeats, unless the whole group has sent one. */
+  listenUntil: number
+  phase: 'waiting' | 'starting' | 'running' | 'paused'
+  message: string
+  group: GroupRecord | undefined
+  /** The initial trainers of an asynchronous job. */
+  initial: string[] | undefined
+  /** The trainers of an asynchronous job that were last reported in an event. */
+  told: string[] | undefined
+  trainers: Map<string, TrainerRecord>
+  /** The slots in which a trainer is starting. `since` is the time of the request or, once `started`, that of the process's start. */
+  starting: Map<string, { since: number; started: boolean }>
+  /** The slots that were refused, each with the time at which it may be tried again. */
+  refused: Map<string, number>
+  /** The refused slots that cannot run the job. */
+  unfit: Set<string>
+  /** How often each slot was refused since its trainer last made progress. */
+  refusals: Map<string, number>
+  /** The slots that were evicted because data did not get through. */
+  evictions: Map<string, Eviction>
+  failures: Failures
+  /** Stopped trainers, whose late heartbeats are ignored. */
+  ended: Set<string>
+  share: Share
+  /** Whether the trainers are writing a checkpoint and stopping, because the job was preempted. */
+  requeueing: boolean
+  alive: string[]
+  /** The nodes that have announced that they left the mesh. */
+  left: string[]
+  proposing: boolean
+  /** The earliest time for the next proposal. */
+  notBefore: number
+  /** The first report of a broken channel in a generation. */
+  complaint: { generation: number; at: number } | undefined
+  pace: Pace
+}
+
+export type CoordinatorEvent =
+  /** A trainer has sent a heartbeat. */
+  | ({ type: 'enrolled' } & Pick<Heartbeat, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
+  /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
+  | { type: 'gone'; trainer: string; reason?: string | undefined }
+  /** The request to stop a trainer did not reach its node. */
+  | { type: 'stayed'; trainer: string }
+  /** A trainer reports a broken channel, or that it cannot connect to the trainers in `unreachable`. */
+  | {
+      type: 'complained'
+      generation: number
+      trainer?: string
+      unreachable?: readonly string[]
+      reachable?: readonly string[] | undefined
+      reason?: string
+    }
+  | { type: 'view'; alive: string[]; left?: string[]; share: Share }
+  /** A node did not start a trainer. `unfit` means that its data or device cannot run the job. */
+  | { type: 'refused'; slot: string; reason: string; unfit: boolean }
+  | { type: 'decided'; group: GroupRecord }
+  /** This node has learned of a generation that was decided without it. */
+  | { type: 'learned'; group: GroupRecord }
+  | { type: 'undecided'; missing: string[]; message: string }
+  /** A node has started the requested trainer process. */
+  | { type: 'started'; slot: string }
+  /** The trainers in these slots have stopped after a preemption. */
+  | { type: 'requeued'; slots: readonly string[] }
+  | { type: 'tick' }
+
+export type CoordinatorEffect =
+  | { type: 'start'; node: string; slot: string; device: string }
+  | { type: 'dismiss'; node: string; slot: string; trainer: string }
+  /** Writes a checkpoint and stops all trainers. The event `requeued` follows. */
+  | { type: 'requeue'; waits: string }
+  | { type: 'propose'; generation: number; voters: string[]; members: GroupMember[]; reason: string }
+  /** Reports that the trainers of an asynchronous job have changed, which needs no vote. */
+  | { type: 'members'; members: string[]; reason: string }
+  | { type: 'fail'; message: string }
+  | { type: 'warn'; message: string }
+  | { type: 'phase'; phase: CoordinatorState['phase']; message: string; missing: string[] }

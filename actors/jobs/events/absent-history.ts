@@ -1,0 +1,21 @@
+import type { Mesh } from '../../../mesh/index.ts'
+import type { LocalJob } from '../agent/local-job.ts'
+import { offersOf } from '../files/offers.ts'
+import type { JobEvent } from '../types.ts'
+
+/**
+ * Returns a warning if nodes that may have recorded events of a job are not running. Each node keeps only its own events, so the job's
+ * history has gaps until they return.
+ */
+export function absentHistoryWarning(
+  mesh: Pick<Mesh, 'peer' | 'alive' | 'records'>,
+  { record, group }: Pick<LocalJob, 'record' | 'group'>
+): JobEvent | undefined {
+  const holders = offersOf(mesh, record.job).map(offer => offer.holder)
+  const involved = new Set([...record.voters, ...(group?.voters ?? []), ...holders])
+  const alive = mesh.alive()
+  const absent = [...involved].filter(peer => !alive.includes(peer)).sort()
+  if (absent.length === 0) return undefined
+  const message = `the history of job ${record.job} may be incomplete: events recorded on ${absent.join(', ')} are available only while that node runs`
+  return { type: 'log', level: 'warn', message, node: mesh.peer, absent }
+}

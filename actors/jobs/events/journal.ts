@@ -1,0 +1,204 @@
+import { createReadStream } from 'node:fs'
+import { appendFile, stat } from 'node:fs/promises'
+import { dirname } from 'node:path'
+import { checkFormatVersion, type Logger, silentLogger } from '../../../common/index.ts'
+import { makeFolder } from '../../../mesh/index.ts'
+import { type JobEvent, restoreNaN } from '../types.ts'
+
+/** One event that this node recorded for a job. Entries are numbered from 1. */
+export interface JournalEntry {
+  n: number
+  /** Milliseconds since 1970 by this node's clock. */
+  time: number
+  event: JobEvent
+}
+
+/** The format version of a line. Each line has its own, because several releases may have appended to one file. */
+const VERSION = 1
+/** The limit on entries in memory. Older entries are only in the file. */
+const MAX_ENTRIES = 20_000
+/** The number of entries that stay in memory after the journal is closed. */
+const MAX_ENTRIES_WHEN_CLOSED = 1000
+/** How much of the end of its file a journal loads. That is about as many entries as it keeps in memory. */
+const LOADED_BYTES = 8 * 2 ** 20
+/** The limit on text that is buffered while the disk cannot be written. Beyond it the oldest text is dropped. */
+const MAX_UNWRITTEN_CHARS = 2 ** 20
+
+/** Records the events that this node's trainers and coordinator report for one job in a file of JSON lines, and streams them to readers. */
+export class Journal {
+  readonly #path: string
+  readonly #logger: Logger
+  readonly #entries: JournalEntry[] = []
+  readonly #listeners = new Set<() => void>()
+  #unwritten = ''
+  #scheduled = false
+  /** Whether the file may end in a partial line. The next write then starts with a newline, so that its first entry stays readable. */
+  #mayEndMidLine = true
+  #failing = false
+  #writing: Promise<void> = Promise.resolve()
+  #count = 0
+  #loaded: Promise<void>
+  #closed = false
+
+  constructor(path: string, logger: Logger = silentLogger) {
+    this.#path = path
+    this.#logger = logger
+    // A new job has no file yet. A journal also works from memory if its file is unusable, and `#write` logs that.
+    this.#loaded = this.#load().catch(() => {})
+  }
+
+  /** Adds an event. It is written to disk asynchronously. */
+  add(event: JobEvent): void {
+    this.#loaded = this.#loaded.then(() => {
+      const entry = { n: ++this.#count, time: Date.now(), event }
+      this.#keep(entry)
+      this.#unwritten += JSON.stringify({ version: VERSION, ...entry }) + '\n'
+      this.#schedule()
+      for (const listener of this.#listeners) listener()
+    })
+  }
+
+  /** Resolves once all events added so far have been written, or the write has failed. */
+  async flush(): Promise<void> {
+    await this.#loaded
+    if (this.#unwritten !== '') this.#schedule()
+    await this.#writing
+  }
+
+  /** Flushes the journal and ends all live readers. Call it after the last event. */
+  async close(): Promise<void> {
+    await this.flush()
+    this.#closed = true
+    this.#entries.splice(0, Math.max(0, this.#entries.length - MAX_ENTRIES_WHEN_CLOSED))
+    for (const listener of this.#listeners) listener()
+  }
+
+  /**
+   * Yields all entries in order, with one `undefined` between the history and the live entries. It ends when the journal is closed, or
+   * after the history if `live` is false.
+   */
+  async *read(options: { live: boolean; signal?: AbortSignal }): AsyncGenerator<JournalEntry | undefined> {
+    await this.flush()
+    let next = 1
+    let past = true
+    for (;;) {
+      const first = this.#entries[0]?.n ?? this.#count + 1
+      if (next < first) {
+        for await (const entry of this.#readFile()) {
+          if (entry.n >= first) break
+          if (entry.n < next) continue
+          yield entry
+          next = entry.n + 1
+        }
+        next = Math.max(next, first)
+      }
+      while (next <= this.#count) {
+        const entry = this.#entries[next - this.#entries[0]!.n]
+        if (entry === undefined) break
+        next++
+        yield entry
+      }
+      if (next <= this.#count) continue
+      if (past) {
+        past = false
+        yield undefined
+        if (!options.live) return
+        continue
+      }
+      if (this.#closed || options.signal?.aborted) return
+      await this.#change(options.signal)
+    }
+  }
+
+  #change(signal?: AbortSignal): Promise<void> {
+    return new Promise(resolve => {
+      const done = () => {
+        this.#listeners.delete(done)
+        signal?.removeEventListener('abort', done)
+        resolve()
+      }
+      this.#listeners.add(done)
+      signal?.addEventListener('abort', done)
+    })
+  }
+
+  #keep(entry: JournalEntry): void {
+    // Entries are indexed by number, so memory must hold a contiguous range. A full disk may have left a gap in the file.
+    if (this.#entries.length > 0 && this.#entries.at(-1)!.n !== entry.n - 1) this.#entries.length = 0
+    this.#entries.push(entry)
+    if (this.#entries.length > MAX_ENTRIES) this.#entries.splice(0, MAX_ENTRIES / 4)
+  }
+
+  async #load(): Promise<void> {
+    makeFolder(dirname(this.#path))
+    const { size } = await stat(this.#path)
+    for await (const entry of this.#readFile(Math.max(0, size - LOADED_BYTES))) {
+      // A write that failed partway was repeated, so the file may contain an entry twice.
+      if (entry.n <= this.#count) continue
+      this.#count = entry.n
+      this.#keep(entry)
+    }
+  }
+
+  /** Yields the entries that begin at or after byte `start`. It reads in chunks, so that it does not block the event loop. */
+  async *#readFile(start = 0): AsyncGenerator<JournalEntry> {
+    let rest = ''
+    let warned = false
+    try {
+      for await (const chunk of createReadStream(this.#path, { start, encoding: 'utf8' })) {
+        const lines = (rest + chunk).split('\n')
+        rest = lines.pop()!
+        for (const line of lines) {
+          const stored = parsed(line)
+          if (stored === undefined) continue
+          const { version, n, time } = stored
+          let event: JobEvent
+          try {
+            checkFormatVersion(`an event in ${this.#path}`, version, VERSION)
+            event = restoreNaN(stored.event)
+          } catch (error) {
+            // The entry keeps its number, so that new entries do not reuse it, and the reader learns that something is missing.
+            event = { type: 'log', level: warned ? 'debug' : 'warn', message: (error as Error).message, node: '' }
+            warned = true
+          }
+          yield { n, time, event }
+        }
+      }
+    } catch (error) {
+      this.#logger.warn(`cannot read the earlier events of a job: ${(error as Error).message}`)
+    }
+  }
+
+  #schedule(): void {
+    if (this.#scheduled) return
+    this.#scheduled = true
+    this.#writing = this.#writing.then(() => this.#write())
+  }
+
+  async #write(): Promise<void> {
+    const text = this.#unwritten
+    this.#unwritten = ''
+    this.#scheduled = false
+    try {
+      await appendFile(this.#path, this.#mayEndMidLine ? `\n${text}` : text)
+      this.#mayEndMidLine = false
+      this.#failing = false
+    } catch (error) {
+      if (!this.#failing) this.#logger.warn(`cannot write the events of a job, so they wait in memory: ${(error as Error).message}`)
+      this.#failing = true
+      this.#mayEndMidLine = true
+      this.#unwritten = (text + this.#unwritten).slice(-MAX_UNWRITTEN_CHARS)
+    }
+  }
+}
+
+/** Parses one line of the file. Returns undefined if the line is empty or truncated. */
+function parsed(line: string): (JournalEntry & { version?: unknown }) | undefined {
+  if (line === '') return undefined
+  try {
+    const entry = JSON.parse(line)
+    return Number.isSafeInteger(entry.n) ? entry : undefined
+  } catch {
+    return undefined
+  }
+}

@@ -1,0 +1,64 @@
+import { z } from 'zod'
+import { MAX_TRAINERS } from '../../../common/index.ts'
+import type { JobEvent } from '../types.ts'
+
+/** Text from a peer is printed to terminals, so its control characters are removed. */
+const text = z.string().transform(printable)
+const id = z.string().max(256)
+const count = z.number().int().nonnegative()
+/** JSON encodes NaN as null, and the loss of a diverged run is NaN. */
+const metric = z
+  .number()
+  .nullable()
+  .transform(value => value ?? Number.NaN)
+const states = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped'] as const
+
+/** A job event from another node. Unknown fields, which a later release may add, are preserved. */
+const eventSchema = z.discriminatedUnion('type', [
+  z.looseObject({
+    type: z.literal('metrics'),
+    job: id,
+    trainer: id,
+    rank: z.number().int(),
+    step: count,
+    epoch: count,
+    samples: count,
+    loss: metric,
+    samplesPerSecond: metric,
+    staleness: metric.optional(),
+    bytesSent: z.number(),
+    channels: z.record(id, z.number()).optional(),
+    computeMs: metric,
+    exchangeMs: metric,
+    updateMs: metric.optional(),
+    aheadMs: metric.optional(),
+    time: z.number()
+  }),
+  z.looseObject({
+    type: z.literal('evaluation'),
+    job: id,
+    epoch: count,
+    step: count,
+    accuracy: metric.optional(),
+    loss: metric,
+    worstLocalAccuracy: metric.optional()
+  }),
+  z.looseObject({ type: z.literal('generation'), job: id, generation: count, members: z.array(id).max(MAX_TRAINERS), reason: text }),
+  z.looseObject({ type: z.literal('epoch'), job: id, epoch: count, committed: count, duplicated: count }),
+  z.looseObject({ type: z.literal('paused'), job: id, missing: z.array(id).max(MAX_TRAINERS), message: text }),
+  z.looseObject({ type: z.literal('resumed'), job: id }),
+  z.looseObject({ type: z.literal('state'), job: id, state: z.enum(states), message: text.optional() }),
+  z.looseObject({ type: z.literal('log'), level: z.enum(['debug', 'info', 'warn', 'error']), message: text, node: id }),
+  z.looseObject({ type: z.literal('checkpoint'), job: id, step: count, name: id })
+])
+
+/** Validates an event from another node. Returns undefined if it is invalid or of a type that this release does not know. */
+export function parseReceivedEvent(value: unknown): JobEvent | undefined {
+  const parsed = eventSchema.safeParse(value)
+  return parsed.success ? parsed.data : undefined
+}
+
+function printable(text: string): string {
+  // biome-ignore lint/suspicious/noControlCharactersInRegex: the purpose is to remove them
+  return text.replace(/[\x00-\x1f\x7f-\x9f]/g, ' ').slice(0, 4000)
+}

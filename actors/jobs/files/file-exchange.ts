@@ -1,0 +1,395 @@
+import { copyFile, mkdir, readdir, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { encode } from 'cborg'
+import { z } from 'zod'
+import { type Logger, MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
+import type { Mesh } from '../../../mesh/index.ts'
+import { readManifest, resumePointOf } from '../../training/checkpoint/saved-run.ts'
+import { decodeOrUndefined, type LocalJob } from '../agent/local-job.ts'
+import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
+import { type Block, RECORD_TTL_MS, type Start } from '../records.ts'
+import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
+import { chunks, describe, pathOf, store } from './file-store.ts'
+import { checkMissing, completeCheckpoints, offered, offersOf, readOffer } from './offers.ts'
+
+/** The subfolder of a job's folder that holds the model's files. */
+const MODEL_FOLDER = 'model'
+
+export const FILE_PROTOCOL = '/gradmesh/file/1.0.0'
+/** How often the files of old jobs are garbage collected. */
+const SWEEP_INTERVAL_MS = 3_600_000
+/** The number of nodes that keep a copy of each checkpoint and model. */
+const COPIES = 3
+/** How long to wait until another node has a copy. */
+const REPLICA_TIMEOUT_MS = 25_000
+/** For this long after the node has started, a job waits for a missing node that holds a newer checkpoint than the available ones. */
+const MISSING_HOLDER_TIMEOUT_MS = 60_000
+/** How often a fetch tries all holders of a file, and the initial delay between two attempts. */
+const FETCH_ATTEMPTS = 4
+const RETRY_DELAY_MS = 100
+
+const requestSchema = z.object({ job: z.string().max(256), cid: z.string().max(128) })
+
+export interface FilesInit {
+  mesh: Mesh
+  logger: Logger
+  /** The folder that contains one folder per job. */
+  folder: string
+  job(id: string): LocalJob | undefined
+}
+
+/** Distributes the files of jobs. It announces local files by content id, fetches files from their holders, and keeps replicas. */
+export class Files {
+  readonly #init: FilesInit
+  readonly #offs: (() => void)[] = []
+  readonly #fetching = new Map<string, { cid: string; transfer: Promise<string>; signal: AbortSignal | undefined }>()
+  /** The input files of jobs that are about to be submitted on this node, by job id. */
+  readonly #adopted = new Map<string, Block[]>()
+  readonly #discovering = new WeakMap<LocalJob, Promise<void>>()
+  readonly #old = new OldCheckpoints(systemClock)
+  readonly #started = performance.now()
+  #closed = false
+
+  constructor(init: FilesInit) {
+    this.#init = init
+  }
+
+  start(): void {
+    const { mesh, logger } = this.#init
+    const sweep = () => void this.sweep().catch(error => logger.warn(`cannot remove the folders of old jobs: ${error.message}`))
+    sweep()
+    const timer = setInterval(sweep, SWEEP_INTERVAL_MS).unref()
+    this.#offs.push(
+      () => clearInterval(timer),
+      mesh.handleStream(FILE_PROTOCOL, request => this.#serve(request)),
+      mesh.records.on('job-files', record => {
+        this.#copy(record.key, record.payload, record.author).catch(error =>
+          logger.warn(`the files that node ${record.author} offers were not copied: ${error.message}`)
+        )
+      })
+    )
+  }
+
+  close(): void {
+    this.#closed = true
+    for (const off of this.#offs) off()
+  }
+
+  /** Deletes all but the newest checkpoint of each ended job, and the folders of jobs that have long been forgotten. */
+  async sweep(): Promise<void> {
+    const { folder, job } = this.#init
+    for (const ended of await markEnded(folder, job)) {
+      // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
+      if ([...ended.files.keys()].some(name => isOld(ended, name))) await this.#announce(ended)
+      this.#removeOld(ended)
+    }
+    await removeForgotten(folder, id => job(id) !== undefined)
+  }
+
+  /**
+   * Announces files in the job's folder. For the exported model it also waits until another node has a copy, because the user may stop
+   * this node as soon as the job is done.
+   */
+  async offer(job: LocalJob, names: string[]): Promise<void> {
+    for (const name of names) job.files.set(name, await describe(job.folder, name))
+    await this.#announce(job)
+    this.#removeOld(job)
+    if (names.includes('model.onnx')) await this.copied(job, names)
+  }
+
+  /** Deletes the folder of an ended job and withdraws its offer. */
+  async forget(job: LocalJob): Promise<void> {
+    await this.#discovering.get(job)
+    const offered = job.files.size > 0
+    job.files.clear()
+    // The folder is deleted first, because the announcement cannot be stored on a full disk.
+    await rm(job.folder, { recursive: true, force: true })
+    if (offered) await this.#announce(job)
+  }
+
+  /** Indexes and announces the local files of a newly known job: its submitted inputs, and the files from before this node restarted. */
+  async discover(job: LocalJob): Promise<void> {
+    for (const block of this.#adopted.get(job.record.job) ?? []) job.files.set(block.name, block)
+    this.#adopted.delete(job.record.job)
+    const scan = this.#scan(job)
+    this.#discovering.set(job, scan)
+    await scan
+    if (job.files.size > 0) await this.#announce(job)
+  }
+
+  async #scan(job: LocalJob): Promise<void> {
+    const names = await readdir(job.folder, { recursive: true, withFileTypes: true }).catch(() => [])
+    // Partial files are left by processes that were killed while writing. Nothing writes to this folder yet, so they are safe to delete.
+    const partial = names.filter(entry => entry.isFile() && entry.name.endsWith('.part'))
+    await Promise.all(partial.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
+    for (const entry of names) {
+      const name = join(entry.parentPath, entry.name).slice(job.folder.length + 1)
+      if (!entry.isFile() || !offered.test(name) || job.files.has(name)) continue
+      try {
+        job.files.set(name, await describe(job.folder, name))
+      } catch {
+        // A file that has disappeared or cannot be read is not offered.
+      }
+    }
+  }
+
+  /** Copies a checkpoint into the folder of a job that is about to be submitted, as the job's starting point. */
+  async adopt(job: string, checkpoint: string): Promise<Block[]> {
+    const folder = join(this.#init.folder, job)
+    await mkdir(join(folder, 'resume'), { recursive: true })
+    const names = ['state.safetensors', 'manifest.json']
+    await Promise.all(names.map(name => copyFile(join(checkpoint, name), join(folder, 'resume', name))))
+    return await this.#adopt(
+      job,
+      names.map(name => `resume/${name}`)
+    )
+  }
+
+  /** Returns the local folder of a job's model files. */
+  modelFolder(job: string): string {
+    return join(this.#init.folder, job, MODEL_FOLDER)
+  }
+
+  /** Registers files in {@link Files.modelFolder} as the model of a job that is about to be submitted. */
+  async adoptModel(job: string, names: string[]): Promise<Block[]> {
+    return await this.#adopt(
+      job,
+      names.map(name => `${MODEL_FOLDER}/${name}`)
+    )
+  }
+
+  /** Deletes the folder of a job whose submission failed or was cancelled. */
+  async abandon(job: string): Promise<void> {
+    this.#adopted.delete(job)
+    await rm(join(this.#init.folder, job), { recursive: true, force: true })
+  }
+
+  /** Hashes input files and remembers the result, so that {@link Files.discover} need not read them again a moment later. */
+  async #adopt(job: string, names: string[]): Promise<Block[]> {
+    const blocks = await Promise.all(names.map(name => describe(join(this.#init.folder, job), name)))
+    this.#adopted.set(job, [...(this.#adopted.get(job) ?? []), ...blocks])
+    return blocks
+  }
+
+  /** Fetches the job's model files to this node, if it has any. */
+  async fetchModel(job: LocalJob): Promise<void> {
+    for (const block of job.record.model ?? []) {
+      if (!block.name.startsWith(`${MODEL_FOLDER}/`) || !offered.test(block.name))
+        throw new MalformedError(`the job record has an invalid model file name: ${block.name}`)
+      await this.#fetch(job, block)
+    }
+  }
+
+  /** Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. */
+  list(job: LocalJob): Block[] {
+    const files = this.#held(job)
+    const { mesh } = this.#init
+    const alive = new Set(mesh.alive())
+    for (const { holder, blocks } of offersOf(mesh, job.record.job)) {
+      if (alive.has(holder) || holder === mesh.peer) continue
+      for (const block of blocks)
+        if (!files.has(block.name) && !isOld({ files, result: job.result }, block.name)) files.set(block.name, block)
+    }
+    return [...files.values()].sort((a, b) => (a.name < b.name ? -1 : 1))
+  }
+
+  /** Returns the files that this node or another live node holds, by name. */
+  #held(job: LocalJob): Map<string, Block> {
+    const { mesh } = this.#init
+    const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))
+    const files = new Map<string, Block>()
+    for (const { holder, blocks } of offersOf(mesh, job.record.job))
+      if (others.has(holder)) for (const block of blocks) files.set(block.name, block)
+    for (const block of job.files.values()) files.set(block.name, block)
+    return files
+  }
+
+  /** Yields the content of a file, which is first fetched from another node if necessary. @throws NotFoundError */
+  async *read(job: LocalJob, name: string, signal?: AbortSignal): AsyncGenerator<Uint8Array> {
+    const release = this.#old.hold(job, name)
+    try {
+      yield* chunks(await this.#find(job, name, signal))
+    } finally {
+      release()
+    }
+  }
+
+  /** Returns the local path of a file, and fetches the file if necessary. @throws NotFoundError */
+  async #find(job: LocalJob, name: string, signal?: AbortSignal): Promise<string> {
+    const offered = () => job.files.get(name) ?? this.list(job).find(f => f.name === name)
+    for (let block = offered(); block !== undefined; ) {
+      try {
+        return await this.#fetch(job, block, signal)
+      } catch (error) {
+        // The holder may have rewritten the file, as happens to the last checkpoint when a job is stopped.
+        const now = offered()
+        if (!(error instanceof NotFoundError) || now === undefined || now.cid === block.cid) throw error
+        block = now
+      }
+    }
+    throw new NotFoundError(`no live node holds ${name} of job ${job.record.job}`)
+  }
+
+  /** Returns the local paths of the `--resume` checkpoint, and fetches it if necessary. Returns undefined if the job has none. */
+  async resumePaths(job: LocalJob): Promise<{ state: string; manifest: string } | undefined> {
+    if (job.record.resume === undefined) return undefined
+    return { state: await this.#resumePath(job, '.safetensors'), manifest: await this.#resumePath(job, 'manifest.json') }
+  }
+
+  async #resumePath(job: LocalJob, suffix: string): Promise<string> {
+    const block = job.record.resume?.find(b => b.name.endsWith(suffix))
+    if (block === undefined) throw new MalformedError(`the job's checkpoint has no ${suffix}`)
+    return await this.#fetch(job, block)
+  }
+
+  /** Returns the local paths of a checkpoint that this job wrote, and fetches it if necessary. */
+  async checkpointPaths(job: LocalJob, checkpoint: string): Promise<{ state: string; manifest: string }> {
+    const path = (part: string) => this.#find(job, `checkpoints/${checkpoint}/${part}`)
+    const release = this.#old.hold(job, `checkpoints/${checkpoint}/`)
+    try {
+      return { state: await path('state.safetensors'), manifest: await path('manifest.json') }
+    } finally {
+      release()
+    }
+  }
+
+  /**
+   * Returns the point from which the job resumes if no trainer holds its state: its newest checkpoint, or else its original start. Every
+   * generation change waits for this, so only manifests are fetched. Trainers that need the tensors request them later.
+   *
+   * @throws UnreachableError while the job waits for a missing node that holds a newer checkpoint
+   */
+  async beginning(job: LocalJob): Promise<Start> {
+    await this.#discovering.get(job)
+    const checkpoints = completeCheckpoints(this.#held(job).keys())
+    const { mesh } = this.#init
+    if (checkpoints.length === 0 || performance.now() - this.#started < MISSING_HOLDER_TIMEOUT_MS)
+      checkMissing(mesh, job.record.job, checkpoints[0])
+    for (const checkpoint of checkpoints) {
+      try {
+        return { ...resumePointOf(await readManifest(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
+      } catch (error) {
+        this.#init.logger.warn(`checkpoint ${checkpoint} of job ${job.record.job} cannot be used: ${(error as Error).message}`)
+      }
+    }
+    if (job.record.resume === undefined) return { step: 0, epoch: 0, position: 0 }
+    return resumePointOf(await readManifest(await this.#resumePath(job, 'manifest.json')))
+  }
+
+  /** Waits for a limited time until one of `nodes` (by default, any other node) has all of these files. Returns whether one has. */
+  async copied(job: LocalJob, names: readonly string[], nodes?: readonly string[]): Promise<boolean> {
+    const { mesh } = this.#init
+    const live = () => mesh.alive().filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
+    const has = () =>
+      offersOf(mesh, job.record.job).some(
+        ({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name))
+      )
+    const end = performance.now() + REPLICA_TIMEOUT_MS
+    while (!this.#closed && !has() && live().length > 0 && performance.now() < end)
+      await pause(systemClock, RETRY_DELAY_MS, new AbortController().signal)
+    return has()
+  }
+
+  async #announce(job: LocalJob): Promise<void> {
+    const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
+    const { mesh } = this.#init
+    await mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
+      ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL_MS,
+      durable: true
+    })
+  }
+
+  #removeOld(job: LocalJob): void {
+    this.#old.remove(job).catch(error => this.#init.logger.warn(`cannot remove old checkpoints of job ${job.record.job}: ${error.message}`))
+  }
+
+  /** Fetches a file from a live node that offers its content, and returns its local path. */
+  async #fetch(job: LocalJob, block: Block, signal?: AbortSignal): Promise<string> {
+    const path = pathOf(job.folder, block.name)
+    while (job.files.get(block.name)?.cid !== block.cid) {
+      const running = this.#fetching.get(path)
+      if (running === undefined) {
+        const transfer = this.#transfer(job, block, path, signal).finally(() => this.#fetching.delete(path))
+        this.#fetching.set(path, { cid: block.cid, transfer, signal })
+        return await transfer
+      }
+      // Concurrent callers share one transfer and its failure. If the caller that started it has cancelled it, this one tries again.
+      const over = running.transfer.catch(error => {
+        if (running.cid === block.cid && !running.signal?.aborted) throw error
+      })
+      await orAborted(over, `the transfer of ${block.name}`, signal)
+    }
+    return path
+  }
+
+  async #transfer(job: LocalJob, block: Block, path: string, signal?: AbortSignal): Promise<string> {
+    const { mesh } = this.#init
+    await this.#discovering.get(job)
+    if (job.files.get(block.name)?.cid === block.cid) return path
+    let last: unknown = new NotFoundError(`no live node holds ${block.name} of job ${job.record.job}; try again when its holder is back`)
+    for (let attempt = 0; attempt < FETCH_ATTEMPTS; attempt++) {
+      const alive = mesh.alive()
+      const holders = offersOf(mesh, job.record.job)
+        .filter(o => o.holder !== mesh.peer && alive.includes(o.holder) && o.blocks.some(b => b.cid === block.cid))
+        .map(o => o.holder)
+      for (const holder of holders) {
+        try {
+          const request = encode({ job: job.record.job, cid: block.cid })
+          await store(job.folder, block, mesh.stream(holder, FILE_PROTOCOL, request, signal === undefined ? {} : { signal }))
+          job.files.set(block.name, block)
+          this.#removeOld(job)
+          return path
+        } catch (error) {
+          last = error
+        }
+      }
+      // A retry helps if a connection broke, but not if no node holds the file.
+      if (holders.length === 0 || signal?.aborted) break
+      await pause(systemClock, RETRY_DELAY_MS * 2 ** attempt, signal ?? new AbortController().signal)
+    }
+    throw last
+  }
+
+  /** Replicates the files that another node has offered, if rendezvous hashing selects this node for that. */
+  async #copy(key: string, payload: Uint8Array, author: string): Promise<void> {
+    const { mesh, logger } = this.#init
+    const job = this.#init.job(key.slice(0, key.indexOf('/')))
+    if (job === undefined || author === mesh.peer) return
+    const blocks = readOffer(payload)
+    const keepers = rendezvousOrder(
+      `${job.record.job}/files`,
+      mesh.alive().filter(p => p !== author)
+    ).slice(0, COPIES - 1)
+    if (!keepers.includes(mesh.peer)) return
+    const ofModel = ({ name }: Block) => name.startsWith('model.onnx')
+    // The exported model is copied and announced first, because the job cannot finish until it has a replica.
+    for (const part of [blocks.filter(ofModel), blocks.filter(block => !ofModel(block))]) {
+      let copied = false
+      for (const block of part) {
+        // A peer's offer never replaces a local file, and never brings back a file that this node has deleted.
+        if (job.files.has(block.name) || isOld(job, block.name) || this.#init.job(job.record.job) !== job) continue
+        try {
+          await this.#fetch(job, block)
+          copied = true
+        } catch (error) {
+          logger.debug(`cannot copy ${block.name}: ${(error as Error).message}`)
+        }
+      }
+      if (copied) await this.#announce(job)
+    }
+  }
+
+  async *#serve(request: Uint8Array): AsyncGenerator<Uint8Array> {
+    const parsed = requestSchema.safeParse(decodeOrUndefined(request))
+    if (!parsed.success) throw new MalformedError('a file request needs job and cid')
+    const job = this.#init.job(parsed.data.job)
+    const block = [...(job?.files.values() ?? [])].find(b => b.cid === parsed.data.cid)
+    if (job === undefined || block === undefined) throw new NotFoundError(`no file ${parsed.data.cid} of job ${parsed.data.job} here`)
+    const release = this.#old.hold(job, block.name)
+    try {
+      yield* chunks(pathOf(job.folder, block.name))
+    } finally {
+      release()
+    }
+  }
+}

@@ -1,0 +1,71 @@
+import { createHash } from 'node:crypto'
+import { createReadStream, createWriteStream } from 'node:fs'
+import { mkdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { pipeline } from 'node:stream/promises'
+import { InvalidParametersError, MAX_BULK_CHUNK, MalformedError } from '../../../common/index.ts'
+import { digestId } from '../../runtime/index.ts'
+import type { Block } from '../records.ts'
+
+/** Returns the path of a file in a job's folder. @throws InvalidParametersError if the name is invalid or leads out of the folder */
+export function pathOf(folder: string, name: string): string {
+  if (!/^[\w.-]+(\/[\w.-]+)*$/.test(name) || name.split('/').some(part => part === '..' || part === '.')) {
+    throw new InvalidParametersError(`${JSON.stringify(name.slice(0, 80))} is not a valid name for a job's file`)
+  }
+  return join(folder, name)
+}
+
+/** The content id of a file of at least this size is cached in a hidden file next to it. */
+const MIN_CACHED_BYTES = 2 ** 20
+
+/** Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed. */
+export async function describe(folder: string, name: string): Promise<Block> {
+  const path = pathOf(folder, name)
+  const { size, mtimeMs } = await stat(path)
+  const cacheFile = join(dirname(path), `.${basename(path)}.cid`)
+  const [bytes, time, known, end] = size < MIN_CACHED_BYTES ? [] : (await readFile(cacheFile, 'utf8').catch(() => '')).split(' ')
+  if (known !== undefined && end === '.' && bytes === String(size) && time === String(mtimeMs)) return { name, cid: known, bytes: size }
+  const hash = createHash('sha256')
+  for await (const chunk of createReadStream(path)) hash.update(chunk)
+  const cid = digestId(hash.digest())
+  // If the cache cannot be written, the file is simply hashed again next time.
+  if (size >= MIN_CACHED_BYTES) await writeFile(cacheFile, `${size} ${mtimeMs} ${cid} .`).catch(() => {})
+  return { name, cid, bytes: size }
+}
+
+/** Yields the content of a file in chunks that fit into a frame. */
+export async function* chunks(path: string): AsyncGenerator<Uint8Array> {
+  for await (const chunk of createReadStream(path, { highWaterMark: MAX_BULK_CHUNK })) yield chunk as Uint8Array
+}
+
+/**
+ * Writes a file atomically. It appears under its name only once its content has been verified.
+ *
+ * @throws MalformedError if the content does not match the size or content id in `block`
+ */
+export async function store(folder: string, block: Block, content: AsyncIterable<Uint8Array>): Promise<void> {
+  const path = pathOf(folder, block.name)
+  await mkdir(dirname(path), { recursive: true })
+  const temporary = `${path}.${process.pid}.part`
+  const hash = createHash('sha256')
+  let bytes = 0
+  try {
+    await pipeline(
+      async function* () {
+        for await (const chunk of content) {
+          bytes += chunk.length
+          if (bytes > block.bytes) throw new MalformedError(`${block.name}: received more than the announced ${block.bytes} bytes`)
+          hash.update(chunk)
+          yield chunk
+        }
+      },
+      createWriteStream(temporary, { flush: true })
+    )
+    if (bytes !== block.bytes || digestId(hash.digest()) !== block.cid) {
+      throw new MalformedError(`${block.name}: the received data does not match the content id ${block.cid}`)
+    }
+    await rename(temporary, path)
+  } finally {
+    await rm(temporary, { force: true })
+  }
+}

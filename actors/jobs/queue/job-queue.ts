@@ -1,0 +1,304 @@
+import { randomBytes } from 'node:crypto'
+import { encode } from 'cborg'
+import { z } from 'zod'
+import type { Logger } from '../../../common/index.ts'
+import { type Mesh, usable } from '../../../mesh/index.ts'
+import { DRAINING, type Runtime } from '../../runtime/index.ts'
+import type { JobSpec } from '../../training/service-types.ts'
+import type { JobSummary } from '../actors.ts'
+import { Job } from '../actors.ts'
+import { decodeOrUndefined, type LocalJob } from '../agent/local-job.ts'
+import { describeOutdated } from '../compatibility.ts'
+import type { JobCoordinator } from '../coordinator/coordinator.ts'
+import type { Share } from '../coordinator/state.ts'
+import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, trainersOf } from '../records.ts'
+import type { Usage } from './account-core.ts'
+import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
+import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './limits.ts'
+import { plan, serves } from './plan-core.ts'
+import { priorityOf } from './rank-core.ts'
+import { accountSchema, freshAccount, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
+
+/** The kind of the mesh records that publish each job's usage account to all nodes. */
+const ACCOUNT_RECORD_KIND = 'job-account'
+/** A cached plan is recomputed after this long. */
+const PLAN_TTL_MS = 100
+/** How often a running job's usage is reported. A job with a short time slice reports four times per slice. */
+const REPORT_INTERVAL_MS = 5000
+/** The delay after a usage report has failed. */
+const RETRY_DELAY_MS = 1000
+/** An account lists at most this many ineligible devices, because all devices of a large mesh would not fit into a record. */
+const MAX_INELIGIBLE = 512
+/**
+ * How long the plan still counts a device that a coordinator has released while its trainer exits. After that the trainer is assumed to
+ * hang. Without this the mesh would briefly look smaller: the job for which the device was released would get nothing or preempt a third
+ * job, and the job that released it would take a free device instead.
+ */
+const RELEASE_TIMEOUT_MS = 10_000
+/** The holder of a trainer's lease is this prefix followed by the job's id. */
+const HOLDER_PREFIX = 'job '
+
+const usageRecordSchema = z.object({ n: z.number().int().nonnegative(), account: accountSchema })
+
+/** Returns the holder name for the lease of one of `job`'s trainers. */
+export function holderOf(job: string): string {
+  return HOLDER_PREFIX + job
+}
+
+export interface JobQueueInit {
+  mesh: Mesh
+  runtime: Runtime
+  logger: Logger
+  jobs(): Iterable<LocalJob>
+  job(id: string): LocalJob | undefined
+  /** Called for a job that can never start. */
+  skip(job: LocalJob, reason: string): void
+  /** Called for a job that ended while this node was down, and that the other nodes have forgotten. */
+  conclude(job: LocalJob, result: JobResult): Promise<void>
+}
+
+/** The state of the usage reports of one coordinator on this node. */
+interface Reporting {
+  /** A random id that distinguishes this activation of the coordinator from others. */
+  activation: string
+  at: number
+  running: boolean
+}
+
+interface View {
+  at: number
+  plan: Plan
+  slots: Map<string, QueueSlot>
+  jobs: Map<string, QueuedJob>
+  waits: Map<string, string>
+}
+
+/** Computes the allocation plan from this node's view of the mesh, and reports the device usage of the jobs that this node coordinates. */
+export class JobQueue {
+  readonly #init: JobQueueInit
+  readonly #reporting = new WeakMap<JobCoordinator, Reporting>()
+  readonly #off: () => void
+  /** The slots that this node's coordinators have used within {@link RELEASE_TIMEOUT_MS}, with the time of the last use. */
+  readonly #lastUsed = new Map<string, number>()
+  #view: View | undefined
+
+  constructor(init: JobQueueInit) {
+    this.#init = init
+    this.#off = init.mesh.records.on(ACCOUNT_RECORD_KIND, record => this.#learn(record.key, record.payload))
+  }
+
+  close(): void {
+    this.#off()
+  }
+
+  /** Loads a job's account, which may have arrived before the job's record. */
+  discover(job: LocalJob): void {
+    const record = this.#init.mesh.records.get(ACCOUNT_RECORD_KIND, job.record.job)
+    if (record !== undefined) this.#learn(record.key, record.payload)
+  }
+
+  /** Returns every device of the mesh that could host a trainer, with its current holder. */
+  slots(): QueueSlot[] {
+    const { mesh } = this.#init
+    // Local coordinators are ahead of the published leases: a slot is theirs once they request it, and no longer once they release it.
+    const requested = new Map<string, string>()
+    for (const job of this.#init.jobs()) for (const slot of job.coordinator?.usage.slots ?? []) requested.set(slot, job.record.job)
+    const now = performance.now()
+    for (const slot of requested.keys()) this.#lastUsed.set(slot, now)
+    for (const [slot, at] of this.#lastUsed) if (now - at > RELEASE_TIMEOUT_MS) this.#lastUsed.delete(slot)
+    const holderOf = (lease: string, slot: string) => {
+      const job = lease.startsWith(HOLDER_PREFIX) ? lease.slice(HOLDER_PREFIX.length) : ''
+      const coordinator = this.#init.job(job)?.coordinator
+      // A coordinator that has just moved here does not yet know which trainers are running.
+      return coordinator?.trainers === undefined || requested.get(slot) === job ? job : ''
+    }
+    return mesh.alive().flatMap(node => {
+      const { devices = [], labels = {}, held = {}, features = [] } = mesh.capabilities(node) ?? {}
+      if (labels[DRAINING] !== undefined) return []
+      return usable(devices).map(({ id }) => {
+        const name = `${node}/${id}`
+        const holder = held[id]
+        const job = holder === undefined ? requested.get(name) : holderOf(holder, name)
+        return {
+          name,
+          node,
+          device: id,
+          labels: { device: id.slice(0, 3), ...labels },
+          features,
+          ...(job !== undefined && { holder: job }),
+          ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
+          ...(holder?.startsWith(HOLDER_PREFIX) && job === '' && this.#lastUsed.has(name) && { releasing: true })
+        }
+      })
+    })
+  }
+
+  /** Returns a job's current allocation. */
+  share(job: LocalJob): Share {
+    const { plan, slots, jobs } = this.#currentView()
+    const id = job.record.job
+    const allocation = plan.jobs.get(id)
+    const given = (allocation?.slots ?? []).flatMap(name => slots.get(name) ?? [])
+    const fits = { where: job.record.spec.where ?? {}, requires: job.record.requires, account: { unfit: [] } }
+    const wait = this.waits(job)
+    return {
+      slots: given.map(({ node, device, holder }) => ({ node, device, free: holder === undefined })),
+      fit: [...slots.values()].filter(slot => serves(slot, fits)).map(slot => slot.name),
+      ...(wait === undefined ? {} : { waits: wait }),
+      ...(jobs.get(id)?.account.begun && { begun: true })
+    }
+  }
+
+  /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
+  forecast(spec: JobSpec, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
+    const { slots, jobs } = this.#currentView()
+    const all = [...slots.values()]
+    const coming: QueuedJob = {
+      ...schedulingOf(spec),
+      requires,
+      job: '',
+      submitted: Date.now(),
+      account: freshAccount(Date.now()),
+      state: 'ready'
+    }
+    const given = plan([...jobs.values(), coming], all, Date.now()).jobs.get('')?.slots ?? []
+    return { slots: given.flatMap(name => slots.get(name) ?? []), all }
+  }
+
+  /** Returns a message that explains what a job is waiting for, or undefined if it is not waiting. */
+  waits(job: LocalJob): string | undefined {
+    const { plan, waits } = this.#currentView()
+    const { job: id, requires = [] } = job.record
+    const allocation = plan.jobs.get(id)
+    const outdated = allocation?.waits !== undefined && !allocation.runnable ? describeOutdated(this.#init.mesh, requires) : undefined
+    return waits.get(id) ?? (outdated === undefined ? allocation?.waits : `${allocation?.waits}; ${outdated}`)
+  }
+
+  /** Skips a job that can never start, and otherwise reports its usage. The node that hosts its coordinator calls this periodically. */
+  maintain(job: LocalJob): void {
+    if (job.result !== undefined || job.coordinator === undefined) return
+    const readiness = this.#readiness(job)
+    const begun = job.group !== undefined || job.coordinator.usage.begun
+    if (readiness.state === 'never' && !begun) this.#init.skip(job, readiness.reason)
+    else this.#reportUsage(job, job.coordinator)
+  }
+
+  #currentView(): View {
+    const now = performance.now()
+    if (this.#view !== undefined && now - this.#view.at < PLAN_TTL_MS) return this.#view
+    const slots = this.slots()
+    const waits = new Map<string, string>()
+    const jobs: QueuedJob[] = []
+    for (const job of this.#init.jobs()) {
+      if (job.result !== undefined) continue
+      const readiness = this.#readiness(job)
+      if (readiness.state === 'blocked') waits.set(job.record.job, readiness.waits)
+      jobs.push(queued(job, readiness))
+    }
+    this.#view = {
+      at: now,
+      plan: plan(jobs, slots, Date.now()),
+      slots: new Map(slots.map(s => [s.name, s])),
+      jobs: new Map(jobs.map(j => [j.job, j])),
+      waits
+    }
+    return this.#view
+  }
+
+  #readiness(job: LocalJob): Readiness {
+    const { after = [] } = job.record.spec
+    if (after.length === 0) return { state: 'ready' }
+    const cycle = cycleFrom(job.record.job, id => this.#init.job(id)?.record.spec.after ?? [])
+    if (cycle !== undefined) return { state: 'never', reason: `not started: jobs ${cycle.join(', ')} wait for one another` }
+    return readinessOf(after, id => {
+      const dependency = this.#init.job(id)
+      return dependency === undefined ? undefined : (dependency.result?.state ?? 'running')
+    })
+  }
+
+  /** Reports a job's usage to its actor if a report is due or the job's state in the queue has changed. */
+  #reportUsage(job: LocalJob, coordinator: JobCoordinator): void {
+    const id = job.record.job
+    const reporting = this.#reporting.get(coordinator) ?? {
+      activation: randomBytes(6).toString('base64url'),
+      at: Number.NEGATIVE_INFINITY,
+      running: false
+    }
+    this.#reporting.set(coordinator, reporting)
+    const now = performance.now()
+    // A coordinator that has just moved here does not yet know which trainers are running. Its report would end the job's time slice.
+    if (coordinator.trainers === undefined || reporting.running || now - reporting.at < RETRY_DELAY_MS / 4) return
+    const { plan, jobs } = this.#currentView()
+    const entry = jobs.get(id)
+    const allocation = plan.jobs.get(id)
+    if (entry === undefined || allocation === undefined) return
+    const { slots, counted, begun, ...refused } = coordinator.usage
+    const unfit = refused.unfit.slice(0, MAX_INELIGIBLE)
+    const phase = slots.length > 0 ? 'running' : allocation.runnable ? 'waiting' : 'blocked'
+    const known = job.usage?.account
+    const changed = known === undefined || known.phase !== phase || (begun && !known.begun) || known.unfit.join() !== unfit.join()
+    if (!changed && (phase !== 'running' || now - reporting.at < Math.min(REPORT_INTERVAL_MS, entry.slice / 4))) return
+    reporting.running = true
+    reporting.at = now
+    const usage: Usage = {
+      crew: reporting.activation,
+      counted,
+      phase,
+      granted: priorityOf(entry, Date.now()),
+      floor: plan.floor,
+      begun,
+      unfit
+    }
+    this.#init.runtime
+      .at(Job, id)
+      .call('report', usage, { deadline: 5000, idempotent: true })
+      .then(summary => (summary.result === undefined ? this.#publish(id, summary) : this.#init.conclude(job, summary.result)))
+      .catch(error => {
+        reporting.at = performance.now() + RETRY_DELAY_MS
+        this.#init.logger.debug(`cannot report the usage of job ${id}: ${(error as Error).message}`)
+      })
+      .finally(() => {
+        reporting.running = false
+      })
+  }
+
+  /** Publishes a job's account to all nodes. */
+  #publish(job: string, { n, account }: JobSummary): void {
+    this.#init.mesh.records.put(ACCOUNT_RECORD_KIND, job, encode({ format: RECORD_FORMAT, n, account }), { ttl: RECORD_TTL_MS })
+  }
+
+  #learn(id: string, payload: Uint8Array): void {
+    const job = this.#init.job(id)
+    if (job === undefined) return
+    try {
+      const usage = checkRecord('usage record', usageRecordSchema, decodeOrUndefined(payload))
+      if (usage.n <= (job.usage?.n ?? -1)) return
+      job.usage = usage
+      this.#view = undefined
+    } catch (error) {
+      this.#init.logger.warn(`ignoring an update of job ${id}: ${(error as Error).message}`)
+    }
+  }
+}
+
+/** Converts a job to the planner's input. */
+function queued(job: LocalJob, readiness: Readiness): QueuedJob {
+  const { job: id, spec, submitted, requires } = job.record
+  const account = job.usage?.account ?? freshAccount(submitted)
+  const usage = job.coordinator?.usage
+  const begun = account.begun || job.group !== undefined || usage?.begun === true
+  return {
+    ...schedulingOf(spec),
+    requires,
+    job: id,
+    submitted,
+    account: { ...account, begun, unfit: usage?.refused ?? account.unfit },
+    state: job.stopping ? 'ending' : readiness.state === 'ready' || begun ? 'ready' : 'blocked'
+  }
+}
+
+/** Returns the scheduling settings of a job, with their defaults filled in. */
+function schedulingOf(spec: JobSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
+  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {} } = spec
+  return { ...trainersOf(spec), priority, slice, where }
+}

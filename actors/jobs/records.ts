@@ -1,0 +1,331 @@
+import { brotliCompressSync, brotliDecompressSync, constants } from 'node:zlib'
+import * as dagCbor from '@ipld/dag-cbor'
+import { z } from 'zod'
+import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
+import { MAX_PRIORITY } from './queue/limits.ts'
+import type { CommonSpec } from './types.ts'
+
+const name = z.string().min(1).max(256)
+/** How long the mesh keeps the records of a job and its result, in milliseconds. */
+export const RECORD_TTL_MS = 14 * 86_400_000
+
+/** A job's id is also the name of its folder on every node. */
+const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
+const positive = z.number().int().positive().max(Number.MAX_SAFE_INTEGER)
+const count = z.number().int().nonnegative().max(Number.MAX_SAFE_INTEGER)
+
+/** The schemas of the fields of {@link CommonSpec}. Each kind of job includes them in the schema of its specification. */
+export const commonSpecFields = {
+  trainers: z.union([
+    positive.max(MAX_TRAINERS),
+    z.literal('all'),
+    z
+      .strictObject({ min: positive.max(MAX_TRAINERS), max: positive.max(MAX_TRAINERS) })
+      .refine(({ min, max }) => min <= max, 'min must not be greater than max')
+  ]),
+  priority: z.number().int().min(0).max(MAX_PRIORITY).optional(),
+  slice: z.number().int().min(1000).max(86_400_000).optional(),
+  where: z
+    .record(z.string().regex(/^[A-Za-z0-9][\w.-]{0,62}$/), z.string().max(255))
+    .refine(labels => Object.keys(labels).length <= 32, 'at most 32 labels')
+    .optional(),
+  after: z
+    .array(z.strictObject({ job: z.string().min(1).max(64), exit: z.enum(['done', 'failed', 'any']) }))
+    .max(64)
+    .optional(),
+  onSplit: z.enum(['wait', 'continue']).optional(),
+  wait: z.boolean().optional(),
+  name: z.string().max(64).optional()
+}
+
+/** Validates a job specification. @throws InvalidParametersError that names the first invalid field */
+export function parseSpec<Spec>(schema: z.ZodType<Spec>, input: unknown): Spec {
+  const parsed = schema.safeParse(input)
+  if (parsed.success) return parsed.data
+  const issue = parsed.error.issues[0]!
+  throw new InvalidParametersError(`job specification, ${issue.path.join('.') || 'fields'}: ${issue.message}`)
+}
+
+/** Returns the minimum and maximum number of trainers of a job. */
+export function trainersOf({ trainers }: Pick<CommonSpec, 'trainers'>): { min: number; max: number } {
+  if (trainers === 'all') return { min: 1, max: Number.POSITIVE_INFINITY }
+  return typeof trainers === 'number' ? { min: trainers, max: trainers } : trainers
+}
+
+const progressSchema = z.object({
+  step: count,
+  epoch: count,
+  position: count,
+  returned: z
+    .array(z.tuple([count, count]).refine(([start, end]) => start < end))
+    .max(MAX_TRAINERS)
+    .optional(),
+  counted: count.optional(),
+  /** The samples that were assigned to ranks so far, minus those that were counted in applied updates. It is absent when the two agree. */
+  missing: z.number().int().optional()
+})
+
+/**
+ * The progress of a run.
+ *
+ * - `step` is the number of updates that were applied.
+ * - The next sample is at `position` in the order of epoch `epoch`.
+ * - `returned` lists ranges [start, end) before `position` that no step has counted yet, because their backup workers were too late.
+ * - `counted` is the number of samples behind the gradients that were applied in the epoch of the last step, summed over the ranks. It is
+ *   absent if the exchange does not provide that sum, and it does not affect where the run resumes.
+ */
+export type Progress = z.infer<typeof progressSchema>
+
+/** A starting point: the progress, the job's own checkpoint that holds it (if any), and the run's initial world size (`founders`). */
+export type Start = Progress & { checkpoint?: string; founders?: number }
+
+/** Returns the number of samples trained so far over all epochs, where an epoch has `count` samples. */
+export function samplesOf({ epoch, position, returned = [], missing = 0 }: Progress, count: number): number {
+  return returned.reduce((samples, [start, end]) => samples - (end - start), epoch * count + position - missing)
+}
+
+/** Returns the progress in a checkpoint's manifest, or undefined if the manifest has no valid progress. */
+export function parseProgress(manifest: unknown): Progress | undefined {
+  const parsed = progressSchema.safeParse(manifest)
+  return parsed.success ? parsed.data : undefined
+}
+
+export const blockSchema = z.object({ name, cid: name, bytes: count })
+
+/** A file's name, content id and size. */
+export type Block = z.infer<typeof blockSchema>
+
+const featuresSchema = z.array(z.string().max(64)).max(256)
+
+/** The kind of a job whose record names none. It is never written, so that nodes of release 0.1.0 can read the records of such jobs. */
+export const DEFAULT_KIND = 'training'
+
+/** The schemas of the fields that every job record has. Each kind of job adds its `spec` and whatever else its workers need. */
+export const jobRecordFields = {
+  job: jobId,
+  /** The name of the job's kind. It is absent for {@link DEFAULT_KIND}. */
+  kind: name.optional(),
+  /** Milliseconds since 1970 by the submitter's clock. */
+  submitted: count,
+  submitter: name,
+  /** The nodes that vote on generation 1. */
+  voters: z.array(name).min(1).max(MAX_TRAINERS),
+  /** The features that a node must support to run the job (see compatibility.ts). It is absent if every release can run it. */
+  requires: featuresSchema.optional()
+}
+
+const jobRecordSchema = z.object({ ...jobRecordFields, spec: z.object(commonSpecFields) })
+
+/** A submitted job of any kind. The record is immutable, signed by the submitting node, and replicated on every node. */
+export type AnyJobRecord = z.infer<typeof jobRecordSchema>
+
+/** The result of a job. It is replicated as a `job-control` record with the key `JOB/result`. */
+export const jobResultSchema = z.object({
+  state: z.enum(['done', 'failed', 'stopped', 'skipped']),
+  message: z.string().max(4096),
+  step: z.number(),
+  samples: z.number(),
+  accuracy: z.number().optional(),
+  loss: z.number().optional(),
+  /** The name of the checkpoint from which a stopped or failed job can be resumed. */
+  checkpoint: z.string().max(256).optional(),
+  /** Milliseconds since 1970. */
+  finished: z.number()
+})
+
+export type JobResult = z.infer<typeof jobResultSchema>
+
+const memberSchema = z.object({ trainer: name, node: name, slot: name, endpoints: z.array(z.string().max(512)).max(16) })
+
+/** The limit on the number of addresses that a trainer publishes. */
+export const MAX_ENDPOINTS = 16
+
+/** One trainer of a group: its peer id, the node that supervises it, the device it holds, and where its bulk endpoint listens. */
+export type GroupMember = z.infer<typeof memberSchema>
+
+const groupRecordSchema = z.object({
+  job: jobId,
+  generation: positive,
+  /** Sorted by trainer id. A member's index is its rank. */
+  members: z.array(memberSchema).min(1).max(MAX_TRAINERS),
+  /** The nodes that vote on the next generation. */
+  voters: z.array(name).min(1).max(MAX_TRAINERS),
+  algorithm: name,
+  /** The initial world size. */
+  founders: positive,
+  resume: progressSchema.extend({
+    hash: z.string().max(64),
+    /** The members that hold the state at `step`. If it is empty, the state comes from the checkpoint or from the job's start. */
+    from: z.array(name).max(MAX_TRAINERS),
+    /** The name of a checkpoint that this job wrote itself. */
+    checkpoint: z
+      .string()
+      .regex(/^\d{1,16}$/)
+      .optional()
+  }),
+  /** Whether the generation was decided without a majority, through `--on-split continue` or `mesh recover --force`. */
+  forced: z.boolean(),
+  reason: z.string().max(512)
+})
+
+/** One generation of a synchronous job, as decided by its voters. */
+export type GroupRecord = z.infer<typeof groupRecordSchema>
+
+const reportSchema = z.object({
+  trainers: z
+    .array(z.object({ trainer: name, generation: count, initialised: z.boolean(), hash: z.string().max(64), progress: progressSchema }))
+    .max(1024)
+})
+
+/** The report that a voter attaches to its Paxos promise: the progress of the trainers that it froze. */
+export type VoterReport = z.infer<typeof reportSchema>
+
+export interface Codec<T> {
+  /** Validates the value as `decode` does, because a record that no node can decode must never be decided. @throws MalformedError */
+  encode(value: T): Uint8Array
+  /** @throws MalformedError */
+  decode(bytes: Uint8Array): T
+}
+
+/** The version of the records in this file, which they store under the key `format`. */
+export const RECORD_FORMAT = 1
+
+/** Checks the format version of a decoded record and then its shape. @throws MalformedError */
+export function checkRecord<T>(what: string, schema: z.ZodType<T>, value: unknown): T {
+  checkFormatVersion(`the ${what}`, (value as { format?: unknown } | null | undefined)?.format, RECORD_FORMAT)
+  return check(what, schema, value)
+}
+
+function decodeCbor(what: string, bytes: Uint8Array): unknown {
+  try {
+    return dagCbor.decode(bytes)
+  } catch {
+    throw new MalformedError(`${what}: not dag-cbor`)
+  }
+}
+
+function codec<T>(what: string, schema: z.ZodType<T>): Codec<T> {
+  return {
+    encode: value => dagCbor.encode(JSON.parse(JSON.stringify({ ...check(what, schema, value), format: RECORD_FORMAT }))),
+    decode: bytes => checkRecord(what, schema, decodeCbor(what, bytes))
+  }
+}
+
+/**
+ * The outer form of a job record that needs features. Every release from 0.2.0 on can read `requires` here, whatever `body` holds. Release
+ * 0.1.0 cannot read this form at all, so it ignores the job instead of running it without those features.
+ */
+const envelopeSchema = z.object({ requires: featuresSchema, body: z.instanceof(Uint8Array) })
+
+/** Returns the features that an encoded job record needs, even if this release cannot read the rest of it. @throws MalformedError */
+export function requirementsOf(bytes: Uint8Array): string[] {
+  return envelopeSchema.safeParse(decodeCbor('job record', bytes)).data?.requires ?? []
+}
+
+/** Returns the codec of the job records that have this schema. */
+export function jobRecordCodec<R extends AnyJobRecord>(schema: z.ZodType<R>): Codec<R> {
+  const { encode, decode } = codec('job record', schema)
+  return {
+    encode: record =>
+      record.requires === undefined ? encode(record) : dagCbor.encode({ requires: record.requires, body: encode(record) }),
+    decode: bytes => decode(envelopeSchema.safeParse(decodeCbor('job record', bytes)).data?.body ?? bytes)
+  }
+}
+
+/** The size limit of a decompressed record. It fits {@link MAX_TRAINERS} trainers with all their addresses. */
+const MAX_DECOMPRESSED_BYTES = 16 * 1024 * 1024
+
+/** Adds compression to a codec. A record that lists thousands of trainers is too large for consensus otherwise, and is very repetitive. */
+function compressed<T>(what: string, { encode, decode }: Codec<T>): Codec<T> {
+  return {
+    encode: value => brotliCompressSync(encode(value), { params: { [constants.BROTLI_PARAM_QUALITY]: 5 } }),
+    decode(bytes) {
+      let decompressed: Uint8Array
+      try {
+        decompressed = brotliDecompressSync(bytes, { maxOutputLength: MAX_DECOMPRESSED_BYTES })
+      } catch {
+        throw new MalformedError(`${what}: cannot be decompressed, or is too large`)
+      }
+      return decode(decompressed)
+    }
+  }
+}
+
+/** @throws MalformedError */
+export function check<T>(what: string, schema: z.ZodType<T>, value: unknown): T {
+  const parsed = schema.safeParse(value)
+  if (parsed.success) return parsed.data
+  const issue = parsed.error.issues[0]!
+  throw new MalformedError(`${what}, ${issue.path.join('.')}: ${issue.message}`)
+}
+
+/** A metric. Unlike `z.number()` it accepts NaN and infinities, which a diverged run reports. */
+const metric = z.custom<number>(value => typeof value === 'number')
+
+const workSchema = z.object({ samples: count, loss: metric, samplesPerSecond: metric })
+const scoreSchema = z.object({ step: count, accuracy: metric })
+
+/** A trainer's latest training metrics: the samples of the whole job as far as it knows, and its own loss and throughput. */
+export type Work = z.infer<typeof workSchema>
+
+/** A trainer's latest evaluation result. */
+export type Score = z.infer<typeof scoreSchema>
+
+const heartbeatSchema = z.object({
+  member: memberSchema,
+  generation: count,
+  /** Set while the trainer is frozen: the generation for which it was frozen. */
+  fence: count.optional(),
+  /** Whether a channel of this generation broke. Every heartbeat repeats it, because the coordinator that was notified may be gone. */
+  broken: z.boolean().optional(),
+  progress: progressSchema,
+  ready: z.boolean(),
+  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. Trainers of 0.1.0 omit it. */
+  busy: z.boolean().optional(),
+  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
+  probed: z.boolean().optional(),
+  /** In an asynchronous job, the version of the list of trainers that this trainer last received. */
+  version: z.string().max(64).optional(),
+  work: workSchema.optional(),
+  score: scoreSchema.optional()
+})
+
+/** The status report that a trainer periodically sends to its coordinator. */
+export type Heartbeat = z.infer<typeof heartbeatSchema>
+
+/** @throws MalformedError */
+export function checkHeartbeat(value: unknown): Heartbeat {
+  return check('heartbeat', heartbeatSchema, value)
+}
+
+/** The limit on the length of the reason in a trainer's report of a peer failure. */
+export const MAX_REASON = 512
+
+const complaintSchema = z.object({
+  generation: count,
+  trainer: name,
+  unreachable: z.array(name).max(MAX_TRAINERS),
+  reachable: z.array(name).max(MAX_TRAINERS).optional(),
+  reason: z.string().max(MAX_REASON)
+})
+
+/** @throws MalformedError */
+export function checkComplaint(value: unknown): z.infer<typeof complaintSchema> {
+  return check('peer failure report', complaintSchema, value)
+}
+
+/** Reads the fields that the records of all kinds share, and drops the others. */
+export const anyJobRecord = jobRecordCodec(jobRecordSchema)
+export const groupRecord = compressed('group record', codec('group record', groupRecordSchema))
+export const voterReport = compressed('voter report', codec('voter report', reportSchema))
+
+/** Returns the key of the consensus register for one generation of a job. */
+export function generationKey(job: string, generation: number): string {
+  return `job/${job}/${generation}`
+}
+
+/** Parses a register key. Returns undefined if the key does not belong to a generation of a job. */
+export function parseGenerationKey(key: string): { job: string; generation: number } | undefined {
+  const match = /^job\/([^/]+)\/(\d+)$/.exec(key)
+  return match === null ? undefined : { job: match[1]!, generation: Number(match[2]) }
+}

@@ -1,0 +1,77 @@
+/**
+ * The contract between a node and a worker, which is the process that runs a job on one device. A trainer is the worker of a training job.
+ * Records and calls say `trainer` for a worker of any kind, because all releases share those names.
+ */
+import type { Progress, VoterReport } from './records.ts'
+import type { EventLoopDelay, JobEvent } from './types.ts'
+
+/** The arguments that every worker process gets. They must be plain data, because they are sent over IPC. */
+export interface WorkerInit {
+  /** The encoded job record. */
+  job: Uint8Array
+  slot: string
+  /** The job's folder on this node, where the worker writes its files. */
+  folder: string
+  /** The multiaddrs that the worker may listen on, with port 0. */
+  listen: string[]
+  /** The multiaddrs at which others reach this machine, with port 0 as a placeholder for the worker's port. */
+  announce?: string[]
+}
+
+/** What a frozen worker reports to its node, which includes the report in its vote on the next generation. */
+export type FrozenState = VoterReport['trainers'][number]
+
+export interface WorkerState {
+  trainer: string
+  phase: string
+  generation: number
+  progress: Progress
+  /** The number of open channels for each transport. */
+  channels: Record<string, number>
+  eventLoopDelay: EventLoopDelay
+}
+
+/** The checkpoint that a worker wrote when it was stopped. */
+export interface LastCheckpoint {
+  name: string
+  step: number
+  /** The samples committed up to this checkpoint, over all epochs. */
+  samples: number
+}
+
+/** The calls that every worker accepts from its node. */
+export type WorkerCalls = {
+  /** Permanently stops working and writes a checkpoint. */
+  checkpoint(argument: null): LastCheckpoint
+  /** Stops taking new work and hands over the state that only this worker holds. */
+  leave(argument: null): void
+  status(argument: null): WorkerState
+}
+
+/** The additional calls of a worker whose job runs in generations. */
+export type GenerationCalls = {
+  /** Delivers the encoded record of a generation that was decided. Older generations are ignored. */
+  group(record: Uint8Array): void
+  /** Permanently stops all work of the generations below this one. */
+  freeze(generation: number): void
+  /** Returns the state of a frozen worker. A large state takes a while to hash. */
+  frozen(argument: null): FrozenState
+}
+
+/** A message from a worker to its node. */
+export type WorkerNotice =
+  | { type: 'events'; events: JobEvent[] }
+  /** These files, named relative to the job's folder, are complete and may be fetched. */
+  | { type: 'files'; names: string[] }
+  /** The job is done and its results have been written. */
+  | { type: 'finished'; accuracy?: number; loss?: number; samples: number; step: number }
+  /** The worker cannot continue. `mends` says what may fix that. */
+  | { type: 'failed'; message: string; mends: Remedy }
+
+/**
+ * What may fix a worker's failure:
+ * - `restart`: restarting the worker.
+ * - `elsewhere`: using another device or node, because this one cannot run the job.
+ * - `nothing`: the job itself is at fault and would fail on every worker.
+ */
+export type Remedy = 'restart' | 'elsewhere' | 'nothing'

@@ -1,0 +1,173 @@
+import { readdir, stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { InvalidParametersError } from '../../../common/index.ts'
+import type { LocalJob } from '../../jobs/agent/local-job.ts'
+import { decodeLedger } from '../../jobs/ledger/index.ts'
+import { readinessOf } from '../../jobs/queue/after-core.ts'
+import { serves } from '../../jobs/queue/plan-core.ts'
+import type { QueueSlot } from '../../jobs/queue/types.ts'
+import { samplesOf, trainersOf } from '../../jobs/records.ts'
+import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { rateAt } from '../optimizers/index.ts'
+import type { JobSpec } from '../service-types.ts'
+import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
+import { rangeSizeOf, samplesPerStep } from './records.ts'
+
+/**
+ * Rejects a job for which the mesh has too few matching devices. Devices that are in use count too.
+ *
+ * @throws InvalidParametersError that describes the devices that the mesh has
+ */
+export function checkEnoughDevices(spec: JobSpec, slots: readonly QueueSlot[], nodes: number): void {
+  const { min } = trainersOf(spec)
+  const where = Object.entries(spec.where ?? {})
+  const fit = slots.filter(slot => serves(slot, { where: spec.where ?? {}, account: { unfit: [] } }))
+  if (fit.length >= min) return
+  if (fit.length === 0 && where.length > 0) {
+    const asked = where.map(([key, value]) => `${key}=${value}`)
+    const labels = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
+    const hint =
+      labels.length === 0 ? 'no node has a label (mesh join --label KEY=VALUE)' : `available labels: ${labels.slice(0, 20).join(', ')}`
+    throw new InvalidParametersError(
+      `--where ${asked.join(',')}: no device is on a node with ${asked.join(' and ')}; ${hint}; pass --wait to wait for one`
+    )
+  }
+  const of = where.length === 0 ? '' : ` with ${where.map(([key, value]) => `${key}=${value}`).join(', ')}`
+  throw new InvalidParametersError(
+    `${min} trainers need as many devices${of}: this mesh of ${nodes} node${nodes === 1 ? '' : 's'} has ${fit.length}, ${min - fit.length} too few; add nodes with mesh join, ask for fewer trainers, or pass --wait`
+  )
+}
+
+/** The point from which a job resumes. */
+type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
+
+const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } }
+
+/**
+ * Rejects settings that the job's strategy does not support.
+ *
+ * @throws InvalidParametersError
+ */
+export function checkStrategy(spec: JobSpec): void {
+  const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
+  const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
+  if (backups > 0 && globalBatch !== undefined) {
+    throw new InvalidParametersError(
+      '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'
+    )
+  }
+  if (!scaleLr || strategyNamed(strategy).synchronous) return
+  throw new InvalidParametersError(
+    `--scale-lr requires a synchronous strategy, but ${strategy} is asynchronous; remove the flag, or pass --no-scale-lr when resuming`
+  )
+}
+
+/**
+ * Rejects a step with more samples than the dataset has. A synchronous step includes the batches of all trainers.
+ *
+ * @throws InvalidParametersError
+ */
+export function checkBatch(spec: JobSpec, trainers: number, samples: number): void {
+  const together = spec.globalBatch !== undefined || strategyNamed(spec.strategy).synchronous
+  const batch = spec.globalBatch ?? samplesPerStep(spec)! * (together ? trainers : 1)
+  if (batch <= samples) return
+  throw new InvalidParametersError(
+    `a batch of ${batch}${together ? ' over all trainers' : ''} is larger than the ${samples} samples of ${spec.data}`
+  )
+}
+
+/**
+ * Resolves the names in `--after` to job ids.
+ *
+ * @throws InvalidParametersError if a name is unknown or ambiguous, or if its job has already ended in a state other than the required one
+ */
+export function resolveAfter(after: NonNullable<JobSpec['after']>, jobs: { job(id: string): LocalJob }): NonNullable<JobSpec['after']> {
+  return after.map(({ job: name, exit }) => {
+    let found: LocalJob
+    try {
+      found = jobs.job(name)
+    } catch (error) {
+      throw new InvalidParametersError(`--after ${name}: ${(error as Error).message}`)
+    }
+    const { job } = found.record
+    const readiness = readinessOf([{ job, exit }], () => found.result?.state ?? 'running')
+    if (readiness.state !== 'never') return { job, exit }
+    throw new InvalidParametersError(
+      `--after ${name}: job ${job} has already ended (${found.result?.state}); to start regardless of its result, pass --after ${name}:any`
+    )
+  })
+}
+
+/** Returns how many epochs a checkpoint has completed (`whole`) and how many it has started (`begun`). */
+function epochsOf({ ledger: encoded, progress: { epoch, position, returned } }: ResumePoint) {
+  const ledger = encoded === undefined ? undefined : decodeLedger('', encoded)
+  const begun = ledger?.epochs.length ?? (position > 0 || returned !== undefined ? epoch + 1 : epoch)
+  return { ledger, whole: ledger?.low ?? epoch, begun }
+}
+
+/**
+ * Rejects a checkpoint from which the job could not train every sample exactly once. In the middle of an epoch, the settings that determine
+ * the order of the samples must not change. Between two epochs any setting may change.
+ *
+ * @param path - the checkpoint's name in error messages
+ * @param data - the digest of the job's dataset
+ * @throws InvalidParametersError that says which flags to pass
+ */
+export function checkResumePoint(path: string, saved: SavedRun, spec: JobSpec, data: string): void {
+  const { ledger, whole, begun } = epochsOf(saved)
+  const { synchronous } = strategyNamed(spec.strategy)
+  if (!synchronous && begun > spec.epochs)
+    throw new InvalidParametersError(
+      `${path}: the checkpoint has already started epoch ${begun}, but --epochs is ${spec.epochs}; pass --epochs ${begun} or more`
+    )
+  if (whole === begun) return
+  const changed: string[] = []
+  if ((saved.seed ?? spec.seed) !== spec.seed) changed.push('another --seed')
+  if ((saved.data ?? data) !== data) changed.push('other data')
+  if (synchronous !== (ledger === undefined)) changed.push(`--strategy ${spec.strategy}`)
+  else if (ledger !== undefined && ledger.spec.rangeSize !== rangeSizeOf(spec)) changed.push('another batch')
+  if (changed.length === 0) return
+  throw new InvalidParametersError(
+    `${path} was saved in the middle of epoch ${whole + 1}, so with ${changed.join(' and ')} samples would be skipped or trained twice; resume with the old settings and --epochs ${begun} first, then change them`
+  )
+}
+
+/** Returns the newest checkpoint in a run's folder, or the folder itself if it is a checkpoint. */
+export async function latestCheckpoint(path: string): Promise<string> {
+  const holds = async (folder: string) => (await stat(join(folder, 'manifest.json')).catch(() => undefined))?.isFile() === true
+  if (await holds(path)) return path
+  const folder = join(path, 'checkpoints')
+  const names = (await readdir(folder).catch(() => [])).sort().reverse()
+  for (const name of names) if (await holds(join(folder, name))) return join(folder, name)
+  throw new InvalidParametersError(`${path}: no checkpoint to resume from; it holds neither manifest.json nor checkpoints/`)
+}
+
+/**
+ * Reduces `epochs` to the number that `steps` requires. An asynchronous job counts only epochs, so its `steps` is removed. A synchronous
+ * job is left unchanged if its number of trainers is not fixed or if it resumes, because its samples per step may vary.
+ *
+ * @param total - the samples per step, summed over all trainers
+ * @param count - the samples per epoch
+ * @param from - the checkpoint that the job resumes from, which may have had a different number of trainers
+ */
+export function withEpochs(spec: JobSpec, total: number, count: number, from = FRESH_START): JobSpec {
+  const { steps, ...rest } = spec
+  if (steps === undefined) return spec
+  const { synchronous } = strategyNamed(spec.strategy)
+  if (synchronous && (typeof spec.trainers !== 'number' || spec.resume !== undefined)) return spec
+  const { progress, ledger } = from
+  const trained = samplesOf(progress, count)
+  const taken = from.taken ?? (ledger === undefined ? progress.step : trained / total)
+  const samples = trained + Math.round(Math.max(0, steps - taken) * total)
+  const epochs = Math.min(spec.epochs, Math.max(1, epochsOf(from).begun, Math.ceil(samples / count)))
+  return synchronous ? { ...spec, epochs } : { ...rest, epochs }
+}
+
+/** Returns a warning if the learning rate reaches 0 before the job ends. The parameters are those of {@link withEpochs}. */
+export function zeroLrWarning(spec: JobSpec, total: number, count: number, { progress } = FRESH_START): string | undefined {
+  const { schedule, epochs, steps = Number.POSITIVE_INFINITY } = spec
+  if (!('maxSteps' in schedule) || rateAt(schedule, 1, schedule.maxSteps) > 0) return undefined
+  const last = Math.min(steps, progress.step + Math.floor((epochs * count - samplesOf(progress, count)) / total))
+  if (last <= schedule.maxSteps) return undefined
+  return `the learning rate is 0 from step ${schedule.maxSteps} on, but the job has about ${last} steps; to train in all of them, pass --max-steps ${last}`
+}
