@@ -14,11 +14,14 @@
  * const labels = new Int32Array(64)
  * digits.train.read(order.subarray(start, end), data, labels)
  */
+
+export { fromBasic } from './basic-dataset.ts'
 export { EpochOrders } from './epoch-orders.ts'
+export { type BatchRange, type Loader, type LoaderOptions, openLoader } from './loader/loader.ts'
 export { datasetNames, openDataset } from './open.ts'
 export { MAX_SAMPLES, sampleOrder } from './order.ts'
 export { COLOUR_SCALE, GREY_SCALING } from './splits.ts'
 export { type Positions, type StepQuery, type StepSlice, stepSlice, stepsPerEpoch } from './steps.ts'
 export { acquireHostLock, tryHostLock } from './storage/host-lock.ts'
 export { shapes32Classes } from './synthetic/shapes32.ts'
-export type { DataFolders, Dataset, Fingerprint, OpenOptions, Scaling, Split } from './types.ts'
+export type * from './types.ts'

@@ -1,3 +1,4 @@
+import { fromBasic } from './basic-dataset.ts'
 import { openCifar } from './formats/cifar.ts'
 import { openFashionMnist } from './formats/fashion-mnist.ts'
 import { openIdxFolder } from './formats/idx-folder.ts'
@@ -13,12 +14,12 @@ import { MAX_SEED, openSynthetic, type SyntheticKind } from './synthetic/dataset
 import { DIGITS_SHAPE, digitGenerator } from './synthetic/digits.ts'
 import { openFables } from './synthetic/fables.ts'
 import { SHAPES32_SHAPE, shapeGenerator } from './synthetic/shapes32.ts'
-import type { Dataset, OpenOptions } from './types.ts'
+import type { BasicDataset, Dataset, OpenOptions } from './types.ts'
 import { type DatasetUri, formatUri, parseUri, type UriForm } from './uri.ts'
 import { holdOut, VALIDATION } from './validation.ts'
 
 interface Kind extends UriForm {
-  open(uri: DatasetUri, options: OpenOptions): Promise<Dataset>
+  open(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset>
 }
 
 const digits: SyntheticKind = {
@@ -124,5 +125,5 @@ export async function openDataset(uri: string, options: OpenOptions = {}): Promi
   const every = parsed.parameters.get('validation')
   parsed.parameters.delete('validation')
   const dataset = await kinds.get(parsed.name)!.open(parsed, options)
-  return every === undefined ? dataset : holdOut(dataset, every)
+  return fromBasic(every === undefined ? dataset : holdOut(dataset, every), parsed.name)
 }

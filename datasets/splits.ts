@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../common/index.ts'
-import type { Scaling, Split } from './types.ts'
+import type { BasicSplit, Scaling } from './types.ts'
 
 /** Caffe's scaling for MNIST, 1/256. The greyscale datasets (`digits`, `fashion-mnist`, `idx:`) have values in [0, 0.996]. */
 export const GREY_SCALING: Scaling = { mean: [0], scale: 1 / 256 }
@@ -12,7 +12,7 @@ export const GREY_SCALING: Scaling = { mean: [0], scale: 1 / 256 }
 export const COLOUR_SCALE = 1 / 32
 
 /** Creates a split whose samples are stored as bytes and converted to floats when they are read. */
-export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, shape: number[], scaling: Scaling): Split {
+export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, shape: number[], scaling: Scaling): BasicSplit {
   const size = sampleSize(shape)
   const count = classes.length
   const convert = converter(shape, scaling)
@@ -33,7 +33,7 @@ export function byteSplit(images: Uint8Array, classes: Uint8Array | Int32Array, 
 export type SampleWriter = (id: number, into: Uint8Array, offset: number) => number
 
 /** Creates a split that generates or loads each sample when it is read, for datasets that are too large to keep in memory. */
-export function lazySplit(count: number, load: SampleWriter, shape: number[], scaling: Scaling): Split {
+export function lazySplit(count: number, load: SampleWriter, shape: number[], scaling: Scaling): BasicSplit {
   const size = sampleSize(shape)
   const convert = converter(shape, scaling)
   const image = new Uint8Array(size)

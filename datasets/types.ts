@@ -5,8 +5,39 @@ export interface Scaling {
   scale: number
 }
 
-/** The training or test split of a dataset. Samples are addressed by id, with 0 ≤ id < `count`. */
-export interface Split {
+/** The name, type and per-sample shape of a batch's tensor. A size of −1 varies between batches, and is padded to the longest sample. */
+export interface TensorSpec {
+  name: string
+  type: 'float32' | 'int32'
+  shape: number[]
+}
+
+/** A tensor whose first axis is the batch. It is the only user of its buffer, which can therefore be transferred to another thread. */
+export interface Tensor {
+  data: Float32Array<ArrayBuffer> | Int32Array<ArrayBuffer>
+  shape: number[]
+}
+
+export interface DataBatch {
+  count: number
+  /** The ids of the samples within their split. */
+  ids: Uint32Array
+  /** One tensor for each of {@link DatasetInfo.inputs}. */
+  inputs: Record<string, Tensor>
+  /** Class indices as int32, where a negative label is ignored, or regression targets as float32. */
+  labels: Tensor
+  /** One line for each sample that could not be decoded and was given ignored labels because of `skip-bad`. */
+  skipped?: string[]
+}
+
+/** Identifies a pass over the training data. Random transforms are drawn from the seed, the epoch and the sample id. */
+export interface TrainingPass {
+  seed: number | string
+  epoch: number
+}
+
+/** A split whose samples are available without waiting. Samples are addressed by id, with 0 ≤ id < `count`. */
+export interface BasicSplit {
   /** The number of samples. */
   readonly count: number
   /**
@@ -17,6 +48,16 @@ export interface Split {
    * @throws InvalidParametersError if an id is out of range or a buffer is too small; the contents of the buffers are then undefined
    */
   read(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array): void
+}
+
+/** The training or test split of a dataset. An absent test split has a `count` of 0. */
+export interface Split extends BasicSplit {
+  /**
+   * Reads and decodes samples without blocking. Prefer this to `read`, which blocks the thread and supports only one input of fixed shape.
+   *
+   * @param options.training - applies the random transforms of this pass; without it, only the deterministic ones are applied
+   */
+  load(ids: ArrayLike<number>, options?: { training?: TrainingPass; signal?: AbortSignal }): Promise<DataBatch>
 }
 
 /** Nodes compare fingerprints before they train on the same URI. Equal fingerprints mean equal samples. */
@@ -33,17 +74,17 @@ export interface Fingerprint {
   /** Whether the labels are regression targets rather than classes. */
   targets?: boolean
   /**
-   * A SHA-256 hash in hexadecimal. For a dataset in files, it covers every image, every label and the scaling. For a synthetic dataset, it
-   * covers the parameters and the first samples of each split, which detects a machine that generates different data.
+   * A SHA-256 hash in hexadecimal. For a dataset in files, it covers the files' names, sizes, ETags and a sample of their bytes. For a
+   * synthetic dataset, it covers the parameters and the first samples of each split, which detects a machine that generates different data.
    */
   digest: string
 }
 
-/** An open dataset. Any node that can reach the same files can reopen it from `uri` alone. */
-export interface Dataset {
-  /** The canonical URI, with all parameters spelled out and paths as the user wrote them. */
+/** The shapes and classes of a dataset's samples. */
+export interface SampleLayout {
+  /** The canonical URI, with paths as the user wrote them. Any node that can reach the same files can reopen the dataset from it. */
   readonly uri: string
-  /** `[channels, height, width]` for images, and `[length]` for text. */
+  /** The shape of the first input: `[channels, height, width]` for images, `[length]` for text, and `[features]` for tables. */
   readonly shape: number[]
   /** The number of classes. For text, this is the vocabulary size. For regression, it is the number of targets per sample. */
   readonly classes: number
@@ -51,13 +92,49 @@ export interface Dataset {
   readonly positions?: number
   /** Whether the labels are regression targets rather than classes. */
   readonly targets?: boolean
-  readonly train: Split
-  readonly test: Split
   readonly fingerprint: Fingerprint
   /** How bytes were converted to floats. It is undefined if the values are not scaled bytes. */
   readonly scaling?: Scaling
-  /** Closes the files that samples are read from. Only a dataset that was opened with a `cache` folder can have open files. */
+  /** The name of each class, or the text of each token, if the data has names. */
+  readonly classNames?: string[]
+  /** What was skipped, guessed or reinterpreted, one sentence each. */
+  readonly notes?: string[]
+}
+
+/** A dataset that is generated, held in memory, or decoded in advance. It has one float32 input. */
+export interface BasicDataset extends SampleLayout {
+  readonly train: BasicSplit
+  readonly test: BasicSplit
   close?(): Promise<void>
+}
+
+/** Everything that is known about an open dataset, as plain data. The sample counts are in `fingerprint`. */
+export interface DatasetInfo extends SampleLayout {
+  /** The name of the file format or of the built-in dataset. */
+  readonly format: string
+  /** The input tensors of each batch. `shape` and `positions` give the limit of any size that is −1 here or in `labels`. */
+  readonly inputs: TensorSpec[]
+  readonly labels: TensorSpec
+  /** How records become tensors. Applying it to new records gives the inputs that a model trained on this dataset expects. */
+  readonly preprocessing?: Preprocessing
+  /** Whether gradmesh 0.1.0 reads the same URI in the same way, with the same digest. */
+  readonly portable: boolean
+}
+
+/** The settings that convert records to tensors. They are derived from the training split and can be stored as JSON. */
+export interface Preprocessing {
+  inputs: { encoding: string; name: string; fields: string[]; settings: unknown }[]
+  label: { fields: string[]; settings: unknown }
+}
+
+/** An open dataset. */
+export interface Dataset extends DatasetInfo {
+  readonly train: Split
+  readonly test: Split
+  /** Returns whether `digest` belongs to this data. It also recognizes the digests of gradmesh 0.1.0, which may need to read all files. */
+  matches(digest: string): Promise<boolean>
+  /** Releases the dataset's files, connections and threads. */
+  close(): Promise<void>
 }
 
 /** The folders where a node finds data and caches decoded images. */
@@ -67,7 +144,7 @@ export interface DataFolders {
    * allowed and relative paths start at the working directory. If it is empty, no path is allowed.
    */
   dataRoots?: string[]
-  /** A folder, shared between processes, for decoded images that are too large for memory. If undefined, images are kept in memory. */
+  /** A folder, shared between processes, for indexes, downloaded blocks and decoded images. If undefined, nothing is cached on disk. */
   cache?: string
 }
 
@@ -77,6 +154,8 @@ export interface OpenOptions extends DataFolders {
   storedFrom?: number
   /** The seed of a synthetic dataset whose URI does not specify one. It is independent of the job's seed. @default 0 */
   seed?: number
+  /** What the model is trained for. It settles whether whole-number labels are classes or targets if the URI has no `task` option. */
+  task?: 'classification' | 'regression'
   signal?: AbortSignal
   /** Called periodically with the number of samples that are ready and the total number. */
   onProgress?(done: number, total: number): void

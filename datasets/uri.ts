@@ -1,4 +1,5 @@
 import { InvalidParametersError } from '../common/index.ts'
+import { printable } from './options.ts'
 
 /** A parsed dataset URI. */
 export interface DatasetUri {
@@ -75,10 +76,4 @@ function parseParameters(uri: string, query: string | undefined, form: UriForm):
 
 function listForms(forms: ReadonlyMap<string, UriForm>): string {
   return Array.from(forms, ([name, form]) => (form.path === undefined ? name : `${name}:${form.path}`)).join(', ')
-}
-
-/** Makes `text` safe for a one-line message by replacing control characters and truncating it. */
-export function printable(text: string): string {
-  const clean = text.replace(/\p{C}/gu, '\ufffd')
-  return clean.length > 200 ? `${clean.slice(0, 200)}…` : clean
 }

@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { hash32, InvalidParametersError } from '../common/index.ts'
 import { checkId } from './splits.ts'
-import type { Dataset, Split } from './types.ts'
+import type { BasicDataset, BasicSplit } from './types.ts'
 
 /** The range of N in `validation=N`, which holds out one in N training samples. */
 export const VALIDATION = { min: 2, max: 1000 }
@@ -13,7 +13,7 @@ export const VALIDATION = { min: 2, max: 1000 }
  *
  * @throws InvalidParametersError if no sample would be held out
  */
-export function holdOut(dataset: Dataset, every: number): Dataset {
+export function holdOut(dataset: BasicDataset, every: number): BasicDataset {
   const { uri, train, fingerprint } = dataset
   const held = Math.floor(train.count / every)
   if (held === 0) {
@@ -43,7 +43,7 @@ export function holdOut(dataset: Dataset, every: number): Dataset {
   }
 }
 
-function subset(split: Split, count: number, idOf: (i: number) => number): Split {
+function subset(split: BasicSplit, count: number, idOf: (i: number) => number): BasicSplit {
   return {
     count,
     read(ids, into, labels) {

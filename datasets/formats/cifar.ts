@@ -3,7 +3,7 @@ import { MalformedError, NotFoundError, TooLargeError } from '../../common/index
 import { createPace } from '../pace.ts'
 import { addPlanes, byteSplit, COLOUR_SCALE } from '../splits.ts'
 import { type Folder, openFirst, readFully, type SourceFile } from '../storage/files.ts'
-import type { Dataset, OpenOptions, Scaling } from '../types.ts'
+import type { BasicDataset, OpenOptions, Scaling } from '../types.ts'
 
 const SHAPE = [3, 32, 32]
 const CLASSES = 10
@@ -24,7 +24,7 @@ const BLOCK = 128
  * @throws NotFoundError if a file is missing, MalformedError if a file is truncated or contains a label greater than 9
  * @see https://www.cs.toronto.edu/~kriz/cifar.html for the format
  */
-export async function openCifar(uri: string, folder: Folder, options: OpenOptions): Promise<Dataset> {
+export async function openCifar(uri: string, folder: Folder, options: OpenOptions): Promise<BasicDataset> {
   const hash = createHash('sha256').update(`cifar 1 ${COLOUR_SCALE};`)
   const files: SourceFile[] = []
   try {

@@ -1,6 +1,6 @@
 import { availableParallelism } from 'node:os'
 import { MalformedError } from '../../common/index.ts'
-import { printable } from '../uri.ts'
+import { printable } from '../options.ts'
 
 /** The number of images decoded concurrently. It is large enough to keep the cores busy while other images are read and written. */
 export const DECODE_CONCURRENCY = Math.max(8, 2 * availableParallelism())

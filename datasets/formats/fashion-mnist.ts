@@ -1,7 +1,7 @@
 import { NotFoundError } from '../../common/index.ts'
+import { printable } from '../options.ts'
 import { type Folder, findFolder, openFirst } from '../storage/files.ts'
-import type { Dataset, OpenOptions } from '../types.ts'
-import { printable } from '../uri.ts'
+import type { BasicDataset, OpenOptions } from '../types.ts'
 import { openIdxFolder } from './idx-folder.ts'
 
 /** The environment variable that specifies the folder with the four Fashion-MNIST files. */
@@ -16,7 +16,7 @@ export const FASHION_MNIST_DEBIAN = '/usr/share/datasets/fashion-mnist'
  *
  * @throws NotFoundError with the name of the package to install
  */
-export async function openFashionMnist(uri: string, options: OpenOptions): Promise<Dataset> {
+export async function openFashionMnist(uri: string, options: OpenOptions): Promise<BasicDataset> {
   return openIdxFolder(uri, await findFashionMnist(options.dataRoots), 10, options)
 }
 

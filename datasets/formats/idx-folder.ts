@@ -3,7 +3,7 @@ import { MalformedError, NotFoundError } from '../../common/index.ts'
 import { createPace } from '../pace.ts'
 import { byteSplit, GREY_SCALING } from '../splits.ts'
 import { type Folder, openFirst, type SourceFile } from '../storage/files.ts'
-import type { Dataset, OpenOptions } from '../types.ts'
+import type { BasicDataset, OpenOptions } from '../types.ts'
 import { readIdx } from './idx.ts'
 
 interface IdxSplit {
@@ -23,7 +23,7 @@ interface IdxSplit {
  * @throws NotFoundError if a file is missing, MalformedError if a file is invalid
  * @see http://yann.lecun.com/exdb/mnist/ for the format
  */
-export async function openIdxFolder(uri: string, folder: Folder, classes: number, options: OpenOptions): Promise<Dataset> {
+export async function openIdxFolder(uri: string, folder: Folder, classes: number, options: OpenOptions): Promise<BasicDataset> {
   const hash = createHash('sha256').update(`idx 1 ${JSON.stringify(GREY_SCALING)} ${classes};`)
   const train = await readSplit(folder, 'train', classes, hash, options)
   options.onProgress?.(train.count, train.count)

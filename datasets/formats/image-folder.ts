@@ -2,13 +2,14 @@ import { createHash, type Hash } from 'node:crypto'
 import { readdir, stat } from 'node:fs/promises'
 import path from 'node:path'
 import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
+import { printable } from '../options.ts'
 import { sampleOrder } from '../order.ts'
 import { createPace, throwIfAborted } from '../pace.ts'
 import { type Folder, findFolder, openFirst, unreadableError } from '../storage/files.ts'
 import { imageDataset } from '../storage/image-dataset.ts'
 import type { ImageSample, SplitSource } from '../storage/image-source.ts'
-import type { Dataset, OpenOptions } from '../types.ts'
-import { type DatasetUri, formatUri, printable } from '../uri.ts'
+import type { BasicDataset, OpenOptions } from '../types.ts'
+import { type DatasetUri, formatUri } from '../uri.ts'
 import { DECODE_CONCURRENCY, decodeImage, type ImageFormat } from './decode-image.ts'
 
 /** The parameters of an `images:` URI. */
@@ -53,7 +54,7 @@ interface ImageList {
  *
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or file
  */
-export async function openImages(uri: DatasetUri, options: OpenOptions): Promise<Dataset> {
+export async function openImages(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset> {
   const { parameters } = uri
   const channels = parameters.get('channels') ?? 3
   if (channels === 2) throw new InvalidParametersError('images must have 1 or 3 channels, not 2')

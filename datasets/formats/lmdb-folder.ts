@@ -2,12 +2,12 @@ import { createHash } from 'node:crypto'
 import { readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
+import { printable } from '../options.ts'
 import { createPace } from '../pace.ts'
 import { type Folder, findFolder, openFirst, type SourceFile, unreadableError } from '../storage/files.ts'
 import { imageDataset } from '../storage/image-dataset.ts'
 import type { ImageSample, SplitSource } from '../storage/image-source.ts'
-import type { Dataset, OpenOptions } from '../types.ts'
-import { printable } from '../uri.ts'
+import type { BasicDataset, OpenOptions } from '../types.ts'
 import { type Datum, readDatum } from './datum.ts'
 import { DECODE_CONCURRENCY, decodeImage } from './decode-image.ts'
 import { openLmdb } from './lmdb.ts'
@@ -29,7 +29,7 @@ interface Sample extends ImageSample {
  *
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or file
  */
-export async function openLmdbFolder(uri: string, path: string, options: OpenOptions): Promise<Dataset> {
+export async function openLmdbFolder(uri: string, path: string, options: OpenOptions): Promise<BasicDataset> {
   const folders = await findDatabases(path, options)
   // Decoded images must be written to the cache. If either split is encoded, both are written there.
   const inPlace = !(await isEncoded(folders[0], options)) && !(await isEncoded(folders[1], options))

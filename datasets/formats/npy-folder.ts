@@ -3,7 +3,7 @@ import { InvalidParametersError, MalformedError, NotFoundError } from '../../com
 import { MAX_SAMPLES } from '../order.ts'
 import { checkId, sampleSize } from '../splits.ts'
 import { type Folder, openFirst } from '../storage/files.ts'
-import type { Dataset, OpenOptions, Split } from '../types.ts'
+import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
 import { type NpyArray, readNpy } from './npy.ts'
 
 const MAX_CLASSES = 2 ** 24
@@ -24,7 +24,7 @@ interface NpySplit {
  *
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the file name
  */
-export async function openNpyFolder(uri: string, folder: Folder, options: OpenOptions): Promise<Dataset> {
+export async function openNpyFolder(uri: string, folder: Folder, options: OpenOptions): Promise<BasicDataset> {
   const hash = createHash('sha256').update('npy 1;')
   const train = await readSplit(folder, 'train', hash, options)
   const test = await readSplit(folder, 'test', hash, options)
@@ -86,7 +86,7 @@ function maxLabel({ labels, displayName }: NpySplit): number {
   return max
 }
 
-function arraySplit({ samples, labels }: NpySplit, size: number, positions: number): Split {
+function arraySplit({ samples, labels }: NpySplit, size: number, positions: number): BasicSplit {
   const count = samples.shape[0]!
   const { data } = samples
   const labelBits = labels.floats ? new Int32Array(labels.data.buffer) : Int32Array.from(labels.data)

@@ -4,7 +4,7 @@ import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } 
 import { createPace, type Pace } from '../pace.ts'
 import { checkId } from '../splits.ts'
 import { findFolder, openFirst, type SourceFile } from '../storage/files.ts'
-import type { Dataset, OpenOptions, Split } from '../types.ts'
+import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
 
 /** The number of characters per sample if the URI does not specify it. */
@@ -19,7 +19,7 @@ const CHUNK = 256 * 1024
 const TEST_PART = 10
 
 /** Cuts a token sequence into consecutive, non-overlapping samples of `length` tokens. The label of each token is the next token. */
-export function windows(tokens: Uint16Array, length: number): Split {
+export function windows(tokens: Uint16Array, length: number): BasicSplit {
   const count = Math.max(0, Math.floor((tokens.length - 1) / length))
   return tokenSplit(count, length, (id, into) => {
     into.set(tokens.subarray(id * length, (id + 1) * length + 1))
@@ -31,7 +31,7 @@ export function windows(tokens: Uint16Array, length: number): Split {
  *
  * @param write - writes the `length` + 1 tokens of a sample; the last token is used only as a label
  */
-export function tokenSplit(count: number, length: number, write: (id: number, into: Uint16Array) => void): Split {
+export function tokenSplit(count: number, length: number, write: (id: number, into: Uint16Array) => void): BasicSplit {
   const sample = new Uint16Array(length + 1)
   return {
     count,
@@ -60,7 +60,7 @@ export function tokenSplit(count: number, length: number, write: (id: number, in
  *
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the file name
  */
-export async function openText(uri: DatasetUri, options: OpenOptions): Promise<Dataset> {
+export async function openText(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset> {
   const given = uri.path!
   const length = uri.parameters.get('length') ?? DEFAULT_LENGTH
   const name = path.basename(given)

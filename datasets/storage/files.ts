@@ -2,7 +2,7 @@ import { constants } from 'node:fs'
 import { type FileHandle, open, realpath, stat } from 'node:fs/promises'
 import path from 'node:path'
 import { AbortedError, contains, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
-import { printable } from '../uri.ts'
+import { printable } from '../options.ts'
 
 /** A folder that exists and that the node is allowed to read. */
 export interface Folder {

@@ -3,7 +3,7 @@ import type { FileHandle } from 'node:fs/promises'
 import path from 'node:path'
 import { MalformedError } from '../../common/index.ts'
 import { lazySplit, type SampleWriter, sampleSize } from '../splits.ts'
-import type { Scaling, Split } from '../types.ts'
+import type { BasicSplit, Scaling } from '../types.ts'
 import { openCached } from './cache.ts'
 import { readFully, type SourceFile } from './files.ts'
 import { ImageScan, type ImageSource } from './image-source.ts'
@@ -28,7 +28,7 @@ export interface LoadedImages {
   labels: Int32Array[]
   scaling: Scaling
   digest: string
-  splits: Split[]
+  splits: BasicSplit[]
   close?(): Promise<void>
 }
 

@@ -1,6 +1,6 @@
 import { TooLargeError } from '../../common/index.ts'
 import { byteSplit, sampleSize } from '../splits.ts'
-import type { Dataset, OpenOptions, Split } from '../types.ts'
+import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
 import { type LoadedImages, storeImages } from './image-cache.ts'
 import { ImageScan, type ImageSource } from './image-source.ts'
 
@@ -15,12 +15,12 @@ const DISK_THRESHOLD_BYTES = 2 ** 29
  *
  * @throws TooLargeError if the images fit neither in memory nor on disk, and any error from reading them
  */
-export async function imageDataset(uri: string, source: ImageSource, options: OpenOptions): Promise<Dataset> {
+export async function imageDataset(uri: string, source: ImageSource, options: OpenOptions): Promise<BasicDataset> {
   const { shape } = source
   const { cache, storedFrom = DISK_THRESHOLD_BYTES, signal } = options
   const stored = cache !== undefined && source.splits.some(({ count }) => count * sampleSize(shape) >= storedFrom)
   const { labels, scaling, digest, splits, close } = stored ? await store(source, cache, signal) : await keepInMemory(source)
-  const [train, test] = splits as [Split, Split]
+  const [train, test] = splits as [BasicSplit, BasicSplit]
   const classes = 1 + Math.max(...labels.map(maxLabel))
   const fingerprint = { count: train.count, testCount: test.count, shape, classes, digest }
   return { uri, shape, classes, train, test, scaling, fingerprint, ...(close && { close }) }

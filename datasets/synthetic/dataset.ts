@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createPace } from '../pace.ts'
 import { byteSplit, lazySplit, type SampleWriter, sampleSize } from '../splits.ts'
-import type { Dataset, OpenOptions, Scaling, Split } from '../types.ts'
+import type { BasicDataset, BasicSplit, OpenOptions, Scaling } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
 
 /** The definition of a synthetic image dataset. */
@@ -36,7 +36,7 @@ export async function openSynthetic(
   uri: DatasetUri,
   kind: SyntheticKind,
   { seed: defaultSeed = 0, signal, onProgress }: OpenOptions
-): Promise<Dataset> {
+): Promise<BasicDataset> {
   if (!(Number.isInteger(defaultSeed) && defaultSeed >= 0 && defaultSeed < MAX_SEED)) {
     throw new InvalidParametersError(`the seed of a dataset must be an integer from 0 to ${MAX_SEED - 1}, not ${defaultSeed}`)
   }
@@ -56,7 +56,7 @@ export async function openSynthetic(
   const size = sampleSize(kind.shape)
   const pace = createPace(`generating ${uri.name}`, signal)
 
-  const open = async (count: number, firstId: number, before: number): Promise<Split> => {
+  const open = async (count: number, firstId: number, before: number): Promise<BasicSplit> => {
     const at = (id: number, into: Uint8Array, offset: number): number => draw(firstId + id, into, offset)
     const keep = count * size <= MAX_CACHED_BYTES
     const generated = keep ? count : Math.min(count, DIGEST_SAMPLES)

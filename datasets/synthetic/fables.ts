@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import { createRng, type Rng } from '../../common/index.ts'
 import { DEFAULT_LENGTH, tokenSplit } from '../formats/text.ts'
 import { createPace } from '../pace.ts'
-import type { Dataset, OpenOptions, Split } from '../types.ts'
+import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
 
 /** The vocabulary of the `fables` dataset. A token is an index into this string. */
@@ -77,7 +77,7 @@ const codes = new Uint16Array(128)
 for (const [i, character] of [...FABLES_ALPHABET].entries()) codes[character.charCodeAt(0)] = i
 
 /** Opens the synthetic text dataset `fables`. Each sample has `length` characters. */
-export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signal }: OpenOptions): Promise<Dataset> {
+export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signal }: OpenOptions): Promise<BasicDataset> {
   const train = uri.parameters.get('train') ?? 8000
   const test = uri.parameters.get('test') ?? 500
   const seed = uri.parameters.get('seed') ?? defaultSeed
@@ -91,7 +91,7 @@ export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signa
     const text = fable(seed, id, start + length + 1)
     for (let i = 0; i <= length; i++) into[i] = codes[text.charCodeAt(start + i)]!
   }
-  const open = async (count: number, first: number): Promise<Split> => {
+  const open = async (count: number, first: number): Promise<BasicSplit> => {
     const sample = new Uint16Array(length + 1)
     for (let id = 0; id < Math.min(count, DIGEST_SAMPLES); id++) {
       write(first + id, sample)

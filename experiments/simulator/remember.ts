@@ -1,4 +1,4 @@
-import type { Dataset, Split } from '../../datasets/index.ts'
+import { type BasicSplit, type Dataset, fromBasic } from '../../datasets/index.ts'
 
 /** The cache limit per split, which is 512 MiB. */
 const MAX_FLOATS = 2 ** 27
@@ -9,17 +9,10 @@ const MAX_FLOATS = 2 ** 27
  */
 export function rememberSamples(dataset: Dataset): Dataset {
   const size = dataset.shape.reduce((a, b) => a * b, 1)
-  return {
-    uri: dataset.uri,
-    shape: dataset.shape,
-    classes: dataset.classes,
-    fingerprint: dataset.fingerprint,
-    train: remember(dataset.train, size),
-    test: remember(dataset.test, size)
-  }
+  return fromBasic({ ...dataset, train: remember(dataset.train, size), test: remember(dataset.test, size) }, dataset.format)
 }
 
-function remember(split: Split, size: number): Split {
+function remember(split: BasicSplit, size: number): BasicSplit {
   const kept = Math.min(split.count, Math.floor(MAX_FLOATS / size))
   const data = new Float32Array(kept * size)
   const labels = new Int32Array(kept)

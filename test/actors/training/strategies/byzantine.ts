@@ -1,17 +1,17 @@
 import type { Test } from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
-import type { Dataset, Split } from '../../../../datasets/index.ts'
+import { type BasicDataset, type BasicSplit, fromBasic } from '../../../../datasets/index.ts'
 import { realWorkload, simulate, type Workload } from '../../../../experiments/simulator/index.ts'
 
 const CLASSES = 10
 const SIZE = 16
 
 /** Ten clouds of points that touch: small enough to be learned to the end in a second. */
-function clouds(): Dataset {
+function clouds(): BasicDataset {
   const rng = createRng('clouds')
   const centres = Array.from({ length: CLASSES * SIZE }, () => 0.8 * rng.normal())
-  const split = (count: number): Split => {
+  const split = (count: number): BasicSplit => {
     const data = Float32Array.from(
       { length: count * SIZE },
       (_, i) => centres[(Math.floor(i / SIZE) % CLASSES) * SIZE + (i % SIZE)] + rng.normal()
@@ -37,7 +37,7 @@ function clouds(): Dataset {
   }
 }
 
-const dataset = clouds()
+const dataset = fromBasic(clouds(), 'clouds')
 const BATCH = 20
 
 /**

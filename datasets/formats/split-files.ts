@@ -1,0 +1,61 @@
+import { InvalidParametersError } from '../../common/index.ts'
+import type { FileEntry, Listing } from '../storage/types.ts'
+import type { IndexContext } from './types.ts'
+
+/** The words that mark each split in a path. If there are both validation and test files, the test files are left for the final test. */
+const SPLIT_WORDS = { train: /^train(ing)?$/, validation: /^(val|valid|validation|dev|eval)$/, test: /^(test|testing|t10k)$/ }
+
+export type SplitName = keyof typeof SPLIT_WORDS
+
+/** Returns the split that a path names, as in `seg_train/a.jpg` or `data/test-00000-of-00002.parquet`. The outermost name decides. */
+export function splitOf(path: string): SplitName | undefined {
+  for (const word of path.toLowerCase().split(/[^a-z0-9]+|(?<=[a-z]{2})(?=\d)/)) {
+    for (const [split, pattern] of Object.entries(SPLIT_WORDS)) if (pattern.test(word)) return split as SplitName
+  }
+  return undefined
+}
+
+/** Returns whether a file is a by-product of the program that wrote a folder, such as Spark's `_SUCCESS`, or is documentation. */
+export function isAuxiliary({ name }: FileEntry): boolean {
+  return /(^|\/)(_[^/]*|__MACOSX\/.*|_temporary\/.*|readme[^/]*|licen[cs]e[^/]*|dataset_infos?\.json|state\.json|thumbs\.db|desktop\.ini)$/i.test(
+    name
+  )
+}
+
+/**
+ * Selects the files of a format from a listing and divides them into splits by their paths. If no path names a training split, all files
+ * form one split. Files that are left out are reported.
+ *
+ * @param matches - returns whether a file belongs to the format; a single file that the user named always does
+ */
+export function splitFiles(
+  listing: Listing,
+  matches: (file: FileEntry) => boolean,
+  context: Pick<IndexContext, 'note'>
+): { train: FileEntry[]; test?: FileEntry[] } {
+  if (listing.kind === 'file') return { train: listing.files }
+  const candidates = listing.files.filter(file => !isAuxiliary(file))
+  const files = candidates.filter(matches)
+  if (files.length === 0) throw new InvalidParametersError(`'${listing.displayName}' contains no files of that format`)
+  noteIgnored(
+    candidates.filter(file => !matches(file)),
+    'of another format',
+    context
+  )
+  const bySplit = Map.groupBy(files, file => splitOf(file.name))
+  const heldOut = bySplit.has('validation') ? 'validation' : 'test'
+  const training = bySplit.has('train') ? 'train' : undefined
+  const [train, test] = [bySplit.get(training), bySplit.get(heldOut)]
+  if (train === undefined) return { train: files }
+  const unused = [...bySplit].flatMap(([split, others]) => (split === training || split === heldOut ? [] : others))
+  noteIgnored(unused, `in neither the training nor the ${heldOut} split`, context)
+  return { train, ...(test && { test }) }
+}
+
+/** Reports files that a dataset does not use, with their number and the first few names. */
+export function noteIgnored(files: FileEntry[], why: string, context: Pick<IndexContext, 'note'>): void {
+  if (files.length === 0) return
+  const names = files.slice(0, 3).map(file => file.displayName)
+  const count = files.length === 1 ? '1 file that is' : `${files.length} files that are`
+  context.note(`skipped ${count} ${why}: ${names.join(', ')}${files.length > names.length ? ', …' : ''}`)
+}

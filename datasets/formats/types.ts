@@ -1,0 +1,92 @@
+import type { UriOptions } from '../options.ts'
+import type { DataStorage, FileEntry, Listing } from '../storage/types.ts'
+
+export type NumberArray = Uint8Array | Int8Array | Uint16Array | Int16Array | Uint32Array | Int32Array | Float32Array | Float64Array
+
+/** An array in row-major order. */
+export interface NdArray {
+  data: NumberArray
+  shape: number[]
+}
+
+/** One field of one record. A missing value is null, or NaN in a column that is a typed array. Booleans are 0 and 1. */
+export type Value = number | string | Uint8Array | NdArray | null
+
+/** The values of some fields for a list of records, by field name. */
+export type Columns = Record<string, ArrayLike<Value>>
+
+/** A column of a table, or the corresponding part of a record in another format. */
+export interface Field {
+  name: string
+  /** Values of `bytes` and `image` fields are `Uint8Array`s, and those of an `image` are an encoded file such as a JPEG. */
+  type: 'number' | 'string' | 'bytes' | 'image' | 'array'
+  /** For numbers and arrays: how the file stores them. It is undefined if the file does not say, as in CSV. */
+  elements?: 'uint8' | 'integer' | 'float'
+  /** For arrays: the shape of one value, with −1 for a size that varies. */
+  shape?: number[]
+  /** For arrays that are known to be images: the order of their axes. */
+  pixels?: 'chw' | 'hwc'
+  /** For integers that are class indices or token ids by definition: the number of classes and their names, where they are known. */
+  classes?: { count?: number; names?: string[] }
+  /** The field's purpose, if the format defines one. It is the default for `--input` and `--label`. */
+  role?: 'input' | 'label'
+}
+
+/**
+ * Describes where the records of one split are. It must be structured-cloneable, because it is cached on disk and sent to other threads.
+ */
+export interface SplitIndex<Details = unknown> {
+  count: number
+  fields: Field[]
+  /** Every file that the split reads, in a stable order. The fingerprint covers these, and only these are shared with other nodes. */
+  files: FileEntry[]
+  /**
+   * The number of records in each block, for a format that is read in blocks, such as Parquet's row groups. A block should decode to
+   * between 1 and 16 MB. Without this, records are read individually and shuffled completely.
+   */
+  blocks?: number[]
+  /** The approximate memory of all decoded blocks together, in bytes. It sets the size of the shuffle window. @default the files' size */
+  bytes?: number
+  details: Details
+}
+
+/** Reads the records of one split. It implements `readBlock` if the index has blocks, and `read` otherwise. */
+export interface RecordReader {
+  read?(ids: ArrayLike<number>, fields: string[], signal?: AbortSignal): Promise<Columns>
+  readBlock?(block: number, fields: string[], signal?: AbortSignal): Promise<Columns>
+  /** Names a record in a message, such as `train.csv, row 12` or `cats/7.jpg`. */
+  describe(id: number): string
+  close?(): Promise<void>
+}
+
+/** What a format or an encoding needs while a dataset is being indexed. */
+export interface IndexContext {
+  storage: DataStorage
+  options: UriOptions
+  /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
+  note(message: string): void
+  /**
+   * Reports a file or record that cannot be read and that the index leaves out, as in `cats/7.jpg: the file is empty`. After indexing, all
+   * of them are named in one error, or counted in a note if the user gave `--skip-bad`.
+   */
+  bad(message: string): void
+  signal?: AbortSignal | undefined
+  onProgress?(done: number, total: number): void
+}
+
+/** A file format. `index` runs once for a dataset, and `open` runs in every thread that reads it. */
+export interface Format<Details = unknown> {
+  /** The prefix that selects the format explicitly, as in `csv:data.txt`. */
+  name: string
+  /** Returns whether the listed files are in this format. It decides by their names and, if necessary, by their first bytes. */
+  recognizes(listing: Listing, storage: DataStorage): boolean | Promise<boolean>
+  /**
+   * Finds the splits and their records. Data with only one split is returned as `train`, whatever its name.
+   *
+   * @throws InvalidParametersError, MalformedError or TooLargeError that names the file, the cause and the fix
+   */
+  index(listing: Listing, context: IndexContext): Promise<{ train: SplitIndex<Details>; test?: SplitIndex<Details> }>
+  open(index: SplitIndex<Details>, storage: DataStorage): RecordReader | Promise<RecordReader>
+  /** Returns the digest that gradmesh 0.1.0 computed for these splits, or undefined if that release could not read them. */
+  releasedDigest?(train: SplitIndex<Details>, test: SplitIndex<Details>, storage: DataStorage): Promise<string | undefined>
+}

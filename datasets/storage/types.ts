@@ -1,0 +1,54 @@
+/** A file or object. It is plain data, so it can be stored in an index and sent to another thread. */
+export interface FileEntry {
+  /** The absolute path or the URL from which the file is read. It contains no credentials. */
+  url: string
+  /** The path below the listed folder, with `/` between its parts. For a single file, this is its base name. */
+  name: string
+  /** The path as the user would write it, for messages. */
+  displayName: string
+  size: number
+  /** The server's ETag. It is part of the fingerprint, and a read fails if it has changed. */
+  etag?: string
+  /** The modification time in milliseconds. It invalidates caches but is not part of the fingerprint, because copies differ in it. */
+  modified?: number
+}
+
+/** The files that a path, URL or glob pattern names. */
+export interface Listing {
+  kind: 'file' | 'folder' | 'glob'
+  /** The absolute path or URL of the folder that the files' names are relative to. */
+  base: string
+  displayName: string
+  /** All files at any depth, sorted by name in UTF-16 code unit order. Hidden files and folders are left out. */
+  files: FileEntry[]
+  /** The names of the folders that contain no files, where the storage has folders. */
+  emptyFolders: string[]
+}
+
+export interface ReadOptions {
+  signal?: AbortSignal | undefined
+}
+
+/** Lists files and reads byte ranges. Implementations retry transient failures. */
+export interface Storage {
+  /**
+   * @param location - a file, a folder or a glob pattern
+   * @throws NotFoundError if it names nothing, InvalidParametersError if access is denied, UnreachableError if a server does not respond
+   */
+  list(location: string, options?: ReadOptions): Promise<Listing>
+  /** Returns the file at `location`, or undefined if there is no such file. */
+  stat(location: string, options?: ReadOptions): Promise<FileEntry | undefined>
+  /**
+   * Returns exactly `length` bytes. The caller must not modify them.
+   *
+   * @throws MalformedError if the file is shorter or has changed since it was listed
+   */
+  read(file: FileEntry, offset: number, length: number, options?: ReadOptions): Promise<Uint8Array>
+  close(): Promise<void>
+}
+
+/** The storage that datasets read from. It accepts every supported kind of location. */
+export interface DataStorage extends Storage {
+  /** Returns the path of the file on this machine, for libraries that cannot read byte ranges. A remote file is downloaded first. */
+  localPath(file: FileEntry, options?: ReadOptions): Promise<string>
+}
