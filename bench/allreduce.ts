@@ -1,15 +1,18 @@
 /**
- * Time of an allreduce between processes of this machine: the trainers' own strategy, driver and channels, beside OpenMPI's MPI_Allreduce over
- * shared memory and TCP, and Gloo through PyTorch, in the same run.
+ * Measures an allreduce between processes of this machine, with the trainers' own code, next to OpenMPI and PyTorch's Gloo.
  *
- *   npm run bench -- allreduce [--ranks 2,4] [--sizes 4096,1048576,26214400,104857600] [--repeats 9] [--over shm,stream,plain,segments] [--peers mpi,gloo] [--json]
+ *   npm run bench -- allreduce [--ranks 2,4] [--sizes 4096,1048576] [--repeats 9] [--over shm,stream,plain,segments] [--peers mpi,gloo]
+ *   npm run bench -- allreduce --delays 0,1,10
  *
- * Sizes are bytes of float32. A time is that from the call on rank 0 to the moment when its sum is whole and its array free again, the median of the
- * repeats. GB/s is bus bandwidth: 2(p−1)/p · bytes / time, GB are 10⁹ bytes. `shm` sums in memory that the ranks share, `stream` is encrypted, `plain` is
- * the same with copies in the cipher's place, which only a benchmark can have; `segments` is encrypted and goes over the channels, as it does where there are no lanes for sums;
- * `cipher` is what encrypting and decrypting a rank's bytes takes alone.
+ * Sizes are in bytes. A time is the median from the call on one rank until its sum is complete and its array is free again. GB/s is the bus
+ * bandwidth, 2(p−1)/p · bytes / time. `--json` prints one object per row.
+ *
+ * `shm` is the shared-memory allreduce, `stream` the native TCP allreduce, `plain` the same without encryption, and `segments` the allreduce
+ * over channels. `cipher` is the time to encrypt and decrypt one rank's bytes.
+ *
+ * `--delays` compares `stream` with `segments` between two network namespaces, for each one-way delay in milliseconds. It needs root.
  */
-import { type ChildProcess, fork, spawnSync } from 'node:child_process'
+import { type ChildProcess, spawn, spawnSync } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -23,23 +26,27 @@ import { availableTransports, createBulkEndpoint, type FabricChoice } from '../m
 import { CIPHER_KEY_BYTES, createArena, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 import { pythonWithTorch } from '../test/models/pytorch/python.ts'
+import { type LinkedHost, withLink } from './allreduce-run.ts'
 
 const { values } = parseArgs({
   options: {
     ranks: { type: 'string', default: '2,4' },
-    sizes: { type: 'string', default: '4096,1048576,26214400,104857600' },
+    sizes: { type: 'string' },
+    delays: { type: 'string' },
     repeats: { type: 'string', default: '9' },
     over: { type: 'string', default: 'shm,stream,plain' },
     peers: { type: 'string', default: 'mpi,gloo' },
     json: { type: 'boolean', default: false },
-    rank: { type: 'string' }
+    listen: { type: 'string' }
   }
 })
+values.sizes ??= values.delays === undefined ? '4096,1048576,26214400,104857600' : '4096,1048576,8388608'
 
 const numbers = (text: string) => text.split(',').map(Number)
-/** Before times are taken: at least so many rounds, and so many bytes, for the compiler to see the code. */
+/** The warm-up lets the compiler see the code. A delayed link is too slow for it, and only needs to open its congestion window. */
 const WARM_ROUNDS = 30
-const WARM_BYTES = 200e6
+const WARM_BYTES = 20e6
+const WARM_ROUNDS_WITH_DELAY = 4
 
 interface Row {
   who: string
@@ -85,7 +92,7 @@ function cipher(ranks: number): Row[] {
 
 /** One rank, told by the parent what to do. */
 async function serve(): Promise<void> {
-  const host = await createTestHost()
+  const host = await createTestHost(values.listen)
   const over = values.over!
   const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
   const endpoint = createBulkEndpoint(host, {
@@ -181,8 +188,15 @@ function ask(child: ChildProcess, order: Order): Promise<any> {
   })
 }
 
-async function own(ranks: number, over: string): Promise<Row[]> {
-  const children = Array.from({ length: ranks }, () => fork(import.meta.filename, ['--rank', '0', '--over', over]))
+function startRank(over: string, host?: LinkedHost): ChildProcess {
+  const enter = host === undefined ? [] : ['ip', 'netns', 'exec', host.namespace]
+  const node = [process.execPath, ...process.execArgv, import.meta.filename]
+  const [program, ...args] = [...enter, ...node, '--listen', host?.address ?? '127.0.0.1', '--over', over]
+  return spawn(program!, args, { stdio: ['ignore', 'inherit', 'inherit', 'ipc'] })
+}
+
+async function own(ranks: number, over: string, hosts: LinkedHost[] = [], delayMs = 0): Promise<Row[]> {
+  const children = Array.from({ length: ranks }, (_, rank) => startRank(over, hosts[rank]))
   const peers = await Promise.all(
     children.map(child => new Promise<{ peer: string; endpoints: string[] }>(resolve => child.once('message', resolve)))
   )
@@ -190,7 +204,7 @@ async function own(ranks: number, over: string): Promise<Row[]> {
   await Promise.all(children.map(child => ask(child, { peers, over })))
   const rows: Row[] = []
   for (const [i, bytes] of numbers(values.sizes!).entries()) {
-    const warm = Math.max(WARM_ROUNDS, Math.ceil(WARM_BYTES / bytes / 10))
+    const warm = delayMs > 0 ? WARM_ROUNDS_WITH_DELAY : Math.max(WARM_ROUNDS, Math.ceil(WARM_BYTES / bytes))
     const order = { bytes, rounds: Number(values.repeats), warm, generation: i + 1 }
     const results: { times: number[]; delay: number }[] = await Promise.all(children.map(child => ask(child, order)))
     rows.push(row(over, ranks, bytes, median(results[0]!.times), Math.max(...results.map(result => result.delay))))
@@ -199,7 +213,22 @@ async function own(ranks: number, over: string): Promise<Row[]> {
   return rows
 }
 
-/** OpenMPI, by a program that is compiled here. */
+/** Prints the times of the native TCP allreduce and of the allreduce over channels, on a link with the given delay. */
+async function compareOnLink(delayMs: number, scratch: string): Promise<void> {
+  await withLink(delayMs, scratch, async hosts => {
+    const native = await own(2, 'stream', hosts, delayMs)
+    const channels = await own(2, 'segments', hosts, delayMs)
+    for (const [i, { bytes, milliseconds: nativeMs }] of native.entries()) {
+      const channelsMs = channels[i]!.milliseconds
+      const times = `native ${nativeMs.toFixed(2).padStart(8)} ms  channels ${channelsMs.toFixed(2).padStart(8)} ms`
+      const saved = `native saves ${(100 * (1 - nativeMs / channelsMs)).toFixed()} %`
+      const line = `delay ${`${delayMs}`.padStart(3)} ms  ${`${bytes}`.padStart(10)} B  ${times}  ${saved}`
+      console.log(values.json ? JSON.stringify({ delayMs, bytes, nativeMs, channelsMs }) : line)
+    }
+  })
+}
+
+/** Compiles and runs the OpenMPI benchmark. */
 function mpi(ranks: number, scratch: string): Row[] | string {
   const program = join(scratch, 'mpi')
   if (spawnSync('mpicc', ['-O2', join(import.meta.dirname, 'allreduce-mpi.c'), '-o', program]).status !== 0) {
@@ -275,16 +304,18 @@ async function main(): Promise<void> {
     console.log(`${cpus()[0]?.model}, ${availableParallelism()} cores, Node ${process.version}, median of ${values.repeats}`)
   const scratch = mkdtempSync(join(tmpdir(), 'gradmesh-bench-'))
   try {
-    for (const ranks of numbers(values.ranks!)) {
-      for (const over of values.over!.split(',')) show(await own(ranks, over))
-      if (values.over!.includes('plain')) show(cipher(ranks))
-      if (values.peers!.includes('mpi')) show(mpi(ranks, scratch))
-      if (values.peers!.includes('gloo')) show(await gloo(ranks))
-    }
+    if (values.delays !== undefined) for (const delayMs of numbers(values.delays)) await compareOnLink(delayMs, scratch)
+    else
+      for (const ranks of numbers(values.ranks!)) {
+        for (const over of values.over!.split(',')) show(await own(ranks, over))
+        if (values.over!.includes('plain')) show(cipher(ranks))
+        if (values.peers!.includes('mpi')) show(mpi(ranks, scratch))
+        if (values.peers!.includes('gloo')) show(await gloo(ranks))
+      }
   } finally {
     rmSync(scratch, { recursive: true, force: true })
   }
   process.exit()
 }
 
-await (values.rank === undefined ? main() : serve())
+await (values.listen === undefined ? main() : serve())

@@ -6,9 +6,9 @@ import { createLibp2p } from 'libp2p'
 import { type BulkChannel, type BulkEndpoint, type BulkEndpointOptions, createBulkEndpoint } from '../../../mesh/bulk/index.ts'
 
 /** A plain host on loopback: TCP, Noise, yamux, and none of libp2p's limits that a test would run into. */
-export function createTestHost(): Promise<Libp2p> {
+export function createTestHost(address = '127.0.0.1'): Promise<Libp2p> {
   return createLibp2p({
-    addresses: { listen: ['/ip4/127.0.0.1/tcp/0'] },
+    addresses: { listen: [`/ip4/${address}/tcp/0`] },
     transports: [tcp()],
     connectionEncrypters: [noise()],
     streamMuxers: [yamux()],
