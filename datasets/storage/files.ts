@@ -1,8 +1,11 @@
 import { constants } from 'node:fs'
-import { type FileHandle, open, realpath, stat } from 'node:fs/promises'
+import { type FileHandle, open, stat } from 'node:fs/promises'
 import path from 'node:path'
-import { AbortedError, contains, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
+import { AbortedError, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
 import { printable } from '../options.ts'
+import { DataRoots, unreadableError } from './roots.ts'
+
+export { unreadableError }
 
 /** A folder that exists and that the node is allowed to read. */
 export interface Folder {
@@ -31,23 +34,19 @@ export interface SourceFile {
  */
 export async function findFolder(given: string, dataRoots: string[] | undefined, file?: string): Promise<Folder> {
   const displayName = printable(given)
-  const roots = dataRoots === undefined ? undefined : await realRoots(dataRoots)
-  const candidates = roots === undefined ? [path.resolve(given)] : inRoots(given, dataRoots!, roots)
-  if (candidates.length === 0) throw outsideRootsError(displayName)
+  const roots = new DataRoots(dataRoots)
   let first: Folder | undefined
-  for (const candidate of candidates) {
-    const real = await realPathIfExists(candidate, displayName)
+  for (const candidate of roots.candidates(given, displayName)) {
+    const real = roots.realPath(candidate, displayName)
     if (real === undefined) continue
-    if (roots !== undefined && !roots.some(root => contains(root, real))) throw outsideRootsError(displayName)
     if (!(await stat(real)).isDirectory())
       throw new InvalidParametersError(`'${displayName}' is not a folder; specify the folder that contains the files`)
-    const folder = { path: real, displayName, roots }
-    if (file === undefined || (await realPathIfExists(path.join(real, file), displayName)) !== undefined) return folder
+    const folder = { path: real, displayName, roots: roots.confined ? roots.resolveRoots() : undefined }
+    if (file === undefined || roots.realPath(path.join(real, file), displayName) !== undefined) return folder
     first ??= folder
   }
   if (first !== undefined) return first
-  const place =
-    roots === undefined ? `the path resolves to ${printable(candidates[0]!)}` : `searched the data roots ${dataRoots!.join(', ')}`
+  const place = roots.describeSearch(given)
   throw new NotFoundError(`there is no folder '${displayName}': ${place}; check the path, or create it and put the files there`)
 }
 
@@ -60,9 +59,8 @@ export async function findFolder(given: string, dataRoots: string[] | undefined,
 export async function openFirst(folder: Folder, names: string[]): Promise<SourceFile | undefined> {
   for (const name of names) {
     const displayName = path.join(folder.displayName, name)
-    const real = await realPathIfExists(path.join(folder.path, name), displayName)
+    const real = new DataRoots(folder.roots).realPath(path.join(folder.path, name), displayName)
     if (real === undefined) continue
-    if (folder.roots !== undefined && !folder.roots.some(root => contains(root, real))) throw outsideRootsError(displayName)
     let handle: FileHandle
     try {
       // Do not follow a symbolic link that was created after the check above, and do not block on a named pipe.
@@ -91,42 +89,4 @@ export async function readFully(file: SourceFile, into: Uint8Array, position: nu
     if (bytesRead === 0) throw new MalformedError(`${file.displayName}: is truncated: expected ${file.size} bytes, found ${position + got}`)
     got += bytesRead
   }
-}
-
-async function realRoots(dataRoots: string[]): Promise<string[]> {
-  const real = await Promise.all(dataRoots.map(root => realPathIfExists(path.resolve(root), root)))
-  return real.filter(root => root !== undefined)
-}
-
-/** Returns candidate paths without accessing the disk: one per root for a relative path, or the path itself if it is inside a root. */
-function inRoots(given: string, dataRoots: string[], realRoots: string[]): string[] {
-  const roots = dataRoots.map(root => path.resolve(root))
-  if (!path.isAbsolute(given)) return roots.map(root => path.resolve(root, given)).filter((at, i) => contains(roots[i]!, at))
-  const at = path.resolve(given)
-  return [...roots, ...realRoots].some(root => contains(root, at)) ? [at] : []
-}
-
-async function realPathIfExists(at: string, displayName: string): Promise<string | undefined> {
-  try {
-    return await realpath(at)
-  } catch (error) {
-    const code = (error as NodeJS.ErrnoException).code
-    if (code === 'ENOENT' || code === 'ENOTDIR') return undefined
-    throw unreadableError(displayName, error)
-  }
-}
-
-function outsideRootsError(displayName: string): Error {
-  return new InvalidParametersError(
-    `'${displayName}' is outside this node's data roots; move the data into a data root, or start the node with --data-root`
-  )
-}
-
-/** Creates the error for a path that exists but cannot be read. */
-export function unreadableError(displayName: string, error: unknown): Error {
-  const code = (error as NodeJS.ErrnoException).code ?? 'unknown error'
-  const why = code === 'EACCES' || code === 'EPERM' ? 'permission denied' : code
-  return new InvalidParametersError(`'${printable(displayName)}' cannot be read (${why}); check its owner and permissions`, {
-    cause: error
-  })
 }

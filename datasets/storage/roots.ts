@@ -1,0 +1,85 @@
+import { realpathSync } from 'node:fs'
+import path from 'node:path'
+import { contains, InvalidParametersError } from '../../common/index.ts'
+import { printable } from '../options.ts'
+import { isRemote } from './location.ts'
+
+/** Confines local paths to a node's data roots. Without roots, every path is allowed. */
+export class DataRoots {
+  private readonly roots: string[] | undefined
+  private realRoots: string[] | undefined
+
+  constructor(dataRoots: string[] | undefined) {
+    this.roots = dataRoots?.filter(root => !isRemote(root)).map(root => path.resolve(root))
+  }
+
+  get confined(): boolean {
+    return this.roots !== undefined
+  }
+
+  /**
+   * Returns the absolute paths that `given` may stand for, in order: one per root for a relative path. It does not access `given`.
+   *
+   * @throws InvalidParametersError if the text of the path alone leads outside the roots
+   */
+  candidates(given: string, displayName: string): string[] {
+    if (this.roots === undefined) return [path.resolve(given)]
+    const inside = path.isAbsolute(given)
+      ? [path.resolve(given)].filter(at => [...(this.roots ?? []), ...this.resolveRoots()].some(root => contains(root, at)))
+      : this.roots.flatMap(root => (contains(root, path.resolve(root, given)) ? [path.resolve(root, given)] : []))
+    if (inside.length === 0) throw outsideRootsError(displayName)
+    return inside
+  }
+
+  /**
+   * Resolves all symbolic links in the absolute path `at`.
+   *
+   * @returns undefined if the path does not exist
+   * @throws InvalidParametersError if the result is outside the roots
+   */
+  realPath(at: string, displayName: string): string | undefined {
+    const real = realPathIfExists(at, displayName)
+    if (real === undefined || this.roots === undefined) return real
+    // A root may have been created or mounted since the last call.
+    const inside = (roots: string[] = []): boolean => roots.some(root => contains(root, real))
+    if (inside(this.realRoots) || inside(this.resolveRoots())) return real
+    throw outsideRootsError(displayName)
+  }
+
+  /** Says where `given` was looked for, for a message. */
+  describeSearch(given: string): string {
+    if (this.roots === undefined) return `the path resolves to ${printable(path.resolve(given))}`
+    return `searched the data roots ${this.roots.join(', ')}`
+  }
+
+  /** Returns the real paths of the roots that exist. */
+  resolveRoots(): string[] {
+    this.realRoots = (this.roots ?? []).flatMap(root => realPathIfExists(root, root) ?? [])
+    return this.realRoots
+  }
+}
+
+function realPathIfExists(at: string, displayName: string): string | undefined {
+  try {
+    return realpathSync.native(at)
+  } catch (error) {
+    const { code } = error as NodeJS.ErrnoException
+    if (code === 'ENOENT' || code === 'ENOTDIR' || code === 'ELOOP' || code === 'ENAMETOOLONG') return undefined
+    throw unreadableError(displayName, error)
+  }
+}
+
+function outsideRootsError(displayName: string): Error {
+  return new InvalidParametersError(
+    `'${displayName}' is outside this node's data roots; move the data into a data root, or start the node with --data-root`
+  )
+}
+
+/** Creates the error for a path that exists but cannot be read. */
+export function unreadableError(displayName: string, error: unknown): Error {
+  const code = (error as NodeJS.ErrnoException).code ?? 'unknown error'
+  const why = code === 'EACCES' || code === 'EPERM' ? 'permission denied' : code
+  return new InvalidParametersError(`'${printable(displayName)}' cannot be read (${why}); check its owner and permissions`, {
+    cause: error
+  })
+}
