@@ -21,7 +21,7 @@
  * console.log(result.time, result.wire, result.hash)
  */
 
-export { evaluatorOf } from '../../actors/training/job/group.ts'
+export { evaluatorOf } from '../../actors/jobs/coordinator/group.ts'
 export {
   checkBackupWorkers,
   defaultSegmentSize,

@@ -1,4 +1,4 @@
-import { type Progress, samplesOf } from '../../actors/training/job/records.ts'
+import { type Progress, samplesOf } from '../../actors/jobs/records.ts'
 import { type BatchSlice, BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, MAX_STALENESS } from './accounts.ts'

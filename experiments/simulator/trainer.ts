@@ -1,4 +1,4 @@
-import type { Progress } from '../../actors/training/job/records.ts'
+import type { Progress } from '../../actors/jobs/records.ts'
 import type { Range, StrategyEvent } from '../../actors/training/strategies/index.ts'
 import type { BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import type { Rng } from '../../common/index.ts'

@@ -1,4 +1,4 @@
-import type { Work } from '../job/records.ts'
+import type { Work } from '../../jobs/records.ts'
 
 /** A trainer reports a rate of 0 when its last step is this old, or three times as old as its steps take if that is longer. */
 const IDLE_AFTER_MS = 3000

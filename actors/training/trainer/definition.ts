@@ -1,6 +1,6 @@
 import type { DataFolders } from '../../../datasets/index.ts'
+import type { Progress } from '../../jobs/records.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
-import type { Progress } from '../job/records.ts'
 import type { EventLoopDelay, FabricChoice, JobEvent } from '../service-types.ts'
 import type { BulkPorts } from './network/bulk-ports.ts'
 

@@ -1,7 +1,7 @@
 import { InvalidParametersError, type Logger } from '../../../common/index.ts'
+import type { Score, Work } from '../../jobs/records.ts'
 import type { Handle } from '../../runtime/index.ts'
 import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
-import type { Score, Work } from '../job/records.ts'
 import type { JobEvent } from '../service-types.ts'
 import type { Evaluation, TrainerNotice } from './definition.ts'
 import type { EvaluatorCalls } from './evaluator.ts'

@@ -1,4 +1,4 @@
-import type { GroupRecord } from '../../../actors/training/job/records.ts'
+import type { GroupRecord } from '../../../actors/jobs/records.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
 
 export interface TrainerOptions {

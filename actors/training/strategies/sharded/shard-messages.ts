@@ -1,5 +1,5 @@
 import { MAX_TRAINERS } from '../../../../common/index.ts'
-import { Reader, Writer } from '../../bytes.ts'
+import { Reader, Writer } from '../../../jobs/bytes.ts'
 import type { StrategyEffect } from '../strategy.ts'
 
 const kinds = ['push', 'exchange', 'fetch', 'reply', 'moved', 'hello', 'rest', 'query', 'have', 'give', 'ended', 'leave'] as const

@@ -18,10 +18,11 @@
  * When the ledger has finished the last epoch, `#finish` averages the replicas (`collectModel`) and writes the model (`Reporter.finish`).
  */
 import { AbortedError, pause } from '../../../../common/index.ts'
+import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
+import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
+import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
-import { evaluatorOf } from '../../job/group.ts'
-import { type Progress, samplesOf, samplesPerStep } from '../../job/records.ts'
-import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../ledger/index.ts'
+import { samplesPerStep } from '../../job/records.ts'
 import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas, TAIL } from '../arenas.ts'
 import type { TrainerMessage } from '../network/messages.ts'

@@ -1,5 +1,6 @@
 import { stepSlice } from '../../../../datasets/index.ts'
-import { type Progress, samplesPerStep } from '../../job/records.ts'
+import type { Progress } from '../../../jobs/records.ts'
+import { samplesPerStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
 type Positions = [start: number, end: number]

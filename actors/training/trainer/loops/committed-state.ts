@@ -1,4 +1,4 @@
-import type { Progress } from '../../job/records.ts'
+import type { Progress } from '../../../jobs/records.ts'
 import type { StateArenas } from '../arenas.ts'
 import type { TrainingRun } from '../run.ts'
 

@@ -1,4 +1,4 @@
-import { type Ledger, sampleCounts } from '../../ledger/index.ts'
+import { type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 
 /** Reports the sample counts of an asynchronous job's epochs. An epoch is reported again only if its counts have changed. */
 export class EpochReports {

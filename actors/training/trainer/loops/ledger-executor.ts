@@ -1,6 +1,4 @@
 import { Timers } from '../../../../common/index.ts'
-import type { SavedRun } from '../../checkpoint/saved-run.ts'
-import { rangeSizeOf } from '../../job/records.ts'
 import {
   createLedgerCore,
   type Ledger,
@@ -9,7 +7,9 @@ import {
   type LedgerState,
   ledgerStep,
   resumeLedger
-} from '../../ledger/index.ts'
+} from '../../../jobs/ledger/index.ts'
+import type { SavedRun } from '../../checkpoint/saved-run.ts'
+import { rangeSizeOf } from '../../job/records.ts'
 import type { TrainingRun } from '../run.ts'
 import type { SessionInit } from './synchronous.ts'
 

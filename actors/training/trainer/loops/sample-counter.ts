@@ -1,5 +1,5 @@
 import { invariant } from '../../../../common/index.ts'
-import { type Progress, samplesOf } from '../../job/records.ts'
+import { type Progress, samplesOf } from '../../../jobs/records.ts'
 
 /** The number of samples whose gradients were applied in a finished epoch. */
 export interface EpochCount {

@@ -1,4 +1,4 @@
-import type { Progress } from '../../job/records.ts'
+import type { Progress } from '../../../jobs/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
 /** The tasks that are due at a step boundary. */

@@ -19,12 +19,12 @@
  * which calls `#commitRound`. `end` can interrupt the loop anywhere except within `#apply`, and rolls back uncommitted local steps.
  */
 import { AbortedError, type Clock, type Logger, type Rng } from '../../../../common/index.ts'
+import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
+import { type GroupMember, type GroupRecord, parseProgress, samplesOf } from '../../../jobs/records.ts'
 import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
 import { joinNativeAllreduce, type NativeAllreduce } from '../../collectives/native/allreduce.ts'
 import { describeSharedMemory } from '../../collectives/native/shared-memory.ts'
 import type { Batch, Outcome } from '../../engines/engine.ts'
-import { evaluatorOf } from '../../job/group.ts'
-import { type GroupMember, type GroupRecord, parseProgress, samplesOf } from '../../job/records.ts'
 import { type ExchangeStrategy, matricesOf, strategyNamed, view } from '../../strategies/index.ts'
 import { bytesOf, resizeArenas, type StateArenas, TAIL } from '../arenas.ts'
 import type { TrainerMessage } from '../network/messages.ts'

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { commit, createLedger } from '../../../../actors/training/ledger/index.ts'
+import { commit, createLedger } from '../../../../actors/jobs/ledger/index.ts'
 import { EpochReports } from '../../../../actors/training/trainer/loops/epoch-reports.ts'
 
 t.test('the epochs of a run are told when they have changed, not those of the run that it goes on from', async t => {

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { type Progress, samplesOf } from '../../../../actors/training/job/records.ts'
+import { type Progress, samplesOf } from '../../../../actors/jobs/records.ts'
 import { SampleCounter } from '../../../../actors/training/trainer/loops/sample-counter.ts'
 
 const SIZE = 20

@@ -1,7 +1,7 @@
 // Who trains which samples, where the last ones of a step may be left out: every sample counts once an epoch.
 import assert from 'node:assert/strict'
 import t from 'tap'
-import { type Progress, parseProgress, samplesOf } from '../../../../actors/training/job/records.ts'
+import { type Progress, parseProgress, samplesOf } from '../../../../actors/jobs/records.ts'
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng } from '../../../../common/index.ts'
 
