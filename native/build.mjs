@@ -1,5 +1,6 @@
-// `node native/build.mjs [--optional] [--quiet]`: builds the parts of the addon that this machine can build, from headers that come
-// with npm packages. Nothing is downloaded. With --optional a failure is one line and no error: the TypeScript twins do the work then.
+// `node native/build.mjs [--optional] [--quiet]` builds the parts of the addon that this machine supports, with headers from npm packages.
+// It downloads nothing. With --optional, a failure prints one line and is not an error, because gradmesh then uses its TypeScript
+// fallbacks.
 import { execFileSync, spawnSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync } from 'node:fs'
@@ -9,25 +10,29 @@ import { pathToFileURL } from 'node:url'
 import { artifactOf, root, sourcesOf } from './artifact.mjs'
 
 /**
- * The loadable parts, each a folder of native/src with its own module. `needs` says why a part cannot be built here, or undefined.
+ * The parts of the addon. Each is a folder of native/src and a separate module. `needs` returns the reason why a part cannot be built on
+ * this machine, or undefined.
  */
 export const parts = {
   core: { needs: () => undefined, flags: [] },
   cuda: { needs: () => (process.platform === 'linux' ? undefined : 'CUDA needs Linux'), flags: ['-ldl'] },
   shm: { needs: () => (process.platform === 'linux' ? undefined : 'shared memory between processes needs Linux'), flags: [] },
   ucx: {
-    needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : "UCX's headers are absent (Debian: apt-get install libucx-dev)"),
+    needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : "the UCX headers are missing (Debian: apt-get install libucx-dev)"),
     flags: ['-ldl']
   }
 }
 
-/** Whether a header lies where the compiler looks for those of libraries. */
+/** Returns whether a header is on the compiler's include path. */
 function hasHeader(name) {
   const folders = ['/usr/include', '/usr/local/include', ...(process.env.CPATH?.split(':') ?? [])]
   return folders.some(folder => existsSync(join(folder, name)))
 }
 
-/** No fast-math and no contraction: the bits are those of the TypeScript twins. Errno and traps of the C library are used nowhere. */
+/**
+ * Fast-math and contraction are off, so that results match the TypeScript reference implementations bit for bit. No code uses errno from
+ * math functions, or floating-point traps.
+ */
 const FLAGS = [
   ...['-std=c++17', '-O2', '-Wno-psabi', '-ftree-vectorize', '-ffp-contract=off', '-fno-math-errno', '-fno-trapping-math', '-fPIC'],
   ...[
@@ -38,14 +43,14 @@ const FLAGS = [
     '-Wno-maybe-uninitialized',
     '-pthread',
     '-DNAPI_VERSION=8',
-    // a thread or memory that there is not becomes an Error of JavaScript, where it would end the process
+    // A failure to start a thread or allocate memory becomes a JavaScript Error instead of ending the process.
     '-DNODE_ADDON_API_CPP_EXCEPTIONS_ALL',
-    // a thread that is being ended takes no exceptions: without this the process ends with it
+    // A worker thread that is being terminated cannot receive exceptions. Without this flag, throwing one would end the process.
     '-DNODE_API_SWALLOW_UNTHROWABLE_EXCEPTIONS'
   ]
 ]
 
-/** Instructions that a file may use; it is entered only where the processor has them. Contraction stays off: no FMA. */
+/** The instruction sets that each file may use. Its code only runs on processors that have them. FMA stays off, to prevent contraction. */
 const levels = {
   x64: {
     'avx2.cc': ['-mavx2', '-mf16c', '-mno-fma'],
@@ -53,7 +58,7 @@ const levels = {
   }
 }
 
-/** The flags of one file, for builds of other kinds too. */
+/** Returns the compiler flags of one file. Other builds, such as those with sanitizers, also use them. */
 export function flagsOf(file) {
   return [...FLAGS, ...(levels[process.arch]?.[basename(file)] ?? [])]
 }
@@ -64,19 +69,19 @@ export function findCompiler() {
     const { status, stdout } = spawnSync(command, ['--version'], { encoding: 'utf8' })
     if (status !== 0) continue
     const version = stdout.split('\n')[0]
-    // GCC's own estimate at -O2 refuses loops whose length it does not know.
+    // At -O2, GCC's default cost model does not vectorize loops of unknown length.
     return { command, version, extra: /clang/i.test(stdout) ? [] : ['-fvect-cost-model=dynamic'] }
   }
   return undefined
 }
 
-/** Folders of Node-API's headers, from the packages that carry them. */
+/** Returns the folders of the Node-API headers in the packages that provide them. */
 async function includes() {
   const [addonApi, headers] = await Promise.all([import('node-addon-api'), import('node-api-headers')])
   return [addonApi.default.include_dir, headers.default.include_dir].map(folder => `-I${folder}`)
 }
 
-/** A part may have been built on a system with newer libraries. */
+/** Checks that a part loads, because it may have been built on a system with newer libraries. */
 function loads(path) {
   try {
     createRequire(import.meta.url)(path)
@@ -87,9 +92,9 @@ function loads(path) {
 }
 
 /**
- * Builds what is not built yet.
+ * Builds the parts that have not been built yet.
  *
- * @returns {Promise<{ part: string, path?: string, problem?: string, built: boolean }[]>} what became of each part
+ * @returns {Promise<{ part: string, path?: string, problem?: string, built: boolean }[]>} the outcome for each part
  */
 export async function buildAll({ say = () => {} } = {}) {
   const results = []
@@ -105,7 +110,7 @@ export async function buildAll({ say = () => {} } = {}) {
         results.push({ part, problem, built: false })
         continue
       }
-      say(`building the native layer: ${part}`)
+      say(`building the native addon: ${part}`)
       await build(part, path, flags)
       results.push({ part, path, built: true })
     } catch (error) {
@@ -137,13 +142,13 @@ async function build(part, path, flags) {
   }
   const link = process.platform === 'darwin' ? ['-bundle', '-undefined', 'dynamic_lookup'] : ['-shared']
   compile(compiler.command, [...link, ...objects, '-pthread', ...flags.filter(flag => flag.startsWith('-l'))], path)
-  // What was built of other sources is never loaded again.
+  // Delete the builds of other source versions, which are never loaded again.
   for (const name of readdirSync(folder)) {
     if (name.startsWith(`${part}-`) && name.endsWith('.node') && name !== basename(path)) rmSync(join(folder, name), { force: true })
   }
 }
 
-/** Writes to a name of its own first: two builds at once must not see each other's halves. */
+/** Writes to a temporary file first, so that concurrent builds never see each other's incomplete output. */
 function compile(command, args, output) {
   const temporary = `${output}.${process.pid}.part`
   try {
@@ -165,11 +170,11 @@ if (process.argv[1] !== undefined && import.meta.url === pathToFileURL(process.a
   try {
     for (const { part, problem } of await buildAll({ say: text => console.error(text) })) {
       if (problem === undefined) continue
-      console.error(`native layer, ${part}: not built: ${problem}`)
+      console.error(`the ${part} part of the native addon was not built: ${problem}`)
       failed ||= part === 'core'
     }
   } catch (error) {
-    console.error(`native layer: not built: ${error.message}`)
+    console.error(`the native addon was not built: ${error.message}`)
     failed = true
   }
   if (failed && optional) console.error('gradmesh runs without it, more slowly')

@@ -1,5 +1,5 @@
 #pragma once
-// A JavaScript function that threads of the addon call.
+// Lets the addon's threads call a JavaScript function.
 #include <functional>
 #include <utility>
 #include <vector>
@@ -9,8 +9,9 @@
 namespace gradmesh {
 
 /**
- * Calls from any thread, carried out on the event loop; they keep no process alive. Node frees what is behind them when an environment (a
- * process or a worker thread) ends, before it finalizes objects: so whoever calls is stopped by `last`, which runs earlier than that.
+ * Queues calls from any thread and runs them on the event loop. They do not keep the process alive. When an environment (a process or a
+ * worker thread) exits, Node frees the queue before it finalizes objects. The `last` callback runs before that, and must stop the calling
+ * threads.
  */
 class Calls {
  public:
@@ -19,28 +20,31 @@ class Calls {
   Calls& operator=(const Calls&) = delete;
   ~Calls() { end(); }
 
-  /** @param last - called at most once, where the environment goes before `end`: no thread may call when it returns */
+  /** @param last - called at most once, if the environment exits before `end` is called. No thread may make a call after it returns. */
   void begin(Napi::Env env, const Napi::Function& callback, const char* name, std::function<void()> last) {
     function_ = Napi::ThreadSafeFunction::New(env, callback, name, 0, 1);
     function_.Unref(env);
     last_ = std::move(last);
     env_ = env;
-    // hooks run in the opposite order: this one before that of the function above
+    // Cleanup hooks run in reverse order, so this one runs before the hook of the function created above.
     napi_add_env_cleanup_hook(env_, &Calls::atExit, this);
   }
 
-  /** Has the function called on the event loop with what `arguments(env)` gives there, a vector of napi_value; never waits. Not after `end`. */
+  /**
+   * Calls the function on the event loop with the vector of napi_value that `arguments(env)` returns there. It never blocks, and must not
+   * be used after `end`.
+   */
   template <typename Arguments>
   void call(Arguments arguments) const {
     function_.NonBlockingCall([arguments](Napi::Env env, Napi::Function callback) {
       if (env == nullptr || callback == nullptr) return;
       const std::vector<napi_value> list = arguments(env);
-      // what it throws is the event loop's to report; an environment that ends calls nothing any more
+      // The event loop reports any exception that the function throws. An environment that is exiting makes no more calls.
       napi_call_function(env, env.Undefined(), callback, list.size(), list.data(), nullptr);
     });
   }
 
-  /** No thread calls any more. */
+  /** Call this once no thread makes calls any more. */
   void end() {
     if (env_ == nullptr) return;
     napi_remove_env_cleanup_hook(env_, &Calls::atExit, this);

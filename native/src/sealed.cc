@@ -22,7 +22,7 @@ namespace gradmesh {
 namespace {
 
 constexpr uint32_t MAGIC = 0x676d7368;  // "gmsh"
-// of linux/futex.h, which is a package of its own on Alpine
+// These constants are copied from linux/futex.h, which is a separate package on Alpine.
 constexpr int FUTEX_WAIT = 0, FUTEX_WAKE = 1;
 
 std::string because(const char* what) { return std::string(what) + ": " + std::strerror(errno); }
@@ -50,7 +50,7 @@ std::string createSealed(size_t length, const uint8_t* token, int* descriptor, S
   auto* header = reinterpret_cast<SealedHeader*>(mapping->base);
   std::memcpy(header->token, token, SEALED_TOKEN);
   header->magic = MAGIC;
-  // from here on only the mapping above writes
+  // After sealing, only the mapping above can write to the memory.
   if (fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_FUTURE_WRITE | F_SEAL_SEAL) != 0) {
     std::string problem = because("sealing shared memory (Linux 5.1 or newer is needed)");
     close(fd);
@@ -64,22 +64,22 @@ std::string createSealed(size_t length, const uint8_t* token, int* descriptor, S
 std::string attachSealed(int pid, int descriptor, size_t length, const uint8_t* token, SharedSealed* result) {
   char path[64];
   std::snprintf(path, sizeof path, "/proc/%d/fd/%d", pid, descriptor);
-  // never blocks on something that is no memory, and changes nothing that it opens
+  // With these flags, the call cannot block or have side effects if the descriptor is not memory.
   const int opened = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
-  if (opened < 0) return because("opening the other side's memory");
+  if (opened < 0) return because("opening the peer's memory");
   struct stat status;
   const int seals = fcntl(opened, F_GET_SEALS);
   const bool sound = seals >= 0 && (seals & F_SEAL_SHRINK) != 0 && fstat(opened, &status) == 0 && static_cast<size_t>(status.st_size) == length;
   void* at = sound ? mmap(nullptr, length, PROT_READ, MAP_SHARED, opened, 0) : MAP_FAILED;
-  std::string problem = !sound             ? "what the other side named is no sealed memory of the size it named"
-                        : at == MAP_FAILED ? because("mapping the other side's memory")
+  std::string problem = !sound             ? "the peer's descriptor is not sealed memory of the expected size"
+                        : at == MAP_FAILED ? because("mapping the peer's memory")
                                            : std::string();
   close(opened);
   if (!problem.empty()) return problem;
   auto mapping = std::make_shared<Sealed>(static_cast<uint8_t*>(at), length);
   auto* header = reinterpret_cast<const SealedHeader*>(mapping->base);
   if (header->magic != MAGIC || std::memcmp(header->token, token, SEALED_TOKEN) != 0)
-    return "what the other side named does not hold its token";
+    return "the peer's memory does not hold its token";
   *result = mapping;
   return {};
 }

@@ -1,5 +1,5 @@
 #pragma once
-// Memory that one process alone writes and others of its user on this host map for reading, and how one sleeps until a word in it moves.
+// Shared memory that one process writes and that other processes of the same user map read-only, and futex waits on words in it.
 #if defined(__linux__)
 #include <atomic>
 #include <cstddef>
@@ -9,16 +9,16 @@
 
 namespace gradmesh {
 
-/** Proves to a reader that it opened what it was told of. */
+/** The size of the token with which a reader verifies that it has opened the right memory. */
 constexpr size_t SEALED_TOKEN = 16;
 
-/** The first bytes of such memory. */
+/** The header at the start of sealed memory. */
 struct SealedHeader {
   uint32_t magic;
   alignas(16) uint8_t token[SEALED_TOKEN];
 };
 
-/** One mapping, unmapped when its last user goes. */
+/** A mapping that is unmapped when its last user releases it. */
 class Sealed {
  public:
   uint8_t* const base;
@@ -31,11 +31,11 @@ class Sealed {
 using SharedSealed = std::shared_ptr<Sealed>;
 
 /**
- * New memory of `length` zeros behind a header with `token`. It has no name in any file system, cannot shrink under a reader's feet, and
- * nobody but this mapping writes to it.
+ * Creates `length` bytes of zeroed memory that starts with a header containing `token`. The memory has no name in any file system, cannot
+ * shrink while it is being read, and can only be written through this mapping.
  *
- * @param descriptor - receives what others open it by; the caller closes it
- * @returns what went wrong, in words for a user; empty when nothing did
+ * @param descriptor - receives the descriptor through which other processes open the memory; the caller must close it
+ * @returns an error message for the user, or an empty string
  */
 std::string createSealed(size_t length, const uint8_t* token, int* descriptor, SharedSealed* result);
 
@@ -43,12 +43,12 @@ std::string createSealed(size_t length, const uint8_t* token, int* descriptor, S
 std::string attachSealed(int pid, int descriptor, size_t length, const uint8_t* token, SharedSealed* result);
 
 /**
- * Sleeps while `word` is `value`, at most `milliseconds`, or without a bound where that is negative. `word` may lie in memory that this
- * process only reads. May return early.
+ * Sleeps while `word` equals `value`, for at most `milliseconds`, or indefinitely if that is negative. `word` may be in read-only memory.
+ * The function may return early.
  */
 void sleepOn(const std::atomic<uint32_t>* word, uint32_t value, int milliseconds);
 
-/** Wakes whoever sleeps on `word`, in any process. */
+/** Wakes all threads that sleep on `word`, in any process. */
 void wakeAll(const std::atomic<uint32_t>* word);
 
 }  // namespace gradmesh

@@ -143,7 +143,7 @@ t.test('what travels is encrypted and counted; a piece that is changed, repeated
     if (problem === undefined) t.equal(broken, undefined)
     else {
       t.match(broken, { peer: 7, problem }, what)
-      t.throws(() => receiver.run([], () => {}), /no sum can begin now/)
+      t.throws(() => receiver.run([], () => {}), /cannot start/)
     }
     t.ok(same(array, new Float32Array(array.length).fill(1, 0, added)), `${what}: ${added} floats are added`)
     receiver.close()
@@ -157,7 +157,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   const sums = [createTcpAllreduce(arrayOf(8)), createTcpAllreduce(arrayOf(8))]
   const [sum] = sums
   await link(sums, 0, 1)
-  await t.rejects(link(sums, 0, 1), /such a lane already/)
+  await t.rejects(link(sums, 0, 1), /already attached/)
   await t.rejects(link(sums, 1, 0, randomBytes(31)), /a key has 32 bytes/)
   const [near, far] = await connection()
   t.throws(() => sum.attach(2, 'send', near.destroy(), null), /not a descriptor/)
@@ -165,8 +165,8 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   const refused = (slices: unknown, message: RegExp) => t.throws(() => sum.run(slices as LaneSlice[], () => t.fail('ended')), message)
   const send = (step: number) => ({ kind: 'send', peer: 1, step })
   refused(whole('send', 1, 9), /outside the array/)
-  refused([...whole('send', 1, 5), { start: 4, end: 8, actions: [] }], /on another one/)
-  refused(whole('reduce', 1, 8), /no such lane with rank 1/)
+  refused([...whole('send', 1, 5), { start: 4, end: 8, actions: [] }], /overlaps another slice/)
+  refused(whole('reduce', 1, 8), /no connection/)
   refused([{ start: 0, end: 8, actions: [send(1), send(0)] }], /out of order/)
   refused([{ start: 0, end: 8, actions: [{ ...send(0), kind: 'drop' }] }], /not an action/)
   refused([{ start: -1, end: 8, actions: [] }], /not an offset/)
@@ -174,7 +174,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   const running = run(sum, whole('send', 1, 8))
   refused([], /already in progress/)
   t.equal(await running, undefined)
-  await t.rejects(link(sums, 0, 5), /before the first sum/)
+  await t.rejects(link(sums, 0, 5), /before the first allreduce/)
   for (const sum of sums) sum.close()
   refused([], /closed/)
 })
@@ -188,7 +188,7 @@ t.test('who gives up writes no more, and the other ends without a sum', { skip }
   sums[0].run(ringOf(0, length), () => t.fail('told after its end'))
   sums[0].stop()
   arrays[0].fill(7)
-  t.throws(() => sums[0].run([], () => {}), /no sum can begin now/)
+  t.throws(() => sums[0].run([], () => {}), /cannot start/)
   const other = run(sums[1], ringOf(1, length))
   sums[0].close()
   t.match(await other, { peer: 0 })

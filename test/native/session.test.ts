@@ -54,17 +54,17 @@ for (const provider of ['cpu', 'cuda', 'webgpu']) {
 
 t.test('what is no model, or no tensor of its, is refused by name', { skip }, t => {
   t.throws(() => createSession(new Uint8Array(10), 1), /protobuf/i)
-  t.throws(() => createSession(training.train, 1, 'abacus'), /no session runs on abacus/)
+  t.throws(() => createSession(training.train, 1, 'abacus'), /unsupported execution provider: abacus/)
   const session = createSession(training.train, 1)!
   const feeds = feedsOf(2)
   const { name } = training.inputs.data
   const fetches = Object.fromEntries(session.outputNames.map(output => [output, null]))
   const refused = (tensor: unknown, why: RegExp) => t.throws(() => session.run({ ...feeds, [name]: tensor as ort.Tensor }, fetches), why)
   refused(undefined, new RegExp(`${name}.*missing`))
-  refused({ type: 'float32', dims: [2, 6], data: new Float64Array(12) }, /another type/)
-  refused({ type: 'float32', dims: [2, 7], data: new Float32Array(12) }, /another size/)
+  refused({ type: 'float32', dims: [2, 6], data: new Float64Array(12) }, /does not match its type/)
+  refused({ type: 'float32', dims: [2, 7], data: new Float32Array(12) }, /does not match its shape/)
   refused({ type: 'float32', dims: [-2, -6], data: new Float32Array(12) }, /shape/)
-  refused({ type: 'text', dims: [1], data: ['a'] }, /no numbers/)
+  refused({ type: 'text', dims: [1], data: ['a'] }, /needs a numeric type/)
   refused({ type: 'float32', dims: [2, 5], data: new Float32Array(10) }, /dimension/i)
   t.throws(() => session.run(feeds, { ...fetches, [session.outputNames[0]!]: new ort.Tensor('float32', new Float32Array(99), [99]) }))
   t.equal(Object.keys(session.run(feeds, fetches)).length, session.outputNames.length, 'it still runs')

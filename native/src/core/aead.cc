@@ -11,7 +11,7 @@ namespace gradmesh {
 namespace {
 
 constexpr size_t NONCE = 12;
-/** EVP_CTRL_AEAD_GET_TAG and EVP_CTRL_AEAD_SET_TAG: the same since OpenSSL 1.1. */
+/** The values of EVP_CTRL_AEAD_GET_TAG and EVP_CTRL_AEAD_SET_TAG, which have not changed since OpenSSL 1.1. */
 constexpr int GET_TAG = 0x10;
 constexpr int SET_TAG = 0x11;
 constexpr uint64_t REKEY_NONCE = 9007199254740991;
@@ -32,7 +32,7 @@ bool find(Function& function, const char* name) {
   return function != nullptr;
 }
 
-/** Of this process; nullptr where it has not all of them. */
+/** Returns the OpenSSL functions of this process, or nullptr if any is missing. */
 const OpenSsl* openSsl() {
   static OpenSsl found;
   static const bool whole = find(found.newContext, "EVP_CIPHER_CTX_new") && find(found.freeContext, "EVP_CIPHER_CTX_free") &&
@@ -80,7 +80,7 @@ bool Aead::begin(void*& context, uint64_t n, int seal) {
   return context != nullptr && ssl.init(context, fresh ? ssl.aes256gcm() : nullptr, nullptr, fresh ? key_ : nullptr, nonce, seal) == 1;
 }
 
-/** A key encrypts zeros to the next one. */
+/** Derives the next key by encrypting zeros with the current one. */
 bool Aead::rekey() {
   const uint8_t zeros[KEY] = {};
   uint8_t key[KEY];

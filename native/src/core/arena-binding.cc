@@ -1,4 +1,4 @@
-// Arenas as JavaScript sees them: an ArrayBuffer over a mapping, and an external that other parts of the addon take.
+// Exposes an arena to JavaScript as an ArrayBuffer over its mapping, plus a handle that the other parts of the addon accept.
 #include <cstring>
 
 #include "binding.h"
@@ -32,13 +32,13 @@ Napi::Object describe(Napi::Env env, Mapping* mapping) {
 GradmeshArena** slotOf(const Napi::Value& value) {
   bool ours = false;
   if (!value.IsExternal() || napi_check_object_type_tag(value.Env(), value, &TAG, &ours) != napi_ok || !ours)
-    throw Napi::TypeError::New(value.Env(), "not an arena's handle");
+    throw Napi::TypeError::New(value.Env(), "the value is not an arena handle");
   return value.As<Napi::External<GradmeshArena*>>().Data();
 }
 
 uint64_t bytesOf(const Napi::Value& value) {
   double bytes = value.IsNumber() ? value.As<Napi::Number>().DoubleValue() : 0;
-  if (!(bytes >= 1 && bytes <= 1e15)) throw Napi::RangeError::New(value.Env(), "an arena has at least one byte");
+  if (!(bytes >= 1 && bytes <= 1e15)) throw Napi::RangeError::New(value.Env(), "an arena must have at least one byte");
   return static_cast<uint64_t>(bytes);
 }
 
@@ -58,7 +58,7 @@ Napi::Value openArena(const Napi::CallbackInfo& info) {
   return describe(info.Env(), mapping);
 }
 
-/** closeArena(handle, buffer): the buffer is detached, so that no view reaches the memory any more. */
+/** closeArena(handle, buffer) detaches the buffer, so that no view can access the memory afterwards. */
 Napi::Value closeArena(const Napi::CallbackInfo& info) {
   GradmeshArena** slot = slotOf(info[0]);
   if (*slot != nullptr) {

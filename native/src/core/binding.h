@@ -5,14 +5,14 @@
 
 namespace gradmesh {
 
-/** The arena behind a handle, not retained; an exception when it is none or closed. */
+/** Returns the arena of a handle without retaining it. Throws if the value is not a handle or the arena is closed. */
 GradmeshArena* arenaOf(const Napi::Value& handle);
 
 void exportArenas(Napi::Env env, Napi::Object exports);
 void exportKernels(Napi::Env env, Napi::Object exports);
 void exportHostSum(Napi::Env env, Napi::Object exports);
 void exportCipher(Napi::Env env, Napi::Object exports);
-/** On Linux only. */
+/** These are only available on Linux. */
 void exportLaneSum(Napi::Env env, Napi::Object exports);
 void exportSession(Napi::Env env, Napi::Object exports);
 

@@ -26,10 +26,10 @@ const Tables& tables() {
 }
 
 #if defined(__x86_64__)
-/** Bytes of one of three streams: the instruction has a latency of three, and takes a word a cycle. */
+/** The size of each of three interleaved streams. The instruction has a latency of three cycles, but accepts one word per cycle. */
 constexpr size_t STREAM = 4096;
 
-/** What STREAM zero bytes make of a state: linear, so that one table for each of its bytes says it. */
+/** Advances a CRC state over STREAM zero bytes. The operation is linear, so one table per byte of the state is enough. */
 struct Shift {
   uint32_t of[4][256];
   Shift() {
@@ -60,7 +60,7 @@ __attribute__((target("sse4.2"))) uint32_t byInstruction(uint32_t crc, const uin
   uint64_t state = ~crc;
   for (; n >= 3 * STREAM; bytes += 3 * STREAM, n -= 3 * STREAM) {
     uint64_t second = 0, third = 0;
-    // The processor's own prefetching does not follow streams that end so soon.
+    // The hardware prefetcher does not follow streams that are this short.
     const uint8_t* next = n >= 6 * STREAM ? bytes + 3 * STREAM : bytes;
     for (size_t line = 0; line < STREAM; line += 64) {
       for (size_t k = 0; k < 3; k++) __builtin_prefetch(next + 3 * line + 64 * k);

@@ -1,4 +1,5 @@
-// Messages under AES-256-GCM, straight from and to memory of the caller; native/cipher.ts documents the calls. A Node whose OpenSSL is not found has the twin.
+// Encrypts and decrypts messages with AES-256-GCM directly in the caller's memory. native/cipher.ts documents the calls, and has a fallback
+// for Node builds whose OpenSSL cannot be found.
 #include <algorithm>
 #include <optional>
 
@@ -11,10 +12,10 @@ namespace gradmesh {
 namespace {
 
 constexpr size_t TAG = Aead::TAG;
-/** Before each message its length. */
+/** The size of the length prefix of each message. */
 constexpr size_t PREFIX = 2;
 constexpr size_t MOST_TEXT = 65535 - TAG;
-/** What one call of OpenSSL takes. */
+/** The maximum size of one call to OpenSSL. */
 constexpr double MOST_BYTES = 1 << 30;
 constexpr double MOST_NONCES = 9007199254740991;
 
@@ -25,14 +26,14 @@ struct Bytes {
 
 Bytes bytesOf(const Napi::Value& value) {
   if (!value.IsTypedArray() || value.As<Napi::TypedArray>().TypedArrayType() != napi_uint8_array)
-    throw Napi::TypeError::New(value.Env(), "a cipher takes a Uint8Array");
+    throw Napi::TypeError::New(value.Env(), "a cipher argument must be a Uint8Array");
   auto array = value.As<Napi::Uint8Array>();
   return {array.Data(), array.ByteLength()};
 }
 
 double natural(const Napi::Value& value, double most) {
   const double number = value.IsNumber() ? value.As<Napi::Number>().DoubleValue() : -1;
-  if (!(number >= 0 && number <= most)) throw Napi::TypeError::New(value.Env(), "not a number that a cipher takes");
+  if (!(number >= 0 && number <= most)) throw Napi::TypeError::New(value.Env(), "a cipher argument is not a number or is out of range");
   return number;
 }
 
@@ -47,12 +48,12 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
     const Bytes key = bytesOf(info[0]);
     if (key.length != Aead::KEY) throw Napi::TypeError::New(info.Env(), "a key has 32 bytes");
     const auto rekey = static_cast<uint64_t>(natural(info[1], MOST_NONCES));
-    if (rekey == 0) throw Napi::TypeError::New(info.Env(), "a key serves for one message at least");
+    if (rekey == 0) throw Napi::TypeError::New(info.Env(), "rekey must be at least 1 message");
     aead_.emplace(key.data, rekey);
   }
 
  private:
-  /** seal(text, into, at) → where the next message may begin */
+  /** seal(text, into, at) returns the offset at which the next message can start. */
   Napi::Value seal(const Napi::CallbackInfo& info) {
     const Bytes text = bytesOf(info[0]);
     const Bytes into = bytesOf(info[1]);
@@ -66,20 +67,20 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
       const size_t bytes = std::min(text.length - start, MOST_TEXT);
       *out++ = static_cast<uint8_t>((bytes + TAG) >> 8);
       *out++ = static_cast<uint8_t>(bytes + TAG);
-      if (!aead_->seal(text.data + start, bytes, out)) throw Napi::Error::New(info.Env(), "OpenSSL did not encrypt");
+      if (!aead_->seal(text.data + start, bytes, out)) throw Napi::Error::New(info.Env(), "OpenSSL failed to encrypt a message");
       out += bytes + TAG;
     }
     return Napi::Number::New(info.Env(), static_cast<double>(out - into.data));
   }
 
-  /** open(data, from, to, into, at) → whether they are genuine */
+  /** open(data, from, to, into, at) returns whether the messages are authentic. */
   Napi::Value open(const Napi::CallbackInfo& info) {
     const Bytes data = bytesOf(info[0]);
     const auto from = static_cast<size_t>(natural(info[1], MOST_BYTES));
     const auto to = static_cast<size_t>(natural(info[2], MOST_BYTES));
     const Bytes into = bytesOf(info[3]);
     const auto at = static_cast<size_t>(natural(info[4], MOST_BYTES));
-    if (from > to || to > data.length) throw Napi::RangeError::New(info.Env(), "no messages there");
+    if (from > to || to > data.length) throw Napi::RangeError::New(info.Env(), "no messages in the given range");
     bool genuine = true;
     size_t textAt = at;
     for (size_t start = from; start < to && genuine;) {
@@ -87,7 +88,7 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
       const size_t length = left < PREFIX ? 0 : static_cast<size_t>(data.data[start] << 8 | data.data[start + 1]);
       if (length < TAG || length > left - PREFIX) return Napi::Boolean::New(info.Env(), false);
       const size_t bytes = length - TAG;
-      if (textAt > into.length || into.length - textAt < bytes) throw Napi::RangeError::New(info.Env(), "no room for the text");
+      if (textAt > into.length || into.length - textAt < bytes) throw Napi::RangeError::New(info.Env(), "no room for the plaintext");
       genuine = aead_->open(data.data + start + PREFIX, bytes, into.data + textAt);
       textAt += bytes;
       start += PREFIX + length;

@@ -1,4 +1,4 @@
-// Which kernels this processor can run.
+// Detects which kernels this processor can run.
 #include "kernels.h"
 
 #if defined(__x86_64__)
@@ -14,7 +14,7 @@ const Kernels* const* availableKernels() {
 #if defined(__x86_64__)
     __builtin_cpu_init();
     unsigned a = 0, b = 0, c = 0, d = 0;
-    // clang knows "f16c" as a name only since 2024
+    // Versions of clang before 2024 do not accept "f16c" as a feature name.
     const bool f16c = __get_cpuid(1, &a, &b, &c, &d) != 0 && (c & bit_F16C) != 0;
     const bool avx2 = __builtin_cpu_supports("avx2") && f16c;
     const bool avx512 = avx2 && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&

@@ -1,4 +1,4 @@
-// Sums over arenas of several processes as JavaScript asks for them; native/shm-allreduce.ts documents each call.
+// The JavaScript binding of the shared-memory allreduce. native/shm-allreduce.ts documents each call.
 #if defined(__linux__)
 #include <climits>
 #include <memory>
@@ -49,7 +49,7 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
 
  private:
   HostSum& sum(Napi::Env env) const {
-    if (!sum_) throw Napi::Error::New(env, "the sum is closed");
+    if (!sum_) throw Napi::Error::New(env, "the allreduce is closed");
     return *sum_;
   }
 
@@ -66,7 +66,7 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
     return info.Env().Undefined();
   }
 
-  /** plan([{ owner, start, end, order }]) → its number */
+  /** plan([{ owner, start, end, order }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
     std::vector<SumSlice> slices;
     eachSlice(info[0], "order", [&](const Napi::Object& slice, uint64_t start, uint64_t end, const Napi::Array& order) {
@@ -78,11 +78,11 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
     return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));
   }
 
-  /** begin(plan) → 0 under way, 1 whole, 2 a rank gave up */
+  /** begin(plan) returns 0 if the allreduce is in progress, 1 if it is complete, and 2 if a rank has aborted. */
   Napi::Value begin(const Napi::CallbackInfo& info) {
     HostSum& own = sum(info.Env());
     const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
-    if (plan >= own.plans() || !own.complete() || own.busy()) throw Napi::Error::New(info.Env(), "no sum can begin now");
+    if (plan >= own.plans() || !own.complete() || own.busy()) throw Napi::Error::New(info.Env(), "an allreduce cannot start in the current state");
     return Napi::Number::New(info.Env(), static_cast<int>(own.begin(plan)));
   }
 

@@ -11,25 +11,31 @@ namespace gradmesh {
 
 namespace {
 
-/** Floats that pass through the temporaries of a term at a time: they stay in the nearest cache. */
+/** The number of floats that are reduced at a time. It is small enough to keep the temporaries in the L1 cache. */
 constexpr uint64_t BLOCK = 4 * 1024;
-/** Chunks that are taken from one rank between two looks at the clock. */
+/** The number of chunks that are copied from one rank between two reads of the clock. */
 constexpr uint64_t TAKEN_AT_ONCE = 8;
 constexpr uint32_t NOTHING = 0, WORKING = 1, ENDING = 2;
-/** Of an array so long, what is taken from others goes past the caches: its lines would first have to be fetched from the cores that have just read them. */
+/**
+ * Above this many floats, results are copied from other ranks with non-temporal stores. Ordinary stores would first have to fetch each
+ * cache line from the cores that have just read it.
+ */
 constexpr uint64_t UNCACHED = 1024 * 1024;
-/** How long one looks on while nothing moves before it sleeps. Who sleeps comes late to the next sum, and makes the others sleep in that one. */
-constexpr std::chrono::microseconds PATIENCE{2000};
-/** After so long one lets others go first while it looks on: the system may have put the rank that it waits for on its own processor. */
+/**
+ * How long a rank polls without progress before it sleeps. A rank that sleeps arrives late for the next allreduce, which then makes the
+ * others sleep.
+ */
+constexpr std::chrono::microseconds POLL_TIMEOUT{2000};
+/** After this time, a polling rank yields its core, because the rank that it waits for may be scheduled on the same core. */
 constexpr std::chrono::microseconds SPIN{5};
-/** How long the caller's own thread works on a sum at most. */
+/** The maximum time that the calling thread works on an allreduce. */
 constexpr std::chrono::microseconds AT_ONCE{2000};
-/** How long the other thread works before it looks whether it is to end. */
+/** How long the background thread works before it checks whether it should exit. */
 constexpr std::chrono::microseconds AT_A_TIME{200};
-/** Of sleep without a call; being told wakes earlier. */
+/** The maximum duration of one sleep. A notification ends it earlier. */
 constexpr int NAP_MS = 1000;
 
-/** What `sleepsOn` says of a rank's word with a value; never 0. */
+/** Encodes a rank and a value of its change counter for `sleepsOn`. The result is never 0. */
 uint64_t napOn(uint32_t rank, uint32_t word) { return (uint64_t{rank} + 1) << 32 | word; }
 
 uint64_t chunksOf(uint64_t floats) { return (floats + SUM_CHUNK - 1) / SUM_CHUNK; }
@@ -60,15 +66,15 @@ HostSum::~HostSum() {
 }
 
 Problem HostSum::create(const uint8_t* token) {
-  if (world_ < 2 || world_ > MOST_RANKS || rank_ >= world_) return "a sum has 2 to " + std::to_string(MOST_RANKS) + " ranks";
-  if (floats_ > own_->bytes / sizeof(float)) return "the arena holds fewer floats than are to be summed";
+  if (world_ < 2 || world_ > MOST_RANKS || rank_ >= world_) return "an allreduce needs 2 to " + std::to_string(MOST_RANKS) + " ranks";
+  if (floats_ > own_->bytes / sizeof(float)) return "the arena is smaller than the array to reduce";
   return createSealed(SUM_SHARED_BYTES, token, &descriptor_, &board_);
 }
 
 Problem HostSum::attach(uint32_t rank, int pid, int descriptor, const uint8_t* token, int arena, uint64_t arenaBytes,
                         const std::string& arenaId) {
-  if (rank >= world_ || rank == rank_ || peers_[rank].board) return "there is no such rank to attach";
-  if (floats_ > arenaBytes / sizeof(float)) return "the other side's arena holds fewer floats than are to be summed";
+  if (rank >= world_ || rank == rank_ || peers_[rank].board) return "the rank is invalid or already attached";
+  if (floats_ > arenaBytes / sizeof(float)) return "the peer's arena is smaller than the array to reduce";
   Peer& peer = peers_[rank];
   Problem problem = attachSealed(pid, descriptor, SUM_SHARED_BYTES, token, &peer.board);
   if (!problem.empty()) return problem;
@@ -85,8 +91,8 @@ bool HostSum::complete() const {
 }
 
 Problem HostSum::plan(std::vector<SumSlice> slices) {
-  // the other thread reads the plans
-  if (busy()) return "one is under way";
+  // The background thread reads the plans.
+  if (busy()) return "a plan cannot be added while an allreduce is in progress";
   std::sort(slices.begin(), slices.end(), [](const SumSlice& a, const SumSlice& b) { return a.start < b.start; });
   Plan plan;
   plan.parts.resize(world_);
@@ -94,12 +100,12 @@ Problem HostSum::plan(std::vector<SumSlice> slices) {
   uint64_t last = 0;
   for (const SumSlice& slice : slices) {
     if (slice.owner >= world_ || slice.start < last || slice.end < slice.start || slice.end > floats_)
-      return "a slice of a sum lies outside the array, or on another one";
+      return "an allreduce slice lies outside the array or overlaps another slice";
     last = slice.end;
     plan.work += slice.end - slice.start;
     Part part{slice.start, slice.end, plan.chunks[slice.owner], {}};
     plan.chunks[slice.owner] += chunksOf(slice.end - slice.start);
-    // The term's operands as they lie on its stack; temporaries are used again as soon as they were read.
+    // This is the expression's operand stack. A temporary is reused as soon as it has been read.
     std::vector<uint32_t> stack, spare;
     uint32_t temporaries = 0;
     for (const int32_t item : slice.order) {
@@ -107,7 +113,7 @@ Problem HostSum::plan(std::vector<SumSlice> slices) {
         stack.push_back(static_cast<uint32_t>(item));
         continue;
       }
-      if (item != SumSlice::ADD || stack.size() < 2) return "the order of a sum is no term";
+      if (item != SumSlice::ADD || stack.size() < 2) return "the order of an allreduce slice is not a valid expression";
       const uint32_t right = stack.back(), left = stack[stack.size() - 2];
       stack.resize(stack.size() - 2);
       for (const uint32_t operand : {left, right}) if (operand >= world_) spare.push_back(operand);
@@ -116,7 +122,7 @@ Problem HostSum::plan(std::vector<SumSlice> slices) {
       stack.push_back(spare.back());
       spare.pop_back();
     }
-    if (stack.size() != 1) return "the order of a sum is no term";
+    if (stack.size() != 1) return "the order of an allreduce slice is not a valid expression";
     if (!part.steps.empty()) part.steps.back().into = slice.owner;
     else if (stack[0] != slice.owner) part.steps.push_back({stack[0], stack[0], slice.owner, true});
     if (slice.owner == rank_ || small_) while (temporaries_.size() < temporaries) temporaries_.emplace_back(BLOCK);
@@ -149,7 +155,10 @@ HostSum::Outcome HostSum::begin(size_t plan) {
   return Outcome::working;
 }
 
-/** Counts of the next round go on where those of this one ended. A round that broke off was the last: others may wait for this rank's part of it. */
+/**
+ * Ends a round. The next round's counters continue from this round's. An aborted round is the last one, and is announced because other
+ * ranks may be waiting for this rank's part of it.
+ */
 void HostSum::end(Progress progress) {
   ownBefore_ += plan_->chunks[rank_];
   for (uint32_t r = 0; r < world_; r++) peers_[r].before += plan_->chunks[r];
@@ -180,7 +189,7 @@ HostSum::Progress HostSum::advance() {
   if (small_) return addUpAll();
   if (ownDone_ < plan_->chunks[rank_]) {
     const std::vector<Part>& parts = plan_->parts[rank_];
-    // the last part that begins at or before the chunk
+    // Find the last part that starts at or before the chunk.
     auto next = std::upper_bound(parts.begin(), parts.end(), ownDone_, [](uint64_t chunk, const Part& p) { return chunk < p.firstChunk; });
     const Part& part = *(next - 1);
     reduce(part, ownDone_ - part.firstChunk);
@@ -189,12 +198,16 @@ HostSum::Progress HostSum::advance() {
     tell();
     return Progress::made;
   }
-  // Not between the own chunks: to write over lines that another core has only just read makes the sum take up to twice as long.
+  // Gathering starts only after this rank's own chunks are done. Overwriting cache lines that another core has just read makes the
+  // allreduce up to twice as slow.
   const Progress progress = gather();
   return progress == Progress::whole ? finish() : progress;
 }
 
-/** Every rank makes the whole of a small sum, from the copies: those of this round are written again in the next but one, when all have begun the next. */
+/**
+ * Computes a small allreduce entirely on this rank, from the copies. This round's copies are not overwritten until two rounds later, when
+ * every rank has started the next round.
+ */
 HostSum::Progress HostSum::addUpAll() {
   for (uint32_t r = 0; r < world_; r++) {
     for (const Part& part : plan_->parts[r]) {
@@ -208,7 +221,7 @@ HostSum::Progress HostSum::addUpAll() {
   return Progress::whole;
 }
 
-/** Takes over the next chunks that others have added up, a few of each. */
+/** Copies the next few chunks that each of the other ranks has reduced. */
 HostSum::Progress HostSum::gather() {
   Progress result = Progress::whole;
   bool made = false;
@@ -226,7 +239,7 @@ HostSum::Progress HostSum::gather() {
   return made ? Progress::made : result;
 }
 
-/** All that this rank needs is here. It waits until the others need nothing of it any more. */
+/** Once this rank has its whole result, waits until no other rank needs its data. */
 HostSum::Progress HostSum::finish() {
   if (!finished_) {
     finished_ = true;
@@ -238,7 +251,7 @@ HostSum::Progress HostSum::finish() {
     const uint32_t seen = board(r)->word.load();
     if (board(r)->finished.load() < round_) return waitFor(r, seen);
   }
-  // Who gave up may have changed its floats while they were read here, unless it had seen everybody finish.
+  // A rank that aborted may have changed its data while this rank read it, unless it had already seen every rank finish.
   std::atomic_thread_fence(std::memory_order_acquire);
   for (uint32_t r = 0; r < world_; r++) {
     if (r != rank_ && board(r)->gone.load() != 0 && board(r)->whole.load() < round_) return Progress::gone;
@@ -252,7 +265,7 @@ HostSum::Progress HostSum::advanceUntil(Clock::time_point limit) {
     if (progress == Progress::whole || progress == Progress::gone) return progress;
     const auto now = Clock::now();
     if (progress == Progress::made) moved_ = now;
-    else if (now - moved_ > PATIENCE) return Progress::waits;
+    else if (now - moved_ > POLL_TIMEOUT) return Progress::waits;
     else if (crowded_ || now - moved_ > SPIN) sched_yield();
     else for (int i = 0; i < 8; i++) relax();
     if (now > limit) return Progress::made;
@@ -290,7 +303,8 @@ void HostSum::take(uint32_t from, const Part& part, uint64_t chunk) {
 void HostSum::tell() {
   const uint32_t before = board()->word.fetch_add(1);
   for (uint32_t r = 0; r < world_; r++) {
-    // Who waits for this very change is woken, and not at each further one: a call costs as much as a chunk, and several pass before the other is up.
+    // Wake a rank only for the exact change that it waits for. A wake-up costs as much as reducing a chunk, and several more changes happen
+    // before the rank is running.
     if (r == rank_ || !peers_[r].board || board(r)->sleepsOn.load() != napOn(rank_, before)) continue;
     wakeAll(&board()->word);
     return;
@@ -314,7 +328,7 @@ void HostSum::work() {
 }
 
 void HostSum::sleep() {
-  // Said before the word is looked at once more: who moves it afterwards sees that it has to wake.
+  // Publish this before reading the counter again, so that a rank that changes the counter later knows that it must wake this one.
   board()->sleepsOn.store(napOn(waitsFor_, seen_));
   if (board(waitsFor_)->word.load() == seen_ && duty_.load() == WORKING) sleepOn(&board(waitsFor_)->word, seen_, NAP_MS);
   board()->sleepsOn.store(0);
@@ -327,7 +341,7 @@ void HostSum::stop() {
   tell();
   if (thread_.joinable()) {
     duty_.store(ENDING);
-    // again and again: a wake-up that comes just before the thread falls asleep is lost
+    // Repeat the wake-up, because one that arrives just before the thread sleeps is lost.
     while (!left_.load()) {
       wakeAll(&duty_);
       for (const Peer& peer : peers_) if (peer.board) wakeAll(&reinterpret_cast<SumBoard*>(peer.board->base)->word);
@@ -335,7 +349,7 @@ void HostSum::stop() {
     }
     thread_.join();
   }
-  // What is written to the arena from here on comes after the word that it belongs to no sum.
+  // Order all later writes to the arena after the flag that marks its contents as invalid.
   std::atomic_thread_fence(std::memory_order_seq_cst);
   if (descriptor_ >= 0) ::close(descriptor_);
   descriptor_ = -1;

@@ -1,6 +1,6 @@
 #pragma once
-// Sums over the arenas of several processes of one host: every rank reads the others' memory, mapped for reading only, and writes to its
-// own alone. Nothing is copied but what a rank takes of the sums that others made.
+// Allreduce over the arenas of several processes on one host. Each rank maps the others' memory read-only and writes only to its own. The
+// only data that is copied is the slices that other ranks have reduced.
 #if defined(__linux__)
 #include <atomic>
 #include <chrono>
@@ -17,75 +17,84 @@
 
 namespace gradmesh {
 
-/** Most ranks of one sum. */
+/** The maximum number of ranks in an allreduce. */
 constexpr uint32_t MOST_RANKS = 256;
-/** Floats that a rank adds up, and others may then take, at a time. */
+/** The number of floats that a rank reduces before it makes them available to the others. */
 constexpr uint64_t SUM_CHUNK = 16 * 1024;
-/** Arrays of so many floats are shown to others as copies: they are so short that waiting costs more than copying and adding up all of them. */
+/**
+ * Arrays of up to this many floats are shared as copies. For them, waiting costs more than having every rank copy and reduce everything.
+ */
 constexpr uint64_t SUM_SMALL = 8 * 1024;
-/** Sums of so many floats, a few milliseconds of work, are tried by the caller's own thread first. */
+/** An allreduce of up to this many floats takes a few milliseconds, and is first attempted on the calling thread. */
 constexpr uint64_t SUM_AT_ONCE = 4 * 1024 * 1024;
 
 /**
- * A slice that one rank adds up. `order` is the sum as a reverse Polish term: a rank stands for its floats, ADD adds the two terms before
- * it. The order of additions is the caller's, and with it the bits.
+ * A slice that one rank reduces. `order` is an expression in reverse Polish notation: a rank stands for its data, and ADD adds the two
+ * preceding operands. The caller thus chooses the order of the additions, which determines the exact result.
  */
 struct SumSlice {
   static constexpr int32_t ADD = -1;
   uint32_t owner;
-  /** Floats [start, end) of every rank's array. */
+  /** The range [start, end) of every rank's array. */
   uint64_t start;
   uint64_t end;
   std::vector<int32_t> order;
 };
 
-/** What a rank lets the others see of its way through a sum; memory that it alone writes. */
+/** A rank's progress through an allreduce. Only that rank writes to it, and the others read it. */
 struct SumBoard {
   SealedHeader sealed;
-  /** Counts changes; others sleep on it. */
+  /** The change counter, on which other ranks sleep. */
   alignas(64) std::atomic<uint32_t> word;
-  /** The change of whose word it sleeps for, or is about to: others look here whether to wake it. 0 while it is awake. */
+  /**
+   * The rank and counter value on which the owner sleeps or is about to sleep, or 0 if it is awake. Other ranks read it to decide whether
+   * to wake the owner.
+   */
   alignas(64) std::atomic<uint64_t> sleepsOn;
-  /** The owner gave up: what its array holds from then on belongs to no sum. */
+  /** Set when the owner has aborted. The contents of its array are invalid from then on. */
   alignas(64) std::atomic<uint32_t> gone;
-  /** Number of the sum to which its floats lie ready. */
+  /** The round for which the owner's input is ready. */
   alignas(64) std::atomic<uint64_t> arrived;
-  /** Chunks of its own slices that hold the sum, counted over all sums. */
+  /** The number of chunks of its own slices that the owner has reduced, counted over all rounds. */
   alignas(64) std::atomic<uint64_t> reduced;
-  /** Number of the last sum of which it needs nothing any more from others. */
+  /** The last round in which the owner has received everything that it needs from the others. */
   alignas(64) std::atomic<uint64_t> finished;
-  /** Number of the last sum that all had finished, as it saw. */
+  /** The last round that the owner has seen all ranks finish. */
   alignas(64) std::atomic<uint64_t> whole;
 };
-/** Behind the board lie two copies of a small array, of this sum and of the last one, which others may still read. */
+/** The board is followed by two copies of a small array: one for this round, and one for the previous round, which may still be read. */
 constexpr size_t SUM_BOARD_BYTES = 4096;
 constexpr size_t SUM_SHARED_BYTES = SUM_BOARD_BYTES + 2 * SUM_SMALL * sizeof(float);
 
 /**
- * One rank's part in the sums of a group. All of it is called by one thread, which may be any. Rounds are numbered by each rank for
- * itself: all make the same sums in the same order.
+ * One rank's side of a group's allreduces. All methods must be called from one thread, which can be any thread. Each rank counts rounds by
+ * itself, so all ranks must run the same allreduces in the same order.
  */
 class HostSum {
  public:
-  /** How a round stands. */
+  /** The status of a round. */
   enum class Outcome { working, whole, gone };
 
   /**
-   * @param kernels - whose additions are used
-   * @param floats - of the arrays, at the beginning of each rank's arena
-   * @param done - called by a thread of its own with how a sum ended that `begin` did not see the end of
+   * @param kernels - the kernels that perform the additions
+   * @param floats - the length of the array at the start of each rank's arena
+   * @param done - called on a background thread with the outcome of a round that had not ended when `begin` returned
    */
   HostSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, uint32_t rank, uint32_t world, std::function<void(Outcome)> done);
   ~HostSum();
 
-  /** Makes the own board. @returns what went wrong, in words for a user */
+  /** Creates this rank's board. @returns an error message for the user, or an empty string */
   Problem create(const uint8_t* token);
   int descriptor() const { return descriptor_; }
 
   /** Maps another rank's board and arena. */
   Problem attach(uint32_t rank, int pid, int descriptor, const uint8_t* token, int arena, uint64_t arenaBytes, const std::string& arenaId);
 
-  /** Takes a plan while no sum is under way: slices that cover no float twice. @returns what is wrong. `plans()` - 1 is its number then */
+  /**
+   * Adds a plan, whose number is then `plans()` - 1. Its slices must not overlap, and no round may be in progress.
+   *
+   * @returns an error message, or an empty string
+   */
   Problem plan(std::vector<SumSlice> slices);
   size_t plans() const { return plans_.size(); }
 
@@ -93,22 +102,23 @@ class HostSum {
   bool complete() const;
 
   /**
-   * Begins the next sum, once the last one is over: the own floats lie in the arena. Small ones are tried at once, for a bounded time.
+   * Starts the next round. The previous round must have ended, and this rank's input must be in the arena. A small allreduce is attempted
+   * immediately, for a limited time.
    *
-   * @returns how it ended; `working` when `done` will be told
+   * @returns the outcome, or `working` if it will be passed to `done`
    */
   Outcome begin(size_t plan);
-  /** Whether a sum is under way. */
+  /** Returns whether a round is in progress. */
   bool busy() const { return duty_.load() == 1; }
 
-  /** Ends everything, for good: when this returns nothing is written to the arena any more, and others take nothing from it for a sum. */
+  /** Stops permanently. After this returns, nothing writes to the arena, and no other rank uses the arena's data in a result. */
   void stop();
 
  private:
   struct Step {
-    /** Operands: ranks, or temporaries from `world` on. Where `copies`, there is no right one. */
+    /** Each operand is a rank, or a temporary if it is `world` or greater. `right` is unused if `copies` is set. */
     uint32_t left, right;
-    /** A temporary, or the rank itself. */
+    /** The destination, which is a temporary or the rank itself. */
     uint32_t into;
     bool copies;
   };
@@ -118,22 +128,22 @@ class HostSum {
     std::vector<Step> steps;
   };
   struct Plan {
-    /** Of each rank, in order. */
+    /** The parts of each rank, in order. */
     std::vector<std::vector<Part>> parts;
-    /** Chunks of each rank. */
+    /** The number of chunks of each rank. */
     std::vector<uint64_t> chunks;
-    /** Floats that this rank adds up or takes. */
+    /** The number of floats that this rank reduces or copies. */
     uint64_t work = 0;
   };
   struct Peer {
     SharedSealed board;
     Mapping* arena = nullptr;
-    /** Chunks that it had added up before this round, and of this round those taken over. */
+    /** The number of chunks that the peer reduced before this round, and the number copied from it in this round. */
     uint64_t before = 0;
     uint64_t taken = 0;
   };
 
-  /** What `advance` came to: something was done, all is done, a rank gave up, or nothing can be done before `waitsFor` moves. */
+  /** The result of `advance`: it made progress, the round is complete, a rank has aborted, or it must wait for rank `waitsFor_`. */
   enum class Progress { made, whole, gone, waits };
   using Clock = std::chrono::steady_clock;
 
@@ -141,16 +151,16 @@ class HostSum {
   Progress addUpAll();
   Progress gather();
   Progress finish();
-  /** Advances until the sum has ended, nothing has moved for a while (`waits`), or the time is over (`made`). */
+  /** Advances until the round ends, until it has made no progress for a while (`waits`), or until the time limit (`made`). */
   Progress advanceUntil(Clock::time_point limit);
   void reduce(const Part& part, uint64_t chunk);
   void take(uint32_t from, const Part& part, uint64_t chunk);
   const float* floatsOf(uint32_t rank) const;
-  /** The copy of a small array for this round. */
+  /** Returns this round's copy of a small array. */
   float* copyIn(const SharedSealed& board) const;
   Progress waitFor(uint32_t rank, uint32_t seen);
   void end(Progress progress);
-  /** Lets the others see what was stored before. */
+  /** Notifies the other ranks of the preceding stores. */
   void tell();
   void work();
   void sleep();
@@ -162,7 +172,7 @@ class HostSum {
   const uint64_t floats_;
   const uint32_t rank_;
   const uint32_t world_;
-  /** There are more ranks than processors: who waits lets others go first. */
+  /** Whether there are more ranks than cores, in which case a waiting rank yields its core. */
   const bool crowded_;
   const bool small_;
   int descriptor_ = -1;
@@ -177,14 +187,14 @@ class HostSum {
   bool finished_ = false;
   uint64_t ownBefore_ = 0;
   uint64_t ownDone_ = 0;
-  /** What to sleep on: a rank's word, as it was before it was looked at. */
+  /** The rank to wait for, and the value that its change counter had before its progress was checked. */
   uint32_t waitsFor_ = 0;
   uint32_t seen_ = 0;
-  /** When the sum last got further, or this rank woke. */
+  /** The time at which the round last made progress or this rank woke up. */
   Clock::time_point moved_;
 
   const std::function<void(Outcome)> done_;
-  /** 0: the thread has nothing to do; 1: it works on a round; 2: it is to end. */
+  /** The state of the background thread: 0 is idle, 1 is working on a round, and 2 tells it to exit. */
   std::atomic<uint32_t> duty_{0};
   std::atomic<bool> left_{false};
   std::thread thread_;

@@ -1,13 +1,13 @@
-// Included by implementation.h: 16-bit floats and 8-bit codes. Packed bytes may lie at any address.
+// The codecs for 16-bit floats and 8-bit codes, included by implementation.h. Packed bytes need not be aligned.
 
 typedef uint16_t U16 __attribute__((aligned(1), may_alias));
 
-/** What is made of more floats than this has left the caches before anybody reads it. */
+/** With more floats than this, the output has been evicted from the caches before it is read. */
 constexpr size_t UNCACHED = size_t{1} << 22;
 
 /**
- * Has `make(start, length, into)` write elements [0, n) of `into`. Where `uncached`, whole lines go past the caches, which would else read each from
- * memory before it is written; `fence` has to follow.
+ * Calls `make(start, length, into)` to write elements [0, n) of `into`. If `uncached` is set, whole cache lines are written with
+ * non-temporal stores, which avoids reading each line from memory first. The caller must then call `fence`.
  */
 template <typename T, typename Make>
 INLINE void produce(T* into, size_t n, [[maybe_unused]] bool uncached, Make make) {
@@ -29,14 +29,17 @@ INLINE void produce(T* into, size_t n, [[maybe_unused]] bool uncached, Make make
   make(i, n - i, into + i);
 }
 
-/** What went past the caches is seen by other threads before whatever is written next. */
+/** Makes non-temporal stores visible to other threads before any later store. */
 inline void fence([[maybe_unused]] bool uncached) {
 #if defined(__AVX2__)
   if (uncached) _mm_sfence();
 #endif
 }
 
-/** By vectors: the string instruction that memcpy takes for such lengths is slower on lines that another core holds. */
+/**
+ * Copies with vector instructions. At these lengths memcpy uses a string instruction, which is slower on cache lines that another core
+ * holds.
+ */
 void copy(float* into, const float* from, size_t n, bool uncached) {
   typedef float Floats __attribute__((vector_size(VECTOR), aligned(4), may_alias));
   produce(into, n, uncached, [&](size_t start, size_t length, float* to) {
@@ -44,7 +47,7 @@ void copy(float* into, const float* from, size_t n, bool uncached) {
     for (; i + VECTOR / 4 <= length; i += VECTOR / 4) {
       Floats floats = *reinterpret_cast<const Floats*>(from + start + i);
 #if defined(__AVX2__)
-      // Else the compiler makes a call of memcpy of this loop.
+      // This prevents the compiler from replacing the loop with a call to memcpy.
       asm("" : "+v"(floats));
 #endif
       *reinterpret_cast<Floats*>(to + i) = floats;
@@ -60,7 +63,7 @@ inline uint16_t halfOf(float x) {
   const uint32_t magnitude = bits & MAGNITUDE;
   if (magnitude > INFINITE) return static_cast<uint16_t>(sign | 0x7e00 | ((magnitude >> 13) & 0x3ff));
   if (magnitude >= 0x47800000) return static_cast<uint16_t>(sign | 0x7c00);
-  // Below 2⁻¹⁴ the unit of a half is 2⁻²⁴, that of a float at one half: the sum rounds as it must.
+  // Below 2⁻¹⁴, the spacing of float16 values is 2⁻²⁴, which is the spacing of float32 values at 0.5. Adding 0.5 thus rounds correctly.
   if (magnitude < 0x38800000) return static_cast<uint16_t>(sign | (bitsOf(floatOf(magnitude) + 0.5f) - 0x3f000000));
   return static_cast<uint16_t>(sign | ((magnitude - 0x38000000 + 0xfff + ((magnitude >> 13) & 1)) >> 13));
 }
@@ -97,7 +100,7 @@ INLINE void fromHalves(const uint8_t* from, float* into, size_t n) {
 }
 
 #if defined(__AVX2__) && !defined(__AVX512F__)
-/** Eight floats as bfloats, each in 32 bits. */
+/** Converts eight floats to bfloat16, each stored in 32 bits. */
 inline __m256i bfloatsOf(const float* x) {
   const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(x));
   const __m256i odd = _mm256_and_si256(_mm256_srli_epi32(bits, 16), _mm256_set1_epi32(1));
@@ -112,7 +115,7 @@ INLINE void toBfloats(const float* from, uint8_t* into, size_t n) {
   U16* halves = reinterpret_cast<U16*>(into);
   size_t i = 0;
 #if defined(__AVX2__) && !defined(__AVX512F__)
-  // GCC makes half as fast code of the loop below.
+  // The code that GCC generates for the loop below is half as fast as this.
   for (; i + 16 <= n; i += 16) {
     const __m256i packed = _mm256_packus_epi32(bfloatsOf(from + i), bfloatsOf(from + i + 8));
     _mm256_storeu_si256(reinterpret_cast<__m256i*>(halves + i), _mm256_permute4x64_epi64(packed, 0xd8));
@@ -135,7 +138,7 @@ INLINE void fromBfloats(const uint8_t* from, float* into, size_t n) {
   }
 }
 
-/** Two bytes of each float. */
+/** Encodes each float in two bytes. */
 struct Pair {
   uint8_t byte[2];
 };
@@ -162,7 +165,7 @@ void packInt8(const float* from, uint8_t* into, size_t n) {
     const float* x = from + start;
     const float unit = maxAbs(x, length) / 127.0f;
     const float reciprocal = 1.0f / unit;
-    // A unit so small that its reciprocal overflows carries nothing; 0 has none.
+    // A scale of 0 has no reciprocal, and a scale whose reciprocal overflows is too small to carry information.
     const float factor = bitsOf(reciprocal) >= INFINITE ? 0.0f : reciprocal;
     memcpy(into, &unit, 4);
     auto* codes = reinterpret_cast<int8_t*>(into + 4);
@@ -171,7 +174,7 @@ void packInt8(const float* from, uint8_t* into, size_t n) {
       t = t == t ? t : 0.0f;
       t = t > 127.0f ? 127.0f : t;
       t = t < -127.0f ? -127.0f : t;
-      // Adding 1.5·2²³ leaves no bits for a fraction: rounds to the nearest integer, halves to even.
+      // Adding 1.5·2²³ leaves no bits for a fraction, which rounds to the nearest integer with ties to even.
       codes[i] = static_cast<int8_t>(static_cast<int32_t>((t + 12582912.0f) - 12582912.0f));
     }
     into += 4 + length;

@@ -1,4 +1,4 @@
-// Included by implementation.h: sums, means and norms.
+// Sums, means and norms, included by implementation.h.
 
 void add(float* into, const float* from, size_t n) {
   EACH for (size_t i = 0; i < n; i++) into[i] = from[i] + into[i];
@@ -24,7 +24,10 @@ void scale(float* into, float factor, size_t n) {
   EACH for (size_t i = 0; i < n; i++) into[i] = factor * into[i];
 }
 
-/** Means of few in one pass; of more a piece at a time, so that the sum stays in the cache and `into` may be one of the sources. */
+/**
+ * Averages a few sources in one pass. More sources are averaged in blocks, so that the sum stays in the cache and `into` may be one of the
+ * sources.
+ */
 void average(float* into, const float* const* from, size_t count, size_t n) {
   const float divisor = static_cast<float>(count);
   const float* a = from[0];
@@ -52,9 +55,9 @@ typedef double Doubles __attribute__((vector_size(VECTOR)));
 constexpr size_t WIDTH = VECTOR / sizeof(double);
 constexpr size_t PARTS = 16 / WIDTH;
 
-/** As many floats as there are doubles in a vector. */
+/** Loads as many floats as a vector holds doubles, and converts them. */
 inline Doubles wide(const float* x) {
-  // GCC converts a half at a time, and joins them.
+  // GCC would convert each half separately and then join them.
 #if defined(__AVX512F__)
   return _mm512_maskz_cvtps_pd(0xff, _mm256_loadu_ps(x));
 #elif defined(__AVX2__)
@@ -67,7 +70,7 @@ inline Doubles wide(const float* x) {
 #endif
 }
 
-/** The 16 lanes of a reduction: element i goes to lane i mod 16. */
+/** The 16 lanes of a reduction. Element i is added to lane i mod 16. */
 struct Lanes {
   Doubles part[PARTS] = {};
 
@@ -84,7 +87,7 @@ struct Lanes {
     }
   }
 
-  /** Adds `tail`, at most 15 more elements, and joins the lanes: 16 → 8 → 4 → 2 → 1. */
+  /** Adds `tail`, which has at most 15 elements, and then combines the lanes pairwise: 16, 8, 4, 2, 1. */
   double join(const double* tail, size_t length) {
     double lane[16];
     memcpy(lane, part, sizeof lane);
@@ -134,7 +137,7 @@ typedef int32_t Words __attribute__((vector_size(VECTOR)));
 
 constexpr size_t WORDS = VECTOR / sizeof(int32_t);
 
-/** Largest magnitude as bits, which order as the magnitudes do. NaNs lie above all numbers, or count as 0. */
+/** Returns the bits of the largest magnitude. Bit patterns sort like magnitudes. NaNs either sort above all numbers or count as 0. */
 template <bool NAN_COUNTS>
 inline uint32_t maxBits(const float* x, size_t n) {
   Words most[2] = {};

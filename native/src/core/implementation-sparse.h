@@ -1,8 +1,9 @@
-// Included by implementation.h: selection of few elements. Most blocks hold none and are passed over by their largest magnitude.
+// Sparse selection, included by implementation.h. Most blocks contain no selected element, and are skipped based on their largest
+// magnitude.
 
 constexpr size_t SCAN = 64;
 
-/** The bin in which the k-th from above lies; `k` becomes its place within the bin. */
+/** Returns the bin that contains the k-th largest element, and sets `k` to that element's rank within the bin. */
 inline uint32_t binOf(const uint32_t* counts, uint32_t bins, size_t* k) {
   uint32_t bin = bins - 1;
   for (; bin > 0 && counts[bin] < *k; bin--) *k -= counts[bin];
@@ -10,14 +11,14 @@ inline uint32_t binOf(const uint32_t* counts, uint32_t bins, size_t* k) {
 }
 
 /**
- * The k-th largest magnitude as bits, by histograms of 11, 10 and 10 bits.
+ * Returns the bits of the k-th largest magnitude, using histograms of 11, 10 and 10 bits.
  *
- * @param k - becomes how many of the magnitudes that equal the result are among the k largest
+ * @param k - is set to the number of magnitudes equal to the result that are among the k largest
  */
 inline uint32_t kthBits(const float* x, size_t n, size_t* k) {
   uint32_t threshold = 0;
   for (uint32_t shift = 20, bins = 2048;; shift -= 10, bins = 1024) {
-    // Four at once: neighbours often fall into one bin.
+    // Four histograms are filled in turn, because adjacent elements often fall into the same bin.
     uint32_t counts[4][2048];
     memset(counts, 0, sizeof counts);
     const uint32_t above = shift + (bins == 2048 ? 11 : 10);
@@ -31,11 +32,11 @@ inline uint32_t kthBits(const float* x, size_t n, size_t* k) {
   }
 }
 
-/** The k largest of n candidates; `places` are their indices, or null where they are themselves. */
+/** Selects the k largest of n candidates. `places` holds their indices, or is null if each candidate's index is its position. */
 inline void choose(const float* x, const uint32_t* places, size_t n, uint32_t* indices, float* values, size_t k) {
   size_t rank = k;
   const uint32_t threshold = kthBits(x, n, &rank);
-  // All above the threshold, and of those that equal it the first `rank`.
+  // Select all elements above the threshold, and the first `rank` of those that equal it.
   for (size_t i = 0, at = 0; at < k; i++) {
     const uint32_t bits = bitsOf(x[i]) & MAGNITUDE;
     if (bits < threshold || (bits == threshold && rank == 0)) continue;
@@ -50,7 +51,7 @@ void topK(const float* x, size_t n, uint32_t* indices, float* values, size_t k) 
   const size_t blocks = n / SCAN;
   auto* maxima = k < blocks ? static_cast<float*>(__builtin_malloc(blocks * sizeof(float))) : nullptr;
   if (maxima == nullptr) return choose(x, nullptr, n, indices, values, k);
-  // As many elements as blocks have a maximum of at least some value are at least that: where k is small, few are candidates.
+  // If k blocks have a maximum of at least some value, then at least k elements do too. For a small k, this leaves few candidates.
   for (size_t block = 0; block < blocks; block++) maxima[block] = floatOf(maxBits<true>(x + block * SCAN, SCAN));
   size_t rank = k;
   const uint32_t least = kthBits(maxima, blocks, &rank);
@@ -66,7 +67,7 @@ void topK(const float* x, size_t n, uint32_t* indices, float* values, size_t k) 
     for (size_t block = 0; block <= blocks; block++) {
       if (block < blocks && bitsOf(maxima[block]) < least) continue;
       const size_t end = block < blocks ? (block + 1) * SCAN : n;
-      // Written always and kept where it counts: no branch to guess.
+      // The element is always written but only kept if it qualifies, which avoids an unpredictable branch.
       for (size_t i = block * SCAN; i < end; i++) {
         candidates[count] = x[i];
         places[count] = static_cast<uint32_t>(i);
@@ -142,7 +143,7 @@ size_t encodeBitmap(float* residual, size_t n, float threshold, uint8_t* bytes) 
 }
 
 void decodeBitmap(const uint8_t* bytes, float threshold, float* into, size_t n) {
-  // What each byte adds. −0 leaves every float as it is, zeros with their sign.
+  // The table holds the values to add for each byte. Adding −0 leaves every float unchanged, including the sign of a zero.
   typedef float F4 __attribute__((vector_size(16)));
   const float steps[4] = {-0.0f, threshold, -threshold, -0.0f};
   F4 table[256];

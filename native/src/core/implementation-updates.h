@@ -1,25 +1,25 @@
-// Included by implementation.h: the optimizers' updates, each one pass over memory. The order of the scalars is that of
-// native/kernels/updates.ts.
+// The optimizer updates, included by implementation.h. Each makes one pass over memory. native/kernels/updates.ts defines the order of the
+// scalars.
 
-/** The gradient as every rule takes it: the mean, with L2 and L1 decay. */
+/** Returns the gradient that every update rule uses: the mean gradient plus L2 and L1 decay. */
 inline float gradient(float g, float w, float scale, float decay, float l1) {
   return (g * scale + decay * w) + ((w > 0 ? l1 : 0.0f) - (w < 0 ? l1 : 0.0f));
 }
 
-/** Floats of a piece, and how far ahead of it memory is asked for. */
+/** The number of floats in a block, and the prefetch distance. */
 constexpr size_t UPDATE_PIECE = 64, AHEAD = 512;
 
-/** Asks for a piece of each array. The processor's own prefetching stops at every page, and long arithmetic keeps it from looking ahead. */
+/** Prefetches a block of each array. The hardware prefetcher stops at page boundaries, and long computations keep it from running ahead. */
 template <typename... Arrays>
 INLINE void prefetch(size_t start, Arrays... arrays) {
   UNROLL for (size_t j = 0; j < UPDATE_PIECE; j += 16) (__builtin_prefetch(arrays + start + j), ...);
 }
 
-/** Calls `update(i)` for i in [0, n), which reads those arrays there. */
+/** Calls `update(i)` for i in [0, n). `update` reads element i of the given arrays. */
 template <typename Update, typename... Arrays>
 INLINE void each(size_t n, Update update, Arrays... arrays) {
   size_t start = 0;
-  // What the caches hold comes faster unasked.
+  // Arrays that fit into the caches are faster without prefetching.
   for (; n > UNCACHED && start + AHEAD + UPDATE_PIECE <= n; start += UPDATE_PIECE) {
     prefetch(start + AHEAD, arrays...);
     EACH for (size_t j = 0; j < UPDATE_PIECE; j++) update(start + j);
@@ -136,7 +136,7 @@ void adam(float* w, const float* g, float* m, float* v, const float* s, size_t n
   }, g, w, m, v);
 }
 
-/** LAMB's direction, from moments that are already this step's. */
+/** Returns LAMB's update direction. The moments must already be updated for this step. */
 inline float direction(float w, float m, float v, float meanScale, float rootScale, float epsilon, float decoupled) {
   return (m * meanScale) / (__builtin_sqrtf(v) * rootScale + epsilon) + decoupled * w;
 }
@@ -144,8 +144,8 @@ inline float direction(float w, float m, float v, float meanScale, float rootSca
 void lambMoments(const float* w, const float* g, float* m, float* v, const float* s, double* sums, size_t n) {
   const float scale = s[0], l1 = s[2], epsilon = s[4], beta1 = s[5], rest1 = s[6], beta2 = s[7], rest2 = s[8], rootScale = s[9],
               meanScale = s[10], decoupled = s[11];
-  // A piece at a time, and so short a one that its norms are taken while memory is read for the next. Pieces are multiples of the
-  // lanes, so that lanes go on from piece to piece.
+  // The blocks are short, so that one block's norms are computed while the next block is read from memory. Their length is a multiple of
+  // the number of lanes, so each lane continues from block to block.
   float u[UPDATE_PIECE];
   Lanes weights, directions;
   double tailW[16], tailU[16];

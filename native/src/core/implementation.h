@@ -1,5 +1,5 @@
-// No include guard: each file of an instruction set includes this once, with LEVEL its name. Nothing of the C++ library is used in
-// here: a function that the linker shares between files must not carry one file's instructions into another.
+// This file has no include guard, because the file of each instruction set includes it once, with LEVEL set to its name. It must not use
+// the C++ standard library: the linker shares such functions between files, which could mix up their instruction sets.
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -10,14 +10,14 @@
 
 #include "kernels.h"
 
-// Elements do not depend on one another, also where two arguments are the same array.
+// Loop iterations are independent, even if two arguments are the same array.
 #if defined(__clang__)
 #define EACH _Pragma("clang loop vectorize(assume_safety)")
 #else
 #define EACH _Pragma("GCC ivdep")
 #endif
 
-// Bytes of this instruction set's vectors. GCC makes poor code of wider ones.
+// The vector size of this instruction set, in bytes. GCC generates poor code for wider vectors.
 #if defined(__AVX512F__)
 #define VECTOR 64
 #elif defined(__AVX2__)
@@ -26,14 +26,14 @@
 #define VECTOR 16
 #endif
 
-// Small loops over the vectors of one round, whose counters are constants to the compiler.
+// Unrolls a short loop over the vectors of one iteration, so that its counter is a compile-time constant.
 #if defined(__clang__)
 #define UNROLL _Pragma("clang loop unroll(full)")
 #else
 #define UNROLL _Pragma("GCC unroll 8")
 #endif
 
-// For what is fast only with its caller's constants.
+// Marks a function that is only fast when it is specialized for its caller's constants.
 #define INLINE inline __attribute__((always_inline))
 
 namespace gradmesh {

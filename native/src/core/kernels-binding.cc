@@ -1,5 +1,5 @@
-// The kernels as JavaScript calls them. native/kernels/checked.ts checks arguments first and words the errors; what is checked again
-// here keeps a call that came round it from touching memory that is not its own.
+// The JavaScript binding of the kernels. native/kernels/checked.ts validates arguments first and produces the error messages. The checks
+// here keep a call that bypasses it from accessing memory out of bounds.
 #include <vector>
 
 #include "binding.h"
@@ -47,10 +47,10 @@ float number(const Info& info, size_t i) { return static_cast<float>(info[i].ToN
 
 const Kernels& kernels(const Info& info) { return *static_cast<const Kernels*>(info.Data()); }
 
-/** The scalars of an update: `count` of them. */
+/** Returns the `count` scalars of an update. */
 const float* scalars(const Info& info, size_t i, size_t count) {
   View<float> found = floats(info, i);
-  if (found.length < count) refuse(info, i, "the scalars of the rule");
+  if (found.length < count) refuse(info, i, "an array with all scalars of the update rule");
   return found.data;
 }
 
@@ -169,7 +169,7 @@ Napi::Value decodeThreshold(const Info& info) {
 Napi::Value encodeBitmap(const Info& info) {
   auto residual = floats(info, 0);
   auto out = bytes(info, 2);
-  if (out.length != (residual.length + 3) / 4) refuse(info, 2, "a byte for four floats");
+  if (out.length != (residual.length + 3) / 4) refuse(info, 2, "one byte long for every four floats");
   const size_t count = kernels(info).encodeBitmap(residual.data, residual.length, number(info, 1), out.data);
   return Napi::Number::New(info.Env(), static_cast<double>(count));
 }
@@ -177,7 +177,7 @@ Napi::Value encodeBitmap(const Info& info) {
 void decodeBitmap(const Info& info, const Kernels& k) {
   auto from = bytes(info, 0);
   auto into = floats(info, 2);
-  if (from.length != (into.length + 3) / 4) refuse(info, 0, "a byte for four floats");
+  if (from.length != (into.length + 3) / 4) refuse(info, 0, "one byte long for every four floats");
   k.decodeBitmap(from.data, number(info, 1), into.data, into.length);
 }
 

@@ -1,4 +1,4 @@
-// Sums over TCP connections as JavaScript asks for them; native/tcp-allreduce.ts documents each call.
+// The JavaScript binding of the native TCP allreduce. native/tcp-allreduce.ts documents each call.
 #if defined(__linux__)
 #include <climits>
 #include <memory>
@@ -36,7 +36,7 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     const uint64_t floats = natural(info[2], MOST_FLOATS, "a number of floats");
     if (!info[3].IsFunction()) throw Napi::TypeError::New(info.Env(), "not a function");
     GradmeshArena* arena = arenaOf(info[0]);
-    calls_.begin(info.Env(), info[3].As<Napi::Function>(), "gradmesh sum over lanes", [this] { sum_.reset(); });
+    calls_.begin(info.Env(), info[3].As<Napi::Function>(), "gradmesh TCP allreduce", [this] { sum_.reset(); });
     sum_ = std::make_unique<LaneSum>(kernels, arena, floats, [this](LaneSum::Outcome outcome) {
       calls_.call([outcome](Napi::Env env) {
         return std::vector<napi_value>{Napi::Number::New(env, static_cast<double>(outcome.sent)), Napi::String::New(env, outcome.problem),
@@ -49,7 +49,7 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
 
  private:
   LaneSum& sum(Napi::Env env) const {
-    if (!sum_) throw Napi::Error::New(env, "the sum is closed");
+    if (!sum_) throw Napi::Error::New(env, "the allreduce is closed");
     return *sum_;
   }
 
@@ -66,7 +66,7 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     return info.Env().Undefined();
   }
 
-  /** plan([{ start, end, actions }]) → its number */
+  /** plan([{ start, end, actions }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
     std::vector<LaneSlice> slices;
     eachSlice(info[0], "actions", [&](const Napi::Object&, uint64_t start, uint64_t end, const Napi::Array& actions) {
@@ -85,7 +85,7 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     return info.Env().Undefined();
   }
 
-  /** traffic() → [{ peer, bytes, retransmitting }] */
+  /** traffic() returns [{ peer, bytes, retransmitting }]. */
   Napi::Value traffic(const Napi::CallbackInfo& info) {
     auto all = Napi::Array::New(info.Env());
     for (const LaneSum::Traffic& lane : sum(info.Env()).traffic()) {

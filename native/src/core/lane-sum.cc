@@ -20,11 +20,11 @@ namespace gradmesh {
 
 namespace {
 
-/** Messages that are written or read by one call of the system; they stay in the cache of a core. */
+/** The number of messages that one system call writes or reads. They fit into a core's cache. */
 constexpr size_t BATCH = 8;
-/** Pieces by which a step is ahead of the next one: what may be on its way before a rank waits for another. */
+/** The number of pieces by which a step runs ahead of the next step. This much data can be in flight before a rank waits for another. */
 constexpr uint64_t LEAD = 32;
-/** A connection on which nothing comes is probed after so many seconds, as often again, and is broken after so many probes. */
+/** The TCP keepalive settings: the seconds before and between probes of an idle connection, and the number of probes before it fails. */
 constexpr int PROBE_SECONDS = 5, PROBES = 4;
 
 /** The start of the kernel's `tcp_info`. glibc's declaration ends before the byte counters, and Alpine packages linux/tcp.h separately. */
@@ -45,8 +45,9 @@ void setOption(int socket, int level, int name, int value) { setsockopt(socket, 
 
 size_t LaneSum::Flow::bytes() const { return std::min(LANE_PIECE, end - at()) * sizeof(float); }
 
-// Both ends of every connection order pieces by the same key, and a piece waits only for what has a lower one, or is sent under the same.
-// So the lowest piece that has not arrived is the next one at both of its ends, and waits for nothing: no sum stands still, however little the system buffers.
+// Both ends of a connection order pieces by the same key. A piece only waits for pieces with a lower key, or for a send with the same key.
+// The lowest piece that has not arrived is therefore next at both of its ends and waits for nothing, so an allreduce cannot deadlock,
+// however small the socket buffers are.
 void LaneSum::Lane::look() {
   auto key = [](const Flow* flow) { return std::tuple(flow->done + LEAD * flow->action.step, flow->done, flow->start); };
   auto lowest = std::min_element(flows.begin(), flows.end(), [&](const Flow* a, const Flow* b) { return key(a) < key(b); });
@@ -77,14 +78,14 @@ LaneSum::Lane* LaneSum::laneOf(const LaneAction& action) {
 }
 
 Problem LaneSum::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher) {
-  if (duty_.load() != nothing || thread_.joinable()) return "lanes are attached before the first sum";
-  if (laneOf({sends ? LaneAction::send : LaneAction::place, peer, 0}) != nullptr) return "there is such a lane already";
+  if (duty_.load() != nothing || thread_.joinable()) return "connections must be attached before the first allreduce";
+  if (laneOf({sends ? LaneAction::send : LaneAction::place, peer, 0}) != nullptr) return "a connection to this rank in this direction is already attached";
   Lane lane{peer, sends, -1, std::move(cipher), {}, 0, 0, {}};
   lane.memory.resize(BATCH * (LANE_PIECE + lane.tag() / sizeof(float)));
   lanes_.reserve(lanes_.size() + 1);
   lane.socket = fcntl(socket, F_DUPFD_CLOEXEC, 0);
   if (lane.socket < 0) return systemProblem();
-  // A router may forget this connection alone, and channels beside it would not notice.
+  // A router may drop only this connection, which the channels to the same peer would not detect.
   setOption(lane.socket, SOL_SOCKET, SO_KEEPALIVE, 1);
   setOption(lane.socket, IPPROTO_TCP, TCP_KEEPIDLE, PROBE_SECONDS);
   setOption(lane.socket, IPPROTO_TCP, TCP_KEEPINTVL, PROBE_SECONDS);
@@ -107,17 +108,17 @@ std::vector<LaneSum::Traffic> LaneSum::traffic() const {
 }
 
 Problem LaneSum::plan(std::vector<LaneSlice> slices) {
-  // the other thread reads the plans
-  if (duty_.load() == working) return "one is under way";
+  // The background thread reads the plans.
+  if (duty_.load() == working) return "a plan cannot be added while an allreduce is in progress";
   std::sort(slices.begin(), slices.end(), [](const LaneSlice& a, const LaneSlice& b) { return std::tie(a.start, a.end) < std::tie(b.start, b.end); });
   std::vector<Flow> flows;
   uint64_t last = 0;
   for (const LaneSlice& slice : slices) {
-    if (slice.start < last || slice.end < slice.start || slice.end > floats_) return "a slice of a sum lies outside the array, or on another one";
+    if (slice.start < last || slice.end < slice.start || slice.end > floats_) return "an allreduce slice lies outside the array or overlaps another slice";
     last = slice.end;
     uint64_t earliest = 0;
     for (const LaneAction& action : slice.actions) {
-      if (laneOf(action) == nullptr) return "there is no such lane with rank " + std::to_string(action.peer);
+      if (laneOf(action) == nullptr) return "there is no connection in the required direction with rank " + std::to_string(action.peer);
       if (action.step < earliest) return "the steps of a slice are out of order";
       earliest = uint64_t{action.step} + (action.kind != LaneAction::send);
       if (slice.start < slice.end) flows.push_back({action, slice.start, slice.end, &action == slice.actions.data()});
@@ -128,7 +129,7 @@ Problem LaneSum::plan(std::vector<LaneSlice> slices) {
 }
 
 Problem LaneSum::begin(size_t plan) {
-  if (duty_.load() != nothing || plan >= plans_.size()) return "no sum can begin now";
+  if (duty_.load() != nothing || plan >= plans_.size()) return "an allreduce cannot start in the current state";
   if (call_ < 0) call_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (call_ < 0) return systemProblem();
   if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
@@ -178,7 +179,7 @@ bool LaneSum::send(Lane& lane) {
     if (lane.to + bytes + lane.tag() > lane.memory.size() * sizeof(float)) break;
     const auto* text = reinterpret_cast<const uint8_t*>(floats() + lane.head->at());
     if (!lane.cipher) std::memcpy(lane.data() + lane.to, text, bytes);
-    else if (!lane.cipher->seal(text, bytes, lane.data() + lane.to)) return fail(lane, "OpenSSL did not encrypt");
+    else if (!lane.cipher->seal(text, bytes, lane.data() + lane.to)) return fail(lane, "OpenSSL failed to encrypt a message");
     lane.to += bytes + lane.tag();
     lane.pass();
     moved = true;
@@ -199,7 +200,7 @@ bool LaneSum::receive(Lane& lane) {
   bool moved = false;
   auto whole = [&] { return lane.to - lane.from >= lane.head->bytes() + lane.tag(); };
   if (!whole() && !lane.waits) {
-    // The part of a message that has come goes to the front: all behind it then fit whole.
+    // Move the incomplete message to the start of the buffer, so that the following messages fit completely.
     std::memmove(lane.data(), lane.data() + lane.from, lane.to - lane.from);
     lane.to -= lane.from;
     lane.from = 0;
@@ -217,14 +218,14 @@ bool LaneSum::receive(Lane& lane) {
     float* own = floats() + lane.head->at();
     uint8_t* message = lane.data() + lane.from;
     uint8_t* text = adds ? message : reinterpret_cast<uint8_t*>(own);
-    if (lane.cipher && !lane.cipher->open(message, bytes, text)) return fail(lane, "what came was not encrypted with the key of this lane");
+    if (lane.cipher && !lane.cipher->open(message, bytes, text)) return fail(lane, "a message was not encrypted with the key of this data connection");
     if (adds) kernels_.add(own, reinterpret_cast<const float*>(text), bytes / sizeof(float));
     else if (!lane.cipher) std::memcpy(text, message, bytes);
     lane.from += bytes + lane.tag();
     lane.pass();
     moved = true;
   }
-  // Whatever else comes belongs to the next sum.
+  // Any further data belongs to the next allreduce.
   if (lane.head == nullptr) lane.waits = false;
   return moved;
 }

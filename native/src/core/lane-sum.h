@@ -1,7 +1,7 @@
 #pragma once
-// Reduce-scatter and all-gather over TCP connections, by one thread: a piece is encrypted out of the arena, and at the other end decrypted and added to the
-// arena or put there, while it is in the cache. Nothing lands in between, and nothing but pieces travels: both ends of a connection know from their
-// programs which one is next.
+// Reduce-scatter and all-gather over TCP connections, on one thread. The sender encrypts a piece directly from the arena. The receiver
+// decrypts it and adds or copies it to the arena while it is still in the cache. There are no intermediate receive buffers and no headers,
+// because both ends of a connection know from their schedules which piece comes next.
 #if defined(__linux__)
 #include <atomic>
 #include <cstdint>
@@ -16,10 +16,10 @@
 
 namespace gradmesh {
 
-/** Floats of a message. */
+/** The number of floats in a message. */
 constexpr uint64_t LANE_PIECE = 16 * 1024;
 
-/** What a rank does with a slice; native/tcp-allreduce.ts says what steps have to be like. */
+/** An operation of a rank on a slice. native/tcp-allreduce.ts describes the requirements for `step`. */
 struct LaneAction {
   enum Kind { send, reduce, place };
   Kind kind;
@@ -27,39 +27,47 @@ struct LaneAction {
   uint32_t step;
 };
 
-/** Floats [start, end) of the array, and what is done with them, in order. */
+/** The range [start, end) of the array, and the operations on it in order. */
 struct LaneSlice {
   uint64_t start;
   uint64_t end;
   std::vector<LaneAction> actions;
 };
 
-/** One rank's part in the sums of a group. All of it is called by one thread. All ranks make the same sums in the same order. */
+/** One rank's side of a group's allreduces. Call it from one thread. All ranks must run the same allreduces in the same order. */
 class LaneSum {
  public:
-  /** How a sum ended: whole where there is no problem, else broken off because of `peer`. */
+  /** The outcome of an allreduce. It succeeded if `problem` is empty, and otherwise failed because of `peer`. */
   struct Outcome {
     Problem problem;
     uint32_t peer = 0;
-    /** Bytes that were written for it. */
+    /** The number of bytes that the allreduce sent. */
     uint64_t sent = 0;
   };
 
   /**
-   * @param floats - of the array, at the beginning of the arena
-   * @param done - called by a thread of its own when a sum has ended
+   * @param floats - the length of the array at the start of the arena
+   * @param done - called on a background thread when an allreduce has ended
    */
   LaneSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, std::function<void(Outcome)> done);
   ~LaneSum();
 
-  /** Takes a copy of a connected socket's descriptor, to send to `peer` or to receive from it. @param cipher - nullptr: the bytes travel as they are */
+  /**
+   * Duplicates the descriptor of a connected socket, and uses it to send to `peer` or to receive from it.
+   *
+   * @param cipher - nullptr for an unencrypted connection
+   */
   Problem attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher);
 
-  /** Takes a plan while no sum is under way: slices that cover no float twice. @returns what is wrong. `plans()` - 1 is its number then */
+  /**
+   * Adds a plan, whose number is then `plans()` - 1. Its slices must not overlap, and no allreduce may be in progress.
+   *
+   * @returns an error message, or an empty string
+   */
   Problem plan(std::vector<LaneSlice> slices);
   size_t plans() const { return plans_.size(); }
 
-  /** Begins the next sum: the own floats lie in the arena. After one that broke off there is none. */
+  /** Starts the next allreduce. This rank's input must be in the arena. No allreduce can start after one has failed. */
   Problem begin(size_t plan);
 
   /** The kernel's view of one connection. */
@@ -71,24 +79,24 @@ class LaneSum {
     bool retransmitting;
   };
 
-  /** Returns the traffic of each connection, in the order of `attach`. It may be called during a sum. */
+  /** Returns the traffic of each connection, in the order of `attach`. It may be called during an allreduce. */
   std::vector<Traffic> traffic() const;
 
-  /** Ends sums for good: when this returns the arena is neither read nor written any more. Connections last as long as this object. */
+  /** Stops permanently. After this returns, the arena is neither read nor written. The connections stay open until destruction. */
   void stop();
 
  private:
-  /** An action on its way through the pieces of its slice. Those of a slice lie one behind the other. */
+  /** The progress of an action through the pieces of its slice. The flows of one slice are adjacent in memory. */
   struct Flow {
     LaneAction action;
     uint64_t start, end;
     bool first;
-    /** Pieces that it is done with. */
+    /** The number of completed pieces. */
     uint64_t done = 0;
 
     uint64_t at() const { return start + done * LANE_PIECE; }
     size_t bytes() const;
-    /** Whether the action before it is done with its next piece. */
+    /** Returns whether the preceding action has completed this flow's next piece. */
     bool ready() const { return first || this[-1].done > done; }
   };
   struct Lane {
@@ -96,32 +104,32 @@ class LaneSum {
     bool sends;
     int socket;
     std::unique_ptr<Aead> cipher;
-    /** Bytes [from, to) are messages that have not left, or have not been opened. */
+    /** Bytes [from, to) hold messages that have not been sent yet, or have not been decrypted yet. */
     std::vector<float> memory;
     size_t from = 0, to = 0;
-    /** Those of the present sum that have pieces left, and of them the one whose piece is next. */
+    /** The flows of the current allreduce that have pieces left, and the one whose piece is next. */
     std::vector<Flow*> flows;
     Flow* head = nullptr;
-    /** The system has no room, or no bytes: nothing is tried before `poll` says so. */
+    /** Set when the socket would block. It is not tried again until `poll` reports it as ready. */
     bool waits = false;
 
     uint8_t* data() { return reinterpret_cast<uint8_t*>(memory.data()); }
     size_t tag() const { return cipher ? Aead::TAG : 0; }
-    /** Finds `head`. */
+    /** Updates `head`. */
     void look();
-    /** The head is done with a piece. */
+    /** Records that `head` has completed a piece. */
     void pass();
   };
   enum Duty { nothing, working, broken, ending };
 
   Lane* laneOf(const LaneAction& action);
   void work();
-  /** Runs the present sum to its end. @returns false when it was stopped */
+  /** Runs the current allreduce to its end. @returns false if it was stopped */
   bool run();
-  /** @returns whether something moved */
+  /** @returns whether any progress was made */
   bool send(Lane& lane);
   bool receive(Lane& lane);
-  /** Sleeps until a lane that waits may go on, or another thread calls. @param timeout - ms, as of poll */
+  /** Sleeps until a blocked connection is ready or another thread signals. @param timeout - in milliseconds, as for `poll` */
   void await(int timeout);
   bool fail(const Lane& lane, Problem problem);
   float* floats() const { return reinterpret_cast<float*>(own_->address); }
@@ -134,7 +142,7 @@ class LaneSum {
   std::vector<std::vector<Flow>> plans_;
   size_t plan_ = 0;
   Outcome outcome_;
-  /** An eventfd, by which the thread is told that its duty has changed. */
+  /** An eventfd that notifies the background thread when `duty_` changes. */
   int call_ = -1;
   std::atomic<Duty> duty_{nothing};
   std::thread thread_;

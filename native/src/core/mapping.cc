@@ -35,7 +35,7 @@ Problem map(int fd, uint64_t bytes, uint64_t page, bool writes, Mapping** result
     return problem;
   }
 #ifdef MADV_HUGEPAGE
-  // Only a wish: the kernel's setting for shared memory (transparent_hugepage/shmem_enabled) decides.
+  // This is only a hint. The kernel setting transparent_hugepage/shmem_enabled decides.
   madvise(address, bytes, MADV_HUGEPAGE);
 #endif
 #ifdef MADV_DONTDUMP
@@ -58,13 +58,17 @@ uint64_t roundUp(uint64_t bytes, uint64_t page) { return (bytes + page - 1) / pa
 
 #ifdef __linux__
 
-/** The name as the kernel shows it behind a descriptor. */
+/** Returns the name that the kernel shows for the descriptor. */
 std::string nameOf(const std::string& id) { return "gradmesh-" + id; }
 
-/** Allocates all at once: memory that is not there is refused here, and not by a fault in the middle of a step. @returns an error number, or 0 */
+/**
+ * Allocates all pages up front, so that a lack of memory is reported here instead of causing a fault during a step.
+ *
+ * @returns an error number, or 0
+ */
 int reserve(int fd, uint64_t bytes) {
   if (ftruncate(fd, static_cast<off_t>(bytes)) != 0) return errno;
-  // A signal breaks off one call, whose pages the kernel then takes back: of a short one there are few to do again.
+  // A signal interrupts the call, and the kernel then frees its pages. Short calls limit the work that must be repeated.
   constexpr uint64_t PIECE = 16 << 20;
   for (uint64_t start = 0; start < bytes; start += PIECE) {
     int refused;
@@ -78,14 +82,14 @@ int reserve(int fd, uint64_t bytes) {
 
 Problem allocate(uint64_t bytes, const std::string& id, unsigned flags, uint64_t page, Mapping** result) {
   int fd = memfd_create(nameOf(id).c_str(), MFD_CLOEXEC | MFD_ALLOW_SEALING | flags);
-  if (fd < 0) return failed("the kernel gives no shared memory");
+  if (fd < 0) return failed("the kernel cannot create shared memory");
   uint64_t whole = roundUp(bytes, page);
   int refused = reserve(fd, whole);
   if (refused != 0) {
     ::close(fd);
     return "shared memory of " + std::to_string(whole) + " bytes is refused: " + std::strerror(refused);
   }
-  // Nobody who opens it can make it smaller under others' feet.
+  // The seals prevent any process from shrinking the memory while others use it.
   fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL);
   return map(fd, whole, page, true, result);
 }
@@ -103,9 +107,9 @@ Problem create(uint64_t bytes, const std::string& id, bool huge, Mapping** resul
 }
 
 Problem open(const std::string& path, uint64_t bytes, const std::string& id, bool writes, Mapping** result) {
-  // A descriptor's number may come to mean something else at any moment. This handle keeps what it means now, and opens nothing yet.
+  // A descriptor number can be reused at any time. This handle pins the file that it refers to now, without opening it yet.
   const int handle = ::open(path.c_str(), O_PATH | O_CLOEXEC);
-  if (handle < 0) return failed("the arena is gone, or its process is another user's");
+  if (handle < 0) return failed("the arena is gone, or its process belongs to another user");
   const std::string kept = "/proc/self/fd/" + std::to_string(handle);
   char target[256];
   const ssize_t length = readlink(kept.c_str(), target, sizeof target);
@@ -115,12 +119,12 @@ Problem open(const std::string& path, uint64_t bytes, const std::string& id, boo
   }
   int fd = ::open(kept.c_str(), (writes ? O_RDWR : O_RDONLY) | O_CLOEXEC);
   ::close(handle);
-  if (fd < 0) return failed("the arena is gone, or its process is another user's");
+  if (fd < 0) return failed("the arena is gone, or its process belongs to another user");
   struct stat status;
   int seals = fcntl(fd, F_GET_SEALS);
   if (fstat(fd, &status) != 0 || static_cast<uint64_t>(status.st_size) != bytes || seals < 0 || (seals & F_SEAL_SHRINK) == 0) {
     ::close(fd);
-    return "the arena has another size than was said";
+    return "the arena does not have the expected size";
   }
   return map(fd, bytes, static_cast<uint64_t>(status.st_blksize), writes, result);
 }
@@ -130,12 +134,12 @@ Problem open(const std::string& path, uint64_t bytes, const std::string& id, boo
 Problem create(uint64_t bytes, const std::string& id, bool, Mapping** result) {
   std::string name = "/gm-" + id;
   int fd = shm_open(name.c_str(), O_RDWR | O_CREAT | O_EXCL, 0600);
-  if (fd < 0) return failed("the system gives no shared memory");
+  if (fd < 0) return failed("the system cannot create shared memory");
   shm_unlink(name.c_str());
   auto page = static_cast<uint64_t>(sysconf(_SC_PAGESIZE));
   uint64_t whole = roundUp(bytes, page);
   if (ftruncate(fd, static_cast<off_t>(whole)) != 0) {
-    Problem problem = failed("shared memory is refused");
+    Problem problem = failed("shared memory cannot be allocated");
     ::close(fd);
     return problem;
   }
@@ -143,13 +147,14 @@ Problem create(uint64_t bytes, const std::string& id, bool, Mapping** result) {
 }
 
 Problem open(const std::string& path, uint64_t bytes, const std::string&, bool writes, Mapping** result) {
-  // Threads of one process only: descriptors of others cannot be opened here. The path ends in the descriptor's number.
+  // This only works between threads of one process, because other processes' descriptors cannot be opened on this platform. The path ends
+  // with the descriptor's number.
   int fd = dup(std::atoi(path.substr(path.rfind('/') + 1).c_str()));
   if (fd < 0) return failed("the arena is closed");
   struct stat status;
   if (fstat(fd, &status) != 0 || static_cast<uint64_t>(status.st_size) < bytes) {
     ::close(fd);
-    return "the arena has another size than was said";
+    return "the arena does not have the expected size";
   }
   return map(fd, bytes, static_cast<uint64_t>(sysconf(_SC_PAGESIZE)), writes, result);
 }

@@ -1,5 +1,5 @@
 #pragma once
-// Anonymous shared memory without JavaScript: made, opened, mapped, counted.
+// Creates, opens, maps and reference-counts anonymous shared memory, independently of JavaScript.
 #include <atomic>
 #include <string>
 
@@ -7,37 +7,37 @@
 
 namespace gradmesh {
 
-/** What went wrong, in words for a user; empty when nothing did. */
+/** An error message for the user. It is empty on success. */
 using Problem = std::string;
 
 struct Mapping : GradmeshArena {
-  /** Of the memory itself; open as long as the arena is not closed here. */
+  /** The descriptor of the memory. It stays open until this mapping's arena is closed. */
   int fd = -1;
-  /** Size of its pages. */
+  /** The page size of the memory. */
   uint64_t page = 0;
   std::atomic<int> users{1};
 };
 
 /**
- * New shared memory of at least `bytes`, all zeros, that no name in any file system refers to: it goes with its last descriptor and
- * mapping, also those of killed processes. Its pages are there when this returns.
+ * Creates at least `bytes` of zeroed shared memory that has no name in any file system. It is freed with its last descriptor and mapping,
+ * even if their processes are killed. All pages are allocated when this returns.
  *
- * @param id - names the memory to whoever opens it
- * @param huge - try huge pages of the kernel's reserve first
+ * @param id - identifies the memory to the processes that open it
+ * @param huge - whether to try the kernel's reserved huge pages first
  */
 Problem create(uint64_t bytes, const std::string& id, bool huge, Mapping** result);
 
 /**
- * Maps memory that a descriptor path names once more, after checking that it is the arena `id` of exactly `bytes`.
+ * Maps the memory at a descriptor path again, after checking that it is the arena `id` and has exactly `bytes` bytes.
  *
- * @param writes - else it can only be read here
+ * @param writes - whether the mapping is writable
  */
 Problem open(const std::string& path, uint64_t bytes, const std::string& id, bool writes, Mapping** result);
 
-/** Gives up the descriptor; the mapping stays until its last user is gone. */
+/** Closes the descriptor. The mapping remains until its last user releases it. */
 void closeDescriptor(Mapping* mapping);
 
-/** Mappings that are not unmapped yet, of this process. */
+/** Returns the number of live mappings in this process. */
 int liveMappings();
 
 }  // namespace gradmesh

@@ -1,5 +1,5 @@
-// Sessions of the ONNX Runtime that the package onnxruntime-node has loaded into this process, by its C interface: outputs land in memory of the caller,
-// where the package's own binding copies each into new memory. native/session.ts documents the calls.
+// Creates sessions through the C API of the ONNX Runtime that onnxruntime-node has loaded into this process. Outputs are written to the
+// caller's memory, whereas the package's own binding copies each output to new memory. native/session.ts documents the calls.
 #include "binding.h"
 
 #if defined(__linux__)
@@ -14,47 +14,50 @@ namespace gradmesh {
 
 namespace {
 
-/** Places in the table OrtApi, which only ever grows at its end. */
+/**
+ * The indices of functions in the OrtApi table, which only grows at its end. No npm package includes onnxruntime_c_api.h, so the indices
+ * and the constants below are copied from it. test/interop/onnxruntime-api.test.ts checks them against the header.
+ */
 enum Function : size_t {
-  GET_ERROR_MESSAGE = 2,
-  CREATE_ENV = 3,
-  CREATE_SESSION_FROM_ARRAY = 8,
-  RUN = 9,
-  CREATE_SESSION_OPTIONS = 10,
-  DISABLE_MEM_PATTERN = 17,
-  SET_GRAPH_OPTIMIZATION_LEVEL = 23,
-  SET_INTRA_OP_THREADS = 24,
-  GET_INPUT_COUNT = 30,
-  GET_OUTPUT_COUNT = 31,
-  GET_INPUT_NAME = 36,
-  GET_OUTPUT_NAME = 37,
-  CREATE_TENSOR_WITH_DATA = 49,
-  GET_TENSOR_DATA = 51,
-  GET_ELEMENT_TYPE = 60,
-  GET_DIMENSIONS_COUNT = 61,
-  GET_DIMENSIONS = 62,
-  GET_TYPE_AND_SHAPE = 65,
-  CREATE_CPU_MEMORY_INFO = 69,
-  ALLOCATOR_FREE = 76,
-  GET_DEFAULT_ALLOCATOR = 78,
-  RELEASE_STATUS = 93,
-  RELEASE_MEMORY_INFO = 94,
-  RELEASE_SESSION = 95,
-  RELEASE_VALUE = 96,
-  RELEASE_TYPE_AND_SHAPE = 99,
-  RELEASE_SESSION_OPTIONS = 100,
-  ADD_CONFIG_ENTRY = 130,
-  APPEND_CUDA = 204,
-  CREATE_CUDA_OPTIONS = 205,
-  RELEASE_CUDA_OPTIONS = 208,
-  APPEND_PROVIDER = 216
+  GetErrorMessage = 2,
+  CreateEnv = 3,
+  CreateSessionFromArray = 8,
+  Run = 9,
+  CreateSessionOptions = 10,
+  DisableMemPattern = 17,
+  SetSessionGraphOptimizationLevel = 23,
+  SetIntraOpNumThreads = 24,
+  SessionGetInputCount = 30,
+  SessionGetOutputCount = 31,
+  SessionGetInputName = 36,
+  SessionGetOutputName = 37,
+  CreateTensorWithDataAsOrtValue = 49,
+  GetTensorMutableData = 51,
+  GetTensorElementType = 60,
+  GetDimensionsCount = 61,
+  GetDimensions = 62,
+  GetTensorTypeAndShape = 65,
+  CreateCpuMemoryInfo = 69,
+  AllocatorFree = 76,
+  GetAllocatorWithDefaultOptions = 78,
+  ReleaseStatus = 93,
+  ReleaseMemoryInfo = 94,
+  ReleaseSession = 95,
+  ReleaseValue = 96,
+  ReleaseTensorTypeAndShapeInfo = 99,
+  ReleaseSessionOptions = 100,
+  AddSessionConfigEntry = 130,
+  SessionOptionsAppendExecutionProvider_CUDA_V2 = 204,
+  CreateCUDAProviderOptions = 205,
+  ReleaseCUDAProviderOptions = 208,
+  SessionOptionsAppendExecutionProvider = 216
 };
-/** A version whose table has all of them; every later ONNX Runtime gives it. */
+/** An API version that has all of these functions. Every later ONNX Runtime supports it. */
 constexpr uint32_t API_VERSION = 13;
-constexpr int WARNING = 2;
-constexpr int ALL_OPTIMIZATIONS = 99;
-constexpr int ARENA_ALLOCATOR = 1;
-constexpr int DEFAULT_MEMORY = 0;
+constexpr int ORT_LOGGING_LEVEL_WARNING = 2;
+constexpr int ORT_ENABLE_ALL = 99;
+constexpr int OrtArenaAllocator = 1;
+constexpr int OrtMemTypeDefault = 0;
 
 struct ElementType {
   const char* name;
@@ -68,7 +71,7 @@ constexpr ElementType ELEMENT_TYPES[] = {
     {"int64", 7, 8, napi_bigint64_array},  {"bool", 9, 1, napi_uint8_array},      {"float16", 10, 2, napi_uint16_array},
     {"float64", 11, 8, napi_float64_array}, {"uint32", 12, 4, napi_uint32_array}, {"uint64", 13, 8, napi_biguint64_array}};
 
-/** The table; nullptr where the package has not been loaded. */
+/** Returns the OrtApi table, or nullptr if onnxruntime-node has not been loaded. */
 void* const* table() {
   static void* const* found = [] {
     struct Base {
@@ -86,13 +89,13 @@ Result plain(Function function, Arguments... arguments) {
   return reinterpret_cast<Result (*)(Arguments...)>(table()[function])(arguments...);
 }
 
-/** Of a function that gives a status. */
+/** Calls a function that returns a status, and throws if the status is an error. */
 template <typename... Arguments>
 void call(Napi::Env env, Function function, Arguments... arguments) {
   void* status = plain<void*>(function, arguments...);
   if (status == nullptr) return;
-  const std::string message = plain<const char*>(GET_ERROR_MESSAGE, status);
-  plain<void>(RELEASE_STATUS, status);
+  const std::string message = plain<const char*>(GetErrorMessage, status);
+  plain<void>(ReleaseStatus, status);
   throw Napi::Error::New(env, message);
 }
 
@@ -102,7 +105,7 @@ struct Releaser {
 };
 template <Function Release>
 using Owned = std::unique_ptr<void, Releaser<Release>>;
-using Tensor = Owned<RELEASE_VALUE>;
+using Tensor = Owned<ReleaseValue>;
 
 class Session : public Napi::ObjectWrap<Session> {
  public:
@@ -119,52 +122,52 @@ class Session : public Napi::ObjectWrap<Session> {
     if (!info[0].IsTypedArray() || !info[1].IsNumber() || !info[2].IsString())
       throw Napi::TypeError::New(env, "a session takes a model's bytes, a number of threads and a provider");
     void* made = nullptr;
-    // ONNX Runtime gives all who ask the same one, which is never released: sessions of other threads live on it.
-    call(env, CREATE_ENV, WARNING, "gradmesh", &made);
+    // ONNX Runtime returns the same environment to every caller. It is never released, because other threads' sessions use it.
+    call(env, CreateEnv, ORT_LOGGING_LEVEL_WARNING, "gradmesh", &made);
     void* const ortEnv = made;
-    call(env, CREATE_CPU_MEMORY_INFO, ARENA_ALLOCATOR, DEFAULT_MEMORY, &made);
+    call(env, CreateCpuMemoryInfo, OrtArenaAllocator, OrtMemTypeDefault, &made);
     memory_.reset(made);
-    call(env, CREATE_SESSION_OPTIONS, &made);
-    const Owned<RELEASE_SESSION_OPTIONS> options(made);
-    call(env, SET_GRAPH_OPTIMIZATION_LEVEL, options.get(), ALL_OPTIMIZATIONS);
-    call(env, SET_INTRA_OP_THREADS, options.get(), info[1].As<Napi::Number>().Int32Value());
-    call(env, DISABLE_MEM_PATTERN, options.get());
-    // Threads stay awake from one operator to the next, since waking one takes longer than most operators; between runs they sleep.
-    call(env, ADD_CONFIG_ENTRY, options.get(), "session.force_spinning_stop", "1");
+    call(env, CreateSessionOptions, &made);
+    const Owned<ReleaseSessionOptions> options(made);
+    call(env, SetSessionGraphOptimizationLevel, options.get(), ORT_ENABLE_ALL);
+    call(env, SetIntraOpNumThreads, options.get(), info[1].As<Napi::Number>().Int32Value());
+    call(env, DisableMemPattern, options.get());
+    // Threads spin between operators, because waking a thread takes longer than most operators. They sleep between runs.
+    call(env, AddSessionConfigEntry, options.get(), "session.force_spinning_stop", "1");
     append(env, options.get(), info[2].As<Napi::String>());
     const auto model = info[0].As<Napi::Uint8Array>();
-    call(env, CREATE_SESSION_FROM_ARRAY, ortEnv, static_cast<const void*>(model.Data()), model.ByteLength(), options.get(), &made);
+    call(env, CreateSessionFromArray, ortEnv, static_cast<const void*>(model.Data()), model.ByteLength(), options.get(), &made);
     session_.reset(made);
-    inputs_ = names(env, GET_INPUT_COUNT, GET_INPUT_NAME);
-    outputs_ = names(env, GET_OUTPUT_COUNT, GET_OUTPUT_NAME);
+    inputs_ = names(env, SessionGetInputCount, SessionGetInputName);
+    outputs_ = names(env, SessionGetOutputCount, SessionGetOutputName);
   }
 
  private:
-  /** possible() → whether ONNX Runtime is here, in a version that has all that is asked of it */
+  /** possible() returns whether ONNX Runtime is loaded and supports API_VERSION. */
   static Napi::Value possible(const Napi::CallbackInfo& info) { return Napi::Boolean::New(info.Env(), table() != nullptr); }
 
-  /** What ONNX Runtime asks before its own CPU provider, on the first device that this process sees. */
+  /** Adds an execution provider that takes precedence over the CPU. It uses the first device that is visible to this process. */
   static void append(Napi::Env env, void* options, const std::string& provider) {
     if (provider == "cuda") {
       void* made = nullptr;
-      call(env, CREATE_CUDA_OPTIONS, &made);
-      const Owned<RELEASE_CUDA_OPTIONS> defaults(made);
-      call(env, APPEND_CUDA, options, static_cast<const void*>(defaults.get()));
+      call(env, CreateCUDAProviderOptions, &made);
+      const Owned<ReleaseCUDAProviderOptions> defaults(made);
+      call(env, SessionOptionsAppendExecutionProvider_CUDA_V2, options, static_cast<const void*>(defaults.get()));
     } else if (provider == "webgpu") {
       const char* const* const none = nullptr;
-      call(env, APPEND_PROVIDER, options, "WebGPU", none, none, size_t{0});
+      call(env, SessionOptionsAppendExecutionProvider, options, "WebGPU", none, none, size_t{0});
     } else if (provider != "cpu") {
-      throw Napi::Error::New(env, "no session runs on " + provider);
+      throw Napi::Error::New(env, "unsupported execution provider: " + provider);
     }
   }
 
   Napi::Value inputNames(const Napi::CallbackInfo& info) { return listOf(info.Env(), inputs_); }
   Napi::Value outputNames(const Napi::CallbackInfo& info) { return listOf(info.Env(), outputs_); }
 
-  /** run(feeds, fetches) → outputs that had no place */
+  /** run(feeds, fetches) returns the outputs for which `fetches` provides no memory. */
   Napi::Value run(const Napi::CallbackInfo& info) {
     const Napi::Env env = info.Env();
-    if (!info[0].IsObject() || !info[1].IsObject()) throw Napi::TypeError::New(env, "feeds and fetches are tensors by their names");
+    if (!info[0].IsObject() || !info[1].IsObject()) throw Napi::TypeError::New(env, "feeds and fetches must be objects that map names to tensors");
     const auto feeds = info[0].As<Napi::Object>();
     const auto fetches = info[1].As<Napi::Object>();
     std::vector<Tensor> values;
@@ -182,7 +185,7 @@ class Session : public Napi::ObjectWrap<Session> {
       given.push_back(values.back().get());
       names.push_back(name.c_str());
     }
-    call(env, RUN, session_.get(), static_cast<void*>(nullptr), names.data(), given.data(), inputs, names.data() + inputs, outputs_.size(),
+    call(env, Run, session_.get(), static_cast<void*>(nullptr), names.data(), given.data(), inputs, names.data() + inputs, outputs_.size(),
          given.data() + inputs);
     auto made = Napi::Object::New(env);
     for (size_t i = 0; i < outputs_.size(); i++) {
@@ -193,7 +196,7 @@ class Session : public Napi::ObjectWrap<Session> {
     return made;
   }
 
-  /** A tensor over the caller's memory. */
+  /** Creates a tensor that uses the caller's memory. */
   Tensor tensor(const Napi::Value& value, const std::string& name) {
     const Napi::Env env = value.Env();
     const auto wrong = [&](const char* what) { return Napi::TypeError::New(env, "tensor " + name + ": " + what); };
@@ -206,13 +209,13 @@ class Session : public Napi::ObjectWrap<Session> {
     for (const ElementType& one : ELEMENT_TYPES) {
       if (type == one.name) element = &one;
     }
-    if (element == nullptr || !data.IsTypedArray() || !dims.IsArray()) throw wrong("it has no numbers");
+    if (element == nullptr || !data.IsTypedArray() || !dims.IsArray()) throw wrong("it needs a numeric type, a typed array and a shape");
     const auto list = dims.As<Napi::Array>();
     std::vector<int64_t> shape;
     double size = 1;
     for (uint32_t i = 0; i < list.Length(); i++) {
       const double dimension = list.Get(i).ToNumber().DoubleValue();
-      if (!(dimension >= 0 && dimension <= 9007199254740991)) throw wrong("its shape has something else than sizes");
+      if (!(dimension >= 0 && dimension <= 9007199254740991)) throw wrong("its shape must contain only non-negative numbers");
       shape.push_back(static_cast<int64_t>(dimension));
       size *= dimension;
     }
@@ -220,26 +223,26 @@ class Session : public Napi::ObjectWrap<Session> {
     size_t length = 0;
     void* memory = nullptr;
     if (napi_get_typedarray_info(env, data, &array, &length, &memory, nullptr, nullptr) != napi_ok || array != element->array)
-      throw wrong("its data is of another type");
-    if (size != static_cast<double>(length)) throw wrong("its data has another size than its shape");
+      throw wrong("its data does not match its type");
+    if (size != static_cast<double>(length)) throw wrong("its data length does not match its shape");
     void* made = nullptr;
-    call(env, CREATE_TENSOR_WITH_DATA, memory_.get(), memory, length * element->bytes, static_cast<const int64_t*>(shape.data()), shape.size(),
+    call(env, CreateTensorWithDataAsOrtValue, memory_.get(), memory, length * element->bytes, static_cast<const int64_t*>(shape.data()), shape.size(),
          element->number, &made);
     return Tensor(made);
   }
 
   static Napi::Value copyOf(Napi::Env env, void* value) {
     void* made = nullptr;
-    call(env, GET_TYPE_AND_SHAPE, value, &made);
-    const Owned<RELEASE_TYPE_AND_SHAPE> info(made);
+    call(env, GetTensorTypeAndShape, value, &made);
+    const Owned<ReleaseTensorTypeAndShapeInfo> info(made);
     int type = 0;
     size_t rank = 0;
-    call(env, GET_ELEMENT_TYPE, info.get(), &type);
-    call(env, GET_DIMENSIONS_COUNT, info.get(), &rank);
+    call(env, GetTensorElementType, info.get(), &type);
+    call(env, GetDimensionsCount, info.get(), &rank);
     std::vector<int64_t> shape(rank);
-    call(env, GET_DIMENSIONS, info.get(), shape.data(), rank);
+    call(env, GetDimensions, info.get(), shape.data(), rank);
     void* memory = nullptr;
-    call(env, GET_TENSOR_DATA, value, &memory);
+    call(env, GetTensorMutableData, value, &memory);
     auto dims = Napi::Array::New(env, rank);
     size_t size = 1;
     for (uint32_t i = 0; i < rank; i++) {
@@ -258,12 +261,12 @@ class Session : public Napi::ObjectWrap<Session> {
       tensor["data"] = Napi::Value(env, data);
       return tensor;
     }
-    throw Napi::Error::New(env, "an output holds something else than numbers");
+    throw Napi::Error::New(env, "an output has a non-numeric element type");
   }
 
   std::vector<std::string> names(Napi::Env env, Function count, Function name) {
     void* allocator = nullptr;
-    call(env, GET_DEFAULT_ALLOCATOR, &allocator);
+    call(env, GetAllocatorWithDefaultOptions, &allocator);
     size_t length = 0;
     call(env, count, static_cast<const void*>(session_.get()), &length);
     std::vector<std::string> found;
@@ -271,7 +274,7 @@ class Session : public Napi::ObjectWrap<Session> {
       char* text = nullptr;
       call(env, name, static_cast<const void*>(session_.get()), i, allocator, &text);
       found.emplace_back(text);
-      call(env, ALLOCATOR_FREE, allocator, static_cast<void*>(text));
+      call(env, AllocatorFree, allocator, static_cast<void*>(text));
     }
     return found;
   }
@@ -282,8 +285,8 @@ class Session : public Napi::ObjectWrap<Session> {
     return list;
   }
 
-  Owned<RELEASE_MEMORY_INFO> memory_;
-  Owned<RELEASE_SESSION> session_;
+  Owned<ReleaseMemoryInfo> memory_;
+  Owned<ReleaseSession> session_;
   std::vector<std::string> inputs_;
   std::vector<std::string> outputs_;
 };

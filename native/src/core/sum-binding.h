@@ -1,5 +1,5 @@
 #pragma once
-// Arguments that both kinds of sums take from JavaScript. Each throws where it is given something else.
+// Parses the JavaScript arguments that both allreduce implementations share. Each function throws if its argument is invalid.
 #include <napi.h>
 
 #include "host-sum.h"
@@ -24,10 +24,10 @@ inline const uint8_t* bytesOf(const Napi::Value& value, size_t length, const cha
 inline const Kernels& kernelsNamed(const Napi::Value& value) {
   const std::string level = value.ToString();
   for (const Kernels* const* kernels = availableKernels(); *kernels != nullptr; kernels++) if (level == (*kernels)->name) return **kernels;
-  throw Napi::TypeError::New(value.Env(), "no kernels are called " + level);
+  throw Napi::TypeError::New(value.Env(), "unknown kernel level: " + level);
 }
 
-/** Calls `take(slice, start, end, items)` for each slice of a plan, whose items are its array `name`. */
+/** Calls `take(slice, start, end, items)` for each slice of a plan, where `items` is the slice's array property `name`. */
 template <typename Take>
 void eachSlice(const Napi::Value& plan, const std::string& name, Take take) {
   Napi::Env env = plan.Env();
@@ -38,8 +38,8 @@ void eachSlice(const Napi::Value& plan, const std::string& name, Take take) {
     if (!item.IsObject()) throw Napi::TypeError::New(env, "a plan is an array of slices");
     auto slice = item.As<Napi::Object>();
     Napi::Value items = slice[name];
-    if (!items.IsArray()) throw Napi::TypeError::New(env, "the " + name + " of a sum: not an array");
-    if (items.As<Napi::Array>().Length() > 2 * MOST_RANKS + 4) throw Napi::TypeError::New(env, "the " + name + " of a sum: too long");
+    if (!items.IsArray()) throw Napi::TypeError::New(env, "the " + name + " of an allreduce slice must be an array");
+    if (items.As<Napi::Array>().Length() > 2 * MOST_RANKS + 4) throw Napi::TypeError::New(env, "the " + name + " of an allreduce slice is too long");
     const uint64_t start = natural(slice["start"], MOST_FLOATS, "an offset");
     take(slice, start, natural(slice["end"], MOST_FLOATS, "an offset"), items.As<Napi::Array>());
   }

@@ -25,7 +25,7 @@ std::string RingLink::attach(int pid, int descriptor, size_t ringBytes, const ui
   return {};
 }
 
-/** Sleeps until the other side's word moves, then tells of it. */
+/** Sleeps until the peer's event counter changes, and then calls `notify`. */
 void RingLink::wait(const std::function<void()>& notify) {
   uint32_t seen = 0;
   RingHeader* mine = header(own_);
@@ -37,7 +37,7 @@ void RingLink::wait(const std::function<void()>& notify) {
       notify();
       continue;
     }
-    // Said before the word is looked at once more: who moves it afterwards sees that it has to wake.
+    // Publish this before reading the counter again, so that a peer that changes the counter later knows that it must wake this thread.
     mine->asleep.store(1);
     if (theirs->word.load() == seen && !stop_.load()) sleepOn(&theirs->word, seen, -1);
     mine->asleep.store(0);
@@ -62,7 +62,7 @@ void RingLink::consume(uint32_t position) {
 void RingLink::stop() {
   if (thread_.joinable()) {
     stop_.store(true);
-    // again and again: a wake-up that comes just before the thread falls asleep is lost
+    // Repeat the wake-up, because one that arrives just before the thread sleeps is lost.
     while (!done_.load()) {
       wakeAll(&header(peer_)->word);
       std::this_thread::yield();

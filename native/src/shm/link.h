@@ -1,6 +1,6 @@
 #pragma once
-// Rings in shared memory between two processes of one host, and the thread that waits for the other side. Each side writes to memory of
-// its own and maps the other's for reading only: nobody can write into memory that it does not own, whatever it sends.
+// Shared-memory rings between two processes on one host, and the thread that waits for the peer. Each side writes to its own memory and
+// maps the peer's read-only, so no message can make it write to memory that it does not own.
 #include <atomic>
 #include <functional>
 #include <string>
@@ -10,30 +10,30 @@
 
 namespace gradmesh {
 
-/** What lies before a ring; all of it is written by the ring's owner. */
+/** The header that precedes a ring. Only the ring's owner writes to it. */
 struct RingHeader {
   SealedHeader sealed;
-  /** Counts events; the reader's thread sleeps on it. */
+  /** The event counter, on which the reader's thread sleeps. */
   alignas(64) std::atomic<uint32_t> word;
-  /** Bytes of the ring published so far, modulo 2^32. */
+  /** The number of bytes published in this ring, modulo 2^32. */
   alignas(64) std::atomic<uint32_t> head;
-  /** Bytes of the other side's ring taken so far, modulo 2^32. */
+  /** The number of bytes consumed from the peer's ring, modulo 2^32. */
   alignas(64) std::atomic<uint32_t> consumed;
-  /** The owner's thread sleeps and must be woken. */
+  /** Set while the owner's thread sleeps and must be woken. */
   alignas(64) std::atomic<uint32_t> asleep;
-  /** The owner waits for the other side to consume. */
+  /** Set while the owner waits for the peer to consume data. */
   alignas(64) std::atomic<uint32_t> starved;
 };
 
-/** Offset of a ring's bytes. */
+/** The offset of a ring's data. */
 constexpr size_t RING_START = 4096;
 constexpr size_t LEAST_RING = 64 * 1024;
 constexpr size_t MOST_RING = 1u << 30;
 
-/** Whether a ring may have so many bytes: a power of two, in bounds. */
+/** Returns whether a ring size is valid: a power of two within the limits. */
 bool ringSized(double bytes);
 
-/** One side of a pair of rings. Its methods are called by one thread; they return what went wrong, in words for a user, or nothing. */
+/** One side of a pair of rings. Call it from one thread. Its methods return an error message for the user, or an empty string. */
 class RingLink {
  public:
   ~RingLink() { stop(); }
@@ -41,24 +41,24 @@ class RingLink {
   std::string create(size_t ringBytes, const uint8_t* token);
 
   /**
-   * Maps the other side's ring and starts the thread.
+   * Maps the peer's ring and starts the thread.
    *
-   * @param notify - called by the thread when the other side's head or what it consumed has moved since the last call
+   * @param notify - called on the thread when the peer has published or consumed data since the last call
    */
   std::string attach(int pid, int descriptor, size_t ringBytes, const uint8_t* token, std::function<void()> notify);
 
   int descriptor() const { return descriptor_; }
   const SharedSealed& own() const { return own_; }
   const SharedSealed& peer() const { return peer_; }
-  /** Everything before `head` may be read. */
+  /** Makes all bytes before `head` available to the peer. */
   void publish(uint32_t head);
-  /** Everything before `position` of the other's ring was taken. */
+  /** Marks all bytes before `position` in the peer's ring as consumed. */
   void consume(uint32_t position);
   uint32_t peerHead() const { return header(peer_)->head.load(); }
   uint32_t peerConsumed() const { return header(peer_)->consumed.load(); }
-  /** Whether this side wants to hear when the other consumes. */
+  /** Sets whether this side is notified when the peer consumes data. */
   void starve(bool yes) { header(own_)->starved.store(yes ? 1 : 0); }
-  /** Ends the thread and lets go of the memory. */
+  /** Stops the thread and releases the memory. */
   void stop();
 
  private:

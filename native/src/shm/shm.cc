@@ -1,4 +1,4 @@
-// A pair of rings as JavaScript sees it. What is checked here keeps a wrong call from touching memory; native/shm.ts words the rest.
+// The JavaScript binding of a pair of rings. The checks here only prevent invalid memory accesses; native/shm.ts documents the rest.
 #include <climits>
 #include <memory>
 #include <string>
@@ -31,7 +31,7 @@ bool isToken(const Napi::Value& value) {
          value.As<Napi::TypedArray>().ByteLength() == SEALED_TOKEN;
 }
 
-/** A whole number from 0 to 2^31 − 1; −1 for anything else. */
+/** Returns the value if it is an integer from 0 to 2^31 − 1, and −1 otherwise. */
 int natural(const Napi::Value& value) {
   const double number = value.IsNumber() ? value.As<Napi::Number>().DoubleValue() : -1;
   return number >= 0 && number <= INT_MAX ? static_cast<int>(number) : -1;
@@ -52,7 +52,7 @@ class ShmLink : public Napi::ObjectWrap<ShmLink> {
   explicit ShmLink(const Napi::CallbackInfo& info) : Napi::ObjectWrap<ShmLink>(info) {
     Napi::Env env = info.Env();
     if (!info[0].IsNumber() || !isToken(info[1])) {
-      fail(env, "a link is made from a ring's size and a token of 16 bytes");
+      fail(env, "a link needs a ring size and a token of 16 bytes");
       return;
     }
     const double asked = info[0].As<Napi::Number>().DoubleValue();
@@ -67,19 +67,19 @@ class ShmLink : public Napi::ObjectWrap<ShmLink> {
  private:
   Napi::Value fd(const Napi::CallbackInfo& info) { return Napi::Number::New(info.Env(), link_.descriptor()); }
 
-  /** The ring this side writes. */
+  /** Returns the ring that this side writes. */
   Napi::Value out(const Napi::CallbackInfo& info) {
     if (!link_.own()) return fail(info.Env(), "the link is closed");
     return ringOf(info.Env(), link_.own());
   }
 
   /**
-   * attach(pid, fd, ringBytes, token, onEvent): map the other side's ring, to be read only, and call `onEvent` whenever its head or
-   * what it consumed has moved, once for all that happened since the event loop last looked. @returns the ring
+   * attach(pid, fd, ringBytes, token, onEvent) maps the peer's ring read-only and returns it. `onEvent` is called when the peer has
+   * published or consumed data, once for all changes since the event loop last handled one.
    */
   Napi::Value attach(const Napi::CallbackInfo& info) {
     Napi::Env env = info.Env();
-    if (!link_.own() || link_.peer()) return fail(env, "the link is closed or attached");
+    if (!link_.own() || link_.peer()) return fail(env, "the link is closed or already attached");
     if (!info[2].IsNumber() || !isToken(info[3]) || !info[4].IsFunction()) return fail(env, "attach(pid, fd, ringBytes, token, onEvent)");
     const int pid = natural(info[0]), fd = natural(info[1]);
     const double ring = info[2].As<Napi::Number>().DoubleValue();
@@ -130,7 +130,7 @@ class ShmLink : public Napi::ObjectWrap<ShmLink> {
     return info.Env().Undefined();
   }
 
-  /** Stop the thread and let go of the memory; the rings' buffers stay valid until they are collected. */
+  /** Stops the thread and releases the memory. The rings' buffers remain valid until they are garbage collected. */
   Napi::Value close(const Napi::CallbackInfo& info) {
     link_.stop();
     calls_.end();

@@ -1,4 +1,4 @@
-// Endpoints and the packets between them; all on the progress thread.
+// UCX endpoints and the packets between them. All of this code runs on the progress thread.
 #include <algorithm>
 #include <cstdlib>
 
@@ -9,7 +9,7 @@ namespace gradmesh {
 namespace {
 
 constexpr uint32_t PROBE_BYTES = 4096;
-/** Announcements whose bytes are still to be seen; the ring holds no more than so many. */
+/** The maximum number of announcements whose data has not arrived yet. The ring cannot hold more than this. */
 constexpr size_t MAX_WAITING = 4096;
 
 Span probeOf(const Link& link) { return {link.theirs.rail * PROBE_BYTES, PROBE_BYTES}; }
@@ -26,7 +26,7 @@ void countPut(void* request, ucs_status_t, void* puts) {
 
 }  // namespace
 
-/** The link that waits for who shows this. Each is shown once: nobody comes by it again, whatever becomes of the first. */
+/** Returns the link that expects a connection with this client id. An id is valid once, even if that connection then fails. */
 Link* Worker::awaiting(uint64_t pass) {
   for (auto& [id, link] : links_) {
     const bool waits = link->state == Link::State::made || link->state == Link::State::connecting;
@@ -36,8 +36,8 @@ Link* Worker::awaiting(uint64_t pass) {
 }
 
 /**
- * UCX does what the packets of an endpoint tell it: one that carries a write for a transport which cannot write by itself names any address of this
- * process. So nobody gets an endpoint but who was told of a link over its control channel.
+ * Accepts a connection only from a peer that has learned a link's token over the control channel. This matters because UCX trusts an
+ * endpoint's packets: on a transport that emulates remote writes, a packet can write to any address of this process.
  */
 void Worker::onConnection(ucp_conn_request_h request, void* arg) {
   auto* self = static_cast<Worker*>(arg);
@@ -56,7 +56,7 @@ void Worker::onConnection(ucp_conn_request_h request, void* arg) {
   const ucs_status_t status = ucx.ucp_ep_create(self->worker_, &params, &link->ep);
   if (status != UCS_OK) {
     link->ep = nullptr;
-    return self->fail(*link, ucx.why("being connected to", status));
+    return self->fail(*link, ucx.why("accepting a connection", status));
   }
   self->held_++;
   link->worker = self->worker_;
@@ -66,10 +66,10 @@ void Worker::onConnection(ucp_conn_request_h request, void* arg) {
 void Worker::connect(Link& link) {
   sockaddr_storage address{}, own{};
   socklen_t length = 0, ownLength = 0;
-  if (!sockaddrOf(link.theirs.to, link.theirs.port, address, length)) return fail(link, "rdma: the other side's address is none");
-  if (!link.theirs.from.empty() && !sockaddrOf(link.theirs.from, 0, own, ownLength)) return fail(link, "rdma: this side's address is none");
+  if (!sockaddrOf(link.theirs.to, link.theirs.port, address, length)) return fail(link, "rdma: the peer's address is invalid");
+  if (!link.theirs.from.empty() && !sockaddrOf(link.theirs.from, 0, own, ownLength)) return fail(link, "rdma: the local address is invalid");
   ucs_status_t status = engage(passOf(link.theirs.token), &link.worker);
-  if (status != UCS_OK) return fail(link, ucx.why("making a worker", status));
+  if (status != UCS_OK) return fail(link, ucx.why("creating a worker", status));
   held_++;
   ucp_ep_params_t params{};
   params.field_mask =
@@ -101,7 +101,7 @@ void Worker::onError(void* arg, ucp_ep_h ep, ucs_status_t status) {
 
 ucs_status_t Worker::onMessage(void* arg, const void*, size_t, void* data, size_t length, const ucp_am_recv_param_t* param) {
   auto* self = static_cast<Worker*>(arg);
-  // anything of another form is none of ours; what it wants to be fetched is not
+  // Ignore messages of any other form, and never fetch the data of a rendezvous message.
   if ((param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0 || length != sizeof(Packet)) return UCS_OK;
   Packet packet;
   std::memcpy(&packet, data, sizeof packet);
@@ -112,7 +112,7 @@ ucs_status_t Worker::onMessage(void* arg, const void*, size_t, void* data, size_
 void Worker::received(const Packet& packet) {
   Link* link = find(packet.link);
   const Kind kind = static_cast<Kind>(packet.kind);
-  // a wrong key: whoever it is, it is told nothing, and its own link comes to nothing
+  // A packet with a wrong token gets no reply, so the sender's link never opens.
   if (link == nullptr || packet.token != link->token) return;
   if (link->state == Link::State::failed || link->state == Link::State::closed) return;
   if (kind == Kind::hello) return hello(*link);
@@ -120,7 +120,7 @@ void Worker::received(const Packet& packet) {
   switch (kind) {
     case Kind::probe:
     case Kind::data:
-      if (link->waiting.size() >= MAX_WAITING) return fail(*link, "rdma: the other side announced too much");
+      if (link->waiting.size() >= MAX_WAITING) return fail(*link, "rdma: the peer announced too many transfers");
       if (!link->waiting.empty() || !arrived(*link, packet)) link->waiting.emplace_back(packet, Clock::now());
       break;
     case Kind::probed:
@@ -129,7 +129,7 @@ void Worker::received(const Packet& packet) {
       maybeOpen(*link);
       break;
     case Kind::got:
-      if (packet.position - link->confirmed > link->sent - link->confirmed) return fail(*link, "rdma: the other side confirmed what was not sent");
+      if (packet.position - link->confirmed > link->sent - link->confirmed) return fail(*link, "rdma: the peer confirmed data that was not sent");
       link->confirmed = packet.position;
       link->asked = false;
       link->progress = Clock::now();
@@ -146,23 +146,23 @@ void Worker::received(const Packet& packet) {
   }
 }
 
-/** The other side has shown that it was told of this link. */
+/** Handles the packet with which the peer proves that it knows this link's token. */
 void Worker::hello(Link& link) {
   link.greeted = true;
-  // The details that it sent over the control channel may come later than itself: `meet` goes on then.
+  // The details that the peer sent over the control channel may arrive after this packet. In that case, `meet` continues the handshake.
   if (link.state != Link::State::connecting || link.ep == nullptr || link.key != nullptr) return;
   if (link.called) send(link, Kind::hello);
   const ucs_status_t status = ucx.ucp_ep_rkey_unpack(link.ep, link.theirs.key.data(), &link.key);
   if (status != UCS_OK) {
     link.key = nullptr;
-    return fail(link, ucx.why("the other side's memory key", status));
+    return fail(link, ucx.why("unpacking the peer's memory key", status));
   }
   link.state = Link::State::opening;
   link.progress = Clock::now();
   putProbe(link);
 }
 
-/** Bytes that the other side checks, before anything relies on the way there. */
+/** Writes a test pattern that the peer verifies before the link is used. */
 void Worker::putProbe(Link& link) {
   const Span probe = probeOf(link);
   uint8_t* bytes = link.out->base + probe.at;
@@ -176,7 +176,7 @@ void Worker::maybeOpen(Link& link) {
   tell_(link.id, Event::open, "");
 }
 
-/** @returns whether the announced bytes are there, whole; a lie fails the link */
+/** @returns whether the announced bytes have arrived completely. An invalid announcement fails the link. */
 bool Worker::arrived(Link& link, const Packet& packet) {
   const uint32_t size = static_cast<uint32_t>(link.in->length);
   const bool probe = static_cast<Kind>(packet.kind) == Kind::probe;
@@ -184,7 +184,7 @@ bool Worker::arrived(Link& link, const Packet& packet) {
   const bool sound = packet.length > 0 && packet.length % 8 == 0 && packet.length <= size && at + packet.length <= size &&
                      (probe ? !link.probeSeen : packet.position - packet.length == link.landed && link.probeSeen);
   if (!sound) {
-    fail(link, "rdma: the other side announced bytes outside of what it was given");
+    fail(link, "rdma: the peer announced bytes outside of its receive buffer");
     return true;
   }
   std::atomic_thread_fence(std::memory_order_seq_cst);
@@ -237,7 +237,7 @@ void Worker::send(Link& link, Kind kind, uint32_t position, uint32_t length, uin
   param.cb.send = &freeRequest;
   param.user_data = packet;
   const auto request = ucx.ucp_am_send_nbx(link.ep, 0, nullptr, 0, packet, sizeof(Packet), &param);
-  // complete at once, or refused: no callback follows
+  // If the send has completed immediately or has failed, no callback will free the packet.
   if (request == nullptr || UCS_PTR_IS_ERR(request)) std::free(packet);
   pending(request, "a message", &link);
 }
@@ -249,7 +249,10 @@ void Worker::fail(Link& link, const std::string& message) {
   tell_(link.id, Event::failed, message);
 }
 
-/** Quarantine: the rings stay as they are until the endpoints of all their rails are closed, then the registrations go, then the memory may. */
+/**
+ * Releases a link in a safe order. The rings are left untouched until the endpoints of all their rails are closed. Then the registrations
+ * are removed, and only then can the memory be freed.
+ */
 void Worker::release(Link& link) {
   if (link.state == Link::State::closed) return;
   releasing_++;

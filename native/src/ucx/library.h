@@ -1,4 +1,4 @@
-// UCX's functions, from libraries that are looked for at run time: the addon loads without them and says what is missing.
+// Loads the UCX libraries at run time, so that the addon loads without them and can report what is missing.
 #pragma once
 #include <dlfcn.h>
 #include <ucp/api/ucp.h>
@@ -16,16 +16,16 @@ namespace gradmesh {
   use(ucp_rkey_pack) use(ucp_rkey_buffer_release) use(ucp_ep_rkey_unpack) use(ucp_rkey_destroy) use(ucp_put_nbx)                      \
   use(ucp_am_send_nbx) use(ucp_request_check_status) use(ucp_request_free)
 
-/** The functions by their own names; valid once `load` returned an empty string. */
+/** The UCX functions under their own names. They are valid once `load` has returned an empty string. */
 struct Library {
 #define GRADMESH_MEMBER(name) decltype(&::name) name = nullptr;
   GRADMESH_UCP(GRADMESH_MEMBER)
 #undef GRADMESH_MEMBER
   decltype(&::ucs_status_string) ucs_status_string = nullptr;
 
-  /** @returns what is missing, empty when nothing is */
+  /** @returns a description of what is missing, or an empty string */
   std::string load() {
-    // others install it elsewhere, beside their drivers
+    // Some vendors install UCX in another folder, next to their drivers.
     const char* name = std::getenv("GRADMESH_UCX_LIBRARY");
     void* ucp = dlopen(name == nullptr ? "libucp.so.0" : name, RTLD_NOW | RTLD_GLOBAL);
     if (ucp == nullptr) return std::string("UCX's libraries are absent (Debian: apt-get install libucx0): ") + dlerror();
@@ -38,7 +38,10 @@ struct Library {
     return "";
   }
 
-  /** Whether a put uses the registration that it is told of: the headers have a place for it from 1.13 on, the library looks there from 1.14 on. */
+  /**
+   * Returns whether a put uses the registration that is passed to it. The headers have that field since UCX 1.13, but the library only
+   * reads it since 1.14.
+   */
   bool takesRegistrations() const {
     unsigned major = 0, minor = 0, release = 0;
     ucp_get_version(&major, &minor, &release);

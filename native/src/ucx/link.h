@@ -1,4 +1,4 @@
-// One link of two rings over UCX, and what travels beside the rings.
+// A link of two rings over UCX, and the packets that accompany the rings' data.
 #pragma once
 #include <sys/mman.h>
 
@@ -18,7 +18,7 @@ namespace gradmesh {
 using Clock = std::chrono::steady_clock;
 using Token = std::array<uint8_t, 16>;
 
-/** Anonymous pages: a ring. They live as long as anybody looks at them, registered or not. */
+/** The anonymous pages of a ring. They remain mapped while they are referenced, whether or not they are registered. */
 struct Pages {
   uint8_t* base = nullptr;
   size_t length = 0;
@@ -35,27 +35,29 @@ struct Pages {
 
 enum class Kind : uint32_t { hello = 1, probe = 2, probed = 3, data = 4, got = 5, consumed = 6, ask = 7 };
 
-/** What an active message holds, whole; every one proves by the receiver's token that its sender was told of the link. */
+/** The complete contents of an active message. Each one carries the receiver's token, which proves that the sender knows the link. */
 struct Packet {
   uint32_t kind;
   uint32_t link;
   Token token;
-  /** data, got, consumed: a position, modulo 2^32 */
+  /** For `data`, `got` and `consumed`: a position in the ring, modulo 2^32. */
   uint32_t position;
-  /** data: bytes before that position, of which this rail's stripe was put; probe: bytes that were put */
+  /**
+   * For `data`: the number of bytes before `position` of which this rail's stripe was written. For `probe`: the number of bytes written.
+   */
   uint32_t length;
   uint64_t checksum;
 };
-static_assert(sizeof(Packet) == 40, "the layout is the wire's");
+static_assert(sizeof(Packet) == 40, "the struct must match the wire format");
 
-/** What who connects shows with its request, before there is an endpoint: the beginning of the token that it was told for the link. */
+/** Returns the client id that a connection request carries before an endpoint exists. It is the start of the link's token. */
 inline uint64_t passOf(const Token& token) {
   uint64_t pass;
   std::memcpy(&pass, token.data(), sizeof pass);
   return pass;
 }
 
-/** Of every word, in four chains; a byte changed, moved or left out changes it. `bytes` is a multiple of 8. */
+/** Hashes all words in four chains, which detects changed, moved and missing bytes. `bytes` must be a multiple of 8. */
 inline uint64_t checksum(const uint8_t* at, size_t bytes) {
   uint64_t h[4] = {0x9e3779b97f4a7c15u, 0xbf58476d1ce4e5b9u, 0x94d049bb133111ebu, 0x2545f4914f6cdd1du};
   const size_t words = bytes / 8;
@@ -71,10 +73,10 @@ inline uint64_t checksum(const uint8_t* at, size_t bytes) {
   return all;
 }
 
-/** Links that may have the same rings; the probes of all fit side by side into the smallest. */
+/** The maximum number of links that share a pair of rings. Their probes fit side by side into the smallest ring. */
 constexpr uint32_t MAX_RAILS = 8;
 
-/** What the other side said of its end, and how the two come together; native/ucx.ts has the meaning of each. */
+/** The peer's description of its end of the link, and how to connect. native/ucx.ts documents each field. */
 struct Meeting {
   uint32_t link = 0;
   Token token{};
@@ -85,12 +87,15 @@ struct Meeting {
   uint32_t rail = 0, rails = 1;
 };
 
-/** Bytes of a ring. */
+/** A range of bytes in a ring. */
 struct Span {
   uint32_t at, length;
 };
 
-/** What of `run` is this rail's to put. A short one goes by the first alone: it takes a fabric less time than a further put does. */
+/**
+ * Returns the part of `run` that this rail writes. A short run uses only the first rail, because another put would take longer than the
+ * transfer.
+ */
 inline Span stripeOf(Span run, uint32_t rail, uint32_t rails) {
   constexpr uint32_t SHORT = 16 * 1024;
   if (run.length < SHORT) return {run.at, rail == 0 ? run.length : 0};
@@ -98,17 +103,17 @@ inline Span stripeOf(Span run, uint32_t rail, uint32_t rails) {
   return {run.at + rail * each, rail + 1 == rails ? run.length - rail * each : each};
 }
 
-/** The registrations of two rings, and how many links are not done with them. */
+/** The registrations of two rings, and the number of links that still use them. */
 struct Registration {
   ucp_mem_h out = nullptr, in = nullptr;
   int users = 1;
 };
 
 /**
- * One side of a link. Between the two threads only the atomics, the rings and `id` are shared; all else is the progress thread's.
+ * One side of a link. Only the atomics, the rings and `id` are shared between the two threads. The rest belongs to the progress thread.
  *
- * `in` is the landing region: registered for the rails to one peer, and its key told to that one. It is given back only after their endpoints were
- * closed and the registration undone.
+ * `in` is the receive buffer. It is registered for the rails to one peer, and only that peer gets its key. It is freed only after the
+ * rails' endpoints are closed and the registration is removed.
  */
 struct Link {
   enum class State { made, connecting, opening, open, failed, closed };
@@ -117,33 +122,33 @@ struct Link {
 
   const uint32_t id;
   const Token token;
-  /** Made, like `packedKey`, before the event `made`. */
+  /** The rings and `packedKey` are created before the `made` event. */
   std::shared_ptr<Pages> out, in;
   std::atomic<uint32_t> peerHead{0}, peerConsumed{0};
   std::atomic<bool> starved{false}, moved{false};
 
   State state = State::made;
-  /** The endpoint, and whose it is: of a worker of its own where this side connects, since UCX ties what is shown then to a worker. */
+  /** The endpoint and its worker. A link that connects has its own worker, because UCX ties the client id to a worker. */
   ucp_ep_h ep = nullptr;
   ucp_worker_h worker = nullptr;
-  /** The other side connected, and it has shown the whole token. */
+  /** Whether the peer has connected to this side, and whether it has presented the whole token. */
   bool called = false, greeted = false;
   std::shared_ptr<Registration> registration;
-  /** Puts that UCX is not done with: it may read `out`, and its registration. */
+  /** The number of puts in progress. While there are any, UCX may read `out` and its registration. */
   const std::shared_ptr<int> puts = std::make_shared<int>(0);
   ucp_rkey_h key = nullptr;
   std::vector<uint8_t> packedKey;
   Meeting theirs;
-  /** out: put so far, and what the other side has confirmed to have whole */
+  /** The position up to which `out` has been written to the peer, and the position that the peer has confirmed. */
   uint32_t sent = 0, confirmed = 0;
-  /** in: what has come whole */
+  /** The position up to which `in` has been received completely. */
   uint32_t landed = 0;
   bool probeConfirmed = false, probeSeen = false;
-  /** The other side was asked for what it has, and has not answered. */
+  /** Whether a request for the peer's position is unanswered. */
   bool asked = false;
-  /** When something that is owed was last seen to move. */
+  /** The time at which outstanding work last made progress. */
   Clock::time_point progress{};
-  /** Messages whose bytes have not been seen yet: an active message may overtake what was put before it. */
+  /** Announcements whose data has not arrived yet. An active message can overtake the put that preceded it. */
   std::vector<std::pair<Packet, Clock::time_point>> waiting;
 
   Span stripe(Span run) const { return stripeOf(run, theirs.rail, theirs.rails); }

@@ -1,4 +1,4 @@
-// The part `ucx` as JavaScript sees it.
+// The JavaScript binding of the addon's `ucx` part.
 
 #include <napi.h>
 
@@ -114,14 +114,14 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return *found->second;
   }
 
-  /** A new link, by its number and its token: the first argument and the third. */
+  /** Creates a link. Its number is the first argument, and its token is the third. */
   std::shared_ptr<Link> enter(const Napi::CallbackInfo& info) {
     const uint32_t id = number(info[0], 4294967295.0, "link");
-    if (!worker_ || links_.count(id) != 0) throw error(info.Env(), "rdma: the link is closed, or there already");
+    if (!worker_ || links_.count(id) != 0) throw error(info.Env(), "rdma: the link is closed or already exists");
     return links_[id] = std::make_shared<Link>(id, tokenOf(info[2]));
   }
 
-  /** make(link, ringBytes, token): registers two rings, and tells of `made` or `failed` */
+  /** make(link, ringBytes, token) registers two rings, and then emits `made` or `failed`. */
   Napi::Value make(const Napi::CallbackInfo& info) {
     const uint32_t bytes = number(info[1], MOST, "ring");
     if (bytes < LEAST || (bytes & (bytes - 1)) != 0) throw error(info.Env(), "rdma: a ring's size is a power of two from 64 KiB to 1 GiB");
@@ -138,11 +138,11 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return info.Env().Undefined();
   }
 
-  /** rings(link), once it is made. @returns { out, in, address, key } */
+  /** rings(link) returns { out, in, address, key }. It may be called after the `made` event. */
   Napi::Value rings(const Napi::CallbackInfo& info) {
     Napi::Env env = info.Env();
     const Link& link = linkOf(info);
-    if (link.packedKey.empty()) throw error(env, "rdma: the link is not made yet");
+    if (link.packedKey.empty()) throw error(env, "rdma: the link is not ready yet");
     auto made = Napi::Object::New(env);
     made.Set("out", ring(env, link.out));
     made.Set("in", ring(env, link.in));
@@ -174,7 +174,7 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return info.Env().Undefined();
   }
 
-  /** How far the other side's bytes have come whole. From here on the next ones are told of. */
+  /** Returns the position up to which the peer's data has arrived completely, and enables the event for further data. */
   Napi::Value peerHead(const Napi::CallbackInfo& info) {
     Link& link = linkOf(info);
     link.moved.store(false);
@@ -192,7 +192,7 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return info.Env().Undefined();
   }
 
-  /** The rings' buffers stay valid; nobody writes to them once the endpoint is closed. */
+  /** The rings' buffers remain valid. Nothing writes to them once the endpoint is closed. */
   Napi::Value release(const Napi::CallbackInfo& info) {
     const uint32_t id = number(info[0], 4294967295.0, "link");
     if (links_.erase(id) != 0 && worker_) worker_->close(id);
@@ -215,7 +215,7 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
   std::map<uint32_t, std::shared_ptr<Link>> links_;
 };
 
-/** load(): UCX's libraries. @returns { version } or { problem } */
+/** load() loads the UCX libraries, and returns { version } or { problem }. */
 Napi::Value load(const Napi::CallbackInfo& info) {
   static const std::string problem = ucx.load();
   auto result = Napi::Object::New(info.Env());

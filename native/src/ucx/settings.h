@@ -1,4 +1,4 @@
-// What a worker is told, and what it tells UCX in turn.
+// The settings of a worker, and the UCX configuration that follows from them.
 #pragma once
 #include <chrono>
 #include <cstdlib>
@@ -9,29 +9,29 @@
 namespace gradmesh {
 
 struct Settings {
-  /** UCX_TLS, whatever the environment says: over a transport without connections anybody on the fabric reaches UCX. */
+  /** The value of UCX_TLS. It overrides the environment, because a connectionless transport would let any host on the fabric reach UCX. */
   std::string transports;
-  /** UCX_SOCKADDR_TLS_PRIORITY, unless the environment has its own. */
+  /** The value of UCX_SOCKADDR_TLS_PRIORITY, unless the environment sets it. */
   std::string priority;
-  /** Address to listen on. */
+  /** The address to listen on. */
   std::string bind;
-  /** A link on which something is owed and nothing moves for so long has failed. */
+  /** A link fails if it has outstanding work and makes no progress for this long. */
   std::chrono::milliseconds watchdog;
 };
 
 inline ucs_status_t configure(ucp_config_t* config, const Settings& settings) {
   const auto prefer = [config](const char* name, const std::string& value) {
-    // what an older UCX does not know it leaves aside
+    // Older versions of UCX ignore settings that they do not know.
     if (std::getenv((std::string("UCX_") + name).c_str()) == nullptr) ucx.ucp_config_modify(config, name, value.c_str());
   };
   prefer("SOCKADDR_TLS_PRIORITY", settings.priority);
-  // An endpoint is one rail. By itself UCX connects it over all ports of both sides, and before 1.16 writes by one of them.
+  // Each endpoint is one rail. By default, UCX connects an endpoint over all ports of both sides, and before 1.16 writes over only one.
   prefer("CM_USE_ALL_DEVICES", "n");
-  // UCX has no cache of registrations without its hooks into the allocator (ucx.ts). Left to itself it then registers the bytes of every put anew, or,
-  // from 1.16 on, copies them although they are registered. Where it cannot be told of the ring's registration, copying is the lesser cost.
+  // UCX has no registration cache without its allocator hooks (see ucx.ts). By default it then registers the data of every put again or,
+  // since 1.16, copies the data even though it is registered. If the ring's registration cannot be passed to UCX, copying is cheaper.
   prefer("ZCOPY_THRESH", ucx.takesRegistrations() ? "16k" : "inf");
-  // A strong fence, newer ones' own choice, waits for the other side, and this thread, which has to notice that it is gone, with it. Whoever is told
-  // of bytes that a weak one let come later looks again.
+  // Newer versions default to a strong fence, which waits for the peer and would block the thread that must detect the peer's failure. A
+  // weak fence can let data arrive after its announcement, in which case the receiver checks again.
   ucx.ucp_config_modify(config, "FENCE_MODE", "weak");
   return ucx.ucp_config_modify(config, "TLS", settings.transports.c_str());
 }

@@ -14,11 +14,11 @@ Library ucx;
 
 namespace {
 
-/** After something happened, look again for so long before sleeping. */
+/** How long the thread keeps polling after an event before it sleeps. */
 constexpr auto EAGER = std::chrono::microseconds(50);
-/** Rounds of progress before tasks, watchdog and the end have their turn, however much the other sides send. */
+/** The maximum number of progress calls before tasks, the watchdog and shutdown are handled, regardless of how much the peers send. */
 constexpr int ROUNDS = 64;
-/** A task that took longer is followed by progress, before the next. */
+/** After a task that takes longer than this, the thread makes UCX progress before it runs the next task. */
 constexpr auto SLOW = std::chrono::milliseconds(1);
 
 }  // namespace
@@ -41,7 +41,7 @@ Worker::~Worker() { stop(); }
 
 std::string Worker::start() {
   signal_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-  if (signal_ < 0) return "rdma: no eventfd";
+  if (signal_ < 0) return "rdma: cannot create an eventfd";
   thread_ = std::thread([this] { run(); });
   return "";
 }
@@ -63,11 +63,11 @@ std::string Worker::open() {
   if (status != UCS_OK) return ucx.why("UCX finds no usable device", status);
 
   status = engage(0, &worker_);
-  if (status != UCS_OK) return ucx.why("making a worker", status);
+  if (status != UCS_OK) return ucx.why("creating a worker", status);
 
   sockaddr_storage address{};
   socklen_t length = 0;
-  if (!sockaddrOf(settings_.bind, 0, address, length)) return "rdma: '" + settings_.bind + "' is no address to listen on";
+  if (!sockaddrOf(settings_.bind, 0, address, length)) return "rdma: '" + settings_.bind + "' is not a valid address to listen on";
   ucp_listener_params_t listen{};
   listen.field_mask = UCP_LISTENER_PARAM_FIELD_SOCK_ADDR | UCP_LISTENER_PARAM_FIELD_CONN_HANDLER;
   listen.sockaddr = {reinterpret_cast<sockaddr*>(&address), length};
@@ -77,13 +77,13 @@ std::string Worker::open() {
   ucp_listener_attr_t attributes{};
   attributes.field_mask = UCP_LISTENER_ATTR_FIELD_SOCKADDR;
   status = ucx.ucp_listener_query(listener_, &attributes);
-  if (status != UCS_OK) return ucx.why("asking for the port", status);
+  if (status != UCS_OK) return ucx.why("querying the listener's port", status);
   port_.store(ntohs(attributes.sockaddr.ss_family == AF_INET6 ? reinterpret_cast<sockaddr_in6&>(attributes.sockaddr).sin6_port
                                                               : reinterpret_cast<sockaddr_in&>(attributes.sockaddr).sin_port));
   return "";
 }
 
-/** Makes a worker of UCX, which shows `pass` to whom it connects to. */
+/** Creates a UCX worker that sends `pass` as its client id when it connects. */
 ucs_status_t Worker::engage(uint64_t pass, ucp_worker_h* worker) {
   ucp_worker_params_t params{};
   params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE | UCP_WORKER_PARAM_FIELD_CLIENT_ID;
@@ -111,27 +111,27 @@ ucs_status_t Worker::engage(uint64_t pass, ucp_worker_h* worker) {
   return UCS_OK;
 }
 
-/** Gives back the worker of one link, whose endpoint and key are gone. */
+/** Destroys the worker of one link, after its endpoint and key have been released. */
 void Worker::retire(ucp_worker_h worker) {
   engines_.erase(std::find_if(engines_.begin(), engines_.end(), [worker](const Engine& engine) { return engine.worker == worker; }));
   ucx.ucp_worker_destroy(worker);
   held_--;
 }
 
-/** @returns whether there was something to do */
+/** @returns whether there was any work */
 bool Worker::progress() {
   unsigned done = 0;
   for (const Engine& engine : engines_) done += ucx.ucp_worker_progress(engine.worker);
   return done != 0;
 }
 
-/** Until there is something to do, and not beyond the watchdog's next look. */
+/** Sleeps until there is work, but no longer than until the watchdog's next check. */
 void Worker::sleep() {
   std::vector<pollfd> fds{{signal_, POLLIN, 0}};
   int limit = engines_.empty() ? -1 : 20;
   for (const Engine& engine : engines_) {
     if (engine.events < 0) limit = 1;
-    // UCX refuses to be armed while it has something to do
+    // UCX refuses to be armed while it has pending work.
     else if (ucx.ucp_worker_arm(engine.worker) != UCS_OK) return;
     else fds.push_back({engine.events, POLLIN, 0});
   }
@@ -158,13 +158,13 @@ bool Worker::doTasks() {
   for (auto& task : tasks) {
     const auto began = Clock::now();
     task();
-    // Making a worker or registering memory takes a device long, and the peers of open links wait for confirmations under their watchdog.
+    // Creating a worker or registering memory can be slow, and meanwhile the watchdogs of open links' peers wait for confirmations.
     if (Clock::now() - began > SLOW) advance();
   }
   return !tasks.empty();
 }
 
-/** Takes what has come. @returns whether something had, or is looked for */
+/** Processes incoming packets. @returns whether any arrived, or whether announced data is still missing */
 bool Worker::advance() {
   bool busy = false;
   for (int i = 0; i < ROUNDS && progress(); i++) busy = true;
@@ -192,7 +192,7 @@ void Worker::run() {
   shut();
 }
 
-/** Everything is given back in its order: endpoints, registrations, listener, worker. Bounded. */
+/** Releases the endpoints, the registrations, the listener and the worker, in this order and within a time limit. */
 void Worker::shut() {
   for (auto& [id, link] : links_) release(*link);
   links_.clear();
@@ -233,7 +233,7 @@ void Worker::make(std::shared_ptr<Link> link, size_t bytes) {
     std::string problem;
     if (worker_ == nullptr) {
       problem = open();
-      // the next link tries again
+      // The next link retries the initialization.
       if (!problem.empty()) giveBack();
     }
     if (problem.empty()) problem = enroll(*link, bytes);
@@ -261,7 +261,7 @@ void Worker::makeBeside(std::shared_ptr<Link> link, uint32_t first) {
   });
 }
 
-/** @returns what failed; what was registered until then is `release`'s */
+/** @returns an error message, or an empty string. After a failure, `release` removes the registrations that were made. */
 std::string Worker::enroll(Link& link, size_t bytes) {
   link.out = std::make_shared<Pages>(bytes);
   link.in = std::make_shared<Pages>(bytes);
@@ -291,15 +291,15 @@ void Worker::meet(uint32_t id, Meeting theirs) {
   post([this, id, theirs = std::move(theirs)] {
     Link* link = find(id);
     if (link == nullptr) return;
-    // until now nobody waited for what became of it
-    if (link->state == Link::State::failed) return tell_(id, Event::failed, "rdma: the other side connected and went");
+    // The link may have failed earlier, when JavaScript was not waiting for its events yet.
+    if (link->state == Link::State::failed) return tell_(id, Event::failed, "rdma: the peer connected and then disconnected");
     if (link->state != Link::State::made) return;
     link->theirs = theirs;
-    // a key says nothing of its length: what it claims beyond its end is read as zeros
+    // A packed key does not state its length. The padding makes UCX read zeros if the key's contents point beyond its end.
     link->theirs.key.resize(std::max<size_t>(theirs.key.size(), 4096));
     link->progress = Clock::now();
     link->state = Link::State::connecting;
-    if (!theirs.to.empty() && link->called) fail(*link, "rdma: the other side connected, where this one does");
+    if (!theirs.to.empty() && link->called) fail(*link, "rdma: both sides tried to connect");
     else if (!theirs.to.empty()) connect(*link);
     else if (link->greeted) hello(*link);
   });
@@ -312,7 +312,7 @@ void Worker::publish(uint32_t id, uint32_t head) {
     const uint32_t mask = static_cast<uint32_t>(link->out->length - 1);
     while (link->sent != head && link->state == Link::State::open) {
       const uint32_t at = link->sent & mask;
-      // in one piece up to the ring's end: the other side reads frames up to where it sees the head, which must not lie within one
+      // Write everything up to the ring's end in one put. The peer reads frames up to the head, so the head must never be inside a frame.
       const uint32_t length = std::min(head - link->sent, static_cast<uint32_t>(link->out->length) - at);
       if (!link->owed()) link->progress = Clock::now();
       const Span stripe = link->stripe({at, length});
@@ -344,7 +344,7 @@ Link* Worker::find(uint32_t id) {
   return found == links_.end() ? nullptr : found->second.get();
 }
 
-/** Looks again for bytes that were announced. @returns whether some are still missing */
+/** Checks again for announced data. @returns whether any is still missing */
 bool Worker::settle() {
   bool missing = false;
   for (auto& [id, link] : links_) {
@@ -356,25 +356,26 @@ bool Worker::settle() {
   return missing;
 }
 
-/** Time passes: links on which something is owed and nothing moves, bytes that were announced and do not come. */
+/** Fails links whose outstanding work makes no progress, and links whose announced data does not arrive. */
 void Worker::watch() {
   const auto now = Clock::now();
   const auto watchdog = settings_.watchdog;
   for (auto& [id, link] : links_) {
     const bool opens = link->state == Link::State::connecting || link->state == Link::State::opening;
     const bool open = link->state == Link::State::open;
-    // Who waits for room is owed nothing: all it sent was confirmed, and nobody would see the link die. So the other side must answer.
+    // A sender that waits for space has nothing outstanding, because all of its data is confirmed. It would not notice a dead link, so it
+    // asks the peer for a reply.
     if (open && link->starved.load() && !link->owed()) {
       link->asked = true;
       link->progress = now;
       send(*link, Kind::ask);
     }
     const bool missing = !link->waiting.empty() && now - link->waiting.front().second > watchdog;
-    // connecting takes its own time; the other side bounds it too
+    // Connecting may take longer. The peer also applies a timeout to it.
     const auto limit = opens ? watchdog * 5 : watchdog;
-    if (missing) fail(*link, "rdma: bytes that were announced did not come whole");
+    if (missing) fail(*link, "rdma: announced data did not arrive completely");
     else if ((opens || (open && link->owed())) && now - link->progress > limit)
-      fail(*link, "rdma: nothing moved for " + std::to_string(limit.count()) + " ms");
+      fail(*link, "rdma: no progress for " + std::to_string(limit.count()) + " ms");
   }
   for (size_t i = 0; i < closing_.size();) {
     const auto request = closing_[i].request;

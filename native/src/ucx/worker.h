@@ -1,4 +1,4 @@
-// The progress thread: everything that UCX does happens on it, never on the event loop.
+// The progress thread. All UCX calls run on it, and never on the event loop.
 #pragma once
 #include <sys/socket.h>
 
@@ -12,11 +12,11 @@
 
 namespace gradmesh {
 
-/** What the event loop is told of a link. */
+/** The events that are reported to the event loop for a link. */
 enum class Event { made, open, moved, failed };
 using Tell = std::function<void(uint32_t link, Event event, std::string message)>;
 
-/** An address as numbers. */
+/** Parses a numeric IP address. */
 bool sockaddrOf(const std::string& ip, uint16_t port, sockaddr_storage& into, socklen_t& length);
 
 class Worker {
@@ -24,39 +24,39 @@ class Worker {
   Worker(Settings settings, Tell tell);
   ~Worker();
 
-  /** Starts the thread. @returns what failed, empty when nothing did */
+  /** Starts the thread. @returns an error message, or an empty string */
   std::string start();
-  /** Where others connect to, from the first event `made` on. */
+  /** The port to which peers connect. It is valid after the first `made` event. */
   uint16_t port() const { return port_.load(); }
 
-  /** Gives `link` two rings, registered, then tells of `made` or `failed`. UCX itself starts with the first link. */
+  /** Creates and registers two rings for `link`, and then emits `made` or `failed`. The first link initializes UCX. */
   void make(std::shared_ptr<Link> link, size_t bytes);
-  /** Gives `link` the rings of link `first`, then tells likewise. */
+  /** Makes `link` share the rings of link `first`, and then emits the same events. */
   void makeBeside(std::shared_ptr<Link> link, uint32_t first);
-  /** The other side's details; with an address, connect to it, without, wait for it. */
+  /** Sets the peer's details. If they contain an address, this side connects to it. Otherwise it waits for the peer to connect. */
   void meet(uint32_t id, Meeting theirs);
   void publish(uint32_t id, uint32_t head);
   void consume(uint32_t id, uint32_t position);
   void close(uint32_t id);
-  /** Registrations, endpoints and their workers that are not given back yet. */
+  /** The number of registrations, endpoints and link workers that have not been released yet. */
   int held() const { return held_.load(); }
-  /** Whether something of a link that has ended is still to be given back. */
+  /** Whether any resource of a closed link has not been released yet. */
   bool releasing() const { return releasing_.load() > 0; }
   void stop();
 
  protected:
-  // what a test needs to lie to the other side
+  // Tests use these members to send invalid packets.
   void post(std::function<void()> task);
   void send(Link& link, Kind kind, uint32_t position = 0, uint32_t length = 0, uint64_t sum = 0);
 
  private:
-  /** A worker of UCX, and what becomes readable when it has something to do; -1 where nothing does. */
+  /** A UCX worker, and a descriptor that becomes readable when it has work, or -1 if there is none. */
   struct Engine {
     ucp_worker_h worker;
     int events;
   };
 
-  /** An endpoint that closes, with what must be given back only after it and its puts, which a forced close cancels later. */
+  /** A closing endpoint, and the resources to release once it has closed and its puts have ended. A forced close cancels puts later. */
   struct Closing {
     ucs_status_ptr_t request;
     std::shared_ptr<const int> puts;
@@ -98,7 +98,7 @@ class Worker {
   const Settings settings_;
   const Tell tell_;
   ucp_context_h context_ = nullptr;
-  /** The one that listens. */
+  /** The worker that listens for connections. */
   ucp_worker_h worker_ = nullptr;
   ucp_listener_h listener_ = nullptr;
   std::atomic<uint16_t> port_{0};
@@ -110,7 +110,7 @@ class Worker {
   std::atomic<int> held_{0};
   std::atomic<int> releasing_{0};
 
-  // the progress thread's own
+  // Only the progress thread accesses the following members.
   std::map<uint32_t, std::shared_ptr<Link>> links_;
   std::vector<Engine> engines_;
   std::vector<Closing> closing_;
