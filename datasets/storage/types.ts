@@ -51,4 +51,36 @@ export interface Storage {
 export interface DataStorage extends Storage {
   /** Returns the path of the file on this machine, for libraries that cannot read byte ranges. A remote file is downloaded first. */
   localPath(file: FileEntry, options?: ReadOptions): Promise<string>
+  /**
+   * Writes the manifest of a job's shared data. Only a storage that was created with `manifest` has this method. Call it once, when the
+   * dataset has been indexed and its fingerprint computed.
+   *
+   * @param files - the files that the splits read; the files that this storage has read are added to them
+   */
+  writeManifest?(files: Iterable<FileEntry>): Promise<void>
+}
+
+/** The settings of a storage. They are plain data, so they can be sent to another thread or process. */
+export interface StorageOptions {
+  /**
+   * The folders and URL prefixes that locations must be inside. A relative path is tried against each folder in order. If this is
+   * undefined, any location is allowed and relative paths start at the working directory. If it is empty, no location is allowed.
+   */
+  dataRoots?: string[]
+  /** A folder for cached data, which processes may share. If it is undefined, a temporary folder holds the blocks of remote files. */
+  cache?: string
+  /** The most disk space that cached blocks of remote and shared files use, in bytes. @default GRADMESH_CACHE_SIZE, or 10 GB */
+  cacheSize?: number
+  /**
+   * The file to which {@link DataStorage.writeManifest} writes. It is set when a job is submitted with shared data.
+   *
+   * @internal
+   */
+  manifest?: string
+  /**
+   * Makes paths refer to the shared data of a job, which the node that listens on `socket` provides.
+   *
+   * @internal
+   */
+  shared?: { socket: string; job: string }
 }
