@@ -16,9 +16,10 @@ import { artifactOf, root, sourcesOf } from './artifact.mjs'
 export const parts = {
   core: { needs: () => undefined, flags: [] },
   cuda: { needs: () => (process.platform === 'linux' ? undefined : 'CUDA needs Linux'), flags: ['-ldl'] },
+  image: { needs: () => undefined, flags: [] },
   shm: { needs: () => (process.platform === 'linux' ? undefined : 'shared memory between processes needs Linux'), flags: [] },
   ucx: {
-    needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : "the UCX headers are missing (Debian: apt-get install libucx-dev)"),
+    needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : 'the UCX headers are missing (Debian: apt-get install libucx-dev)'),
     flags: ['-ldl']
   }
 }
