@@ -1,0 +1,40 @@
+import { createRng } from '../../common/index.ts'
+import type { Pixels } from '../../native/index.ts'
+import { withChannels } from '../images/pixels.ts'
+import type { Scaling, TrainingPass } from '../types.ts'
+import { applyGeometry } from './geometry.ts'
+import { jitterColours } from './jitter.ts'
+import type { ImageTransform } from './types.ts'
+
+/**
+ * Transforms an image and writes it to `into` in CHW order.
+ *
+ * @param training - applies the random transforms, which depend only on this pass and on `id`
+ */
+export type ImageWriter = (image: Pixels, into: Float32Array, offset: number, id: number, training?: TrainingPass) => void
+
+export function createImageWriter(transform: ImageTransform): ImageWriter {
+  const { channels, bgr, mean, std, augment } = transform
+  const random = Object.keys(augment).length > 0
+  const tables = mean.map((shift, c) => Float32Array.from({ length: 256 }, (_, byte) => (byte - shift) / std[c]!))
+  return (image, into, offset, id, training) => {
+    const rng = training && random ? createRng(`${training.seed}/augment/${training.epoch}/${id}`) : undefined
+    const shaped = withChannels(applyGeometry(image, transform, rng), channels)
+    const { data } = rng && augment.jitter ? jitterColours(shaped, augment.jitter, rng) : shaped
+    for (let c = 0; c < channels; c++) {
+      const first = bgr ? channels - 1 - c : c
+      const start = offset + (c * data.length) / channels
+      if (data instanceof Uint8Array) lookUpPlane(data, first, channels, tables[c]!, into, start)
+      else for (let at = first, out = start; at < data.length; at += channels) into[out++] = (data[at]! - mean[c]!) / std[c]!
+    }
+  }
+}
+
+function lookUpPlane(data: Uint8Array, first: number, step: number, table: Float32Array, into: Float32Array, start: number): void {
+  for (let at = first, out = start | 0; at < data.length; at += step) into[out++] = table[data[at]!]!
+}
+
+/** Expresses a transform's normalization as a `Scaling`. That is possible only if all channels have the same standard deviation. */
+export function scalingOf({ mean, std }: ImageTransform): Scaling | undefined {
+  return std.every(value => value === std[0]) ? { mean, scale: 1 / std[0]! } : undefined
+}
