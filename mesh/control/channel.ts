@@ -1,9 +1,14 @@
-import type { Stream } from '@libp2p/interface'
-import { FrameReader, prefixLength, writePrefix } from './frames.ts'
+import { on } from 'node:events'
+import type { Stream, StreamMessageEvent } from '@libp2p/interface'
+import * as lp from 'it-length-prefixed'
+import { pipe } from 'it-pipe'
+import { Uint8ArrayList } from 'uint8arraylist'
 import { updateSparingly } from './window.ts'
 
 /** The maximum size of one write. A larger write would delay the other streams of the connection. */
 const SLICE_BYTES = 64 * 1024
+/** A length prefix of this size allows frames of up to 256 MiB, which is above every limit in use. */
+const MAX_PREFIX_BYTES = 4
 
 /** Settings of a {@link Channel}. */
 export interface ChannelInit {
@@ -16,18 +21,6 @@ export interface ChannelInit {
   onClose: (error?: Error) => void
 }
 
-/** Tracks a queued frame. `handed` becomes true once its first byte has left the queue. */
-export interface Ticket {
-  handed: boolean
-}
-
-interface Queued {
-  message: Uint8Array
-  /** The number of bytes of the message that have been sent. */
-  sent: number
-  ticket: Ticket
-}
-
 /**
  * Sends and receives length-prefixed frames on a libp2p stream, with a bounded send queue. Frames sent in one turn of the event loop are
  * written together, because encrypting and writing have a high fixed cost. Frames are sent in order and in slices, so that other streams of
@@ -35,11 +28,11 @@ interface Queued {
  */
 export class Channel {
   readonly stream: Stream
-  readonly #reader: FrameReader
   readonly #init: ChannelInit
-  readonly #queue: Queued[] = []
+  readonly #queue = new Uint8ArrayList()
   readonly #waiters = new Set<() => void>()
-  #queued = 0
+  /** The number of bytes that have been passed to the stream. */
+  #sent = 0
   #closed = false
   #closing = false
   #full = false
@@ -48,20 +41,21 @@ export class Channel {
   constructor(stream: Stream, init: ChannelInit) {
     this.stream = stream
     this.#init = init
-    this.#reader = new FrameReader(init.maxFrame)
     updateSparingly(stream)
-    stream.addEventListener('close', ({ error }) => {
-      // Data that arrived while reading was paused is delivered first.
-      if (error !== undefined || stream.readBufferLength === 0) this.#ended(error)
-      else stream.addEventListener('end', () => this.#ended())
-    })
-    stream.addEventListener('end', () => this.#remoteClosed())
+    // The stream's own iterator is unsuitable, because it drops the data that arrived while reading was paused if the peer then closes.
+    const messages = on(stream, 'message', { close: ['end'] })
+    const reading = this.#read(messages as AsyncIterable<[StreamMessageEvent]>)
+    const closed = (error?: Error) => {
+      if (error !== undefined || stream.readBufferLength === 0) void messages.return?.()
+      // The frames that have arrived are delivered first.
+      void reading.then(() => this.#ended(error))
+    }
+    stream.addEventListener('close', ({ error }) => closed(error))
     stream.addEventListener('drain', () => {
       this.#full = false
       this.#pump()
     })
-    stream.addEventListener('message', event => this.#receive(event.data))
-    if (stream.status !== 'open') queueMicrotask(() => this.#ended())
+    if (stream.status !== 'open') queueMicrotask(closed)
   }
 
   get open(): boolean {
@@ -70,22 +64,26 @@ export class Channel {
 
   /** The number of bytes in the send queue. */
   get queued(): number {
-    return this.#queued
+    return this.#queue.byteLength
   }
 
-  /** Queues a message. @returns undefined when the queue is full or the stream is gone */
-  send(message: Uint8Array): Ticket | undefined {
-    if (!this.open || (this.#queued > 0 && this.#queued + message.byteLength > this.#init.maxQueue)) return undefined
-    const ticket = { handed: false }
-    this.#queue.push({ message, sent: 0, ticket })
-    this.#queued += prefixLength(message) + message.byteLength
+  /** Queues a message. @returns its offset in the stream, or undefined if the queue is full or the stream is gone */
+  send(message: Uint8Array): number | undefined {
+    if (!this.open || (this.queued > 0 && this.queued + message.byteLength > this.#init.maxQueue)) return undefined
+    const offset = this.#sent + this.queued
+    this.#queue.append(lp.encode.single(message, { maxDataLength: message.byteLength }))
     this.#schedule()
-    return ticket
+    return offset
+  }
+
+  /** Returns whether any part of the message at `offset` has left the queue, in which case the peer may have received it. */
+  hasSent(offset: number): boolean {
+    return this.#sent > offset
   }
 
   /** Resolves when at most `bytes` are queued, when the stream has ended, or when `signal` is aborted. */
   async drained(bytes: number, signal: AbortSignal): Promise<void> {
-    while (this.#queued > bytes && !this.#closed && !signal.aborted) {
+    while (this.queued > bytes && !this.#closed && !signal.aborted) {
       const { promise, resolve } = Promise.withResolvers<void>()
       const wake = () => resolve()
       this.#waiters.add(wake)
@@ -117,12 +115,22 @@ export class Channel {
     this.#ended(error)
   }
 
-  #receive(data: Parameters<FrameReader['push']>[0]): void {
-    if (this.#closed) return
+  async #read(messages: AsyncIterable<[StreamMessageEvent]>): Promise<void> {
+    const frames = pipe(
+      messages,
+      async function* (events) {
+        for await (const [event] of events) yield event.data
+      },
+      chunks => lp.decode(chunks, { maxDataLength: this.#init.maxFrame, maxLengthLength: MAX_PREFIX_BYTES })
+    )
+    const failed = () => this.stream.status === 'aborted' || this.stream.status === 'reset'
     try {
-      for (const frame of this.#reader.push(data)) this.#init.onFrame(frame)
+      for await (const frame of frames) if (!this.#closed) this.#init.onFrame(frame.subarray())
+      // Protocols signal completion with their own frames, so nothing needs to be sent on a half-closed stream.
+      if (this.stream.status === 'open') this.close()
     } catch (error) {
-      this.abort(error as Error)
+      // A stream that has failed may end in the middle of a frame, and reports its own error.
+      if (!failed()) this.abort(error as Error)
     }
   }
 
@@ -140,9 +148,9 @@ export class Channel {
 
   #pump(): void {
     try {
-      if (this.#queue.length > 0 && !this.#full && !this.#closed) {
+      if (this.queued > 0 && !this.#full && !this.#closed) {
         this.#full = !this.stream.send(this.#slice())
-        if (this.#queue.length > 0 && !this.#full) {
+        if (this.queued > 0 && !this.#full) {
           // Let the other streams send between slices.
           this.#full = true
           setImmediate(() => {
@@ -156,50 +164,21 @@ export class Channel {
       return
     }
     for (const wake of this.#waiters) wake()
-    if (this.#closing && this.#queue.length === 0) this.#finish()
+    if (this.#closing && this.queued === 0) this.stream.close().catch(error => this.abort(error as Error))
   }
 
-  /** Takes the next bytes off the queue: whole frames while they fit, or a part of a large one. */
+  /** Takes the next bytes off the queue. */
   #slice(): Uint8Array {
-    const slice = Buffer.allocUnsafe(Math.min(this.#queued, SLICE_BYTES))
-    let at = 0
-    let taken = 0
-    while (taken < this.#queue.length) {
-      const head = this.#queue[taken]!
-      const { message, sent } = head
-      if (sent === 0) {
-        if (at > 0 && at + prefixLength(message) + message.byteLength > slice.byteLength) break
-        at = writePrefix(message, slice, at)
-        head.ticket.handed = true
-      }
-      const part = Math.min(message.byteLength - sent, slice.byteLength - at)
-      slice.set(part === message.byteLength ? message : message.subarray(sent, sent + part), at)
-      at += part
-      head.sent += part
-      if (head.sent < message.byteLength) break
-      taken++
-    }
-    this.#queue.splice(0, taken)
-    this.#queued -= at
-    return at === slice.byteLength ? slice : slice.subarray(0, at)
-  }
-
-  #remoteClosed(): void {
-    if (this.stream.status === 'aborted' || this.stream.status === 'reset') return
-    // Protocols signal completion with their own frames, so nothing needs to be sent on a half-closed stream.
-    if (this.#reader.buffered > 0) this.abort(new Error('the stream ended in the middle of a frame'))
-    else this.close()
-  }
-
-  #finish(): void {
-    this.stream.close().catch(error => this.abort(error as Error))
+    const slice = this.#queue.subarray(0, Math.min(this.queued, SLICE_BYTES))
+    this.#queue.consume(slice.byteLength)
+    this.#sent += slice.byteLength
+    return slice
   }
 
   #ended(error?: Error): void {
     if (this.#closed) return
     this.#closed = true
-    this.#queue.length = 0
-    this.#queued = 0
+    this.#queue.consume(this.queued)
     for (const wake of this.#waiters) wake()
     this.#init.onClose(error)
   }

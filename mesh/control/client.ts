@@ -1,13 +1,14 @@
 import type { Stream } from '@libp2p/interface'
 import { AbortedError, DeadlineError, deadlines, NotDeliveredError, OutcomeUnknownError, OverloadedError } from '../../common/index.ts'
-import { Channel, type Ticket } from './channel.ts'
+import { Channel } from './channel.ts'
 import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES } from './limits.ts'
 import { cancelFrame, decodeFrame, errorOf, requestFrame } from './messages.ts'
 import type { RequestOptions } from './types.ts'
 
 interface Pending {
   protocol: string
-  ticket: Ticket
+  /** The position of the request in the stream. */
+  offset: number
   /** The timeout in milliseconds, and the value of `performance.now()` at which it expires. */
   deadline: number
   deadlineAt: number
@@ -44,8 +45,8 @@ export class RequestLink {
       throw new OverloadedError(`${MAX_IN_FLIGHT} requests to ${this.#peer} are waiting for replies; slow down`)
     }
     const id = this.#takeId()
-    const ticket = this.#channel.send(requestFrame(id, protocol, message, deadline))
-    if (ticket === undefined) {
+    const offset = this.#channel.send(requestFrame(id, protocol, message, deadline))
+    if (offset === undefined) {
       if (this.open) throw new OverloadedError(`${MAX_QUEUE_BYTES} bytes are waiting to be sent to ${this.#peer}; slow down`)
       throw new NotDeliveredError(`the connection to ${this.#peer} was lost before the request for ${protocol} was sent`)
     }
@@ -54,7 +55,7 @@ export class RequestLink {
       const onAbort =
         signal && (() => this.#cancel(id, new AbortedError(`${protocol} to ${this.#peer} was aborted`, { cause: signal.reason })))
       if (onAbort !== undefined) signal?.addEventListener('abort', onAbort, { once: true })
-      this.#pending.set(id, { protocol, ticket, deadline, deadlineAt: performance.now() + deadline, signal, onAbort, resolve, reject })
+      this.#pending.set(id, { protocol, offset, deadline, deadlineAt: performance.now() + deadline, signal, onAbort, resolve, reject })
       if (this.#pending.size === 1) deadlines.watch(this)
     })
   }
@@ -102,10 +103,11 @@ export class RequestLink {
   }
 
   #lost(error?: Error): void {
-    for (const [id, { protocol, ticket, reject }] of Array.from(this.#pending)) {
+    for (const [id, { protocol, offset, reject }] of Array.from(this.#pending)) {
       this.#take(id)
       const options = { cause: error }
-      if (ticket.handed) reject(new OutcomeUnknownError(`the connection to ${this.#peer} was lost before it answered ${protocol}`, options))
+      if (this.#channel.hasSent(offset))
+        reject(new OutcomeUnknownError(`the connection to ${this.#peer} was lost before it answered ${protocol}`, options))
       else reject(new NotDeliveredError(`the connection to ${this.#peer} was lost before the request for ${protocol} was sent`, options))
     }
   }

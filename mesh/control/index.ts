@@ -14,5 +14,4 @@
  * }
  */
 export { type ControlInit, createControl } from './control.ts'
-export { encodeFrame, FrameReader } from './frames.ts'
 export type { Control, NotifyHandler, ReadOptions, RequestContext, RequestHandler, RequestOptions, StreamHandler } from './types.ts'

@@ -1,4 +1,5 @@
 import { inspect } from 'node:util'
+import pLimit, { type LimitFunction } from 'p-limit'
 import {
   ActorError,
   GradmeshError,
@@ -64,8 +65,8 @@ export class Instance {
   /** Signals the `run` loop to end. */
   readonly #stopLoop = new AbortController()
   #loop: Promise<void> | undefined
-  /** The most recent turn that the `run` loop has started. */
-  #latest: Promise<unknown> = Promise.resolve()
+  /** The queue of `#inOrder`. It is created on first use, to keep idle actors small. */
+  #turnQueue: LimitFunction | undefined
   /** The number of handlers in progress. */
   #running = 0
   /** Called when the last handler in progress ends. */
@@ -443,9 +444,7 @@ export class Instance {
   /** Serializes turns, so that they do not interleave even if the `run` loop starts several at once. */
   #inOrder<T>(run: () => Promise<T>): Promise<T> {
     if (this.#definition.reentrant === true) return run()
-    const turn = this.#latest.then(run)
-    // The turn's caller receives its error, and the next turn only waits for it.
-    this.#latest = turn.catch(() => {})
-    return turn
+    this.#turnQueue ??= pLimit(1)
+    return this.#turnQueue(run)
   }
 }

@@ -1,10 +1,22 @@
 import type { Duplex } from 'node:stream'
 import { decode, encode } from 'cborg'
+import * as lp from 'it-length-prefixed'
+import { pipe } from 'it-pipe'
+import type { Uint8ArrayList } from 'uint8arraylist'
 import type { IpcMessage, IpcPort } from '../process/index.ts'
 
 /** The limit leaves room for a state of the maximum size and its envelope. */
 const MAX_MESSAGE_BYTES = 40 * 1024 * 1024
-const HEADER_BYTES = 4
+
+const lengthDecoder = Object.assign((data: Uint8ArrayList) => data.getUint32(0), { bytes: 4 })
+const lengthEncoder = Object.assign(
+  (length: number) => {
+    const prefix = Buffer.alloc(4)
+    prefix.writeUInt32BE(length)
+    return prefix
+  },
+  { bytes: 4 }
+)
 
 /**
  * Sends messages over a pipe as a four-byte big-endian length followed by CBOR. Node's own IPC channel is unsuitable because it trusts
@@ -12,52 +24,33 @@ const HEADER_BYTES = 4
  *
  * @param broken - called once if a malformed message arrives, after which nothing more is read
  */
-export function framedPort(pipe: Duplex, broken: (reason: string) => void): IpcPort {
-  let parts: Buffer[] = []
-  let held = 0
-  // The size of the message that starts in `parts`, including its header.
-  let wanted = HEADER_BYTES
+export function framedPort(socket: Duplex, broken: (reason: string) => void): IpcPort {
   let callback: (message: IpcMessage) => void = () => {}
-  const fail = (reason: string) => {
-    pipe.removeListener('data', take)
-    broken(reason)
-  }
-  const take = (chunk: Buffer) => {
-    parts.push(chunk)
-    held += chunk.byteLength
-    while (held >= wanted) {
-      // Concatenate only once enough bytes have arrived, not for every chunk.
-      const all = parts.length === 1 ? parts[0]! : Buffer.concat(parts)
-      parts = [all]
-      const length = all.readUInt32BE(0)
-      if (length > MAX_MESSAGE_BYTES) return fail(`a message of ${length} bytes is too large`)
-      wanted = HEADER_BYTES + length
-      if (held < wanted) return
-      try {
-        const message: IpcMessage = decode(all.subarray(HEADER_BYTES, wanted))
-        if (message.type === 'call') message.size = length
+  pipe(
+    socket as AsyncIterable<Uint8Array>,
+    chunks => lp.decode(chunks, { lengthDecoder, maxDataLength: MAX_MESSAGE_BYTES }),
+    async frames => {
+      for await (const frame of frames) {
+        const message: IpcMessage = decode(frame.subarray())
+        if (message.type === 'call') message.size = frame.byteLength
         callback(message)
-      } catch (error) {
-        return fail((error as Error).message)
       }
-      parts = [all.subarray(wanted)]
-      held -= wanted
-      wanted = HEADER_BYTES
     }
-  }
-  pipe.on('data', take)
+  ).catch(error => {
+    // If the pipe fails or ends early, the other process has exited, and that is reported instead.
+    const disconnected = error === socket.errored || ['ERR_UNEXPECTED_EOF', 'ERR_STREAM_PREMATURE_CLOSE'].includes(error.code)
+    if (!disconnected) broken(error.message)
+  })
   return {
     get connected() {
-      return pipe.writable
+      return socket.writable
     },
     send(message) {
-      const bytes = encode(message)
-      const header = Buffer.alloc(HEADER_BYTES)
-      header.writeUInt32BE(bytes.byteLength)
-      pipe.cork()
-      pipe.write(header)
-      pipe.write(bytes)
-      pipe.uncork()
+      // The receiver enforces the size limit.
+      const frame = lp.encode.single(encode(message), { lengthEncoder, maxDataLength: Number.POSITIVE_INFINITY })
+      socket.cork()
+      for (const part of frame) socket.write(part)
+      socket.uncork()
     },
     listen(listener) {
       callback = listener

@@ -1,9 +1,7 @@
 // @ts-nocheck
 // Generated from admission.proto by scripts/protons.ts; do not edit.
-import { decodeMessage, encodeMessage, message } from 'protons-runtime'
 import { alloc as uint8ArrayAlloc } from 'uint8arrays/alloc'
-import type { Codec, DecodeOptions } from 'protons-runtime'
-import type { Uint8ArrayList } from 'uint8arraylist'
+import { protobufMessage } from '../../protobuf.ts'
 
 export interface Hello {
   mesh: string
@@ -13,102 +11,72 @@ export interface Hello {
   time?: number
 }
 
-export const Hello = (() => {
-  let _codec: Codec<Hello, Hello>
+export const Hello = protobufMessage<Hello>((obj, w) => {
+  if ((obj.mesh != null && obj.mesh !== '')) {
+    w.uint32(10)
+    w.string(obj.mesh)
+  }
 
-  const codec = (): Codec<Hello, Hello> => {
-    if (_codec == null) {
-      _codec = message<Hello>((obj, w, opts = {}) => {
-        if (opts.lengthDelimited !== false) {
-          w.fork()
-        }
+  if ((obj.certificate != null && obj.certificate.byteLength > 0)) {
+    w.uint32(18)
+    w.bytes(obj.certificate)
+  }
 
-        if ((obj.mesh != null && obj.mesh !== '')) {
-          w.uint32(10)
-          w.string(obj.mesh)
-        }
+  if ((obj.grant != null && obj.grant.byteLength > 0)) {
+    w.uint32(26)
+    w.bytes(obj.grant)
+  }
 
-        if ((obj.certificate != null && obj.certificate.byteLength > 0)) {
-          w.uint32(18)
-          w.bytes(obj.certificate)
-        }
+  if ((obj.proof != null && obj.proof.byteLength > 0)) {
+    w.uint32(34)
+    w.bytes(obj.proof)
+  }
 
-        if ((obj.grant != null && obj.grant.byteLength > 0)) {
-          w.uint32(26)
-          w.bytes(obj.grant)
-        }
+  if (obj.time != null) {
+    w.uint32(40)
+    w.uint64Number(obj.time)
+  }
+}, (reader, end, opts) => {
+  const obj: any = {
+    mesh: '',
+    certificate: uint8ArrayAlloc(0),
+    grant: uint8ArrayAlloc(0),
+    proof: uint8ArrayAlloc(0)
+  }
 
-        if ((obj.proof != null && obj.proof.byteLength > 0)) {
-          w.uint32(34)
-          w.bytes(obj.proof)
-        }
+  while (reader.pos < end) {
+    const tag = reader.uint32()
 
-        if (obj.time != null) {
-          w.uint32(40)
-          w.uint64Number(obj.time)
-        }
-
-        if (opts.lengthDelimited !== false) {
-          w.ldelim()
-        }
-      }, (reader, length, opts = {}) => {
-        const obj: any = {
-          mesh: '',
-          certificate: uint8ArrayAlloc(0),
-          grant: uint8ArrayAlloc(0),
-          proof: uint8ArrayAlloc(0)
-        }
-
-        const end = length == null ? reader.len : reader.pos + length
-
-        while (reader.pos < end) {
-          const tag = reader.uint32()
-
-          switch (tag >>> 3) {
-            case 1: {
-              obj.mesh = reader.string()
-              break
-            }
-            case 2: {
-              obj.certificate = reader.bytes()
-              break
-            }
-            case 3: {
-              obj.grant = reader.bytes()
-              break
-            }
-            case 4: {
-              obj.proof = reader.bytes()
-              break
-            }
-            case 5: {
-              obj.time = reader.uint64Number()
-              break
-            }
-            default: {
-              reader.skipType(tag & 7)
-              break
-            }
-          }
-        }
-
-        return obj
-      }, function * () {})
+    switch (tag >>> 3) {
+      case 1: {
+        obj.mesh = reader.string()
+        break
+      }
+      case 2: {
+        obj.certificate = reader.bytes()
+        break
+      }
+      case 3: {
+        obj.grant = reader.bytes()
+        break
+      }
+      case 4: {
+        obj.proof = reader.bytes()
+        break
+      }
+      case 5: {
+        obj.time = reader.uint64Number()
+        break
+      }
+      default: {
+        reader.skipType(tag & 7)
+        break
+      }
     }
-
-    return _codec
   }
 
-  function encode (obj: Partial<Hello>): Uint8Array<ArrayBuffer> {
-    return encodeMessage(obj, Hello.codec())
-  }
-
-  function decode (buf: Uint8Array | Uint8ArrayList, opts?: DecodeOptions<Hello>): Hello {
-    return decodeMessage(buf, Hello.codec(), opts)
-  }
-
-  return { codec, encode, decode }
-})()
+  return obj
+})
 
 export interface Verdict {
   accepted: boolean
@@ -119,109 +87,79 @@ export interface Verdict {
   time?: number
 }
 
-export const Verdict = (() => {
-  let _codec: Codec<Verdict, Verdict>
+export const Verdict = protobufMessage<Verdict>((obj, w) => {
+  if ((obj.accepted != null && obj.accepted !== false)) {
+    w.uint32(8)
+    w.bool(obj.accepted)
+  }
 
-  const codec = (): Codec<Verdict, Verdict> => {
-    if (_codec == null) {
-      _codec = message<Verdict>((obj, w, opts = {}) => {
-        if (opts.lengthDelimited !== false) {
-          w.fork()
-        }
+  if ((obj.reason != null && obj.reason !== '')) {
+    w.uint32(18)
+    w.string(obj.reason)
+  }
 
-        if ((obj.accepted != null && obj.accepted !== false)) {
-          w.uint32(8)
-          w.bool(obj.accepted)
-        }
+  if ((obj.certificate != null && obj.certificate.byteLength > 0)) {
+    w.uint32(26)
+    w.bytes(obj.certificate)
+  }
 
-        if ((obj.reason != null && obj.reason !== '')) {
-          w.uint32(18)
-          w.string(obj.reason)
-        }
+  if ((obj.issued != null && obj.issued.byteLength > 0)) {
+    w.uint32(34)
+    w.bytes(obj.issued)
+  }
 
-        if ((obj.certificate != null && obj.certificate.byteLength > 0)) {
-          w.uint32(26)
-          w.bytes(obj.certificate)
-        }
+  if ((obj.later != null && obj.later !== false)) {
+    w.uint32(40)
+    w.bool(obj.later)
+  }
 
-        if ((obj.issued != null && obj.issued.byteLength > 0)) {
-          w.uint32(34)
-          w.bytes(obj.issued)
-        }
+  if (obj.time != null) {
+    w.uint32(48)
+    w.uint64Number(obj.time)
+  }
+}, (reader, end, opts) => {
+  const obj: any = {
+    accepted: false,
+    reason: '',
+    certificate: uint8ArrayAlloc(0),
+    issued: uint8ArrayAlloc(0),
+    later: false
+  }
 
-        if ((obj.later != null && obj.later !== false)) {
-          w.uint32(40)
-          w.bool(obj.later)
-        }
+  while (reader.pos < end) {
+    const tag = reader.uint32()
 
-        if (obj.time != null) {
-          w.uint32(48)
-          w.uint64Number(obj.time)
-        }
-
-        if (opts.lengthDelimited !== false) {
-          w.ldelim()
-        }
-      }, (reader, length, opts = {}) => {
-        const obj: any = {
-          accepted: false,
-          reason: '',
-          certificate: uint8ArrayAlloc(0),
-          issued: uint8ArrayAlloc(0),
-          later: false
-        }
-
-        const end = length == null ? reader.len : reader.pos + length
-
-        while (reader.pos < end) {
-          const tag = reader.uint32()
-
-          switch (tag >>> 3) {
-            case 1: {
-              obj.accepted = reader.bool()
-              break
-            }
-            case 2: {
-              obj.reason = reader.string()
-              break
-            }
-            case 3: {
-              obj.certificate = reader.bytes()
-              break
-            }
-            case 4: {
-              obj.issued = reader.bytes()
-              break
-            }
-            case 5: {
-              obj.later = reader.bool()
-              break
-            }
-            case 6: {
-              obj.time = reader.uint64Number()
-              break
-            }
-            default: {
-              reader.skipType(tag & 7)
-              break
-            }
-          }
-        }
-
-        return obj
-      }, function * () {})
+    switch (tag >>> 3) {
+      case 1: {
+        obj.accepted = reader.bool()
+        break
+      }
+      case 2: {
+        obj.reason = reader.string()
+        break
+      }
+      case 3: {
+        obj.certificate = reader.bytes()
+        break
+      }
+      case 4: {
+        obj.issued = reader.bytes()
+        break
+      }
+      case 5: {
+        obj.later = reader.bool()
+        break
+      }
+      case 6: {
+        obj.time = reader.uint64Number()
+        break
+      }
+      default: {
+        reader.skipType(tag & 7)
+        break
+      }
     }
-
-    return _codec
   }
 
-  function encode (obj: Partial<Verdict>): Uint8Array<ArrayBuffer> {
-    return encodeMessage(obj, Verdict.codec())
-  }
-
-  function decode (buf: Uint8Array | Uint8ArrayList, opts?: DecodeOptions<Verdict>): Verdict {
-    return decodeMessage(buf, Verdict.codec(), opts)
-  }
-
-  return { codec, encode, decode }
-})()
+  return obj
+})

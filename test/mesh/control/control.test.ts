@@ -1,9 +1,10 @@
+import * as lp from 'it-length-prefixed'
 import t from 'tap'
 import { MAX_CONTROL_MESSAGE, NotFoundError, OverloadedError, UnreachableError } from '../../../common/index.ts'
-import { createControl, encodeFrame, FrameReader } from '../../../mesh/control/index.ts'
+import { createControl } from '../../../mesh/control/index.ts'
 import { Frame } from '../../../mesh/control/pb/control.ts'
 import { failure, pair, until } from '../fixtures.ts'
-import { sides } from './fixtures.ts'
+import { encodeFrame, sides } from './fixtures.ts'
 
 const ECHO = '/test/echo/1.0.0'
 const none = new Uint8Array(0)
@@ -288,14 +289,14 @@ t.test('a peer that asks and never reads its replies is refused, not served into
   t.ok(served >= 8 && served < 60, `${served} of 300 requests were served`)
   // It reads again: what was served arrives, and the refusals.
   let frames = 0
-  const reader = new FrameReader(MAX_CONTROL_MESSAGE + 1024)
-  stream.addEventListener('message', event => {
-    for (const frame of reader.push(event.data)) {
-      frames++
-      const { reply, failure } = Frame.decode(frame)
+  const reading = (async () => {
+    for await (const frame of lp.decode(stream, { maxDataLength: MAX_CONTROL_MESSAGE + 1024 })) {
+      const { reply, failure } = Frame.decode(frame.subarray())
       if (reply === undefined && failure?.name !== 'OverloadedError') t.fail('another reply')
+      if (++frames === 300) return
     }
-  })
+  })()
   stream.resume()
-  await until(() => frames === 300, 'every request has its reply')
+  await reading
+  t.equal(frames, 300, 'every request has its reply')
 })

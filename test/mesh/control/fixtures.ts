@@ -1,3 +1,4 @@
+import * as lp from 'it-length-prefixed'
 import { createControl } from '../../../mesh/control/index.ts'
 import type { Host } from '../../../mesh/host.ts'
 import type { Control } from '../../../mesh/index.ts'
@@ -20,3 +21,6 @@ export async function sides(t: { teardown(callback: () => unknown): void }): Pro
   })
   return { a, b, ask, answer }
 }
+
+/** Returns `message` with its length prefix. */
+export const encodeFrame = (message: Uint8Array) => lp.encode.single(message).subarray()

@@ -123,7 +123,7 @@ t.test('forged, foreign and malformed records change nothing', async t => {
     { ...real, sequence: Number.MAX_SAFE_INTEGER, signature: new Uint8Array(64), certificate: a.host.authority.chain()!.bytes }
   ]
   const stream = await a.host.openStream(b.host.peer, '/gradmesh/records/1.0.0')
-  const { encodeFrame } = await import('../../../mesh/control/index.ts')
+  const { encodeFrame } = await import('../control/fixtures.ts')
   for (const record of forged) stream.send(encodeFrame(Message.encode({ records: [record as Wire] })))
   stream.send(encodeFrame(new Uint8Array(1000).fill(0xff)))
   a.records.put('k', 'after', text('after'))
