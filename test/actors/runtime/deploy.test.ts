@@ -371,22 +371,28 @@ t.test('what comes over the pipe is read in whatever pieces, and is no message w
     header.writeUInt32BE(bytes.byteLength)
     return Buffer.concat([header, bytes])
   }
-  const hear = (chunks: Uint8Array[]) => {
+  const hear = async (chunks: Uint8Array[]) => {
     const pipe = new PassThrough()
     const heard: unknown[] = []
     const broken: string[] = []
     framedPort(pipe, reason => broken.push(reason)).listen(message => heard.push(message))
-    for (const chunk of chunks) pipe.emit('data', Buffer.from(chunk))
+    for (const chunk of chunks) {
+      pipe.write(chunk)
+      await new Promise(setImmediate)
+    }
+    pipe.end()
+    await new Promise(setImmediate)
     return { heard, broken }
   }
   const messages = [{ type: 'ready' }, { type: 'reply', id: 1, value: new Uint8Array(1000) }]
   const all = Buffer.concat(messages.map(m => frame(encode(m))))
   for (const size of [1, 3, 999, all.byteLength]) {
     const chunks = Array.from({ length: Math.ceil(all.byteLength / size) }, (_, i) => all.subarray(i * size, (i + 1) * size))
-    t.same(hear(chunks), { heard: messages, broken: [] }, `${size} bytes`)
+    t.same(await hear(chunks), { heard: messages, broken: [] }, `${size} bytes`)
   }
-  t.match(hear([Buffer.from([255, 255, 255, 255])]), { heard: [], broken: [/4294967295 bytes/] })
-  t.match(hear([frame(new Uint8Array([0xff])), all]), { heard: [], broken: [/CBOR/] }, 'and nothing more is read')
+  t.match(await hear([Buffer.from([255, 255, 255, 255])]), { heard: [], broken: [/too long/] })
+  t.same(await hear([all.subarray(0, -1)]), { heard: [messages[0]], broken: [] }, 'a process that exits while writing is not malformed')
+  t.match(await hear([frame(new Uint8Array([0xff])), all]), { heard: [], broken: [/CBOR/] }, 'and nothing more is read')
 })
 
 t.test('the package pins the bundler: what it makes is what bundles are named by', async t => {

@@ -126,7 +126,8 @@ t.test('what a process asks of others fills its node no further than so many byt
   const sizes: unknown[] = []
   framedPort(pipe, () => {}).listen(message => sizes.push('size' in message && message.size))
   const said = encode({ type: 'call', size: 1, more: new Uint8Array(1000) })
-  pipe.emit('data', Buffer.concat([Buffer.from([0, 0, said.length >> 8, said.length & 255]), said]))
+  pipe.end(Buffer.concat([Buffer.from([0, 0, said.length >> 8, said.length & 255]), said]))
+  await new Promise(setImmediate)
   t.same(sizes, [said.length], 'the whole message counts, whatever it says')
 
   const offers = new Offers()
