@@ -1,10 +1,9 @@
-import { readFileSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
 import { plain, quote, table, time } from '../../common/text/index.ts'
-import type { Progress } from '../../experiments/compare/compare.ts'
-import type { Experiment, RunSpec } from '../../experiments/compare/types.ts'
+import type { Progress } from '../../experiments/compare/runner.ts'
+import type { Experiment, ExperimentSettings, RunSpec } from '../../experiments/compare/types.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, list, subcommand, text } from '../options.ts'
@@ -74,12 +73,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
     return
   }
   const experiment = await experimentFrom(context, file, flags)
-  if (flags.besideReal && experiment.mode === 'real') {
-    throw new InvalidParametersError(
-      '--beside-real checks simulated runs against real ones, but these runs are real already; omit the flag'
-    )
-  }
-  const besideReal = experiment.mode === 'simulated' && (flags.besideReal ?? presets[flags.preset ?? '']?.besideReal ?? false)
+  const besideReal = flags.besideReal ?? (experiment.mode === 'simulated' && presets[flags.preset ?? '']?.besideReal)
   const out = resolve(context.cwd, flags.out ?? join('runs', `compare-${experiment.name}`))
   // The first Ctrl-C lets the current run shut down cleanly. The second one does not wait for it.
   const stop = new AbortController()
@@ -93,27 +87,13 @@ async function compareAction(context: Context, file: string | undefined, flags: 
     async ended => {
       const signal = AbortSignal.any([ended, stop.signal])
       const { compare } = await import('../../experiments/compare/compare.ts')
-      const { checkInputs } = await import('../../experiments/compare/inputs.ts')
-      const { machineHere, versionsHere } = await import('../../experiments/compare/versions.ts')
-      const { deviceFor, realRun } = await import('../../experiments/compare/real-run.ts')
-      const { availableCores } = await import('../../native/index.ts')
-      const versions = { ...versionsHere(), data: await checkInputs(experiment, signal) }
-      const start = (options: { trainers: number; device?: 'gpu' | 'cpu'; signal: AbortSignal }) =>
-        context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') })
-      const largest = Math.max(...experiment.strategies.map(({ trainers = experiment.trainers }) => trainers))
-      const device = experiment.mode === 'real' ? await deviceFor(largest, start, signal) : besideReal ? 'cpu' : undefined
-      const machine = machineHere(device)
-      const result = await compare({
-        experiment,
+      const result = await compare(experiment, {
         out,
-        threads: flags.jobs ?? availableCores(),
-        versions,
-        machine,
-        real: (spec, runSignal) => realRun({ spec, versions, machine, start: options => start({ ...options, device }), signal: runSignal }),
+        jobs: flags.jobs,
+        embed: options => context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') }),
         besideReal,
         commands: commandsOf(context, file, flags, out),
-        notes: flags.note ?? [],
-        now: context.now,
+        notes: flags.note,
         onProgress: progress => output.setLive(progressText(progress)),
         onRun: ({ spec, result: done, error }) => {
           const { id: run, label, delay, seed, lr, purpose } = spec
@@ -128,8 +108,8 @@ async function compareAction(context: Context, file: string | undefined, flags: 
         signal
       })
       output.endLive()
-      output.record({ type: 'report', path: result.report, reading: result.reading, failed: result.failures.length })
-      output.line(plain(result.reading))
+      output.record({ type: 'report', path: result.report, reading: result.summary, failed: result.failures.length })
+      output.line(plain(result.summary))
       output.line(`report ${result.report}`)
       if (result.failures.length > 0) context.exitCode = 1
     }
@@ -138,29 +118,9 @@ async function compareAction(context: Context, file: string | undefined, flags: 
 
 /** Builds the experiment from a file or a preset, overridden by the flags. @throws InvalidParametersError */
 async function experimentFrom(context: Context, file: string | undefined, flags: CompareFlags): Promise<Experiment> {
-  const { experimentOf, parseExperimentFile } = await import('../../experiments/compare/experiment.ts')
-  const { presets } = await import('../../experiments/compare/presets.ts')
+  const { experimentOf, loadExperiment } = await import('../../experiments/compare/experiment.ts')
   if (file !== undefined && flags.preset !== undefined) throw new InvalidParametersError('give an experiment file or --preset, not both')
-  let settings: Record<string, unknown> = {}
-  let name = 'the command line'
-  if (file !== undefined) {
-    name = file
-    settings = parseExperimentFile(read(resolve(context.cwd, file), file), file)
-  } else if (flags.preset !== undefined) {
-    const preset = Object.hasOwn(presets, flags.preset) ? presets[flags.preset] : undefined
-    if (preset === undefined) {
-      throw new InvalidParametersError(
-        `there is no preset '${flags.preset.slice(0, 60)}'; choose one of ${Object.keys(presets).join(', ')}`
-      )
-    }
-    name = `preset ${flags.preset}`
-    settings = preset.settings
-  } else if (flags.strategy === undefined) {
-    throw new InvalidParametersError(
-      'nothing to compare: give an experiment file, --preset NAME (see --list), or two or more --strategy flags'
-    )
-  }
-  const given = {
+  const given: Partial<ExperimentSettings> = {
     strategies: flags.strategy,
     delays: flags.delay,
     seeds: flags.seeds,
@@ -181,16 +141,12 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
           : { accuracy: flags.targetAccuracy }
         : { loss: flags.targetLoss }
   }
-  const overrides = Object.fromEntries(Object.entries(given).filter(([, value]) => value !== undefined))
-  return experimentOf({ ...settings, ...overrides }, name)
-}
-
-function read(path: string, name: string): string {
-  try {
-    return readFileSync(path, 'utf8')
-  } catch (error) {
-    throw new InvalidParametersError(`the experiment ${name} cannot be read: ${(error as Error).message}`)
-  }
+  if (file !== undefined) return loadExperiment({ file, cwd: context.cwd }, given)
+  if (flags.preset !== undefined) return loadExperiment({ preset: flags.preset }, given)
+  if (flags.strategy !== undefined) return experimentOf(given, 'the command line')
+  throw new InvalidParametersError(
+    'nothing to compare: give an experiment file, --preset NAME (see --list), or two or more --strategy flags'
+  )
 }
 
 function nameOf({ label, delay, seed, lr, purpose }: RunSpec): string {

@@ -3,26 +3,15 @@ import { extname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
-import type { PlannedModel } from '../../experiments/simulate/models.ts'
+import type { SimulationSettings } from '../../experiments/simulate/simulate.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, subcommand, text } from '../options.ts'
 import { integer, number, option } from '../parse.ts'
 
-interface SimulateFlags {
-  model?: string
-  parameters?: number
-  batch?: number
-  stepMs?: number
-  trainers: number[]
+interface SimulateFlags extends Omit<SimulationSettings, 'networks' | 'strategies'> {
   network: string[]
   strategy: string[]
-  delay: string
-  churn?: string
-  checkpointEvery: number
-  links?: string
-  arithmetic: number
-  seed: number
   plot?: string
 }
 
@@ -77,108 +66,53 @@ export function simulateCommand(context: Context): Command {
     .action(flags => simulateAction(context, flags))
 }
 
-async function simulateAction(context: Context, flags: SimulateFlags): Promise<void> {
-  const { output } = context
-  const { checkBackupWorkers, parseChurn, parseDelay, parseNetwork, readChurnTrace, readDelayTrace, readLinks } = await import(
-    '../../experiments/simulator/index.ts'
-  )
-  const { plan } = await import('../../experiments/simulate/plan.ts')
-  const { planAssumptions } = await import('../../experiments/simulate/assumptions.ts')
+async function simulateAction(context: Context, flags: SimulateFlags & { json?: boolean }): Promise<void> {
+  const { output, cwd } = context
+  const { network: networks, strategy, plot: plotFile, json: _, ...settings } = flags
+  const { simulate } = await import('../../experiments/simulate/simulate.ts')
   const { planLines } = await import('../../experiments/simulate/rows.ts')
-  const plot = flags.plot === undefined ? undefined : resolve(context.cwd, flags.plot)
+  const plot = plotFile === undefined ? undefined : resolve(cwd, plotFile)
   if (plot !== undefined && !['.svg', '.png'].includes(extname(plot))) {
-    throw new InvalidParametersError(`--plot takes a file that ends in .svg or .png, not '${flags.plot}'`)
+    throw new InvalidParametersError(`--plot takes a file that ends in .svg or .png, not '${plotFile}'`)
   }
-  const strategies = flags.strategy.map(plannedStrategy)
-  for (const { name, options } of strategies) checkBackupWorkers(name, options, Math.min(...flags.trainers))
-  const planned = await modelOf(flags, strategies)
-  const networks = flags.network.map(parseNetwork)
-  const delay = parseDelay(flags.delay)
-  const churn = flags.churn === undefined ? undefined : parseChurn(flags.churn)
   await interruptible(
     context,
     abort => abort(),
     async signal => {
-      const delayTrace = delay.model === 'trace' ? await readDelayTrace(resolve(context.cwd, delay.file), { signal }) : undefined
-      const model = delayTrace === undefined ? planned : { ...planned, stepMs: delayTrace.mean, source: 'the mean of the delay trace' }
-      const links = flags.links === undefined ? undefined : await readLinks(resolve(context.cwd, flags.links), { signal })
-      const events = churn !== undefined && 'file' in churn ? await readChurnTrace(resolve(context.cwd, churn.file), { signal }) : churn
-      const { arithmetic, checkpointEvery, seed, trainers } = flags
-      const init = {
-        model,
-        strategies,
-        networks: links === undefined ? networks : networks.map(network => ({ ...network, links })),
-        trainers,
-        delay,
-        checkpointEvery,
-        arithmetic,
-        seed,
-        signal,
-        ...(delayTrace === undefined ? {} : { delayTrace }),
-        ...(events === undefined ? {} : { churn: events })
-      }
-      let done = 0
-      const total = strategies.length * networks.length * trainers.length
-      const rows = await plan({
-        ...init,
-        onRow: row => {
-          output.record({ type: 'row', ...row })
-          output.setLive(`${++done} of ${total} done: ${row.strategy}, ${row.network}, ${row.trainers} trainers`)
+      const prediction = await simulate(
+        { ...settings, networks, strategies: strategy.map(parseStrategy) },
+        {
+          cwd,
+          signal,
+          onProgress({ row, done, total }) {
+            output.record({ type: 'row', ...row })
+            output.setLive(`${done} of ${total} done: ${row.strategy}, ${row.network}, ${row.trainers} trainers`)
+          }
         }
-      })
+      )
+      const { rows, assumptions } = prediction
       output.endLive()
-      const assumptions = planAssumptions(init, flags.delay)
       output.record({ type: 'assumptions', assumptions })
       for (const line of planLines(rows, output.columns)) output.line(line)
       output.line()
       output.line('Assumptions')
       for (const line of assumptions) output.line(`- ${line}`)
       if (plot === undefined) return
-      const { renderPng, renderSvg } = await import('../../experiments/compare/report/render.ts')
-      const { planFigure } = await import('../../experiments/simulate/plot.ts')
-      const svg = await renderSvg(planFigure(`${model.name}, simulated (${flags.delay})`, rows))
-      writeFileSync(plot, extname(plot) === '.svg' ? svg : await renderPng(svg))
+      const { plotPrediction } = await import('../../experiments/simulate/plot.ts')
+      writeFileSync(plot, await plotPrediction(prediction, extname(plot) === '.svg' ? 'svg' : 'png'))
       output.record({ type: 'plot', path: plot })
       output.line(`figure ${plot}`)
     }
   )
 }
 
-async function modelOf({ model, parameters, batch, stepMs }: SimulateFlags, strategies: readonly PlannedStrategy[]): Promise<PlannedModel> {
-  const { plannedModel } = await import('../../experiments/simulate/models.ts')
-  const { isPowerSgd } = await import('../../experiments/simulator/index.ts')
-  if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
-    throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
-  }
-  const known = model === undefined ? undefined : plannedModel(model)
-  const factored = strategies.find(({ options }) => isPowerSgd(options['codec']))
-  if (factored !== undefined && (known === undefined || (parameters ?? known.parameters) !== known.parameters)) {
-    throw new InvalidParametersError(
-      `${factored.label} needs the shapes of the model's matrices, which --parameters does not provide; give --model without --parameters`
-    )
-  }
-  return {
-    name: known?.name ?? 'the model',
-    parameters: parameters ?? known!.parameters,
-    batch: batch ?? known!.batch,
-    stepMs: stepMs ?? known!.stepMs,
-    ...(factored === undefined ? {} : { matrices: (await import('../../experiments/simulate/shapes.ts')).plannedMatrices(known!.name) }),
-    source:
-      stepMs !== undefined
-        ? 'given'
-        : batch !== undefined && batch !== known!.batch
-          ? `${known!.source}; for its batch of ${known!.batch}`
-          : known!.source
-  }
-}
-
 /** Parses a strategy with its options, such as `diloco:h=500+outer-lr=0.7`. */
-function plannedStrategy(label: string): PlannedStrategy {
+function parseStrategy(label: string) {
   const [name, ...rest] = label.split(':')
   let options: PlannedStrategy['options'] = {}
   // A value may itself contain colons, as in codec=top-k:0.001.
   for (const one of rest.length > 0 ? rest.join(':').split('+') : []) options = option('--strategy', one, options)
-  return { name: name!, options, label }
+  return { strategy: name!, options, label }
 }
 
 function names(name: string, value: string): string[] {

@@ -1,8 +1,11 @@
+import { readFileSync } from 'node:fs'
+import { resolve } from 'node:path'
 import { parse } from 'yaml'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_TRAINERS, nearest } from '../../common/index.ts'
 import { checkBackupWorkers, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
-import type { Churn, Experiment, Target, Variant } from './types.ts'
+import { presets } from './presets.ts'
+import type { Churn, Experiment, ExperimentSettings, Target, Variant } from './types.ts'
 
 /** The keys of an experiment file. {@link Experiment} and docs/compare.md describe them. */
 const experimentKeys: readonly (keyof Experiment)[] = [
@@ -60,6 +63,37 @@ const experimentDefaults = {
   evaluations: 30
 } as const
 
+/**
+ * Reads an experiment from a YAML file or a preset, applies the overrides, and fills in the defaults.
+ *
+ * @param source - `cwd` is the base of a relative `file`
+ * @throws InvalidParametersError that names the invalid setting
+ */
+export function loadExperiment(
+  source: { file: string; cwd?: string } | { preset: string },
+  overrides: Partial<ExperimentSettings> = {}
+): Experiment {
+  const settings = 'file' in source ? readExperimentFile(source.file, source.cwd) : presetSettings(source.preset)
+  return experimentOf({ ...settings, ...defined(overrides) }, 'file' in source ? source.file : `preset ${source.preset}`)
+}
+
+function presetSettings(name: string): Record<string, unknown> {
+  if (Object.hasOwn(presets, name)) return presets[name].settings
+  throw new InvalidParametersError(`there is no preset '${name.slice(0, 60)}'; choose one of ${Object.keys(presets).join(', ')}`)
+}
+
+function readExperimentFile(file: string, cwd = '.'): Record<string, unknown> {
+  let text: string
+  try {
+    text = readFileSync(resolve(cwd, file), 'utf8')
+  } catch (error) {
+    throw new InvalidParametersError(`the experiment ${file} cannot be read: ${(error as Error).message}`)
+  }
+  return parseExperimentFile(text, file)
+}
+
+const defined = (settings: object) => Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== undefined))
+
 /** Parses an experiment file and checks its keys. @param name - the file's name in error messages @throws InvalidParametersError */
 export function parseExperimentFile(text: string, name: string): Record<string, unknown> {
   let content: unknown
@@ -82,7 +116,7 @@ export function parseExperimentFile(text: string, name: string): Record<string, 
  */
 export function experimentOf(settings: Record<string, unknown>, name: string): Experiment {
   checkKeys(settings, experimentKeys, name)
-  const s: Record<string, unknown> = { ...experimentDefaults, ...settings }
+  const s: Record<string, unknown> = { ...experimentDefaults, ...defined(settings) }
   const invalid = (key: string, must: string) =>
     new InvalidParametersError(`${name}: '${key}' must be ${must}, not ${JSON.stringify(s[key])?.slice(0, 100)}`)
   const text = (key: string, max = 500): string => {

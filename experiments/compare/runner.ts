@@ -39,26 +39,32 @@ export interface CompareInit {
   real(spec: RunSpec, signal: AbortSignal): Promise<Outcome>
   /** Whether to validate the simulation by also running a small part of the experiment in real processes. */
   besideReal?: boolean
+  /** The commands that reproduce the report, which it lists. */
   commands: readonly string[]
+  /** Further lines for the report. */
   notes: readonly string[]
   /** Returns a monotonic time in ms. */
   now(): number
   onProgress?(progress: Progress): void
+  /** Called when a run has completed or failed. It is not called for runs that were already stored. */
   onRun?(outcome: { spec: RunSpec; result?: RunResult; error?: string }): void
   signal: AbortSignal
 }
 
 export interface Comparison {
+  /** The statistics over seeds, for each strategy and delay model. */
   cells: Cell[]
+  /** The result of every completed run, including tuning runs. */
+  runs: RunResult[]
   failures: RunFailure[]
   /** The report's conclusions, as one paragraph. */
-  reading: string
+  summary: string
   /** The absolute path of `report.html`. */
   report: string
 }
 
 /** Runs or resumes a comparison and writes its report. @throws AbortedError if interrupted; completed runs stay stored */
-export async function compare(init: CompareInit): Promise<Comparison> {
+export async function runComparison(init: CompareInit): Promise<Comparison> {
   const { experiment } = init
   const store = new Store(init.out, init.versions, init.machine)
   store.file('experiment.yaml', stringify(experiment))
@@ -112,7 +118,7 @@ export async function compare(init: CompareInit): Promise<Comparison> {
     wall
   })
   store.file('report.html', page)
-  return { cells, failures: allFailures, reading: text, report: join(store.path, 'report.html') }
+  return { cells, runs: all, failures: allFailures, summary: text, report: join(store.path, 'report.html') }
 }
 
 /** Runs a small part of a simulated experiment in real processes, and then simulates the same runs. */

@@ -68,6 +68,13 @@ export interface Experiment {
   testSamples?: number
 }
 
+/** The settings of an experiment, as in an experiment file. Only `strategies` is required. */
+export interface ExperimentSettings extends Partial<Omit<Experiment, 'strategies' | 'seeds'>> {
+  strategies: (string | (Partial<Variant> & { strategy: string }))[]
+  /** A number of seeds, or a list of them. */
+  seeds?: number | number[]
+}
+
 /** One run: a variant with one delay model, one seed and one learning rate. It is stored in `result.json`. */
 export interface RunSpec {
   /** The name of the run's folder. It contains a hash of every setting that affects the result. */

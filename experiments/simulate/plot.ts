@@ -1,5 +1,7 @@
 import { COLOURS } from '../compare/report/drawing.ts'
+import { renderPng, renderSvg } from '../compare/report/render.ts'
 import type { PlanRow } from './plan.ts'
+import type { Prediction } from './simulate.ts'
 
 /** Plots throughput, efficiency and traffic against the number of trainers, as a Vega-Lite specification with inline data. */
 export function planFigure(title: string, rows: readonly PlanRow[]): Record<string, unknown> {
@@ -55,4 +57,10 @@ export function planFigure(title: string, rows: readonly PlanRow[]): Record<stri
       panel('megabytes', 'sent per trainer per step (MB)', { type: 'log', nice: false })
     ]
   }
+}
+
+/** Plots the result of `simulate`, and returns the contents of an SVG or PNG file. */
+export async function plotPrediction({ title, rows }: Prediction, format: 'svg' | 'png' = 'svg'): Promise<Uint8Array> {
+  const svg = await renderSvg(planFigure(title, rows))
+  return format === 'svg' ? Buffer.from(svg) : await renderPng(svg)
 }

@@ -6,7 +6,7 @@ const BAR_COLUMNS = 12
 const SHORT_BAR_COLUMNS = 9
 
 /** Formats a plan as a table with a bar for each metric. If the bars do not fit in `columns`, they get a second table. */
-export function planLines(rows: readonly PlanRow[], columns: number): string[] {
+export function planLines(rows: readonly PlanRow[], columns = 140): string[] {
   const most = (of: (row: PlanRow) => number) => Math.max(...rows.map(of), Number.MIN_VALUE)
   const [fastest, largest] = [most(row => row.samplesPerSecond), most(row => row.bytesPerStep)]
   const lines = (wide: boolean) => {

@@ -4,9 +4,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { asyncBufferFromFile, parquetReadObjects } from 'hyparquet'
 import t from 'tap'
-import { type CompareInit, compare } from '../../../experiments/compare/compare.ts'
 import type { Outcome } from '../../../experiments/compare/pool.ts'
 import { jobOf } from '../../../experiments/compare/real-run.ts'
+import { type CompareInit, runComparison } from '../../../experiments/compare/runner.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { simulatedRun } from '../../../experiments/compare/simulated-run.ts'
 import { Store } from '../../../experiments/compare/store.ts'
@@ -42,7 +42,7 @@ const init = (more: Partial<CompareInit> = {}): CompareInit => ({
 
 t.test('a comparison leaves a report that needs nothing else, and tables', async t => {
   const began: string[] = []
-  const { report, cells, failures, reading } = await compare(init({ onRun: ({ spec }) => began.push(spec.id) }))
+  const { report, cells, failures, summary: reading } = await runComparison(init({ onRun: ({ spec }) => began.push(spec.id) }))
   t.equal(began.length, 2 * 2 * 2)
   t.same(failures, [])
   t.equal(cells.length, 4)
@@ -88,7 +88,7 @@ t.test('begun again it runs only what is missing, and gives the same results', a
   rmSync(join(runs, lost!), { recursive: true })
   writeFileSync(join(runs, cut!, 'result.json'), '{"spec":')
   const again: string[] = []
-  await compare(init({ onRun: ({ spec }) => again.push(spec.id) }))
+  await runComparison(init({ onRun: ({ spec }) => again.push(spec.id) }))
   t.same(again.sort(), [lost, cut].sort())
   const after = JSON.parse(readFileSync(join(runs, lost!, 'result.json'), 'utf8'))
   t.equal(after.hash, before.hash)
@@ -98,7 +98,7 @@ t.test('begun again it runs only what is missing, and gives the same results', a
 t.test('a run that fails does not take the others with it', async t => {
   const out = join(folder, 'failing')
   const experimentHere = { ...init().experiment, delays: ['constant', 'trace:no-such-file.csv'], seeds: [1] }
-  const { failures, cells } = await compare(init({ out, experiment: experimentHere }))
+  const { failures, cells } = await runComparison(init({ out, experiment: experimentHere }))
   t.equal(failures.length, 2)
   t.match(failures[0]!.error, /no-such-file\.csv cannot be read/)
   t.equal(cells.find(cell => cell.delay === 'constant' && cell.label === 'gossip')!.runs.size, 1)
@@ -157,7 +157,7 @@ t.test('beside real runs stands a prediction, whatever the delay models; a real 
     if (spec.strategy === 'gossip' && spec.delay !== 'constant') return { error: 'the trainer broke' }
     return { result: result({ losses: [2, 1], spec }), metrics: [] }
   }
-  const { failures, report } = await compare(init({ out: join(folder, 'beside'), experiment: small, besideReal: true, real }))
+  const { failures, report } = await runComparison(init({ out: join(folder, 'beside'), experiment: small, besideReal: true, real }))
   t.same(
     failures.map(f => f.error),
     ['the trainer broke']
@@ -194,7 +194,7 @@ t.test('a real run is scored as often, and on as many samples, as a simulated on
 t.test('an interrupted comparison keeps what is done', async t => {
   const out = join(folder, 'interrupted')
   const controller = new AbortController()
-  await t.rejects(compare(init({ out, signal: controller.signal, onRun: () => controller.abort() })), { name: 'AbortedError' })
+  await t.rejects(runComparison(init({ out, signal: controller.signal, onRun: () => controller.abort() })), { name: 'AbortedError' })
   t.equal(readdirSync(join(out, 'runs')).length, 1)
   t.notOk(existsSync(join(out, 'report.html')))
 })

@@ -2,8 +2,8 @@
 import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { compare } from '../../../experiments/compare/compare.ts'
 import { csv } from '../../../experiments/compare/report/tables.ts'
+import { runComparison } from '../../../experiments/compare/runner.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { Store } from '../../../experiments/compare/store.ts'
 import { experiment, result, versions } from './fixtures.ts'
@@ -31,7 +31,7 @@ t.test('markup in titles, labels and notes stays text in the report and its figu
   const out = t.testdir()
   const text = `<x-y a="1">$' $& \\'`
   const strategies = [text, `${text} 2`].map(label => ({ strategy: 'allreduce', label }))
-  const { report, failures } = await compare({
+  const { report, failures } = await runComparison({
     experiment: experiment({ mode: 'real', title: text, question: text, strategies, seeds: 1 }),
     ...{ out, threads: 1, versions, machine: text, commands: [text], notes: [text], now: () => 0, signal: new AbortController().signal },
     real: async spec => ({ result: result({ losses: [2, 0.5], spec }), metrics: [] })

@@ -1,0 +1,147 @@
+import { resolve } from 'node:path'
+import { z } from 'zod'
+import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import {
+  checkBackupWorkers,
+  isPowerSgd,
+  parseChurn,
+  parseDelay,
+  parseNetwork,
+  readChurnTrace,
+  readDelayTrace,
+  readLinks
+} from '../simulator/index.ts'
+import { planAssumptions } from './assumptions.ts'
+import type { PlannedStrategy } from './communication-profile.ts'
+import { type PlannedModel, plannedModel } from './models.ts'
+import { type PlanRow, plan } from './plan.ts'
+import { plannedMatrices } from './shapes.ts'
+
+/** The cluster and the model to simulate. The settings and their defaults are those of `mesh simulate`. */
+export interface SimulationSettings {
+  /** A known model, such as `resnet50`. Without it, `parameters`, `batch` and `stepMs` are required. */
+  model?: string
+  parameters?: number
+  /** Samples per step on each trainer. */
+  batch?: number
+  /** The compute time per step, without communication. */
+  stepMs?: number
+  trainers?: number[]
+  /** Names such as `10gbe`, or a latency and a bandwidth such as `0.15ms/10gbps`. */
+  networks?: string[]
+  strategies?: (string | { strategy: string; options?: PlannedStrategy['options']; label?: string })[]
+  /** A delay model, such as `straggler:5`. */
+  delay?: string
+  /** A churn model, such as `mtbf:600000,30000`. */
+  churn?: string
+  /** The number of steps between checkpoints. */
+  checkpointEvery?: number
+  /** A CSV file of links that differ from the network. */
+  links?: string
+  /** The speed at which a trainer sums gradients, in GB/s. */
+  arithmetic?: number
+  seed?: number
+}
+
+export interface SimulateOptions {
+  /** The base of relative paths in the settings. @default the working directory */
+  cwd?: string
+  /** Called after each row, with the number of rows that are done and their total. */
+  onProgress?(progress: { row: PlanRow; done: number; total: number }): void
+  signal?: AbortSignal
+}
+
+export interface Prediction {
+  /** Names the model and the delay model. */
+  title: string
+  /** One row for each strategy, network and number of trainers. */
+  rows: PlanRow[]
+  /** The assumptions behind the rows, as sentences. */
+  assumptions: string[]
+}
+
+const strategySchema = z.strictObject({
+  strategy: z.string(),
+  options: z.record(z.string(), z.union([z.string(), z.number(), z.boolean()])).default({}),
+  label: z.string().optional()
+})
+
+const settingsSchema = z.strictObject({
+  model: z.string().optional(),
+  parameters: z.int().positive().optional(),
+  batch: z.int().positive().optional(),
+  stepMs: z.number().positive().optional(),
+  trainers: z.array(z.int().min(1).max(MAX_TRAINERS)).min(1).default([8, 16, 32, 64]),
+  networks: z.array(z.string()).min(1).default(['10gbe']),
+  strategies: z
+    .array(z.preprocess(entry => (typeof entry === 'string' ? { strategy: entry } : entry), strategySchema))
+    .min(1)
+    .prefault(['allreduce', 'gossip']),
+  delay: z.string().default('constant'),
+  churn: z.string().optional(),
+  checkpointEvery: z.int().positive().default(100),
+  links: z.string().optional(),
+  arithmetic: z.number().positive().default(8),
+  seed: z.int().min(0).default(1)
+})
+
+/**
+ * Predicts the throughput, scaling efficiency and network traffic of strategies on a cluster, without computing gradients.
+ *
+ * @throws InvalidParametersError before the first row if a setting is invalid; AbortedError
+ */
+export async function simulate(given: SimulationSettings, options: SimulateOptions = {}): Promise<Prediction> {
+  const { cwd = '.', onProgress, signal = new AbortController().signal } = options
+  const { data: settings, error } = settingsSchema.safeParse(given)
+  if (settings === undefined) {
+    const { path, message } = error.issues[0]
+    throw new InvalidParametersError(`invalid simulation ${path.length > 0 ? `setting ${path.join('.')}` : 'settings'}: ${message}`)
+  }
+  const strategies = settings.strategies.map(({ strategy: name, options, label = name }) => ({ name, options, label }))
+  for (const { name, options } of strategies) checkBackupWorkers(name, options, Math.min(...settings.trainers))
+  const planned = modelOf(settings, strategies)
+  const networks = settings.networks.map(parseNetwork)
+  const delay = parseDelay(settings.delay)
+  const churn = settings.churn === undefined ? undefined : parseChurn(settings.churn)
+  const delayTrace = delay.model === 'trace' ? await readDelayTrace(resolve(cwd, delay.file), { signal }) : undefined
+  const links = settings.links === undefined ? undefined : await readLinks(resolve(cwd, settings.links), { signal })
+  const init = {
+    ...settings,
+    model: delayTrace === undefined ? planned : { ...planned, stepMs: delayTrace.mean, source: 'the mean of the delay trace' },
+    strategies,
+    networks: networks.map(network => ({ ...network, links })),
+    delay,
+    delayTrace,
+    churn: churn !== undefined && 'file' in churn ? await readChurnTrace(resolve(cwd, churn.file), { signal }) : churn
+  }
+  let done = 0
+  const total = strategies.length * networks.length * settings.trainers.length
+  const rows = await plan({ ...init, signal, onRow: row => onProgress?.({ row, done: ++done, total }) })
+  return { title: `${planned.name}, simulated (${settings.delay})`, rows, assumptions: planAssumptions(init, settings.delay) }
+}
+
+function modelOf({ model, parameters, batch, stepMs }: SimulationSettings, strategies: readonly PlannedStrategy[]): PlannedModel {
+  if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
+    throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
+  }
+  const known = model === undefined ? undefined : plannedModel(model)
+  const factored = strategies.find(({ options }) => isPowerSgd(options['codec']))
+  if (factored !== undefined && (known === undefined || (parameters ?? known.parameters) !== known.parameters)) {
+    throw new InvalidParametersError(
+      `${factored.label} needs the shapes of the model's matrices, which --parameters does not provide; give --model without --parameters`
+    )
+  }
+  return {
+    name: known?.name ?? 'the model',
+    parameters: parameters ?? known!.parameters,
+    batch: batch ?? known!.batch,
+    stepMs: stepMs ?? known!.stepMs,
+    ...(factored === undefined ? {} : { matrices: plannedMatrices(known!.name) }),
+    source:
+      stepMs !== undefined
+        ? 'given'
+        : batch !== undefined && batch !== known!.batch
+          ? `${known!.source}; for its batch of ${known!.batch}`
+          : known!.source
+  }
+}
