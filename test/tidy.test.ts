@@ -14,11 +14,11 @@ const modules: Record<string, string[]> = {
   'common/text': [],
   native: ['common'],
   models: ['common'],
-  datasets: ['common'],
+  datasets: ['common', 'native'],
   mesh: ['common', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
-  'actors/jobs': ['common', 'mesh', 'actors/runtime', 'actors/training', 'datasets'],
+  'actors/jobs': ['common', 'mesh', 'actors/runtime'],
   'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
   experiments: [
     'common',
@@ -47,7 +47,6 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
   },
   { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
-  { from: 'actors/jobs/', to: 'actors/training/', reason: 'until job kinds replace these imports' },
   { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
   { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
   { from: 'cli/', to: 'actors/training/node/version.ts', reason: 'the same' },

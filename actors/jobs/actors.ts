@@ -2,7 +2,7 @@
 import type { ActorType } from '../runtime/index.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account } from './queue/types.ts'
-import type { Heartbeat, JobResult, Progress } from './records.ts'
+import type { Complaint, Heartbeat, JobResult, Progress } from './records.ts'
 import type { JobState } from './types.ts'
 import type { LastCheckpoint, WorkerNotice } from './worker.ts'
 
@@ -74,17 +74,6 @@ export interface CoordinatorUsage {
   unfit: string[]
   /** The slots that were refused recently, including those in `unfit`. */
   refused: string[]
-}
-
-/** A report that a channel of this generation broke, or that `trainer` cannot connect to the trainers in `unreachable`. */
-export interface Complaint {
-  generation: number
-  trainer: string
-  unreachable: string[]
-  /** The trainers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
-  reachable?: string[] | undefined
-  /** The error of the last attempt. */
-  reason: string
 }
 
 /**

@@ -1,13 +1,35 @@
-// Keeps a job away from nodes whose release cannot run it, and explains that to the user. See job/features.ts for what a feature is.
+/**
+ * Keeps a job away from nodes that cannot run it, and explains that to the user.
+ *
+ * A feature is a string that names a kind of job (`kind:NAME`) or something that a kind has gained since its first release. Each node
+ * publishes the features that it supports, and each job record lists those that it needs. Both lists leave out what release 0.1.0
+ * supports, because nodes of that release publish nothing.
+ */
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
-import { supportedFeatures } from '../training/job/features.ts'
-import { type JobRecord, jobRecord } from '../training/job/records.ts'
-import { requirementsOf } from './records.ts'
+import type { JobKind } from './kind.ts'
+import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf } from './records.ts'
 import { version } from './version.ts'
 
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
+
+/** Returns the features that stand for a kind itself. */
+export function kindFeatures({ name }: JobKind): string[] {
+  return name === DEFAULT_KIND ? [] : [`kind:${name}`]
+}
+
+/** Returns the features that a node with these kinds of jobs publishes. */
+export function featuresOf(kinds: readonly JobKind[]): string[] {
+  return kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])])
+}
+
+/** @throws InvalidParametersError if no kind has this name */
+export function kindNamed(kinds: readonly JobKind[], name: unknown = DEFAULT_KIND): JobKind {
+  const kind = kinds.find(kind => kind.name === name)
+  if (kind !== undefined) return kind
+  throw new InvalidParametersError(`this node has no job kind ${JSON.stringify(name)}; use one of: ${kinds.map(k => k.name).join(', ')}`)
+}
 
 /** Returns the release that a node runs, or undefined until it has published its capabilities. */
 export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): string | undefined {
@@ -15,7 +37,7 @@ export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): strin
   return capabilities && (capabilities.release ?? '0.1.0')
 }
 
-/** Whether a node supports all of these features. Only such a node may train, coordinate or vote for a job that needs them. */
+/** Whether a node supports all of these features. Only such a node may run, coordinate or vote for a job that needs them. */
 export function supports(mesh: Pick<Mesh, 'capabilities'>, peer: string, features: readonly string[] = []): boolean {
   return features.every(feature => mesh.capabilities(peer)?.features?.includes(feature) === true)
 }
@@ -36,26 +58,14 @@ export function describeOutdated(mesh: Pick<Mesh, 'capabilities' | 'alive' | 'ho
 }
 
 /**
- * Refuses a job that would have enough devices if all nodes were up to date.
- *
- * @throws InvalidParametersError that names the nodes to upgrade
- */
-export function checkEnoughUpToDate(outdated: string, needed: number, available: number): void {
-  if (available >= needed) return
-  throw new InvalidParametersError(
-    `${outdated}. That leaves ${available} of the ${needed} devices that it needs; upgrade those nodes to ${version}, ask for fewer trainers, or pass --wait`
-  )
-}
-
-/**
  * Decodes a job record that this node has received.
  *
  * @throws MalformedError if the record is invalid or needs a newer release
  */
-export function readJobRecord(key: string, payload: Uint8Array): JobRecord {
-  const supported = supportedFeatures()
+export function readJobRecord(key: string, payload: Uint8Array, kinds: readonly JobKind[]): AnyJobRecord {
+  const supported = featuresOf(kinds)
   const missing = requirementsOf(payload).filter(feature => !supported.includes(feature))
-  if (missing.length === 0) return jobRecord.decode(payload)
+  if (missing.length === 0) return kindNamed(kinds, anyJobRecord.decode(payload).kind).records.decode(payload)
   throw new MalformedError(
     `job ${key} needs ${missing.join(', ')}, which this node's release (${version}) does not support; use a node with a newer release, or upgrade this one`
   )

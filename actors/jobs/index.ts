@@ -9,5 +9,12 @@
  * const { job } = await node.submit({ kind: 'word-count', trainers: 2, path: 'corpus.txt' })
  * for await (const event of node.follow(job)) console.log(event)
  */
+export { Coordinator, type HeartbeatReply, Node } from './actors.ts'
+export { NodeAgent } from './agent/agent.ts'
+export { JobService } from './agent/job-service.ts'
+export { featuresOf, releaseOf } from './compatibility.ts'
+export type * from './kind.ts'
+export { type AnyJobRecord, blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, parseSpec } from './records.ts'
 export * from './types.ts'
+export { version } from './version.ts'
 export * from './worker.ts'

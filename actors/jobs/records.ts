@@ -1,5 +1,6 @@
 import { brotliCompressSync, brotliDecompressSync, constants } from 'node:zlib'
 import * as dagCbor from '@ipld/dag-cbor'
+import { decode } from 'cborg'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
 import { MAX_PRIORITY } from './queue/limits.ts'
@@ -11,8 +12,8 @@ export const RECORD_TTL_MS = 14 * 86_400_000
 
 /** A job's id is also the name of its folder on every node. */
 const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
-const positive = z.number().int().positive().max(Number.MAX_SAFE_INTEGER)
-const count = z.number().int().nonnegative().max(Number.MAX_SAFE_INTEGER)
+const positive = z.int().positive()
+const count = z.int().nonnegative()
 
 /** The schemas of the fields of {@link CommonSpec}. Each kind of job includes them in the schema of its specification. */
 export const commonSpecFields = {
@@ -78,6 +79,9 @@ export type Progress = z.infer<typeof progressSchema>
 
 /** A starting point: the progress, the job's own checkpoint that holds it (if any), and the run's initial world size (`founders`). */
 export type Start = Progress & { checkpoint?: string; founders?: number }
+
+/** The progress of a job that has not started. */
+export const FRESH_START: Readonly<Progress> = { step: 0, epoch: 0, position: 0 }
 
 /** Returns the number of samples trained so far over all epochs, where an epoch has `count` samples. */
 export function samplesOf({ epoch, position, returned = [], missing = 0 }: Progress, count: number): number {
@@ -196,6 +200,15 @@ export function checkRecord<T>(what: string, schema: z.ZodType<T>, value: unknow
   return check(what, schema, value)
 }
 
+/** Decodes a peer's payload so that a schema can check it. Returns undefined if the payload is not valid CBOR. */
+export function decodeOrUndefined(payload: Uint8Array): unknown {
+  try {
+    return decode(payload)
+  } catch {
+    return undefined
+  }
+}
+
 function decodeCbor(what: string, bytes: Uint8Array): unknown {
   try {
     return dagCbor.decode(bytes)
@@ -271,7 +284,7 @@ export type Work = z.infer<typeof workSchema>
 /** A trainer's latest evaluation result. */
 export type Score = z.infer<typeof scoreSchema>
 
-const heartbeatSchema = z.object({
+export const heartbeatSchema = z.object({
   member: memberSchema,
   generation: count,
   /** Set while the trainer is frozen: the generation for which it was frozen. */
@@ -293,26 +306,21 @@ const heartbeatSchema = z.object({
 /** The status report that a trainer periodically sends to its coordinator. */
 export type Heartbeat = z.infer<typeof heartbeatSchema>
 
-/** @throws MalformedError */
-export function checkHeartbeat(value: unknown): Heartbeat {
-  return check('heartbeat', heartbeatSchema, value)
-}
-
 /** The limit on the length of the reason in a trainer's report of a peer failure. */
 export const MAX_REASON = 512
 
-const complaintSchema = z.object({
+/** A report that a channel of this generation broke, or that `trainer` cannot connect to the workers in `unreachable`. */
+export const complaintSchema = z.object({
   generation: count,
   trainer: name,
   unreachable: z.array(name).max(MAX_TRAINERS),
+  /** The workers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
   reachable: z.array(name).max(MAX_TRAINERS).optional(),
+  /** The error of the last attempt. */
   reason: z.string().max(MAX_REASON)
 })
 
-/** @throws MalformedError */
-export function checkComplaint(value: unknown): z.infer<typeof complaintSchema> {
-  return check('peer failure report', complaintSchema, value)
-}
+export type Complaint = z.infer<typeof complaintSchema>
 
 /** Reads the fields that the records of all kinds share, and drops the others. */
 export const anyJobRecord = jobRecordCodec(jobRecordSchema)

@@ -39,7 +39,7 @@ export interface LastCheckpoint {
   samples: number
 }
 
-/** The calls that every worker accepts from its node. */
+/** The calls that a worker accepts from its node. `checkpoint` is called only if the job's kind has checkpoints. */
 export type WorkerCalls = {
   /** Permanently stops working and writes a checkpoint. */
   checkpoint(argument: null): LastCheckpoint

@@ -3,6 +3,7 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
+import type { JobKind } from '../jobs/kind.ts'
 import type { AnyJobStatus, CallOptions, CommonSpec, EventLoopDelay, JobEvent, JobFile, JobRecovery, TrainerStatus } from '../jobs/types.ts'
 import type {
   ActorService,
@@ -146,6 +147,9 @@ export interface JobSpec extends CommonSpec {
   resume?: string
 }
 
+/** Describes a job of a kind that was passed to the node in `kinds`. */
+export type OtherJobSpec = CommonSpec & { kind: string; [field: string]: unknown }
+
 export interface JobStatus extends AnyJobStatus {
   spec: JobSpec
 }
@@ -162,7 +166,7 @@ export interface NodeService {
    *
    * @throws InvalidParametersError if the specification is invalid, or if the mesh has too few devices and `wait` is false
    */
-  submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
+  submit(spec: JobSpec | OtherJobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
   /** Returns the status of one job. @throws NotFoundError */
@@ -239,21 +243,19 @@ export interface StartNodeOptions extends CallOptions {
   bulkPorts?: [number, number]
   /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
   fabrics?: FabricChoice[]
+  /** The kinds of jobs that this node runs in addition to training. */
+  kinds?: JobKind[]
   /** Whether to discover peers on the local network. @default true */
   mdns?: boolean
   logger?: Logger
 }
 
 /** The options of `startEmbedded`, which starts a mesh of one node on the loopback interface in this process. */
-export interface StartEmbeddedOptions extends CallOptions {
+export interface StartEmbeddedOptions extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'fabrics' | 'kinds' | 'logger'> {
   /** The number of trainers, as in {@link JobSpec}. With `all` there is one per GPU, or one per core if there is no GPU. */
   trainers: JobSpec['trainers']
   /** The kind of device for the trainers. @default GPUs if there are enough, otherwise CPU slots */
   device?: 'gpu' | 'cpu'
-  dataRoots?: string[]
-  /** The same as in {@link StartNodeOptions}. */
-  fabrics?: FabricChoice[]
-  logger?: Logger
 }
 
 /** A node in this process. */

@@ -3,6 +3,7 @@ import t from 'tap'
 import { readJobRecord } from '../../actors/jobs/compatibility.ts'
 import { requirementsOf } from '../../actors/jobs/records.ts'
 import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
+import { trainingKind } from '../../actors/training/job/kind.ts'
 import { jobRecord } from '../../actors/training/job/records.ts'
 import { defaults } from '../processes/embedded.ts'
 
@@ -35,5 +36,8 @@ t.test('a node can say what a job needs even if it cannot read the job', async t
   t.same(jobRecord.decode(jobRecord.encode(needy)), needy)
   const unreadable = dagCbor.encode({ requires: needy.requires, body: new Uint8Array([0xff]) })
   t.same(requirementsOf(unreadable), needy.requires)
-  t.throws(() => readJobRecord('abc', unreadable), /job abc needs field:unheard-of, which this node's release/)
+  t.throws(
+    () => readJobRecord('abc', unreadable, [trainingKind({ data: {} })]),
+    /job abc needs field:unheard-of, which this node's release/
+  )
 })

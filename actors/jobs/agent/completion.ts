@@ -1,14 +1,10 @@
 import { encode } from 'cborg'
-import type { Logger } from '../../../common/index.ts'
-import type { Mesh } from '../../../mesh/index.ts'
-import type { Runtime } from '../../runtime/index.ts'
-import { resumeFlags, withResumeAdvice } from '../../training/failure-message.ts'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
-import type { LocalJob } from './local-job.ts'
+import type { AgentContext, LocalJob } from './local-job.ts'
 
 /** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
 const JOB_ACTOR_TIMEOUT_MS = 4000
@@ -21,12 +17,6 @@ const TOTAL_CHECKPOINT_TIMEOUT_MS = 600_000
 /** The cause of a failure is cut to this length, so that the advice after it fits into the job's result. */
 const MAX_CAUSE_LENGTH = 1700
 
-export interface JobCompletionInit {
-  mesh: Mesh
-  runtime: Runtime
-  logger: Logger
-}
-
 /** Returns a result without progress, to which the caller adds what it knows. */
 export function ended(state: JobResult['state'], message: string): JobResult {
   return { state, message, step: 0, samples: 0, finished: Date.now() }
@@ -34,10 +24,15 @@ export function ended(state: JobResult['state'], message: string): JobResult {
 
 /** Ends jobs: it has a trainer write the last checkpoint, stores the result in the job's actor, and publishes the result to all nodes. */
 export class JobCompletion {
-  readonly #init: JobCompletionInit
+  readonly #init: AgentContext
 
-  constructor(init: JobCompletionInit) {
+  constructor(init: AgentContext) {
     this.#init = init
+  }
+
+  /** Publishes a request to stop a job. The node that hosts the job's coordinator carries it out. */
+  requestStop(job: string): void {
+    this.#publish(`${job}/stop`, { at: Date.now() })
   }
 
   /** Ends a job that was asked to stop, after one of its trainers has written a checkpoint. */
@@ -65,12 +60,12 @@ export class JobCompletion {
   fail(job: LocalJob, cause: string): void {
     this.#endOnce(job, async () => {
       const reached = await this.#progress(job)
-      const { job: id, spec } = job.record
-      const offered = offersOf(this.#init.mesh, id).flatMap(offer => offer.blocks.map(block => block.name))
+      const { checkpoints } = job.kind
+      const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks.map(block => block.name))
       const [checkpoint] = completeCheckpoints([...job.files.keys(), ...offered])
-      if (checkpoint === undefined) return { ...ended('failed', cause), ...reached }
-      const command = `mesh fetch ${id} --out runs/${id} && mesh train --resume runs/${id}${resumeFlags(cause, spec.lr)}`
-      return { ...ended('failed', withResumeAdvice(cause.slice(0, MAX_CAUSE_LENGTH), checkpoint, command)), ...reached, checkpoint }
+      if (checkpoint === undefined || checkpoints === undefined) return { ...ended('failed', cause), ...reached }
+      const message = checkpoints.failureMessage(job.record, cause.slice(0, MAX_CAUSE_LENGTH), checkpoint)
+      return { ...ended('failed', message), ...reached, checkpoint }
     })
   }
 
@@ -80,10 +75,10 @@ export class JobCompletion {
       const { progress, samples, loss, accuracy } = await this.#init.runtime
         .at(Coordinator, job.record.job)
         .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
-      return { step: progress.step, samples, ...(loss === undefined ? {} : { loss }), ...(accuracy === undefined ? {} : { accuracy }) }
+      return { step: progress.step, samples, loss, accuracy }
     } catch {
       const resume = job.group?.resume ?? { step: 0, epoch: 0, position: 0 }
-      return { step: resume.step, samples: samplesOf(resume, job.record.fingerprint.count) }
+      return { step: resume.step, samples: samplesOf(resume, job.outline.epochSize) }
     }
   }
 
@@ -92,7 +87,7 @@ export class JobCompletion {
    * trainer may be unable to, for example if it has just started and holds no state.
    *
    * @param timeoutMs - the total time for all trainers that are tried
-   * @returns undefined if there are no trainers
+   * @returns undefined if there are no trainers, or if the job's kind has no checkpoints
    * @throws the error of the last trainer that was tried
    */
   async checkpoint(
@@ -101,13 +96,10 @@ export class JobCompletion {
     timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
-    const order = evaluatorsOf(
-      id,
-      trainers.map(t => t.trainer)
-    )
+    const ids = job.kind.checkpoints === undefined ? [] : trainers.map(t => t.trainer)
     const until = performance.now() + timeoutMs
     let last: unknown
-    for (const trainer of order) {
+    for (const trainer of evaluatorsOf(id, ids)) {
       const { node, slot } = trainers.find(t => t.trainer === trainer)!
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
@@ -127,11 +119,7 @@ export class JobCompletion {
     if (job.result !== undefined) return
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
     const { accuracy, loss, ...rest } = { ...found, message: found.message.slice(0, 2000) }
-    const proposed: JobResult = {
-      ...rest,
-      ...(Number.isFinite(accuracy) ? { accuracy } : {}),
-      ...(Number.isFinite(loss) ? { loss } : {})
-    }
+    const proposed: JobResult = { ...rest, ...(Number.isFinite(accuracy) && { accuracy }), ...(Number.isFinite(loss) && { loss }) }
     // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
     const result = await this.#init.runtime
       .at(Job, job.record.job)
@@ -141,15 +129,12 @@ export class JobCompletion {
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()
-    await this.control(`${job.record.job}/result`, result)
+    this.#publish(`${job.record.job}/result`, result)
   }
 
   /** Publishes a `job-control` record, which is either a request to stop a job or the job's result. */
-  async control(key: string, value: object): Promise<void> {
-    await this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), {
-      ttl: RECORD_TTL_MS,
-      durable: true
-    })
+  #publish(key: string, value: object): void {
+    this.#init.mesh.records.put('job-control', key, encode({ format: RECORD_FORMAT, ...value }), { ttl: RECORD_TTL_MS, durable: true })
   }
 
   #endOnce(job: LocalJob, result: () => Promise<JobResult>): void {

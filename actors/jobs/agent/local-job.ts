@@ -1,37 +1,67 @@
 import { join } from 'node:path'
-import { decode } from 'cborg'
-import { InvalidParametersError, type Logger, NotFoundError } from '../../../common/index.ts'
-import type { ProcessHost } from '../../runtime/index.ts'
-import type { JobRecord } from '../../training/job/records.ts'
-import type { JobCoordinator } from '../coordinator/coordinator.ts'
+import { type Clock, InvalidParametersError, type Logger, NotFoundError } from '../../../common/index.ts'
+import type { Mesh } from '../../../mesh/index.ts'
+import type { Lease, ProcessHost, Runtime } from '../../runtime/index.ts'
+import type { CoordinatorStatus, CoordinatorUsage } from '../actors.ts'
 import { Journal } from '../events/journal.ts'
+import type { JobKind, JobOutline } from '../kind.ts'
 import type { Account } from '../queue/types.ts'
-import type { Block, GroupRecord, JobResult } from '../records.ts'
+import type { AnyJobRecord, Block, GroupMember, GroupRecord, JobResult } from '../records.ts'
 import type { JobEvent } from '../types.ts'
 
-/** One trainer process of this node. */
-export interface LocalTrainer {
+/** What all parts of a node's agent share. */
+export interface AgentContext {
+  mesh: Mesh
+  runtime: Runtime
+  clock: Clock
+  logger: Logger
+  kinds: readonly JobKind[]
+  /** The folder that contains one folder per job. */
+  folder: string
+  /** The jobs that this node knows, by id. Only `JobDirectory` adds and removes them. */
+  jobs: Map<string, LocalJob>
+  /** Aborted when the node begins to shut down. */
+  stopping: AbortSignal
+  /** Aborted when the node closes. */
+  closed: AbortSignal
+}
+
+/** What the other parts of a node may ask of a coordinator that runs on it. */
+export interface LocalCoordinator {
+  readonly usage: CoordinatorUsage
+  /** The live workers, or undefined while one that holds the job's state may not have sent a heartbeat yet. */
+  readonly trainers: GroupMember[] | undefined
+  status(): CoordinatorStatus
+  end(): void
+}
+
+/** One worker process of this node. */
+export interface LocalWorker {
   slot: string
-  device: string
-  /** The trainer's peer id. It is undefined until the process has requested its certificate. */
+  /** The lease of the worker's device. */
+  lease: Lease
+  /** The worker's peer id. It is undefined until the process has requested its certificate. */
   trainer: string | undefined
   host: ProcessHost
 }
 
 /** Holds everything that this node knows about one job. */
 export class LocalJob {
-  readonly record: JobRecord
+  readonly record: AnyJobRecord
+  readonly kind: JobKind
+  readonly outline: JobOutline
   readonly journal: Journal
   /** The folder that holds the job's files on this node. */
   readonly folder: string
-  readonly trainers = new Map<string, LocalTrainer>()
+  /** The job's workers on this node, by slot. */
+  readonly workers = new Map<string, LocalWorker>()
   /** The files that this node holds and offers to other nodes, by name. */
   readonly files = new Map<string, Block>()
   group: GroupRecord | undefined
   result: JobResult | undefined
   stopping = false
   /** The job's coordinator, if this node hosts it. */
-  coordinator: JobCoordinator | undefined
+  coordinator: LocalCoordinator | undefined
   /** Whether another node has hosted the coordinator. A coordinator on this node then inherits trainers that it does not know yet. */
   coordinatedElsewhere = false
   /** The latest usage account that the job's actor has published. `n` is its sequence number. */
@@ -39,19 +69,16 @@ export class LocalJob {
   /** Whether this node is already stopping, failing or skipping the job. */
   ending = false
 
-  constructor(record: JobRecord, jobsFolder: string, logger?: Logger) {
+  constructor(record: AnyJobRecord, kind: JobKind, jobsFolder: string, logger?: Logger) {
     this.record = record
+    this.kind = kind
+    this.outline = kind.describe(record)
     this.folder = join(jobsFolder, record.job)
     this.journal = new Journal(join(this.folder, 'events.jsonl'), logger)
   }
 
   add(event: JobEvent): void {
     this.journal.add(event)
-  }
-
-  trainerNamed(trainer: string): LocalTrainer | undefined {
-    for (const local of this.trainers.values()) if (local.trainer === trainer) return local
-    return undefined
   }
 }
 
@@ -60,24 +87,16 @@ export class LocalJob {
  *
  * @throws NotFoundError unless exactly one job matches, or InvalidParametersError if `name` is empty
  */
-export function jobNamed(jobs: readonly LocalJob[], name: string): LocalJob {
+export function jobNamed(table: ReadonlyMap<string, LocalJob>, name: string): LocalJob {
   // The empty string is a prefix of every id, so it could select another user's job.
   if (name === '') throw new InvalidParametersError('the job name is empty; run mesh jobs to list the jobs')
-  const matches = jobs.filter(j => j.record.job.startsWith(name) || j.record.spec.name === name)
-  if (matches.length === 1) return matches[0]!
-  const known = jobs.map(j => j.record.job)
+  const matches = [...table.values()].filter(j => j.record.job.startsWith(name) || j.record.spec.name === name)
+  const job = table.get(name) ?? (matches.length === 1 ? matches[0] : undefined)
+  if (job !== undefined) return job
+  const known = [...table.keys()]
   throw new NotFoundError(
     matches.length > 1
       ? `${matches.length} jobs match ${name}; give more of the job's id`
       : `no job is named ${name}${known.length > 0 ? `; known: ${known.slice(-10).join(', ')}` : '; run mesh jobs to list the jobs'}`
   )
-}
-
-/** Decodes a peer's payload so that a schema can check it. Returns undefined if the payload is not valid CBOR. */
-export function decodeOrUndefined(payload: Uint8Array): unknown {
-  try {
-    return decode(payload)
-  } catch {
-    return undefined
-  }
 }

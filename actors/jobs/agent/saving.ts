@@ -1,12 +1,11 @@
-import { type Clock, type Logger, orAborted, pause } from '../../../common/index.ts'
+import { orAborted, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
-import type { Runtime } from '../../runtime/index.ts'
 import { Coordinator, Node } from '../actors.ts'
 import { majority } from '../coordinator/group.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints, offersOf, partsOf } from '../files/offers.ts'
 import type { JobCompletion } from './completion.ts'
-import type { LocalJob } from './local-job.ts'
+import type { AgentContext, LocalJob } from './local-job.ts'
 import type { JobVoters } from './voters.ts'
 
 /** Nodes that are stopped together get their signals at slightly different times. After this delay each knows that the others stop too. */
@@ -21,11 +20,7 @@ const SAVE_TIMEOUT_MS = 60_000
 /** How long a stopping node waits until another node has the files of a job that it does not train. */
 const COPY_TIMEOUT_MS = 5000
 
-export interface SavingInit {
-  mesh: Mesh
-  runtime: Runtime
-  clock: Clock
-  logger: Logger
+export interface SavingInit extends AgentContext {
   completion: JobCompletion
   files: Files
   voters: JobVoters
@@ -55,10 +50,10 @@ export async function saveBeforeShutdown(
   { mesh, runtime, logger, completion, files, voters }: SavingInit
 ): Promise<'held elsewhere' | undefined> {
   const id = job.record.job
-  const trainers = [...job.trainers.values()].flatMap(({ trainer, slot }) =>
+  const trainers = [...job.workers.values()].flatMap(({ trainer, slot }) =>
     trainer === undefined ? [] : [{ trainer, node: mesh.peer, slot }]
   )
-  if (job.result !== undefined || trainers.length === 0) return undefined
+  if (job.result !== undefined || trainers.length === 0 || job.kind.checkpoints === undefined) return undefined
   try {
     if (staying.length > 0) {
       // If the coordinator does not answer, its node is stopping too.
@@ -78,13 +73,13 @@ export async function saveBeforeShutdown(
   return undefined
 }
 
-/** Has a node that stays copy the model and the newest checkpoint of a job that is not trained here, if no such node has them yet. */
+/** Has a node that stays copy the inputs and the newest checkpoint of a job that has no worker here, if no such node has them yet. */
 export async function copyBeforeShutdown(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
-  if (job.result !== undefined || job.trainers.size > 0 || staying.length === 0) return
-  const offers = offersOf(mesh, job.record.job).filter(({ holder }) => staying.includes(holder))
+  if (job.result !== undefined || job.workers.size > 0 || staying.length === 0) return
+  const offers = offersOf(mesh, job).filter(({ holder }) => staying.includes(holder))
   const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
   const [newest] = completeCheckpoints([...job.files.keys(), ...elsewhere])
-  const inputs = [...(job.record.model ?? []), ...(job.record.resume ?? [])].map(block => block.name)
+  const inputs = (job.outline.inputs ?? []).map(block => block.name)
   const names = [...inputs, ...(newest === undefined ? [] : partsOf(newest))].filter(name => job.files.has(name) && !elsewhere.has(name))
   if (names.length === 0) return
   // Nodes copy files when they are announced, so a node that joined later needs another announcement.

@@ -8,22 +8,22 @@
  *
  * When nodes stop one after another, the last one ends up with all votes and the latest state. The others wait for it after a restart.
  */
+import pLimit from 'p-limit'
 import { orAborted, pause } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
 import type { LocalJob } from './local-job.ts'
-import type { LocalTrainers } from './local-trainers.ts'
+import type { LocalWorkers } from './local-workers.ts'
 import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from './saving.ts'
 
 /** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` has no limit for trainers and actors. */
-const STOP_TRAINERS_TIMEOUT_MS = 8000
+const STOP_WORKERS_TIMEOUT_MS = 8000
 const HANDOVER_TIMEOUT_MS = 12_000
 const POLL_INTERVAL_MS = 100
 /** Jobs whose votes are handed over at the same time. */
 const CONCURRENT_HANDOVERS = 32
 
 export interface ShutdownInit extends SavingInit {
-  jobs: readonly LocalJob[]
-  trainers: LocalTrainers
+  workers: LocalWorkers
 }
 
 /**
@@ -32,7 +32,8 @@ export interface ShutdownInit extends SavingInit {
  * @param leave - the node leaves the mesh permanently
  */
 export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void> {
-  const { mesh, logger, jobs, voters } = init
+  const { mesh, logger, voters } = init
+  const jobs = [...init.jobs.values()]
   const staying = await stayingNodes(init)
   // If the last node leaves the mesh, no node could resume its jobs, so they are not saved.
   const saving = leave && mesh.alive().length === 1 ? [] : jobs
@@ -42,7 +43,7 @@ export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void
   ])
   if (staying.length === 0 && !leave) return
 
-  await orAborted(stopTrainers(init), 'stopping the trainers', leave ? undefined : AbortSignal.timeout(STOP_TRAINERS_TIMEOUT_MS)).catch(
+  await orAborted(stopWorkers(init), 'stopping the trainers', leave ? undefined : AbortSignal.timeout(STOP_WORKERS_TIMEOUT_MS)).catch(
     error => logger.warn(`the trainers did not stop gracefully: ${error.message}`)
   )
   const failed = await handOver(init, () => voters.staying().filter(peer => staying.includes(peer)), leave)
@@ -52,11 +53,11 @@ export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void
 }
 
 /** Stops this node's trainers and tells their coordinators, which form generations without them. */
-async function stopTrainers({ jobs, trainers, runtime, logger }: ShutdownInit): Promise<void> {
-  const running = jobs.flatMap(job => [...job.trainers.values()].map(({ slot, trainer }) => ({ job, slot, trainer })))
+async function stopWorkers({ jobs, workers, runtime, logger }: ShutdownInit): Promise<void> {
+  const running = [...jobs.values()].flatMap(job => [...job.workers.values()].map(({ slot, trainer }) => ({ job, slot, trainer })))
   await Promise.all(
     running.map(async ({ job, slot, trainer }) => {
-      await trainers.dismiss(job, slot, true)
+      await workers.dismiss(job, slot, true)
       if (trainer === undefined) return
       await runtime
         .at(Coordinator, job.record.job)
@@ -84,20 +85,14 @@ async function handOver(init: ShutdownInit, staying: () => string[], leave: bool
     logger.warn(`this node did not hand over all of its actors (${cause}); they may be unavailable until it is started again`)
   })
   const failed = new Set<LocalJob>()
-  const queue = mesh.alive().length > 1 ? [...jobs] : []
-  const work = async (): Promise<void> => {
-    for (let job = queue.shift(); job !== undefined; job = queue.shift()) {
+  const votes = pLimit(CONCURRENT_HANDOVERS).map(mesh.alive().length > 1 ? [...jobs.values()] : [], job =>
+    voters.handOver(job, staying, limited).catch(({ message }: Error) => {
+      failed.add(job)
       const id = job.record.job
-      try {
-        await voters.handOver(job, staying, limited)
-      } catch (error) {
-        failed.add(job)
-        const cause = (error as Error).message
-        logger.warn(`this node did not hand over its vote on job ${id} (${cause}); if the job pauses, run: mesh recover ${id} --force`)
-      }
-    }
-  }
-  await Promise.all([actors, ...Array.from({ length: CONCURRENT_HANDOVERS }, work)])
+      logger.warn(`this node did not hand over its vote on job ${id} (${message}); if the job pauses, run: mesh recover ${id} --force`)
+    })
+  )
+  await Promise.all([actors, votes])
   done.abort()
   return failed
 }

@@ -1,36 +1,33 @@
-import { type Clock, InvalidParametersError, type Logger, NoQuorumError, pause } from '../../../common/index.ts'
-import type { Mesh } from '../../../mesh/index.ts'
-import { address, DRAINING, type RecoverOptions, type Runtime } from '../../runtime/index.ts'
-import { strategyNamed } from '../../training/strategies/index.ts'
+import { GradmeshError, InvalidParametersError, NoQuorumError, pause } from '../../../common/index.ts'
+import { address, DRAINING, type RecoverOptions } from '../../runtime/index.ts'
 import { Job } from '../actors.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { quorumOf, votersOf } from '../coordinator/group.ts'
-import { catchUp, composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../coordinator/voter-change.ts'
+import { composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../coordinator/voter-change.ts'
 import type { Files } from '../files/file-exchange.ts'
-import { type GroupRecord, generationKey, groupRecord, voterReport } from '../records.ts'
+import { type GroupRecord, generationKey, groupRecord, parseGenerationKey, type Start, voterReport } from '../records.ts'
 import type { JobRecovery } from '../types.ts'
-import type { LocalJob } from './local-job.ts'
+import type { AgentContext, LocalJob } from './local-job.ts'
+import type { LocalWorkers } from './local-workers.ts'
 
 const PROPOSAL_TIMEOUT_MS = 5000
 const RETRY_DELAY_MS = 200
 /** A voter is replaced after it has been gone for this long, so that a quick restart does not interrupt training twice. */
 const REPLACE_AFTER_MS = 10_000
-/** How long a recovery listens for generations that this node has missed. */
+/** How long this node listens for generations that this node has missed. */
 const CATCH_UP_TIMEOUT_MS = 1000
 /** A recovery may first have to complete proposals of the lost voters. It gives up after this many generations. */
 const MAX_RECOVERY_ATTEMPTS = 8
+/** At most this many nodes are asked for a generation. */
+const MAX_ASKED = 32
+/** The prefix of the keys of the consensus registers that hold the generations of jobs. */
+const GENERATION_KEY_PREFIX = 'job/'
+/** The registers of this many generations before the latest one are kept for nodes that lag behind. */
+const KEPT_GENERATIONS = 8
 
-export interface JobVotersInit {
-  mesh: Mesh
-  runtime: Runtime
-  clock: Clock
-  logger: Logger
-  files: Pick<Files, 'beginning'>
-  /** Passes a decided record to this node's trainers. */
-  learned(group: GroupRecord): void
-}
+type JobVotersInit = AgentContext & { files: Files; workers: LocalWorkers }
 
-/** Keeps the voters of this node's jobs on nodes that run. job/voter-change.ts explains the protocol. */
+/** Votes on the generations of jobs, learns them, and keeps their voters on live nodes. coordinator/voter-change.ts explains the protocol. */
 export class JobVoters {
   readonly #init: JobVotersInit
   /** Records that changed the voters of jobs that had not started. They are no group of trainers, so `LocalJob.group` omits them. */
@@ -40,6 +37,18 @@ export class JobVoters {
 
   constructor(init: JobVotersInit) {
     this.#init = init
+  }
+
+  /** Starts to vote and to learn decisions. Returns functions that unsubscribe. */
+  start(): (() => void)[] {
+    const { agreement } = this.#init.mesh
+    agreement.registerSeries(GENERATION_KEY_PREFIX)
+    // Decisions from before this node restarted are not announced again, so they are read from its stored registers.
+    for (const key of agreement.keys()) this.#decided(key, agreement.decided(key)?.value)
+    return [
+      agreement.registerReporter(GENERATION_KEY_PREFIX, key => this.#report(key)),
+      agreement.onDecided((key, decision) => this.#decided(key, decision.value))
+    ]
   }
 
   /** Returns the live nodes that have not announced that they are stopping, and that support the features which a job requires. */
@@ -58,18 +67,52 @@ export class JobVoters {
     return job.group ?? this.#unstarted.get(job)
   }
 
-  /** Remembers a decided record, and returns whether it is a newer group of trainers. */
-  remember(job: LocalJob, group: GroupRecord): boolean {
-    if (group.generation <= (this.latest(job)?.generation ?? 0)) return false
+  /** Remembers a decided record, and sends a new group to its members on this node. */
+  learn(group: GroupRecord): void {
+    const job = this.#init.jobs.get(group.job)
+    if (job === undefined || group.generation <= (this.latest(job)?.generation ?? 0)) return
     if (hasStarted(group)) job.group = group
     else this.#unstarted.set(job, group)
-    return hasStarted(group)
+    for (const { trainer, host } of job.workers.values()) {
+      if (!group.members.some(member => member.trainer === trainer)) continue
+      // A failed call may be dropped, because the reply to the worker's next heartbeat also carries the group.
+      host.call('group', groupRecord.encode(group), this.#init.mesh.peer).catch(() => {})
+    }
+  }
+
+  /**
+   * Learns the generations that were decided after the latest one that this node knows, as far as the nodes that answer know them.
+   *
+   * @param peers - live nodes to ask, the most promising first; the voters of old generations may all have departed
+   * @param options.wait - wait the whole timeout for a node that knows the generation, instead of believing a majority that does not
+   */
+  async catchUp(job: LocalJob, peers: readonly string[], options: { wait?: boolean; signal?: AbortSignal }): Promise<void> {
+    for (;;) {
+      const { generation, voters } = nextRegister(job.record, this.latest(job))
+      const asked = [...new Set([...voters.filter(voter => peers.includes(voter)), ...peers])].slice(0, MAX_ASKED)
+      const key = generationKey(job.record.job, generation)
+      try {
+        const decision = await this.#init.mesh.agreement.learn(key, asked, { ...options, deadline: CATCH_UP_TIMEOUT_MS })
+        if (decision !== undefined) this.learn(groupRecord.decode(decision.value))
+      } catch (error) {
+        // No node answered in time. That is safe, because a proposal finds whatever was decided.
+        if (!(error instanceof GradmeshError)) throw error
+      }
+      // A node that has forgotten this generation answers with its latest one, which arrives as a separate decision.
+      if ((this.latest(job)?.generation ?? 0) < generation) return
+    }
   }
 
   /** Returns the voters of a job's next generation. Asynchronous jobs and jobs that have ended have none. */
   of(job: LocalJob): string[] {
-    if (job.result !== undefined || !strategyNamed(job.record.spec.strategy).synchronous) return []
+    if (job.result !== undefined || job.outline.generations === undefined) return []
     return nextRegister(job.record, this.latest(job)).voters
+  }
+
+  /** Returns where the job starts if no worker holds its state. @throws while that is not known */
+  async resumePoint(job: LocalJob): Promise<Start> {
+    await this.#checkMayResume(job)
+    return await this.#init.files.beginning(job)
   }
 
   /**
@@ -78,7 +121,7 @@ export class JobVoters {
    *
    * @throws NoQuorumError that names the nodes to wait for
    */
-  async checkMayResume(job: LocalJob): Promise<void> {
+  async #checkMayResume(job: LocalJob): Promise<void> {
     const { mesh, runtime } = this.#init
     const id = job.record.job
     const holders = runtime.voters(address(Job.name, id))
@@ -138,24 +181,11 @@ export class JobVoters {
    * @throws InvalidParametersError if the job needs no recovery, or if `force` is not set; the message then names the missing nodes
    */
   async recover(job: LocalJob, { force, signal }: RecoverOptions): Promise<JobRecovery> {
-    const { mesh, runtime, learned } = this.#init
+    const { mesh, runtime } = this.#init
     const id = job.record.job
     if (job.result !== undefined) throw new InvalidParametersError(`job ${id} has ended (${job.result.state}) and needs no recovery`)
-    if (this.of(job).length > 0) {
-      const latest = (): GroupRecord | undefined => this.latest(job)
-      const peers = mesh.alive()
-      await catchUp({
-        job: job.record,
-        agreement: mesh.agreement,
-        latest,
-        learned,
-        peers,
-        timeoutMs: CATCH_UP_TIMEOUT_MS,
-        wait: true,
-        signal
-      })
-    }
-    const actor = await runtime.recover(address(Job.name, id), { force, rebuild: true, ...(signal && { signal }) })
+    if (this.of(job).length > 0) await this.catchUp(job, mesh.alive(), { wait: true, signal })
+    const actor = await runtime.recover(address(Job.name, id), { force, rebuild: true, signal })
     const missing = [...new Set([...this.#missing(job), ...actor.missing])]
     if (missing.length === 0) throw new InvalidParametersError(`job ${id} has a quorum and needs no recovery; mesh jobs shows its state`)
     if (!force) {
@@ -166,9 +196,8 @@ export class JobVoters {
     let generation: number | null = null
     for (let attempt = 0; this.#missing(job).length > 0; attempt++) {
       if (attempt === MAX_RECOVERY_ATTEMPTS) throw new NoQuorumError(`the voters of job ${id} keep changing; try again`)
-      generation = (
-        await this.#change(job, { staying: this.staying(job.record.requires), forced: true, reason: 'recovered by force', signal })
-      ).generation
+      const staying = this.staying(job.record.requires)
+      generation = (await this.#change(job, { staying, forced: true, reason: 'recovered by force', signal })).generation
     }
     return {
       job: id,
@@ -176,6 +205,23 @@ export class JobVoters {
       epoch: actor.missing.length > 0 && actor.epoch > 0 ? actor.epoch : null,
       missing: missing.map(peer => ({ peer, host: mesh.hostName(peer) }))
     }
+  }
+
+  #decided(key: string, value: Uint8Array | undefined): void {
+    if (value === undefined || parseGenerationKey(key) === undefined) return
+    try {
+      this.learn(groupRecord.decode(value))
+      void this.#init.mesh.agreement.forgetPast(key, KEPT_GENERATIONS)
+    } catch (error) {
+      this.#init.logger.warn(`ignoring a decided group record: ${(error as Error).message}`)
+    }
+  }
+
+  /** Builds the report for a Paxos promise. Before this node promises a generation, it freezes its workers in all earlier ones. */
+  async #report(key: string): Promise<Uint8Array> {
+    const parsed = parseGenerationKey(key)
+    const job = parsed && this.#init.jobs.get(parsed.job)
+    return voterReport.encode(parsed && job ? await this.#init.workers.freeze(job, parsed.generation) : { trainers: [] })
   }
 
   /** Returns the unreachable voters of a job if the others are no quorum, and an empty list otherwise. */
@@ -194,7 +240,7 @@ export class JobVoters {
 
   /** Proposes the next generation with voters from `staying`, and returns the record that was decided, which may be another node's. */
   async #change(job: LocalJob, change: { staying: string[]; forced: boolean; reason: string; signal?: AbortSignal }): Promise<GroupRecord> {
-    const { mesh, files, learned } = this.#init
+    const { mesh, files } = this.#init
     const { staying, forced, reason, signal } = change
     const id = job.record.job
     if (staying.length === 0) throw new NoQuorumError(`no node can vote on job ${id} because all of them are stopping`)
@@ -213,13 +259,14 @@ export class JobVoters {
       alive: () => mesh.alive(),
       choose: answers => {
         const reports = new Map(answers.map(({ peer, report }) => [peer, voterReport.decode(report)]))
-        return groupRecord.encode(composeVoterChange({ job: job.record, latest, staying, reports, start, forced, reason }))
+        const { algorithm } = job.outline.generations ?? {}
+        return groupRecord.encode(composeVoterChange({ job: job.record, algorithm, latest, staying, reports, start, forced, reason }))
       },
       deadline: PROPOSAL_TIMEOUT_MS,
-      ...(signal && { signal })
+      signal
     })
     const group = groupRecord.decode(value)
-    learned(group)
+    this.learn(group)
     if (mine && hasTrainers(group)) job.add({ type: 'generation', job: id, generation, members: group.members.map(m => m.trainer), reason })
     return group
   }

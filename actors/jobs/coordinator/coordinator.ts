@@ -1,8 +1,13 @@
-import { type Clock, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
-import type { Agreement } from '../../../mesh/index.ts'
-import type { JobRecord } from '../../training/job/records.ts'
-import type { Complaint, CoordinatorStatus, CoordinatorUsage, HeartbeatReply } from '../actors.ts'
+import { createRng, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
+import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
+import type { JobCompletion } from '../agent/completion.ts'
+import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
+import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
+import type { JobVoters } from '../agent/voters.ts'
+import { nodesSupporting } from '../compatibility.ts'
+import type { JobQueue } from '../queue/job-queue.ts'
 import {
+  type Complaint,
   type GroupMember,
   type GroupRecord,
   generationKey,
@@ -13,7 +18,6 @@ import {
   samplesOf,
   voterReport
 } from '../records.ts'
-import type { JobEvent as PublicEvent } from '../types.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
@@ -21,8 +25,8 @@ import { awaitsState } from './heartbeats.ts'
 import { holders, training } from './members.ts'
 import { JobMetrics } from './metrics.ts'
 import { Roster } from './roster.ts'
-import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Share } from './state.ts'
-import { catchUp, hasStarted, nextRegister } from './voter-change.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from './state.ts'
+import { hasStarted, nextRegister } from './voter-change.ts'
 
 const TICK_INTERVAL_MS = 100
 /** A job this young cannot have trainers that a new coordinator has not heard from. */
@@ -31,45 +35,23 @@ const FRESH_JOB_MS = 3000
 const PROPOSAL_TIMEOUT_MS = 3000
 /** In each time slice, trainers may take this long to start before their device time counts. */
 const FREE_STARTUP_MS = 60_000
+/** The timeout for starting a worker is long because its node may first have to fetch large inputs. */
+const START_TIMEOUT_MS = 600_000
 
-/** What the coordinator needs from the node that hosts it. */
-export interface CoordinatorPorts {
-  /** This node. */
-  self: string
-  clock: Clock
-  random: Rng
-  logger: Logger
-  agreement: Pick<Agreement, 'propose' | 'learn' | 'decided'>
-  alive(): string[]
-  /** Live nodes that are not about to stop. */
-  staying(): string[]
-  /** Names a node for messages. */
-  hostName(peer: string): string
-  /** The nodes that have announced that they left the mesh. They do not vote. */
-  left(): string[]
-  /** Whether another node has coordinated the job before, so that trainers may be running. */
-  inherited: boolean
-  /** The job's current allocation. */
-  share(): Share
-  /** The latest group record this node knows. */
-  group(job: string): GroupRecord | undefined
-  start(request: { node: string; slot: string; device: string }): Promise<void>
-  /** @param request.leaves - whether the job continues without the trainer, which then first hands over what only it holds */
-  dismiss(request: { node: string; slot: string; leaves: boolean }): Promise<void>
-  /** Stops all trainers, after a checkpoint if they have a state. */
-  requeue(trainers: GroupMember[], initialised: boolean): Promise<void>
-  /** Notifies this node, and its trainers in the group, of a decided generation. */
-  decided(group: GroupRecord): void
-  emit(event: PublicEvent): void
-  fail(message: string): void
-  /** Returns where the run starts if no trainer holds its state. @throws while that is not known */
-  resumePoint(): Promise<Start>
+/** The parts of its node that a coordinator works with. */
+export interface CoordinatorComponents extends AgentContext {
+  queue: JobQueue
+  voters: JobVoters
+  completion: JobCompletion
 }
 
-/** Coordinates one job: it feeds heartbeats and membership changes to the state machine in coordinator-core.ts and executes its effects. */
-export class JobCoordinator {
+/** Coordinates one job: it feeds heartbeats and membership changes to the state machine in core.ts and executes its effects. */
+export class JobCoordinator implements LocalCoordinator {
+  readonly #job: LocalJob
   readonly #state: CoordinatorState
-  readonly #ports: CoordinatorPorts
+  readonly #node: CoordinatorComponents
+  readonly #logger: Logger
+  readonly #random: Rng
   readonly #ended = new AbortController()
   readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
@@ -93,19 +75,23 @@ export class JobCoordinator {
   #stopped: Progress = { step: 0, epoch: 0, position: 0 }
   #countedAt: number
 
-  constructor(record: JobRecord, synchronous: boolean, ports: CoordinatorPorts) {
-    this.#ports = ports
-    this.#countedAt = ports.clock.now()
+  constructor(job: LocalJob, node: CoordinatorComponents) {
+    const { record, outline } = job
+    this.#job = job
+    this.#node = node
+    this.#logger = node.logger.child(`job/${record.job}`)
+    this.#random = createRng(`${node.mesh.peer}/${record.job}`)
+    this.#countedAt = node.clock.now()
     // This only speeds up the start. A wrong clock does no harm, because each node grants a slot only once.
-    const fresh = !ports.inherited && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
-    this.#state = createCoordinator(record, synchronous, fresh, this.#env())
-    const known = ports.group(record.job)
-    this.#state.group = known !== undefined && hasStarted(known) ? known : undefined
+    const fresh = !job.coordinatedElsewhere && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
+    this.#state = createCoordinator(record, outline.generations !== undefined, fresh, this.#env())
+    this.#state.waitForSlowNodes = outline.generations?.waitForSlowNodes ?? false
+    this.#state.group = job.group
   }
 
   /** Reads the generations that were decided before this coordinator existed, then starts coordinating. */
   async begin(): Promise<void> {
-    this.#readAmong = this.#ports.alive().join()
+    this.#readAmong = this.#alive().join()
     if (this.#state.synchronous) await this.#readRegister()
     this.#tick()
   }
@@ -149,13 +135,12 @@ export class JobCoordinator {
   #begin(founders: string[]): void {
     const begun: { of: string[]; start?: Start } = { of: founders }
     this.#founders = begun
-    this.#ports.resumePoint().then(
+    this.#node.voters.resumePoint(this.#job).then(
       start => {
         begun.start = start
       },
       ({ message }: Error) => {
-        if (message !== this.#waits)
-          this.#ports.emit({ type: 'log', level: 'warn', message: `does not begin yet: ${message}`, node: this.#ports.self })
+        if (message !== this.#waits) this.#warn(`the job cannot start yet: ${message}`)
         this.#waits = message
         if (this.#founders === begun) this.#founders = undefined
       }
@@ -189,7 +174,7 @@ export class JobCoordinator {
       generation: s.group?.generation ?? (s.initial === undefined ? 0 : 1),
       members: members.map(m => ({ trainer: m.trainer, peer: m.node })),
       progress,
-      ...this.#metrics.of(s.trainers.keys(), samplesOf(progress, s.record.fingerprint.count))
+      ...this.#metrics.of(s.trainers.keys(), samplesOf(progress, this.#job.outline.epochSize))
     }
   }
 
@@ -205,36 +190,57 @@ export class JobCoordinator {
     }
   }
 
-  /** The live trainers, or undefined while one that holds the model state may not have sent a heartbeat yet. */
   get trainers(): GroupMember[] | undefined {
-    return awaitsState(this.#state, this.#ports.clock.now()) ? undefined : [...this.#state.trainers.values()].map(e => e.member)
+    return awaitsState(this.#state, this.#node.clock.now()) ? undefined : [...this.#state.trainers.values()].map(e => e.member)
   }
 
   #env(): Env {
-    return { now: this.#ports.clock.now(), random: this.#ports.random }
+    return { now: this.#node.clock.now(), random: this.#random }
+  }
+
+  /** Returns the live nodes that can run the job. */
+  #alive(): string[] {
+    return nodesSupporting(this.#node.mesh, this.#job.record.requires)
+  }
+
+  #warn(message: string): void {
+    this.#job.add({ type: 'log', level: 'warn', message, node: this.#node.mesh.peer })
+  }
+
+  /** @param leaves - whether the job continues without the worker, which then first hands over what only it holds */
+  #dismiss(slot: string, leaves: boolean): Promise<void> {
+    const node = slot.slice(0, slot.indexOf('/'))
+    const request = { job: this.#job.record.job, slot, leaves }
+    return this.#node.runtime.at(Node, node, { node }).call('dismiss', request, { deadline: 2 * LEAVE_TIMEOUT_MS })
+  }
+
+  /** Passes the latest group that this node knows to the state machine, and returns whether it was new. */
+  #learnGroup(): boolean {
+    const { group } = this.#job
+    if (group === undefined || group.generation <= (this.#state.group?.generation ?? 0)) return false
+    this.#step({ type: 'learned', group })
+    return true
   }
 
   #tick(): void {
     if (this.#ended.signal.aborted) return
-    const known = this.#ports.group(this.#state.record.job)
-    const isNews = known !== undefined && hasStarted(known) && known.generation > (this.#state.group?.generation ?? 0)
-    if (isNews) this.#step({ type: 'learned', group: known })
-    const alive = this.#ports.alive()
+    const isNews = this.#learnGroup()
+    const alive = this.#alive()
     // After a partition or a restart, the nodes that appear may know later generations, decided by other voters.
     if (this.#state.synchronous && (isNews || alive.join() !== this.#readAmong)) void this.#readRegister()
     this.#readAmong = alive.join()
     for (const node of this.#leaving) if (!alive.includes(node)) this.#leaving.delete(node)
-    const share = this.#ports.share()
-    const left = this.#ports.left()
+    const share = this.#node.queue.share(this.#job)
+    const left = this.#node.voters.left()
     const view = JSON.stringify([alive, left, share])
-    const now = this.#ports.clock.now()
+    const now = this.#node.clock.now()
     this.#count(this.usage.slots.length, now - this.#countedAt)
     this.#countedAt = now
     if (view !== this.#view) {
       this.#view = view
       this.#step({ type: 'view', alive, left, share })
     } else this.#step({ type: 'tick' })
-    this.#cancelTick = this.#ports.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
+    this.#cancelTick = this.#node.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
   }
 
   /** Counts device time. Startup is free, because a job that starts slowly would otherwise use up its time slice before it trains. */
@@ -254,19 +260,22 @@ export class JobCoordinator {
     const { job } = this.#state.record
     switch (effect.type) {
       case 'start':
-        this.#ports.start(effect).then(
-          () => this.#step({ type: 'started', slot: effect.slot }),
-          error => {
-            this.#ports.logger.debug(`${effect.slot} starts no trainer: ${error.message}`)
-            this.#step({ type: 'refused', slot: effect.slot, reason: error.message, unfit: false })
-          }
-        )
+        this.#node.runtime
+          .at(Node, effect.node, { node: effect.node })
+          .call('start', { job, slot: effect.slot, device: effect.device }, { deadline: START_TIMEOUT_MS })
+          .then(
+            () => this.#step({ type: 'started', slot: effect.slot }),
+            error => {
+              this.#logger.debug(`cannot start a worker in ${effect.slot}: ${error.message}`)
+              this.#step({ type: 'refused', slot: effect.slot, reason: error.message, unfit: false })
+            }
+          )
         break
       case 'dismiss':
-        this.#ports.dismiss({ ...effect, leaves: true }).then(
+        this.#dismiss(effect.slot, true).then(
           () => this.gone(effect.trainer),
           error => {
-            this.#ports.logger.debug(`cannot dismiss ${effect.slot}: ${error.message}`)
+            this.#logger.debug(`cannot stop the worker in ${effect.slot}: ${error.message}`)
             this.#step({ type: 'stayed', trainer: effect.trainer })
           }
         )
@@ -278,21 +287,21 @@ export class JobCoordinator {
         void this.#propose(effect)
         break
       case 'members':
-        this.#ports.emit({ type: 'generation', job, generation: 1, members: effect.members, reason: effect.reason })
+        this.#job.add({ type: 'generation', job, generation: 1, members: effect.members, reason: effect.reason })
         break
       case 'fail':
-        this.#ports.fail(effect.message)
+        this.#node.completion.fail(this.#job, effect.message)
         this.end()
         break
       case 'warn':
-        this.#ports.emit({ type: 'log', level: 'warn', message: effect.message, node: this.#ports.self })
+        this.#warn(effect.message)
         break
       case 'phase':
         if (effect.phase === 'paused') {
-          this.#ports.emit({ type: 'paused', job, missing: effect.missing, message: effect.message })
-        } else if (effect.phase === 'running' && this.#paused) this.#ports.emit({ type: 'resumed', job })
+          this.#job.add({ type: 'paused', job, missing: effect.missing, message: effect.message })
+        } else if (effect.phase === 'running' && this.#paused) this.#job.add({ type: 'resumed', job })
         this.#paused = effect.phase === 'paused'
-        this.#ports.emit({ type: 'state', job, state: effect.phase, ...(effect.message === '' ? {} : { message: effect.message }) })
+        this.#job.add({ type: 'state', job, state: effect.phase, ...(effect.message === '' ? {} : { message: effect.message }) })
         break
     }
   }
@@ -303,15 +312,14 @@ export class JobCoordinator {
     const members = [...trainers.values()].map(e => e.member)
     for (const { progress } of trainers.values()) if (progress.step > this.#stopped.step) this.#stopped = progress
     const { begun, slots } = this.usage
-    if (begun) this.#ports.emit({ type: 'log', level: 'warn', message: `gives its devices back: ${waits}`, node: this.#ports.self })
+    if (begun) this.#warn(`the job was preempted and releases its devices: ${waits}`)
     try {
-      await this.#ports.requeue(members, begun)
+      if (begun) await this.#node.completion.checkpoint(this.#job, members)
     } catch (error) {
-      this.#ports.logger.warn(`job ${record.job} will resume from an earlier checkpoint: ${(error as Error).message}`)
+      this.#logger.warn(`job ${record.job} will resume from an earlier checkpoint: ${(error as Error).message}`)
     }
     const stayed = new Set<string>()
-    const dismiss = (slot: string) => this.#ports.dismiss({ node: slot.slice(0, slot.indexOf('/')), slot, leaves: false })
-    await Promise.all(slots.map(slot => dismiss(slot).catch(() => stayed.add(slot))))
+    await Promise.all(slots.map(slot => this.#dismiss(slot, false).catch(() => stayed.add(slot))))
     this.#step({ type: 'requeued', slots })
     for (const member of members) if (stayed.has(member.slot)) this.#step({ type: 'stayed', trainer: member.trainer })
   }
@@ -322,37 +330,39 @@ export class JobCoordinator {
   }
 
   async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {
-    const ports = this.#ports
+    const { mesh } = this.#node
     const { record, group: before, trainers, left } = this.#state
     // The core does not see the changes of voters that were decided before the job started.
-    const known = ports.group(record.job)
+    const known = this.#node.voters.latest(this.#job)
     const next = before === undefined && known !== undefined && !hasStarted(known) ? nextRegister(record, known) : effect
     const { generation } = next
-    const { voters, needed } = quorumOf(record.job, next.voters, ports.alive(), left)
-    const staying = (): string[] => ports.staying().filter(peer => !this.#leaving.has(peer))
-    const reachable = () => voters.filter(v => ports.alive().includes(v))
+    const { voters, needed } = quorumOf(record.job, next.voters, this.#alive(), left)
+    const staying = (): string[] => this.#node.voters.staying(record.requires).filter(peer => !this.#leaving.has(peer))
+    const reachable = () => voters.filter(v => this.#alive().includes(v))
     const forced = record.spec.onSplit === 'continue' && reachable().length < needed
     // This is computed before the vote, because a trainer that appears during the vote is not among the proposed members.
     const lost = before?.members.filter(m => !trainers.has(m.trainer)) ?? []
     try {
-      const start = await ports.resumePoint().catch((error: Error) => error)
-      const result = await ports.agreement.propose(generationKey(record.job, generation), {
+      const start = await this.#node.voters.resumePoint(this.#job).catch((error: Error) => error)
+      const result = await mesh.agreement.propose(generationKey(record.job, generation), {
         voters,
         outsider: true,
         quorum: forced ? Math.max(1, reachable().length) : needed,
         learners: votersOf(record.job, effect.members, staying()),
-        alive: () => ports.alive(),
+        alive: () => this.#alive(),
         choose: reports =>
           groupRecord.encode(
             composeGroup({
               job: record,
+              algorithm: this.#job.outline.generations?.algorithm,
               generation,
               members: effect.members,
               alive: staying(),
               reports: reports.map(r => voterReport.decode(r.report)),
               forced,
               reason: effect.reason,
-              ...(before === undefined ? {} : { before, lost }),
+              before,
+              lost,
               start
             })
           ),
@@ -361,28 +371,23 @@ export class JobCoordinator {
       })
       const group = groupRecord.decode(result.value)
       if (result.mine) {
-        ports.emit({
-          type: 'generation',
-          job: record.job,
-          generation: group.generation,
-          members: group.members.map(m => m.trainer),
-          reason: group.forced ? `${group.reason}; without a majority, as chosen` : group.reason
-        })
+        const reason = group.forced ? `${group.reason}; decided without a majority because of --on-split continue` : group.reason
+        this.#job.add({ type: 'generation', job: record.job, generation, members: group.members.map(m => m.trainer), reason })
       }
-      ports.decided(group)
+      this.#node.voters.learn(group)
       if (!hasStarted(group)) return await this.#propose(effect)
       this.#step({ type: 'decided', group })
     } catch (error) {
       if (this.#ended.signal.aborted) return
-      const alive = ports.alive()
+      const alive = this.#alive()
       const missing = voters.filter(v => !alive.includes(v) && !left.includes(v))
       const message =
         error instanceof NoQuorumError
-          ? noQuorumMessage(record.job, voters.length, needed, missing.map(ports.hostName))
+          ? noQuorumMessage(record.job, voters.length, needed, missing.map(mesh.hostName))
           : error instanceof GradmeshError
             ? error.message
             : `cannot form generation ${generation}: ${(error as Error).message}`
-      ports.logger.debug(message)
+      this.#logger.debug(message)
       this.#step({ type: 'undecided', missing, message })
     }
   }
@@ -392,39 +397,24 @@ export class JobCoordinator {
     this.#readAgain = true
     if (this.#reading) return
     this.#reading = true
-    const { agreement, logger } = this.#ports
     const { signal } = this.#ended
     try {
       while (this.#readAgain && !signal.aborted) {
         this.#readAgain = false
-        const alive = this.#ports.alive()
+        const alive = this.#alive()
         const hosts = [...this.#state.trainers.values()].map(e => e.member.node).filter(node => alive.includes(node))
-        const latest = (): GroupRecord | undefined => this.#latest()
-        const learned = (group: GroupRecord): void => this.#learn(group)
-        await catchUp({ job: this.#state.record, agreement, latest, learned, peers: [...hosts, ...alive], timeoutMs: 1000, signal })
+        await this.#node.voters.catchUp(this.#job, [...hosts, ...alive], { signal })
+        this.#learnGroup()
       }
     } catch (error) {
-      logger.warn(`cannot read the job's generations: ${(error as Error).message}`)
+      this.#logger.warn(`cannot read the job's generations: ${(error as Error).message}`)
     } finally {
       this.#reading = false
     }
   }
-
-  /** Returns the latest decided record, which may be a change of voters that the core does not see. */
-  #latest(): GroupRecord | undefined {
-    const { group, record } = this.#state
-    const known = this.#ports.group(record.job)
-    return (known?.generation ?? 0) > (group?.generation ?? 0) ? known : group
-  }
-
-  #learn(group: GroupRecord): void {
-    if (group.job !== this.#state.record.job) return
-    this.#ports.decided(group)
-    if (hasStarted(group)) this.#step({ type: 'learned', group })
-  }
 }
 
-/** Says why a job is paused and what continues it. */
+/** Explains why a job is paused and how to continue it. */
 function noQuorumMessage(job: string, voters: number, needed: number, missing: readonly string[]): string {
   const cause = `${needed} of ${voters} voters must agree`
   if (missing.length === 0) return `${cause}, but too few answered in time; the job keeps trying`

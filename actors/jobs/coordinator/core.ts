@@ -1,6 +1,5 @@
 import type { Env } from '../../../common/index.ts'
-import type { JobRecord } from '../../training/job/records.ts'
-import type { GroupMember, GroupRecord } from '../records.ts'
+import type { AnyJobRecord, GroupMember, GroupRecord } from '../records.ts'
 import { admits, dismiss, end, evict, stays } from './eviction.ts'
 import { allDevicesFailed, createFailures, recordExit, recordGivenUp, recordProgress } from './failures-core.ts'
 import { renewsVoters } from './group.ts'
@@ -21,10 +20,11 @@ const BROKEN_CHANNEL_DELAY_MS = 2000
 const PROPOSAL_RETRY_MS = 1000
 
 /** @param fresh - whether the job was just submitted, so that no trainer can be running and there are no heartbeats to wait for */
-export function createCoordinator(record: JobRecord, synchronous: boolean, fresh: boolean, env: Env): CoordinatorState {
+export function createCoordinator(record: AnyJobRecord, synchronous: boolean, fresh: boolean, env: Env): CoordinatorState {
   return {
     record,
     synchronous,
+    waitForSlowNodes: false,
     listenUntil: fresh ? Number.NEGATIVE_INFINITY : env.now + LISTEN_MS,
     phase: 'starting',
     message: '',
@@ -204,7 +204,7 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 
 /** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */
 function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
-  const { slots, waits = 'waits for a device' } = s.share
+  const { slots, waits = 'waiting for a device' } = s.share
   if (slots.length === 0) {
     // The reason changes as other jobs come and go, so the status is updated without an event.
     if (s.phase === 'waiting') s.message = waits
@@ -228,7 +228,7 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   }
   if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
   else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
-    effects.push(...enter(s, 'waiting', 'waits for devices that others are giving back', []))
+    effects.push(...enter(s, 'waiting', 'waiting for other jobs to release their devices', []))
   // A member of the group is released by the next generation.
   const grouped = new Set(s.group?.members.map(m => m.trainer))
   for (const e of s.trainers.values()) {
@@ -267,21 +267,22 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const changed = members.length !== group.members.length || members.length > kept.length
   // A vote for a generation that was never decided leaves its trainers frozen.
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
-  const parted = renewsVoters(group.voters, s.alive, s.left)
-  const broken = frozen || parted || (s.complaint?.generation === group.generation && env.now - s.complaint.at >= BROKEN_CHANNEL_DELAY_MS)
+  const votersLeft = renewsVoters(group.voters, s.alive, s.left)
+  const broken =
+    frozen || votersLeft || (s.complaint?.generation === group.generation && env.now - s.complaint.at >= BROKEN_CHANNEL_DELAY_MS)
   if (!changed && !broken) return enter(s, 'running', stallMessage(s.pace, group.members, s.trainers, env.now), [])
   if (members.length === 0) {
     // A job that was preempted restarts in the same way as it first started.
     if (s.phase === 'waiting' || s.phase === 'starting') return []
-    return enter(s, 'paused', `every trainer of generation ${group.generation} is gone; waits for a free device`, [
+    return enter(s, 'paused', `every trainer of generation ${group.generation} is gone; waiting for a free device`, [
       ...new Set(lost.map(m => m.node))
     ])
   }
   const reasons = [
     lost.length > 0 ? `lost ${lost.length}` : '',
-    released > 0 ? `gave up ${released}` : '',
+    released > 0 ? `released ${released}` : '',
     members.length > kept.length ? `joined ${members.length - kept.length}` : '',
-    !changed ? (frozen ? 'stood still' : parted ? 'a voter left' : 'a channel broke') : ''
+    !changed ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : ''
   ]
   return propose(s, members, group.voters, reasons.filter(r => r !== '').join(', '))
 }

@@ -1,7 +1,7 @@
 import type { Env } from '../../../common/index.ts'
 import type { GroupMember } from '../records.ts'
 import { type EvictionCandidates, holders, training } from './members.ts'
-import type { CoordinatorEffect, CoordinatorState, TrainerRecord } from './state.ts'
+import type { CoordinatorEffect, CoordinatorState, Report, TrainerRecord } from './state.ts'
 
 /** The coordinator remembers at most this many stopped trainers. */
 const MAX_ENDED = 4096
@@ -15,14 +15,6 @@ const MAX_RESTART_DELAY_MS = 600_000
 /** The delay starts from the beginning when the last eviction is this old. */
 const FORGET_AFTER_MS = 2 * MAX_RESTART_DELAY_MS
 const MAX_PROBE_TARGETS = 3
-
-/** A trainer's report that data does not get through to other trainers. */
-export interface Report {
-  trainer: string
-  unreachable: readonly string[]
-  /** Trainers that it can reach. */
-  reachable?: readonly string[] | undefined
-}
 
 /**
  * Chooses which trainers to evict when one trainer cannot exchange data with others. A reporter that reaches a third node is healthy, and

@@ -1,6 +1,5 @@
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
-import type { JobRecord } from '../../training/job/records.ts'
-import type { GroupMember, GroupRecord, Start, VoterReport } from '../records.ts'
+import type { AnyJobRecord, GroupMember, GroupRecord, Start, VoterReport } from '../records.ts'
 
 /** Returns the size of a majority of this many voters, including unreachable ones. */
 export function majority(voters: number): number {
@@ -51,7 +50,7 @@ export function oneLossPauses(voters: number): boolean {
   return voters - 1 < majority(voters)
 }
 
-/** Returns the trainer that evaluates the model, which is the first in rendezvous order. */
+/** Returns the worker that reports for the whole group and writes its checkpoints, which is the first in rendezvous order. */
 export function evaluatorOf(job: string, trainers: readonly string[]): string | undefined {
   return evaluatorsOf(job, trainers)[0]
 }
@@ -82,7 +81,9 @@ function holds({ initialised, progress, trainer, generation }: State, group: Gro
  * @throws `start` if that is an error and no member has a state
  */
 export function composeGroup(init: {
-  job: JobRecord
+  job: AnyJobRecord
+  /** The name of the workers' protocol. */
+  algorithm?: string
   generation: number
   members: readonly GroupMember[]
   alive: readonly string[]
@@ -101,23 +102,20 @@ export function composeGroup(init: {
   const reached = !(start instanceof Error) ? start.step : before === undefined ? 0 : Number.POSITIVE_INFINITY
   const members = [...init.members].sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
   const joins = ({ trainer }: { trainer: string }) => members.some(m => m.trainer === trainer)
-  const told = new Map(init.reports.flatMap(r => r.trainers).map(state => [state.trainer, state] as const))
-  const states = [...told.values()].filter(s => s.initialised && joins(s))
+  const namesOf = (some: GroupMember[]) => some.map(m => m.trainer).join(', ')
+  const reported = new Map(init.reports.flatMap(r => r.trainers).map(state => [state.trainer, state] as const))
+  const states = [...reported.values()].filter(s => s.initialised && joins(s))
   const current = before === undefined ? [] : states.filter(s => holds(s, before))
   if (before !== undefined && current.length === 0) {
-    const silent = before.members.filter(m => joins(m) && !told.has(m.trainer))
+    const silent = before.members.filter(m => joins(m) && !reported.has(m.trainer))
     if (silent.length > 0) {
-      throw new UnreachableError(
-        `the nodes of ${silent.map(m => m.trainer).join(', ')}, who may hold the job's state, did not vote: asks again`
-      )
+      throw new UnreachableError(`trainers ${namesOf(silent)} may hold the job's state, but their nodes did not vote; retrying`)
     }
     const ahead = lost.filter(m => {
-      const state = told.get(m.trainer)
+      const state = reported.get(m.trainer)
       return !joins(m) && state !== undefined && holds(state, before) && (start instanceof Error || state.progress.step > start.step)
     })
-    if (ahead.length > 0) {
-      throw new UnreachableError(`${ahead.map(m => m.trainer).join(', ')}, who hold the job's state, have yet to enrol: asks again`)
-    }
+    if (ahead.length > 0) throw new UnreachableError(`trainers ${namesOf(ahead)} hold the job's state but have sent no heartbeat; retrying`)
   }
   // A state that was left behind may be older than the last checkpoint.
   const usable = current.length > 0 ? current : states.filter(s => s.progress.step >= reached)
@@ -132,7 +130,7 @@ export function composeGroup(init: {
     generation: init.generation,
     members,
     voters: votersOf(init.job.job, members, init.alive),
-    algorithm: init.job.spec.strategy,
+    algorithm: init.algorithm ?? 'none',
     founders: before?.founders ?? founders,
     resume: best === undefined ? { ...begin, hash: '', from: [] } : { ...best.progress, hash: best.hash, from: from.sort() },
     forced: init.forced,

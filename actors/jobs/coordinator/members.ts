@@ -21,15 +21,13 @@ export function allReady(s: CoordinatorState, env: Env): boolean {
   const ready = [...s.trainers.values()].filter(e => e.ready && isAllocated(s, e.member.slot))
   const wanted = s.share.slots.length
   if (wanted === 0) return false
-  const { trainers, scaleLr } = s.record.spec
+  const { trainers } = s.record.spec
   if (typeof trainers === 'number') return ready.length >= wanted
   const settled = ready.length > 0 && ready.every(e => env.now - e.since >= SETTLE_MS)
-  // Nodes that are still fetching a large model join later, unless the learning rate depends on the initial world size.
+  // Nodes that are still fetching large inputs join later, unless the job's result depends on the initial world size.
   const late = [...s.starting.values()].filter(({ since, started }) => !started && env.now - since > SLOW_START_MS)
   const slow =
-    scaleLr && s.synchronous && s.group === undefined
-      ? 0
-      : Math.min(late.length, Math.max(0, wanted - (trainers === 'all' ? 1 : trainers.min)))
+    s.waitForSlowNodes && s.group === undefined ? 0 : Math.min(late.length, Math.max(0, wanted - (trainers === 'all' ? 1 : trainers.min)))
   return settled && s.starting.size === slow && ready.length === s.trainers.size && ready.length >= wanted - slow
 }
 
@@ -77,7 +75,7 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   const reason =
     before === undefined
       ? s.initial?.length === 0
-        ? 'watched over by another node now'
+        ? 'the coordinator moved to another node'
         : 'start'
       : changes.filter(c => c !== '').join(', ')
   return [{ type: 'members', members, reason }]

@@ -26,5 +26,5 @@ export function stallMessage(
   const lastStepAt = Math.max(pace.since, ...enrolled.map(e => e.steppedAt))
   if (now - lastStepAt < SLOW_AFTER_MS) return ''
   const nodes = [...new Set((busy.length > 0 ? busy : enrolled).map(e => e.member.node))].join(', ')
-  return `no step after step ${step} for 5 minutes: a trainer hangs, its steps take long, or its channels break; look at those on ${nodes}`
+  return `no step after step ${step} for 5 minutes: a trainer has hung, its steps are slow, or its connections keep breaking; check the trainers on ${nodes}`
 }

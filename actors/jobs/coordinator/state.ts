@@ -1,7 +1,6 @@
-// The state, events and effects of the coordinator's state machine, which is in coordinator-core.ts.
+// The state, events and effects of the coordinator's state machine, which is in core.ts.
 
-import type { JobRecord } from '../../training/job/records.ts'
-import type { GroupMember, GroupRecord, Heartbeat, Progress } from '../records.ts'
+import type { AnyJobRecord, GroupMember, GroupRecord, Heartbeat, Progress } from '../records.ts'
 import type { Failures } from './failures-core.ts'
 
 /** A device that the plan has allocated to the job. */
@@ -47,6 +46,14 @@ export interface TrainerRecord {
   leaves: boolean
 }
 
+/** A trainer's report that data does not get through to other trainers. */
+export interface Report {
+  trainer: string
+  unreachable: readonly string[]
+  /** Trainers that it can reach. */
+  reachable?: readonly string[] | undefined
+}
+
 /** The last eviction of a slot. */
 export interface Eviction {
   node: string
@@ -67,8 +74,11 @@ export interface Pace {
 
 /** A job's trainers as its coordinator sees them. It is not replicated: a new coordinator rebuilds it from heartbeats and the register. */
 export interface CoordinatorState {
-  record: JobRecord
+  record: AnyJobRecord
+  /** Whether the job runs in generations. */
   synchronous: boolean
+  /** Whether the first generation also waits for nodes that are slow to start their workers. */
+  waitForSlowNodes: boolean
   /** Until this time a new coordinator only collects heartbeats, unless the whole group has sent one. */
   listenUntil: number
   phase: 'waiting' | 'starting' | 'running' | 'paused'
@@ -114,14 +124,7 @@ export type CoordinatorEvent =
   /** The request to stop a trainer did not reach its node. */
   | { type: 'stayed'; trainer: string }
   /** A trainer reports a broken channel, or that it cannot connect to the trainers in `unreachable`. */
-  | {
-      type: 'complained'
-      generation: number
-      trainer?: string
-      unreachable?: readonly string[]
-      reachable?: readonly string[] | undefined
-      reason?: string
-    }
+  | ({ type: 'complained'; generation: number; reason?: string } & Partial<Report>)
   | { type: 'view'; alive: string[]; left?: string[]; share: Share }
   /** A node did not start a trainer. `unfit` means that its data or device cannot run the job. */
   | { type: 'refused'; slot: string; reason: string; unfit: boolean }

@@ -9,9 +9,10 @@ import type { JobEvent } from '../types.ts'
  */
 export function absentHistoryWarning(
   mesh: Pick<Mesh, 'peer' | 'alive' | 'records'>,
-  { record, group }: Pick<LocalJob, 'record' | 'group'>
+  job: Pick<LocalJob, 'record' | 'kind' | 'group'>
 ): JobEvent | undefined {
-  const holders = offersOf(mesh, record.job).map(offer => offer.holder)
+  const { record, group } = job
+  const holders = offersOf(mesh, job).map(offer => offer.holder)
   const involved = new Set([...record.voters, ...(group?.voters ?? []), ...holders])
   const alive = mesh.alive()
   const absent = [...involved].filter(peer => !alive.includes(peer)).sort()

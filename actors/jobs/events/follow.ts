@@ -2,14 +2,13 @@ import { decode, encode } from 'cborg'
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
-import type { NodeAgent } from '../agent/agent.ts'
-import type { LocalJob } from '../agent/local-job.ts'
+import { type AgentContext, jobNamed, type LocalJob } from '../agent/local-job.ts'
 import { type CallOptions, isFinal, type JobEvent } from '../types.ts'
 import { EventFilter, type ReceivedEvent } from './event-filter.ts'
 import type { JournalEntry } from './journal.ts'
 import { parseReceivedEvent } from './received-event.ts'
 
-export const FOLLOW_PROTOCOL = '/gradmesh/follow/1.0.0'
+const FOLLOW_PROTOCOL = '/gradmesh/follow/1.0.0'
 const requestSchema = z.object({ job: z.string().max(256), live: z.boolean() })
 /** The limit on entries that are buffered for a slow reader, over all nodes. */
 const MAX_BUFFERED_ENTRIES = 10_000
@@ -19,11 +18,11 @@ const HISTORY_TIMEOUT_MS = 3000
 const FINAL_QUIET_MS = 1000
 
 /** Serves the events that this node recorded for a job to other nodes. Each frame is one JSON entry, and `null` ends the history. */
-export function serveFollow(mesh: Mesh, agent: NodeAgent): () => void {
+export function serveFollow({ mesh, jobs }: AgentContext): () => void {
   return mesh.handleStream(FOLLOW_PROTOCOL, async function* (request, { signal }) {
     const parsed = requestSchema.safeParse(decode(request))
     if (!parsed.success) throw new MalformedError('a follow request needs job and live')
-    const job = agent.job(parsed.data.job)
+    const job = jobNamed(jobs, parsed.data.job)
     for await (const entry of job.journal.read({ live: parsed.data.live, signal })) {
       yield new TextEncoder().encode(JSON.stringify(entry ?? null))
     }

@@ -1,24 +1,20 @@
-import { copyFile, mkdir, readdir, rm } from 'node:fs/promises'
+import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
 import { encode } from 'cborg'
 import { z } from 'zod'
-import { type Logger, MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
-import type { Mesh } from '../../../mesh/index.ts'
-import { readManifest, resumePointOf } from '../../training/checkpoint/saved-run.ts'
-import { decodeOrUndefined, type LocalJob } from '../agent/local-job.ts'
+import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
+import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
-import { type Block, RECORD_TTL_MS, type Start } from '../records.ts'
+import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
-import { checkMissing, completeCheckpoints, offered, offersOf, readOffer } from './offers.ts'
+import { checkMissing, completeCheckpoints, isExchanged, offersOf, readOffer } from './offers.ts'
 
-/** The subfolder of a job's folder that holds the model's files. */
-const MODEL_FOLDER = 'model'
-
-export const FILE_PROTOCOL = '/gradmesh/file/1.0.0'
+const FILE_PROTOCOL = '/gradmesh/file/1.0.0'
 /** How often the files of old jobs are garbage collected. */
 const SWEEP_INTERVAL_MS = 3_600_000
-/** The number of nodes that keep a copy of each checkpoint and model. */
+/** The number of nodes that keep a copy of each file. */
 const COPIES = 3
 /** How long to wait until another node has a copy. */
 const REPLICA_TIMEOUT_MS = 25_000
@@ -30,36 +26,29 @@ const RETRY_DELAY_MS = 100
 
 const requestSchema = z.object({ job: z.string().max(256), cid: z.string().max(128) })
 
-export interface FilesInit {
-  mesh: Mesh
-  logger: Logger
-  /** The folder that contains one folder per job. */
-  folder: string
-  job(id: string): LocalJob | undefined
-}
+type FilesInit = Pick<AgentContext, 'mesh' | 'logger' | 'folder' | 'jobs' | 'closed'>
 
 /** Distributes the files of jobs. It announces local files by content id, fetches files from their holders, and keeps replicas. */
 export class Files {
   readonly #init: FilesInit
-  readonly #offs: (() => void)[] = []
   readonly #fetching = new Map<string, { cid: string; transfer: Promise<string>; signal: AbortSignal | undefined }>()
   /** The input files of jobs that are about to be submitted on this node, by job id. */
   readonly #adopted = new Map<string, Block[]>()
   readonly #discovering = new WeakMap<LocalJob, Promise<void>>()
   readonly #old = new OldCheckpoints(systemClock)
   readonly #started = performance.now()
-  #closed = false
 
   constructor(init: FilesInit) {
     this.#init = init
   }
 
-  start(): void {
+  /** Starts to serve, replicate and garbage collect files. Returns functions that end that. */
+  start(): (() => void)[] {
     const { mesh, logger } = this.#init
     const sweep = () => void this.sweep().catch(error => logger.warn(`cannot remove the folders of old jobs: ${error.message}`))
     sweep()
     const timer = setInterval(sweep, SWEEP_INTERVAL_MS).unref()
-    this.#offs.push(
+    return [
       () => clearInterval(timer),
       mesh.handleStream(FILE_PROTOCOL, request => this.#serve(request)),
       mesh.records.on('job-files', record => {
@@ -67,34 +56,29 @@ export class Files {
           logger.warn(`the files that node ${record.author} offers were not copied: ${error.message}`)
         )
       })
-    )
-  }
-
-  close(): void {
-    this.#closed = true
-    for (const off of this.#offs) off()
+    ]
   }
 
   /** Deletes all but the newest checkpoint of each ended job, and the folders of jobs that have long been forgotten. */
   async sweep(): Promise<void> {
-    const { folder, job } = this.#init
-    for (const ended of await markEnded(folder, job)) {
+    const { folder, jobs } = this.#init
+    for (const ended of await markEnded(folder, id => jobs.get(id))) {
       // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
-      if ([...ended.files.keys()].some(name => isOld(ended, name))) await this.#announce(ended)
+      if ([...ended.files.keys()].some(name => isOld(ended, name))) this.#announce(ended)
       this.#removeOld(ended)
     }
-    await removeForgotten(folder, id => job(id) !== undefined)
+    await removeForgotten(folder, id => jobs.has(id))
   }
 
   /**
-   * Announces files in the job's folder. For the exported model it also waits until another node has a copy, because the user may stop
+   * Announces files in the job's folder. For a result it also waits until another node has a copy, because the user may stop
    * this node as soon as the job is done.
    */
   async offer(job: LocalJob, names: string[]): Promise<void> {
     for (const name of names) job.files.set(name, await describe(job.folder, name))
-    await this.#announce(job)
+    this.#announce(job)
     this.#removeOld(job)
-    if (names.includes('model.onnx')) await this.copied(job, names)
+    if (names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
   }
 
   /** Deletes the folder of an ended job and withdraws its offer. */
@@ -104,7 +88,7 @@ export class Files {
     job.files.clear()
     // The folder is deleted first, because the announcement cannot be stored on a full disk.
     await rm(job.folder, { recursive: true, force: true })
-    if (offered) await this.#announce(job)
+    if (offered) this.#announce(job)
   }
 
   /** Indexes and announces the local files of a newly known job: its submitted inputs, and the files from before this node restarted. */
@@ -114,7 +98,7 @@ export class Files {
     const scan = this.#scan(job)
     this.#discovering.set(job, scan)
     await scan
-    if (job.files.size > 0) await this.#announce(job)
+    if (job.files.size > 0) this.#announce(job)
   }
 
   async #scan(job: LocalJob): Promise<void> {
@@ -124,7 +108,7 @@ export class Files {
     await Promise.all(partial.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
     for (const entry of names) {
       const name = join(entry.parentPath, entry.name).slice(job.folder.length + 1)
-      if (!entry.isFile() || !offered.test(name) || job.files.has(name)) continue
+      if (!entry.isFile() || !isExchanged(job.kind, name) || job.files.has(name)) continue
       try {
         job.files.set(name, await describe(job.folder, name))
       } catch {
@@ -133,49 +117,23 @@ export class Files {
     }
   }
 
-  /** Copies a checkpoint into the folder of a job that is about to be submitted, as the job's starting point. */
-  async adopt(job: string, checkpoint: string): Promise<Block[]> {
-    const folder = join(this.#init.folder, job)
-    await mkdir(join(folder, 'resume'), { recursive: true })
-    const names = ['state.safetensors', 'manifest.json']
-    await Promise.all(names.map(name => copyFile(join(checkpoint, name), join(folder, 'resume', name))))
-    return await this.#adopt(
-      job,
-      names.map(name => `resume/${name}`)
-    )
-  }
-
-  /** Returns the local folder of a job's model files. */
-  modelFolder(job: string): string {
-    return join(this.#init.folder, job, MODEL_FOLDER)
-  }
-
-  /** Registers files in {@link Files.modelFolder} as the model of a job that is about to be submitted. */
-  async adoptModel(job: string, names: string[]): Promise<Block[]> {
-    return await this.#adopt(
-      job,
-      names.map(name => `${MODEL_FOLDER}/${name}`)
-    )
-  }
-
   /** Deletes the folder of a job whose submission failed or was cancelled. */
   async abandon(job: string): Promise<void> {
     this.#adopted.delete(job)
     await rm(join(this.#init.folder, job), { recursive: true, force: true })
   }
 
-  /** Hashes input files and remembers the result, so that {@link Files.discover} need not read them again a moment later. */
-  async #adopt(job: string, names: string[]): Promise<Block[]> {
+  /** Hashes the input files of a job that is about to be submitted, and remembers them for {@link Files.discover}. */
+  async adopt(job: string, names: string[]): Promise<Block[]> {
     const blocks = await Promise.all(names.map(name => describe(join(this.#init.folder, job), name)))
     this.#adopted.set(job, [...(this.#adopted.get(job) ?? []), ...blocks])
     return blocks
   }
 
-  /** Fetches the job's model files to this node, if it has any. */
-  async fetchModel(job: LocalJob): Promise<void> {
-    for (const block of job.record.model ?? []) {
-      if (!block.name.startsWith(`${MODEL_FOLDER}/`) || !offered.test(block.name))
-        throw new MalformedError(`the job record has an invalid model file name: ${block.name}`)
+  /** Fetches the job's input files to this node. */
+  async fetchInputs(job: LocalJob): Promise<void> {
+    for (const block of job.outline.inputs ?? []) {
+      if (!isExchanged(job.kind, block.name)) throw new MalformedError(`the job record has an invalid input file name: ${block.name}`)
       await this.#fetch(job, block)
     }
   }
@@ -185,7 +143,7 @@ export class Files {
     const files = this.#held(job)
     const { mesh } = this.#init
     const alive = new Set(mesh.alive())
-    for (const { holder, blocks } of offersOf(mesh, job.record.job)) {
+    for (const { holder, blocks } of offersOf(mesh, job)) {
       if (alive.has(holder) || holder === mesh.peer) continue
       for (const block of blocks)
         if (!files.has(block.name) && !isOld({ files, result: job.result }, block.name)) files.set(block.name, block)
@@ -198,8 +156,7 @@ export class Files {
     const { mesh } = this.#init
     const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))
     const files = new Map<string, Block>()
-    for (const { holder, blocks } of offersOf(mesh, job.record.job))
-      if (others.has(holder)) for (const block of blocks) files.set(block.name, block)
+    for (const { holder, blocks } of offersOf(mesh, job)) if (others.has(holder)) for (const block of blocks) files.set(block.name, block)
     for (const block of job.files.values()) files.set(block.name, block)
     return files
   }
@@ -230,18 +187,6 @@ export class Files {
     throw new NotFoundError(`no live node holds ${name} of job ${job.record.job}`)
   }
 
-  /** Returns the local paths of the `--resume` checkpoint, and fetches it if necessary. Returns undefined if the job has none. */
-  async resumePaths(job: LocalJob): Promise<{ state: string; manifest: string } | undefined> {
-    if (job.record.resume === undefined) return undefined
-    return { state: await this.#resumePath(job, '.safetensors'), manifest: await this.#resumePath(job, 'manifest.json') }
-  }
-
-  async #resumePath(job: LocalJob, suffix: string): Promise<string> {
-    const block = job.record.resume?.find(b => b.name.endsWith(suffix))
-    if (block === undefined) throw new MalformedError(`the job's checkpoint has no ${suffix}`)
-    return await this.#fetch(job, block)
-  }
-
   /** Returns the local paths of a checkpoint that this job wrote, and fetches it if necessary. */
   async checkpointPaths(job: LocalJob, checkpoint: string): Promise<{ state: string; manifest: string }> {
     const path = (part: string) => this.#find(job, `checkpoints/${checkpoint}/${part}`)
@@ -260,20 +205,20 @@ export class Files {
    * @throws UnreachableError while the job waits for a missing node that holds a newer checkpoint
    */
   async beginning(job: LocalJob): Promise<Start> {
+    const { kind, outline } = job
+    if (kind.checkpoints === undefined) return FRESH_START
     await this.#discovering.get(job)
     const checkpoints = completeCheckpoints(this.#held(job).keys())
     const { mesh } = this.#init
-    if (checkpoints.length === 0 || performance.now() - this.#started < MISSING_HOLDER_TIMEOUT_MS)
-      checkMissing(mesh, job.record.job, checkpoints[0])
+    if (checkpoints.length === 0 || performance.now() - this.#started < MISSING_HOLDER_TIMEOUT_MS) checkMissing(mesh, job, checkpoints[0])
     for (const checkpoint of checkpoints) {
       try {
-        return { ...resumePointOf(await readManifest(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
+        return { ...(await kind.checkpoints.readStart(await this.#find(job, `checkpoints/${checkpoint}/manifest.json`))), checkpoint }
       } catch (error) {
         this.#init.logger.warn(`checkpoint ${checkpoint} of job ${job.record.job} cannot be used: ${(error as Error).message}`)
       }
     }
-    if (job.record.resume === undefined) return { step: 0, epoch: 0, position: 0 }
-    return resumePointOf(await readManifest(await this.#resumePath(job, 'manifest.json')))
+    return outline.initialManifest ? await kind.checkpoints.readStart(await this.#fetch(job, outline.initialManifest)) : FRESH_START
   }
 
   /** Waits for a limited time until one of `nodes` (by default, any other node) has all of these files. Returns whether one has. */
@@ -281,19 +226,16 @@ export class Files {
     const { mesh } = this.#init
     const live = () => mesh.alive().filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
     const has = () =>
-      offersOf(mesh, job.record.job).some(
-        ({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name))
-      )
+      offersOf(mesh, job).some(({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name)))
     const end = performance.now() + REPLICA_TIMEOUT_MS
-    while (!this.#closed && !has() && live().length > 0 && performance.now() < end)
-      await pause(systemClock, RETRY_DELAY_MS, new AbortController().signal)
+    while (!this.#init.closed.aborted && !has() && live().length > 0 && performance.now() < end) await sleep(RETRY_DELAY_MS)
     return has()
   }
 
-  async #announce(job: LocalJob): Promise<void> {
+  #announce(job: LocalJob): void {
     const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
     const { mesh } = this.#init
-    await mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
+    mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
       ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL_MS,
       durable: true
     })
@@ -329,13 +271,13 @@ export class Files {
     let last: unknown = new NotFoundError(`no live node holds ${block.name} of job ${job.record.job}; try again when its holder is back`)
     for (let attempt = 0; attempt < FETCH_ATTEMPTS; attempt++) {
       const alive = mesh.alive()
-      const holders = offersOf(mesh, job.record.job)
+      const holders = offersOf(mesh, job)
         .filter(o => o.holder !== mesh.peer && alive.includes(o.holder) && o.blocks.some(b => b.cid === block.cid))
         .map(o => o.holder)
       for (const holder of holders) {
         try {
           const request = encode({ job: job.record.job, cid: block.cid })
-          await store(job.folder, block, mesh.stream(holder, FILE_PROTOCOL, request, signal === undefined ? {} : { signal }))
+          await store(job.folder, block, mesh.stream(holder, FILE_PROTOCOL, request, { signal }))
           job.files.set(block.name, block)
           this.#removeOld(job)
           return path
@@ -353,21 +295,19 @@ export class Files {
   /** Replicates the files that another node has offered, if rendezvous hashing selects this node for that. */
   async #copy(key: string, payload: Uint8Array, author: string): Promise<void> {
     const { mesh, logger } = this.#init
-    const job = this.#init.job(key.slice(0, key.indexOf('/')))
+    const job = this.#init.jobs.get(key.slice(0, key.indexOf('/')))
     if (job === undefined || author === mesh.peer) return
-    const blocks = readOffer(payload)
-    const keepers = rendezvousOrder(
-      `${job.record.job}/files`,
-      mesh.alive().filter(p => p !== author)
-    ).slice(0, COPIES - 1)
+    const blocks = readOffer(payload, job.kind)
+    const others = mesh.alive().filter(peer => peer !== author)
+    const keepers = rendezvousOrder(`${job.record.job}/files`, others).slice(0, COPIES - 1)
     if (!keepers.includes(mesh.peer)) return
-    const ofModel = ({ name }: Block) => name.startsWith('model.onnx')
-    // The exported model is copied and announced first, because the job cannot finish until it has a replica.
-    for (const part of [blocks.filter(ofModel), blocks.filter(block => !ofModel(block))]) {
+    const isResult = ({ name }: Block) => job.kind.resultFiles.test(name)
+    // The results are copied and announced first, because the job cannot finish until they have a replica.
+    for (const part of [blocks.filter(isResult), blocks.filter(block => !isResult(block))]) {
       let copied = false
       for (const block of part) {
         // A peer's offer never replaces a local file, and never brings back a file that this node has deleted.
-        if (job.files.has(block.name) || isOld(job, block.name) || this.#init.job(job.record.job) !== job) continue
+        if (job.files.has(block.name) || isOld(job, block.name) || this.#init.jobs.get(job.record.job) !== job) continue
         try {
           await this.#fetch(job, block)
           copied = true
@@ -375,14 +315,14 @@ export class Files {
           logger.debug(`cannot copy ${block.name}: ${(error as Error).message}`)
         }
       }
-      if (copied) await this.#announce(job)
+      if (copied) this.#announce(job)
     }
   }
 
   async *#serve(request: Uint8Array): AsyncGenerator<Uint8Array> {
     const parsed = requestSchema.safeParse(decodeOrUndefined(request))
     if (!parsed.success) throw new MalformedError('a file request needs job and cid')
-    const job = this.#init.job(parsed.data.job)
+    const job = this.#init.jobs.get(parsed.data.job)
     const block = [...(job?.files.values() ?? [])].find(b => b.cid === parsed.data.cid)
     if (job === undefined || block === undefined) throw new NotFoundError(`no file ${parsed.data.cid} of job ${parsed.data.job} here`)
     const release = this.#old.hold(job, block.name)

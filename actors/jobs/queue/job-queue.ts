@@ -1,23 +1,21 @@
 import { randomBytes } from 'node:crypto'
 import { encode } from 'cborg'
 import { z } from 'zod'
-import type { Logger } from '../../../common/index.ts'
-import { type Mesh, usable } from '../../../mesh/index.ts'
-import { DRAINING, type Runtime } from '../../runtime/index.ts'
-import type { JobSpec } from '../../training/service-types.ts'
-import type { JobSummary } from '../actors.ts'
-import { Job } from '../actors.ts'
-import { decodeOrUndefined, type LocalJob } from '../agent/local-job.ts'
+import { usable } from '../../../mesh/index.ts'
+import { DRAINING } from '../../runtime/index.ts'
+import { Job, type JobSummary } from '../actors.ts'
+import type { JobCompletion } from '../agent/completion.ts'
+import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { describeOutdated } from '../compatibility.ts'
-import type { JobCoordinator } from '../coordinator/coordinator.ts'
 import type { Share } from '../coordinator/state.ts'
-import { checkRecord, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, trainersOf } from '../records.ts'
+import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, trainersOf } from '../records.ts'
+import type { CommonSpec } from '../types.ts'
 import type { Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './limits.ts'
 import { plan, serves } from './plan-core.ts'
 import { priorityOf } from './rank-core.ts'
-import { accountSchema, freshAccount, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
+import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
 
 /** The kind of the mesh records that publish each job's usage account to all nodes. */
 const ACCOUNT_RECORD_KIND = 'job-account'
@@ -35,27 +33,10 @@ const MAX_INELIGIBLE = 512
  * job, and the job that released it would take a free device instead.
  */
 const RELEASE_TIMEOUT_MS = 10_000
-/** The holder of a trainer's lease is this prefix followed by the job's id. */
-const HOLDER_PREFIX = 'job '
 
 const usageRecordSchema = z.object({ n: z.number().int().nonnegative(), account: accountSchema })
 
-/** Returns the holder name for the lease of one of `job`'s trainers. */
-export function holderOf(job: string): string {
-  return HOLDER_PREFIX + job
-}
-
-export interface JobQueueInit {
-  mesh: Mesh
-  runtime: Runtime
-  logger: Logger
-  jobs(): Iterable<LocalJob>
-  job(id: string): LocalJob | undefined
-  /** Called for a job that can never start. */
-  skip(job: LocalJob, reason: string): void
-  /** Called for a job that ended while this node was down, and that the other nodes have forgotten. */
-  conclude(job: LocalJob, result: JobResult): Promise<void>
-}
+export type JobQueueInit = AgentContext & { completion: JobCompletion }
 
 /** The state of the usage reports of one coordinator on this node. */
 interface Reporting {
@@ -76,19 +57,18 @@ interface View {
 /** Computes the allocation plan from this node's view of the mesh, and reports the device usage of the jobs that this node coordinates. */
 export class JobQueue {
   readonly #init: JobQueueInit
-  readonly #reporting = new WeakMap<JobCoordinator, Reporting>()
-  readonly #off: () => void
+  readonly #reporting = new WeakMap<LocalCoordinator, Reporting>()
   /** The slots that this node's coordinators have used within {@link RELEASE_TIMEOUT_MS}, with the time of the last use. */
   readonly #lastUsed = new Map<string, number>()
   #view: View | undefined
 
   constructor(init: JobQueueInit) {
     this.#init = init
-    this.#off = init.mesh.records.on(ACCOUNT_RECORD_KIND, record => this.#learn(record.key, record.payload))
   }
 
-  close(): void {
-    this.#off()
+  /** Subscribes to the accounts of all jobs. Returns a function that unsubscribes. */
+  start(): () => void {
+    return this.#init.mesh.records.on(ACCOUNT_RECORD_KIND, record => this.#learn(record.key, record.payload))
   }
 
   /** Loads a job's account, which may have arrived before the job's record. */
@@ -102,13 +82,13 @@ export class JobQueue {
     const { mesh } = this.#init
     // Local coordinators are ahead of the published leases: a slot is theirs once they request it, and no longer once they release it.
     const requested = new Map<string, string>()
-    for (const job of this.#init.jobs()) for (const slot of job.coordinator?.usage.slots ?? []) requested.set(slot, job.record.job)
+    for (const job of this.#init.jobs.values()) for (const slot of job.coordinator?.usage.slots ?? []) requested.set(slot, job.record.job)
     const now = performance.now()
     for (const slot of requested.keys()) this.#lastUsed.set(slot, now)
     for (const [slot, at] of this.#lastUsed) if (now - at > RELEASE_TIMEOUT_MS) this.#lastUsed.delete(slot)
     const holderOf = (lease: string, slot: string) => {
       const job = lease.startsWith(HOLDER_PREFIX) ? lease.slice(HOLDER_PREFIX.length) : ''
-      const coordinator = this.#init.job(job)?.coordinator
+      const coordinator = this.#init.jobs.get(job)?.coordinator
       // A coordinator that has just moved here does not yet know which trainers are running.
       return coordinator?.trainers === undefined || requested.get(slot) === job ? job : ''
     }
@@ -150,17 +130,11 @@ export class JobQueue {
   }
 
   /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
-  forecast(spec: JobSpec, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
+  forecast(spec: CommonSpec, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
     const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
-    const coming: QueuedJob = {
-      ...schedulingOf(spec),
-      requires,
-      job: '',
-      submitted: Date.now(),
-      account: freshAccount(Date.now()),
-      state: 'ready'
-    }
+    const submitted = Date.now()
+    const coming: QueuedJob = { ...schedulingOf(spec), requires, job: '', submitted, account: freshAccount(submitted), state: 'ready' }
     const given = plan([...jobs.values(), coming], all, Date.now()).jobs.get('')?.slots ?? []
     return { slots: given.flatMap(name => slots.get(name) ?? []), all }
   }
@@ -179,7 +153,7 @@ export class JobQueue {
     if (job.result !== undefined || job.coordinator === undefined) return
     const readiness = this.#readiness(job)
     const begun = job.group !== undefined || job.coordinator.usage.begun
-    if (readiness.state === 'never' && !begun) this.#init.skip(job, readiness.reason)
+    if (readiness.state === 'never' && !begun) this.#init.completion.skip(job, readiness.reason)
     else this.#reportUsage(job, job.coordinator)
   }
 
@@ -189,7 +163,7 @@ export class JobQueue {
     const slots = this.slots()
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
-    for (const job of this.#init.jobs()) {
+    for (const job of this.#init.jobs.values()) {
       if (job.result !== undefined) continue
       const readiness = this.#readiness(job)
       if (readiness.state === 'blocked') waits.set(job.record.job, readiness.waits)
@@ -208,16 +182,16 @@ export class JobQueue {
   #readiness(job: LocalJob): Readiness {
     const { after = [] } = job.record.spec
     if (after.length === 0) return { state: 'ready' }
-    const cycle = cycleFrom(job.record.job, id => this.#init.job(id)?.record.spec.after ?? [])
+    const cycle = cycleFrom(job.record.job, id => this.#init.jobs.get(id)?.record.spec.after ?? [])
     if (cycle !== undefined) return { state: 'never', reason: `not started: jobs ${cycle.join(', ')} wait for one another` }
     return readinessOf(after, id => {
-      const dependency = this.#init.job(id)
+      const dependency = this.#init.jobs.get(id)
       return dependency === undefined ? undefined : (dependency.result?.state ?? 'running')
     })
   }
 
   /** Reports a job's usage to its actor if a report is due or the job's state in the queue has changed. */
-  #reportUsage(job: LocalJob, coordinator: JobCoordinator): void {
+  #reportUsage(job: LocalJob, coordinator: LocalCoordinator): void {
     const id = job.record.job
     const reporting = this.#reporting.get(coordinator) ?? {
       activation: randomBytes(6).toString('base64url'),
@@ -252,7 +226,8 @@ export class JobQueue {
     this.#init.runtime
       .at(Job, id)
       .call('report', usage, { deadline: 5000, idempotent: true })
-      .then(summary => (summary.result === undefined ? this.#publish(id, summary) : this.#init.conclude(job, summary.result)))
+      // A job may have ended while this node was down, so long ago that only its actor remembers.
+      .then(summary => (summary.result === undefined ? this.#publish(id, summary) : this.#init.completion.conclude(job, summary.result)))
       .catch(error => {
         reporting.at = performance.now() + RETRY_DELAY_MS
         this.#init.logger.debug(`cannot report the usage of job ${id}: ${(error as Error).message}`)
@@ -268,7 +243,7 @@ export class JobQueue {
   }
 
   #learn(id: string, payload: Uint8Array): void {
-    const job = this.#init.job(id)
+    const job = this.#init.jobs.get(id)
     if (job === undefined) return
     try {
       const usage = checkRecord('usage record', usageRecordSchema, decodeOrUndefined(payload))
@@ -298,7 +273,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
 }
 
 /** Returns the scheduling settings of a job, with their defaults filled in. */
-function schedulingOf(spec: JobSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
+function schedulingOf(spec: CommonSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
   const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {} } = spec
   return { ...trainersOf(spec), priority, slice, where }
 }

@@ -89,3 +89,11 @@ export interface Plan {
 export function freshAccount(submitted: number): Account {
   return { phase: 'blocked', since: submitted, granted: 0, tag: 0, used: 0, turns: 0, preempted: 0, begun: false, unfit: [] }
 }
+
+/** The holder of a worker's lease is this prefix followed by the job's id. */
+export const HOLDER_PREFIX = 'job '
+
+/** Returns the holder name for the lease of one of `job`'s workers. */
+export function holderOf(job: string): string {
+  return HOLDER_PREFIX + job
+}

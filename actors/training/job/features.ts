@@ -1,9 +1,6 @@
 /**
- * Decides which nodes can run a job when a mesh has nodes of several releases.
- *
- * A feature is a string that names a field of the job specification, a strategy, an optimizer, a schedule or one of their settings. Each node
- * publishes the features that it supports, and each job record lists those that it needs. Both lists are derived from the code, so a new field
- * or strategy needs no entry here. They leave out what release 0.1.0 supports, because nodes of that release publish nothing.
+ * The features of training jobs (see actors/jobs/compatibility.ts). Each one names a field of the specification, a strategy, an optimizer,
+ * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'

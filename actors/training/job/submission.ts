@@ -1,41 +1,68 @@
-import { readdir, stat } from 'node:fs/promises'
+import { copyFile, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import type { LocalJob } from '../../jobs/agent/local-job.ts'
+import { type DataFolders, openDataset } from '../../../datasets/index.ts'
+import type { Submission } from '../../jobs/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
-import { readinessOf } from '../../jobs/queue/after-core.ts'
-import { serves } from '../../jobs/queue/plan-core.ts'
-import type { QueueSlot } from '../../jobs/queue/types.ts'
-import { samplesOf, trainersOf } from '../../jobs/records.ts'
-import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
+import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { isSnapshot, modelFileName, planTrial, prepareModel, type Trial } from '../model/index.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
-import { rangeSizeOf, samplesPerStep } from './records.ts'
+import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 
-/**
- * Rejects a job for which the mesh has too few matching devices. Devices that are in use count too.
- *
- * @throws InvalidParametersError that describes the devices that the mesh has
- */
-export function checkEnoughDevices(spec: JobSpec, slots: readonly QueueSlot[], nodes: number): void {
-  const { min } = trainersOf(spec)
-  const where = Object.entries(spec.where ?? {})
-  const fit = slots.filter(slot => serves(slot, { where: spec.where ?? {}, account: { unfit: [] } }))
-  if (fit.length >= min) return
-  if (fit.length === 0 && where.length > 0) {
-    const asked = where.map(([key, value]) => `${key}=${value}`)
-    const labels = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
-    const hint =
-      labels.length === 0 ? 'no node has a label (mesh join --label KEY=VALUE)' : `available labels: ${labels.slice(0, 20).join(', ')}`
-    throw new InvalidParametersError(
-      `--where ${asked.join(',')}: no device is on a node with ${asked.join(' and ')}; ${hint}; pass --wait to wait for one`
-    )
+type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume'>
+
+/** Checks the data, the model and the starting checkpoint against each other, and copies the files of the latter two into the job's folder. */
+export async function prepareJob(given: JobSpec, submission: Submission, folders: DataFolders): Promise<Prepared> {
+  const { folder, workers, signal } = submission
+  const checkpoint = given.resume === undefined || isSnapshot(given.resume) ? undefined : await latestCheckpoint(given.resume)
+  const dataset = await openDataset(given.data, { ...folders, signal })
+  let trial: Trial
+  try {
+    trial = planTrial(given, dataset, workers)
+  } finally {
+    // Only trainers read more samples.
+    await dataset.close?.()
   }
-  const of = where.length === 0 ? '' : ` with ${where.map(([key, value]) => `${key}=${value}`).join(', ')}`
-  throw new InvalidParametersError(
-    `${min} trainers need as many devices${of}: this mesh of ${nodes} node${nodes === 1 ? '' : 's'} has ${fit.length}, ${min - fit.length} too few; add nodes with mesh join, ask for fewer trainers, or pass --wait`
-  )
+  const { fingerprint, scaling } = dataset
+  const { count } = dataset.train
+  checkBatch(given, workers, count)
+  const samples = given.globalBatch ?? samplesPerStep(given)! * workers
+  const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
+  const warning = zeroLrWarning(given, samples, count, from)
+  if (warning !== undefined) submission.warnings.push(warning)
+  const spec = withEpochs(given, samples, count, from)
+
+  // A snapshot of another framework is converted into a checkpoint while the model is prepared.
+  const { optimizer, seed } = spec
+  const converted = join(folder, 'snapshot')
+  const snapshot =
+    spec.resume !== undefined && isSnapshot(spec.resume)
+      ? { path: spec.resume, folder: converted, optimizer, seed, samples, count }
+      : undefined
+  const names = await prepareModel({ spec, data: { ...fingerprint, ...(scaling !== undefined && { scaling }) } }, join(folder, 'model'), {
+    signal,
+    trial,
+    snapshot,
+    checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer }
+  })
+  const model = await submission.addInputs(names.map(name => `model/${name}`))
+  const source = snapshot?.folder ?? checkpoint
+  let resume: Block[] | undefined
+  if (source !== undefined) {
+    const saved = await readSavedRun({ state: join(source, 'state.safetensors'), manifest: join(source, 'manifest.json') })
+    checkResumePoint(snapshot?.path ?? source, saved, spec, fingerprint.digest)
+    const parts = ['state.safetensors', 'manifest.json']
+    await mkdir(join(folder, 'resume'), { recursive: true })
+    await Promise.all(parts.map(part => copyFile(join(source, part), join(folder, 'resume', part))))
+    resume = await submission.addInputs(parts.map(part => `resume/${part}`))
+    await rm(converted, { recursive: true, force: true })
+  }
+  if (model.length === 0) return { spec, fingerprint, resume }
+  // The submitter's path means nothing on other nodes, so the record names the model's file as the job stores it.
+  return { spec: { ...spec, model: modelFileName(spec.model) }, fingerprint, model, resume }
 }
 
 /** The point from which a job resumes. */
@@ -76,28 +103,6 @@ export function checkBatch(spec: JobSpec, trainers: number, samples: number): vo
   )
 }
 
-/**
- * Resolves the names in `--after` to job ids.
- *
- * @throws InvalidParametersError if a name is unknown or ambiguous, or if its job has already ended in a state other than the required one
- */
-export function resolveAfter(after: NonNullable<JobSpec['after']>, jobs: { job(id: string): LocalJob }): NonNullable<JobSpec['after']> {
-  return after.map(({ job: name, exit }) => {
-    let found: LocalJob
-    try {
-      found = jobs.job(name)
-    } catch (error) {
-      throw new InvalidParametersError(`--after ${name}: ${(error as Error).message}`)
-    }
-    const { job } = found.record
-    const readiness = readinessOf([{ job, exit }], () => found.result?.state ?? 'running')
-    if (readiness.state !== 'never') return { job, exit }
-    throw new InvalidParametersError(
-      `--after ${name}: job ${job} has already ended (${found.result?.state}); to start regardless of its result, pass --after ${name}:any`
-    )
-  })
-}
-
 /** Returns how many epochs a checkpoint has completed (`whole`) and how many it has started (`begun`). */
 function epochsOf({ ledger: encoded, progress: { epoch, position, returned } }: ResumePoint) {
   const ledger = encoded === undefined ? undefined : decodeLedger('', encoded)
@@ -133,7 +138,7 @@ export function checkResumePoint(path: string, saved: SavedRun, spec: JobSpec, d
 }
 
 /** Returns the newest checkpoint in a run's folder, or the folder itself if it is a checkpoint. */
-export async function latestCheckpoint(path: string): Promise<string> {
+async function latestCheckpoint(path: string): Promise<string> {
   const holds = async (folder: string) => (await stat(join(folder, 'manifest.json')).catch(() => undefined))?.isFile() === true
   if (await holds(path)) return path
   const folder = join(path, 'checkpoints')

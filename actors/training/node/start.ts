@@ -3,7 +3,6 @@ import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
 import { invariant, type Logger, silentLogger, systemClock } from '../../../common/index.ts'
-import type { DataFolders } from '../../../datasets/index.ts'
 import {
   allowedFabrics,
   type Device,
@@ -21,9 +20,7 @@ import {
   usable
 } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
-import { NodeAgent } from '../../jobs/agent/agent.ts'
-import { serveFollow } from '../../jobs/events/follow.ts'
-import { version } from '../../jobs/version.ts'
+import { featuresOf, type JobKind, NodeAgent, version } from '../../jobs/index.ts'
 import {
   Actors,
   type ActorType,
@@ -37,11 +34,11 @@ import {
   type SpawnOptions
 } from '../../runtime/index.ts'
 import { workingProviders } from '../engines/probe.ts'
-import { supportedFeatures } from '../job/features.ts'
+import { trainingKind } from '../job/kind.ts'
 import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
 import { holdDeviceNow } from '../trainer/device-hold.ts'
-import { type BulkPorts, dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
+import { dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
 
@@ -59,12 +56,7 @@ export async function startNode(options: StartNodeOptions = {}): Promise<Running
   const place = options.stateDir === undefined ? openFirstFree() : alone(openState(options.stateDir))
   try {
     const { cpus, gpus = cpus === undefined ? undefined : 0 } = options
-    const devices = await findDevices({
-      ...(gpus === undefined ? {} : { gpus }),
-      ...(cpus === undefined ? {} : { cpus }),
-      probe: device => workingProviders(device, options.logger),
-      ...logged(options)
-    })
+    const devices = await findDevices({ gpus, cpus, probe: device => workingProviders(device, options.logger), logger: options.logger })
     return await run(place, devices, options)
   } catch (error) {
     place.state.close()
@@ -80,7 +72,7 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
   const state = openState(stateDir)
   try {
     const probe = (device: Device) => workingProviders(device, options.logger)
-    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, probe, ...logged(options) }))
+    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, probe, logger: options.logger }))
     const node = await run(alone(state), devices, { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '' })
     // The caller has copied what it needs out of the folder before it closes the node.
     // If the folder cannot be removed now, a later embedded mesh removes it.
@@ -148,32 +140,35 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const logger: Logger = options.logger ?? silentLogger
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const delay = new RecentDelay()
-  let training: { runtime: Runtime; agent: NodeAgent; actors: Actors; unserve(): void } | undefined
+  const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots }
+  const kinds = [trainingKind({ data, bulkPorts, fabrics: options.fabrics }), ...(options.kinds ?? [])]
+  const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
+  let prepared: { runtime: Runtime; agent: NodeAgent; actors: Actors } | undefined
   const mesh = await startMesh(
     {
       state,
       release: version,
-      features: supportedFeatures(),
+      features: featuresOf(kinds),
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,
-      ...(options.listen === undefined ? {} : { listen: options.listen }),
-      ...(options.announce === undefined ? {} : { announce: options.announce }),
-      ...(options.peers === undefined ? {} : { peers: options.peers }),
-      ...(options.invite === undefined ? {} : { invite: options.invite }),
-      ...(options.keyFile === undefined ? {} : { keyFile: options.keyFile }),
+      listen,
+      announce,
+      peers,
+      invite,
+      keyFile,
+      labels,
+      mdns,
       ...(options.stateDir === undefined && { neighbour: async () => options.neighbour?.(taken.length > 0) }),
-      ...(options.labels === undefined ? {} : { labels: options.labels }),
-      ...(options.mdns === undefined ? {} : { mdns: options.mdns }),
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
-        training = prepare(mesh, state, logger, options, bulkPorts)
+        prepared = prepare(mesh, state, logger, kinds, announce)
       }
     },
-    options.signal === undefined ? {} : { signal: options.signal }
+    { signal }
   )
-  invariant(training !== undefined, 'startMesh has called prepare')
-  const { runtime, agent, actors, unserve } = training
+  invariant(prepared !== undefined, 'startMesh has called prepare')
+  const { runtime, agent, actors } = prepared
   delay.reset()
 
   const closed = Promise.withResolvers<void>()
@@ -185,12 +180,9 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     return end(false)
   })
   let ending: Promise<void> | undefined
-  const closing = new AbortController()
   const end = (leave: boolean) => {
     ending ??= (async () => {
       await agent.shutDown({ leave })
-      closing.abort()
-      unserve()
       await agent.close()
       if (leave) await mesh.leave()
       await mesh.stop()
@@ -199,19 +191,9 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     })().then(() => (removal === undefined ? closed.resolve() : closed.reject(removal)), closed.reject)
     return ending
   }
-  const service = new Service({
-    mesh,
-    runtime,
-    agent,
-    actors,
-    node: state.name,
-    delay,
-    closing: closing.signal,
+  return Object.assign(new Service({ ...agent.components, actors, node: state.name, delay }), {
     leave: () => end(true),
     close: () => end(false),
-    data: dataFolders(state, options)
-  })
-  return Object.assign(service, {
     peer: mesh.peer,
     register: (type: ActorType<any>) => runtime.register(type),
     at: <Calls extends CallTable, Events extends EventTable>(type: ActorType<Calls, Events>, key: string, at?: { node?: string }) =>
@@ -238,35 +220,18 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   })
 }
 
-function logged({ logger }: { logger?: Logger }): { logger?: Logger } {
-  return logger === undefined ? {} : { logger }
-}
-
 /** Returns a warning if the native addon is unavailable. Training then gives the same results, but is slower. */
 function nativeWarnings(): string[] {
   const { problem } = nativeReport()
   return problem === undefined ? [] : [`training is slower without the native layer: ${problem}`]
 }
 
-function dataFolders(state: State, { dataRoots }: StartNodeOptions): DataFolders {
-  return { cache: join(state.directory, 'pictures'), ...(dataRoots && { dataRoots }) }
-}
-
-function prepare(mesh: Mesh, state: State, plainLogger: Logger, options: StartNodeOptions, bulkPorts?: BulkPorts) {
+function prepare(mesh: Mesh, state: State, plainLogger: Logger, kinds: JobKind[], announce?: string[]) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
   const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments })
-  const agent = new NodeAgent({
-    mesh,
-    runtime,
-    logger,
-    stateDir: state.directory,
-    ...(options.announce === undefined ? {} : { announce: options.announce }),
-    ...(bulkPorts === undefined ? {} : { bulkPorts }),
-    ...(options.fabrics === undefined ? {} : { fabrics: options.fabrics }),
-    data: dataFolders(state, options)
-  })
+  const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, kinds, folder: join(state.directory, 'jobs'), announce })
   agent.start()
   deployments.attach(runtime)
-  return { runtime, agent, actors: new Actors(mesh, runtime, deployments), unserve: serveFollow(mesh, agent) }
+  return { runtime, agent, actors: new Actors(mesh, runtime, deployments) }
 }

@@ -1,4 +1,6 @@
+import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import type { GroupMember } from '../../../../actors/jobs/records.ts'
+import { trainingKind } from '../../../../actors/training/job/kind.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 
@@ -28,6 +30,16 @@ export function jobOf(spec: Partial<JobSpec> = {}, voters = ['a', 'b', 'c']): Jo
     voters,
     fingerprint: { count: 100, testCount: 10, shape: [1, 28, 28], classes: 10, digest: 'd' }
   }
+}
+
+export const training = trainingKind({ data: {} })
+
+export function localJob(record: JobRecord, folder: string): LocalJob {
+  return new LocalJob(record, training, folder)
+}
+
+export function tableOf(...jobs: LocalJob[]): Map<string, LocalJob> {
+  return new Map(jobs.map(job => [job.record.job, job]))
 }
 
 /** The trainer `t-NODE` on the first CPU of a node. */

@@ -27,7 +27,8 @@ t.test('a member is called by its host as the tables show it, by its hostname or
 })
 
 t.test('an empty name is no job, though every id begins so', async t => {
-  const jobs = [{ record: { job: 'a1b2', spec: {} } }] as LocalJob[]
-  t.equal(jobNamed(jobs, 'a1'), jobs[0])
+  const job = { record: { job: 'a1b2', spec: {} } } as LocalJob
+  const jobs = new Map([['a1b2', job]])
+  t.equal(jobNamed(jobs, 'a1'), job)
   t.throws(() => jobNamed(jobs, ''), wrong)
 })

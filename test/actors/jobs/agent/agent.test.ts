@@ -5,12 +5,21 @@ import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import { NodeAgent } from '../../../../actors/jobs/agent/agent.ts'
 import { ended } from '../../../../actors/jobs/agent/completion.ts'
+import { jobNamed } from '../../../../actors/jobs/agent/local-job.ts'
+import { submitJob } from '../../../../actors/jobs/agent/submission.ts'
 import { groupRecord } from '../../../../actors/jobs/records.ts'
 import type { Runtime } from '../../../../actors/runtime/index.ts'
 import { jobRecord } from '../../../../actors/training/job/records.ts'
-import { OverloadedError, silentLogger } from '../../../../common/index.ts'
+import { OverloadedError, silentLogger, systemClock } from '../../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../../mesh/index.ts'
-import { jobOf, memberOn } from '../job/jobs.ts'
+import { jobOf, memberOn, training } from '../../training/job/jobs.ts'
+
+/** Stands in for the preparation of a training job, and leaves a folder behind as that does. */
+const prepare: typeof training.prepare = async (spec, { folder }) => {
+  mkdirSync(join(folder, 'model'), { recursive: true })
+  return { spec, fingerprint: jobOf().fingerprint }
+}
+const queued = jobOf({ wait: true }).spec
 
 function world(
   t: Test,
@@ -46,7 +55,7 @@ function world(
     peer: 'a',
     alive: () => ['a'],
     members: () => [],
-    capabilities: none,
+    capabilities: () => undefined,
     handleStream: none,
     onBlackHole: none,
     records,
@@ -58,8 +67,9 @@ function world(
     mesh: mesh as unknown as Mesh,
     runtime: runtime as unknown as Runtime,
     logger: silentLogger,
-    stateDir,
-    data: {}
+    clock: systemClock,
+    folder: join(stateDir, 'jobs'),
+    kinds: [{ ...training, prepare }]
   })
   return { agent, records, stateDir }
 }
@@ -72,17 +82,16 @@ t.test('a job that is given up while it is submitted does not run', async t => {
     giveUp.abort()
     return promise
   })
-  await t.rejects(agent.submit(jobOf(), giveUp.signal), { name: 'AbortedError' })
-  t.ok(records.get('job-control', 'j1/stop'))
+  await t.rejects(submitJob(agent.components, queued, giveUp.signal), { name: 'AbortedError' })
+  t.ok(records.get('job-control', `${records.list('job')[0]!.key}/stop`))
 })
 
 t.test('a job that the mesh does not take leaves no files', async t => {
   const { agent, records, stateDir } = world(t)
-  mkdirSync(join(stateDir, 'jobs', 'j1', 'model'), { recursive: true })
   records.put = () => {
     throw new OverloadedError('this mesh is full')
   }
-  await t.rejects(agent.submit(jobOf()), { name: 'OverloadedError' })
+  await t.rejects(submitJob(agent.components, queued), { name: 'OverloadedError' })
   t.same(readdirSync(join(stateDir, 'jobs')), [])
 })
 
@@ -106,10 +115,10 @@ t.test('the last 50 ended jobs are kept with their folders, and those that anoth
   // What is said of it to the others comes last.
   for (let i = 0; i < 1000 && lasting('job').includes('old1'); i++) await new Promise(resolve => setTimeout(resolve, 10))
   t.equal(folders(), 52)
-  t.throws(() => agent.job('old1'), { name: 'NotFoundError' })
-  t.equal(agent.job('old0').result?.state, 'done')
+  t.throws(() => jobNamed(agent.components.jobs, 'old1'), { name: 'NotFoundError' })
+  t.equal(jobNamed(agent.components.jobs, 'old0').result?.state, 'done')
   learn('late', { after: [{ job: 'old1', exit: 'done' }] })
-  t.equal(agent.job('old1').result?.state, 'done', 'what the mesh still knows of it is learnt again')
+  t.equal(jobNamed(agent.components.jobs, 'old1').result?.state, 'done', 'what the mesh still knows of it is learnt again')
   t.notOk(lasting('job').includes('old1'), 'but that goes soon: it would fill the mesh')
   t.notOk(lasting('job-control').includes('old1/result'))
   t.equal(lasting('job').length, 53)
@@ -130,6 +139,6 @@ t.test('a node that starts again knows the last generation that it had a part in
   const { agent, records } = world(t, undefined, new Map([['job/j1/10', groupRecord.encode(group)]]))
   records.put('job', 'j1', jobRecord.encode(jobOf()))
   agent.start()
-  t.equal(agent.job('j1').group?.generation, 10)
+  t.equal(jobNamed(agent.components.jobs, 'j1').group?.generation, 10)
   await agent.close()
 })

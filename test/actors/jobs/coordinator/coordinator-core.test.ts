@@ -189,7 +189,7 @@ t.test('a job that is given fewer slots goes on with fewer in one generation, an
   const world = running(['a', 'b', 'c'])
   world.most = 2
   const [proposal] = proposals(world.view(() => false))
-  t.match(proposal, { generation: 2, reason: 'gave up 1' })
+  t.match(proposal, { generation: 2, reason: 'released 1' })
   t.same(proposal?.type === 'propose' && proposal.members.map(m => m.node), ['a', 'b'])
   t.same(
     world.effects.filter(e => e.type === 'dismiss'),

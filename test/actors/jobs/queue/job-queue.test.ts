@@ -1,14 +1,14 @@
 import t from 'tap'
 import { ended } from '../../../../actors/jobs/agent/completion.ts'
-import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import type { JobCoordinator } from '../../../../actors/jobs/coordinator/coordinator.ts'
-import { holderOf, JobQueue, type JobQueueInit } from '../../../../actors/jobs/queue/job-queue.ts'
-import { freshAccount } from '../../../../actors/jobs/queue/types.ts'
+import { JobQueue, type JobQueueInit } from '../../../../actors/jobs/queue/job-queue.ts'
+import { freshAccount, holderOf } from '../../../../actors/jobs/queue/types.ts'
 import { silentLogger } from '../../../../common/index.ts'
-import { jobOf } from '../job/jobs.ts'
+import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
 t.test('a job that its actor knows to have ended is not trained again: its end is told anew', async t => {
-  const job = new LocalJob(jobOf(), t.testdir())
+  const job = localJob(jobOf(), t.testdir())
   job.coordinator = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
   const result = ended('done', '')
   const told = Promise.withResolvers<unknown[]>()
@@ -16,24 +16,21 @@ t.test('a job that its actor knows to have ended is not trained again: its end i
     mesh: { alive: () => [], records: { on: () => () => {}, put: () => told.reject(new Error('it was booked as one that runs')) } },
     runtime: { at: () => ({ call: async () => ({ n: 9, account: freshAccount(0), result }) }) },
     logger: silentLogger,
-    jobs: () => [job],
-    job: () => job,
-    skip: () => {},
-    conclude: async (...word: unknown[]) => told.resolve(word)
+    jobs: tableOf(job),
+    completion: { conclude: async (...parameters: unknown[]) => told.resolve(parameters) }
   } as unknown as JobQueueInit)
   queue.maintain(job)
   t.same(await told.promise, [job, result])
 })
 
 t.test('devices whose trainers a coordinator does not know yet stay the job’s; those it has let go of do not', async t => {
-  const job = new LocalJob(jobOf({ trainers: 'all' }), t.testdir())
+  const job = localJob(jobOf({ trainers: 'all' }), t.testdir())
   const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }], held: { 'cpu:0': holderOf(job.record.job) } }
   const share = (trainers: unknown[] | undefined) => {
     job.coordinator = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
     const queue = new JobQueue({
       mesh: { alive: () => ['a'], capabilities: () => capabilities, records: { on: () => () => {} } },
-      jobs: () => [job],
-      job: () => job
+      jobs: tableOf(job)
     } as unknown as JobQueueInit)
     return queue.share(job).slots
   }
@@ -45,7 +42,7 @@ t.test('devices whose trainers a coordinator does not know yet stay the job’s;
 function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]][]) {
   const held: Record<string, string> = {}
   const jobs = given.map(([spec, devices], i) => {
-    const job = new LocalJob({ ...jobOf(spec), job: `job${i}`, submitted: Date.now() + i }, folder)
+    const job = localJob({ ...jobOf(spec), job: `job${i}`, submitted: Date.now() + i }, folder)
     const begun = devices.length > 0
     job.coordinator = { trainers: [], usage: { slots: devices.map(d => `a/cpu:${d}`), begun, refused: [] } } as unknown as JobCoordinator
     job.usage = { n: 1, account: { ...freshAccount(Date.now()), phase: begun ? 'running' : 'waiting' } }
@@ -55,8 +52,7 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
   const devices = [0, 1, 2, 3].map(i => ({ id: `cpu:${i}`, kind: 'cpu', providers: ['cpu'] }))
   const queue = new JobQueue({
     mesh: { alive: () => ['a'], capabilities: () => ({ devices, held }), records: { on: () => () => {} } },
-    jobs: () => jobs,
-    job: (id: string) => jobs.find(job => job.record.job === id)
+    jobs: tableOf(...jobs)
   } as unknown as JobQueueInit)
   queue.slots()
   const shareOf = (job: LocalJob) => queue.share(job).slots.map(({ device }) => Number(device.slice(-1)))

@@ -1,14 +1,14 @@
 import { join } from 'node:path'
 import t from 'tap'
-import { LocalJob, type LocalTrainer } from '../../../../actors/jobs/agent/local-job.ts'
-import { LocalTrainers } from '../../../../actors/jobs/agent/local-trainers.ts'
+import type { LocalWorker } from '../../../../actors/jobs/agent/local-job.ts'
+import { LocalWorkers } from '../../../../actors/jobs/agent/local-workers.ts'
 import { slotName } from '../../../../actors/jobs/coordinator/members.ts'
 import type { TrainerInit } from '../../../../actors/training/trainer/definition.ts'
 import { DeadlineError } from '../../../../common/index.ts'
-import { jobOf } from '../job/jobs.ts'
+import { jobOf, localJob, training } from '../../training/job/jobs.ts'
 
 t.test('a trainer that stands still has all the time it needs to hash its state; one that does not is ended', async t => {
-  const job = new LocalJob(jobOf(), join(t.testdir(), 'jobs'))
+  const job = localJob(jobOf(), join(t.testdir(), 'jobs'))
   t.teardown(() => job.journal.flush())
   const crashed: string[] = []
   const add = (slot: string, late: string) => {
@@ -16,12 +16,12 @@ t.test('a trainer that stands still has all the time it needs to hash its state;
       if (method === late && deadline < 60_000) throw new DeadlineError(`${method} takes a minute`)
       return method === 'frozen' ? { trainer: slot } : undefined
     }
-    const host = { ready: true, call, crash: (why: string) => crashed.push(`${slot}: ${why}`) } as unknown as LocalTrainer['host']
-    job.trainers.set(slot, { slot, device: slot, trainer: slot, host })
+    const host = { ready: true, call, crash: (why: string) => crashed.push(`${slot}: ${why}`) } as unknown as LocalWorker['host']
+    job.workers.set(slot, { slot, lease: undefined as never, trainer: slot, host })
   }
   add('large', 'frozen')
   add('stuck', 'freeze')
-  const trainers = new LocalTrainers({ mesh: { peer: 'a' } } as ConstructorParameters<typeof LocalTrainers>[0])
+  const trainers = new LocalWorkers({ mesh: { peer: 'a' } } as ConstructorParameters<typeof LocalWorkers>[0])
   t.match(await trainers.freeze(job, 2), { trainers: [{ trainer: 'large' }] })
   t.same(crashed, ['stuck: it hung and was killed: it did not answer within 1.5 s when its group changed'])
 })
@@ -37,11 +37,15 @@ t.test('trainers listen where their node does, and announce its given hosts with
     ledger: { lease: () => ({ release() {} }) },
     spawn: (_: unknown, _name: string, init: TrainerInit) => void spawned.push(init)
   }
-  const files = { fetchModel: async () => {}, resumePaths: async () => undefined }
-  const trainers = new LocalTrainers({ mesh, runtime, files, announce: ['/ip4/203.0.113.7/tcp/4001'] } as unknown as ConstructorParameters<
-    typeof LocalTrainers
-  >[0])
-  const job = { record: jobOf(), folder: '/', trainers: new Map() } as unknown as Parameters<LocalTrainers['start']>[0]
+  const files = { fetchInputs: async () => {} }
+  const trainers = new LocalWorkers({
+    mesh,
+    runtime,
+    files,
+    closed: new AbortController().signal,
+    announce: ['/ip4/203.0.113.7/tcp/4001']
+  } as unknown as ConstructorParameters<typeof LocalWorkers>[0])
+  const job = { record: jobOf(), kind: training, folder: '/', workers: new Map() } as unknown as Parameters<LocalWorkers['start']>[0]
   await trainers.start(job, slotName({ node: 'a', device: 'cpu:0' }), 'cpu:0')
   t.match(spawned[0], { listen: ['/ip4/172.17.0.2/tcp/0', '/ip4/127.0.0.1/tcp/0'], announce: ['/ip4/203.0.113.7/tcp/0'] })
 })

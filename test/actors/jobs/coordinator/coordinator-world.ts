@@ -4,7 +4,7 @@ import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Slot } from
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { createRng } from '../../../../common/index.ts'
-import { jobOf, memberOn } from './jobs.ts'
+import { jobOf, memberOn } from '../../training/job/jobs.ts'
 
 const random = createRng(1)
 const begin = { step: 0, epoch: 0, position: 0 }
@@ -24,6 +24,7 @@ export class World {
     this.nodes = nodes
     this.most = typeof spec.trainers === 'number' ? spec.trainers : Number.POSITIVE_INFINITY
     this.state = createCoordinator(jobOf(spec), synchronous, false, { now: 0, random })
+    this.state.waitForSlowNodes = spec.scaleLr ?? false
     this.view()
   }
 

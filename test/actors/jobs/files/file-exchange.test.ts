@@ -1,13 +1,13 @@
 import { existsSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
 import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { NotFoundError, silentLogger } from '../../../../common/index.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { Meshes } from '../../runtime/meshes.ts'
-import { jobOf } from '../job/jobs.ts'
+import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
 const name = 'checkpoints/00000001/manifest.json'
 
@@ -71,7 +71,7 @@ t.test('after a restart of the whole mesh a job waits for the node that holds a 
   reader.mesh.alive = () => ['a']
   t.match(await reader.files.beginning(reader.job), { step: 0 }, 'one that is known to be dead is not waited for')
   reader.mesh.missing = () => ['b']
-  const waits = { name: 'UnreachableError', message: 'waits for node b, which holds checkpoint 00000002' }
+  const waits = { name: 'UnreachableError', message: 'waiting for node b, which holds checkpoint 00000002' }
   await t.rejects(reader.files.beginning(reader.job), waits)
   await offer(reader, 1)
   await t.rejects(reader.files.beginning(reader.job), waits)
@@ -84,8 +84,7 @@ t.test('a model is offered once another node has a copy of it', async t => {
   const [other, holder] = await readerAndHolder(t)
   mkdirSync(holder.job.folder, { recursive: true })
   writeFileSync(join(holder.job.folder, 'model.onnx'), 'a model')
-  other.files.start()
-  t.teardown(() => other.files.close())
+  for (const stop of other.files.start()) t.teardown(stop)
   await holder.files.offer(holder.job, ['model.onnx'])
   t.ok(existsSync(join(other.job.folder, 'model.onnx')))
 })
@@ -128,16 +127,15 @@ async function readerAndHolder(t: Test): Promise<[Party, Party]> {
   t.testdir({ a: {}, b: {} })
   const [reader, holder] = ['a', 'b'].map(peer => {
     const folder = join(t.testdirName, peer)
-    const job = new LocalJob(jobOf(), folder)
+    const job = localJob(jobOf(), folder)
     const mesh = { ...meshes.node(peer).mesh } as unknown as Mesh
-    const files = new Files({ mesh, logger: silentLogger, folder, job: () => job })
+    const files = new Files({ mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: new AbortController().signal })
     t.teardown(async () => await job.journal.flush())
     return { job, mesh, files, folder }
   }) as [Party, Party]
   // Not among the keepers of copies: one that is under way would be written into a folder that is being removed.
   holder.mesh.alive = () => ['a']
-  holder.files.start()
-  t.teardown(() => holder.files.close())
+  for (const stop of holder.files.start()) t.teardown(stop)
   return [reader, holder]
 }
 

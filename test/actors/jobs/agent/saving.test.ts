@@ -2,12 +2,12 @@
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
-import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from '../../../../actors/jobs/agent/saving.ts'
 import type { Files } from '../../../../actors/jobs/files/file-exchange.ts'
 import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
-import { jobOf } from '../job/jobs.ts'
+import { jobOf, localJob } from '../../training/job/jobs.ts'
 
 // A clock's timers keep no process alive; a node's sockets do.
 const alive = setInterval(() => {}, 1000)
@@ -16,8 +16,8 @@ t.teardown(() => clearInterval(alive))
 /** Stops node a of a, b and c. `staying` are the nodes that stay, and `trainers` is undefined if no coordinator answers. */
 async function end(t: Test, init: { staying: string[]; trainers?: string[]; silent?: string[]; voters?: string[] }): Promise<string> {
   const said: string[] = []
-  const job = new LocalJob(jobOf(), t.testdir())
-  job.trainers.set('a/cpu:0', { slot: 'a/cpu:0', device: 'cpu:0', trainer: 't-a', host: undefined as never })
+  const job = localJob(jobOf(), t.testdir())
+  job.workers.set('a/cpu:0', { slot: 'a/cpu:0', lease: undefined as never, trainer: 't-a', host: undefined as never })
   const answer = async (method: string, node: string) => {
     if (init.silent?.includes(node)) throw new UnreachableError(`${node} is gone`)
     if (method === 'stays') return init.staying.includes(node)
@@ -55,7 +55,7 @@ t.test('when the whole mesh stops, the log names the nodes that the job needs in
 t.test('the newest checkpoint of a job that is not training is copied, unless a node that stays has it or a newer one', async t => {
   const blocksOf = (checkpoint: string) => partsOf(checkpoint).map(name => ({ name, cid: 'c', bytes: 1 }))
   const awaited = async (elsewhere: string): Promise<string[]> => {
-    const job = new LocalJob(jobOf(), t.testdir())
+    const job = localJob(jobOf(), t.testdir())
     for (const block of blocksOf('00000007')) job.files.set(block.name, block)
     const names: string[] = []
     await copyBeforeShutdown(job, ['b'], {

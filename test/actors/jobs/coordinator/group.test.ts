@@ -5,7 +5,7 @@ import { groupRecord, type VoterReport } from '../../../../actors/jobs/records.t
 import { jobRecord } from '../../../../actors/training/job/records.ts'
 import { createRng, MAX_TRAINERS, MalformedError, UnreachableError } from '../../../../common/index.ts'
 import { MAX_VALUE_BYTES } from '../../../../mesh/agreement/index.ts'
-import { jobOf, memberOn } from './jobs.ts'
+import { jobOf, memberOn } from '../../training/job/jobs.ts'
 
 const start = { step: 0, epoch: 0, position: 0 }
 

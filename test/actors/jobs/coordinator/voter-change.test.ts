@@ -1,6 +1,6 @@
 import t from 'tap'
+import { JobVoters } from '../../../../actors/jobs/agent/voters.ts'
 import {
-  catchUp,
   composeVoterChange,
   hasStarted,
   hasTrainers,
@@ -8,7 +8,7 @@ import {
   type VoterChange
 } from '../../../../actors/jobs/coordinator/voter-change.ts'
 import { type GroupRecord, groupRecord, type VoterReport } from '../../../../actors/jobs/records.ts'
-import { jobOf, memberOn } from './jobs.ts'
+import { jobOf, localJob, memberOn, tableOf } from '../../training/job/jobs.ts'
 
 const running: GroupRecord = {
   job: 'j1',
@@ -66,14 +66,12 @@ t.test('voters are replaced only if the job then tolerates more failures', async
 })
 
 t.test('generations are learned from live nodes when their voters are gone', async t => {
-  let latest: GroupRecord | undefined
+  const job = localJob(jobOf(), t.testdir())
   const learn = async (key: string, asked: string[]) => {
     const generation = Number(key.split('/').at(-1))
     return asked.includes('z') && generation <= 3 ? { value: groupRecord.encode({ ...running, generation }), forced: false } : undefined
   }
-  const learned = (group: GroupRecord): void => {
-    latest = group
-  }
-  await catchUp({ job: jobOf(), agreement: { learn }, latest: () => latest, learned, peers: ['y', 'z'], timeoutMs: 1000 })
-  t.equal(latest?.generation, 3)
+  const node = { mesh: { agreement: { learn } }, jobs: tableOf(job) } as unknown as ConstructorParameters<typeof JobVoters>[0]
+  await new JobVoters(node).catchUp(job, ['y', 'z'], {})
+  t.equal(job.group?.generation, 3)
 })

@@ -1,13 +1,13 @@
 // How a job comes to its end: here, who writes its last checkpoint.
 import t from 'tap'
-import { JobCompletion, type JobCompletionInit } from '../../../../actors/jobs/agent/completion.ts'
-import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
+import type { AgentContext } from '../../../../actors/jobs/agent/local-job.ts'
 import { evaluatorsOf } from '../../../../actors/jobs/coordinator/group.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
-import { jobOf, memberOn } from '../job/jobs.ts'
+import { jobOf, localJob, memberOn } from '../../training/job/jobs.ts'
 
 t.test('where the evaluator has no state yet, the next trainer writes the checkpoint', async t => {
-  const job = new LocalJob(jobOf(), t.testdir())
+  const job = localJob(jobOf(), t.testdir())
   const trainers = ['a', 'b', 'c'].map(node => memberOn(node))
   const order = evaluatorsOf(
     job.record.job,
@@ -23,7 +23,7 @@ t.test('where the evaluator has no state yet, the next trainer writes the checkp
         return { name: '00000007', step: 7 }
       }
     })
-    return new JobCompletion({ runtime: { at }, logger: silentLogger } as unknown as JobCompletionInit)
+    return new JobCompletion({ runtime: { at }, logger: silentLogger } as unknown as AgentContext)
   }
   t.same(await completion(order.slice(1)).checkpoint(job, trainers), { name: '00000007', step: 7 })
   t.same(asked, order.slice(0, 2))

@@ -1,56 +1,73 @@
 import t from 'tap'
-import { type CoordinatorPorts, JobCoordinator } from '../../../../actors/jobs/coordinator/coordinator.ts'
-import { type GroupRecord, groupRecord, type Heartbeat, voterReport } from '../../../../actors/jobs/records.ts'
+import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { JobVoters } from '../../../../actors/jobs/agent/voters.ts'
+import { type CoordinatorComponents, JobCoordinator } from '../../../../actors/jobs/coordinator/coordinator.ts'
+import type { Share } from '../../../../actors/jobs/coordinator/state.ts'
+import { type GroupRecord, groupRecord, type Heartbeat, type Start, voterReport } from '../../../../actors/jobs/records.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { encodeAgreement } from '../../../../mesh/agreement/codec.ts'
-import { createAgreement, type ProposeOptions } from '../../../../mesh/agreement/index.ts'
+import { type Agreement, createAgreement, type ProposeOptions } from '../../../../mesh/agreement/index.ts'
 import { groupOf } from '../../../../mesh/agreement/state.ts'
-import { jobOf, memberOn } from './jobs.ts'
+import { jobOf, memberOn, tableOf, training } from '../../training/job/jobs.ts'
 
 const unused = (): never => {
   throw new Error('an asynchronous job asks for no agreement')
 }
 
-/** The actor of a job on one node, on a clock that the test moves: of a gossip job, or a synchronous one where `own` has its group. */
-function world(trainers: number, own: Partial<CoordinatorPorts> = {}) {
+interface Environment {
+  self?: string
+  alive?: string[]
+  left?: string[]
+  share?: Share
+  /** The job's group. A job without one is asynchronous. */
+  group?: GroupRecord
+  agreement?: Pick<Agreement, 'propose' | 'learn' | 'decided'>
+  resumePoint?(): Promise<Start>
+}
+
+/** Creates a job's coordinator on a fake node whose clock the test advances. */
+function world(trainers: number, own: Environment = {}) {
   let now = 0
   const told: string[] = []
   const logged: string[] = []
   const dismissed: { slot: string; leaves: boolean; resolve(): void }[] = []
   const timers = new Set<{ at: number; callback: () => void }>()
-  const ports: CoordinatorPorts = {
+  const record = jobOf({ strategy: own.group === undefined ? 'gossip' : 'allreduce', trainers })
+  const job = { record, outline: training.describe(record), group: own.group, workers: new Map() } as unknown as LocalJob
+  job.add = event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type))
+  const call = async (method: string, request: { slot: string; leaves: boolean }) => {
+    if (method === 'dismiss') await new Promise<void>(resolve => dismissed.push({ ...request, resolve }))
+  }
+  const share = () => ({ slots: ['a', 'b'].slice(0, trainers).map(node => ({ node, device: 'cpu:0', free: false })), fit: [] })
+  const node = {
     clock: {
       now: () => now,
-      setTimer(delay, callback) {
+      setTimer(delay: number, callback: () => void) {
         const timer = { at: now + delay, callback }
         timers.add(timer)
         return () => timers.delete(timer)
       }
     },
-    random: createRng('job-actor'),
     logger: silentLogger,
-    agreement: { propose: unused, learn: unused, decided: unused },
-    alive: () => ['a', 'b'],
-    staying: () => ports.alive(),
-    left: () => [],
-    hostName: peer => `host-${peer}`,
-    self: 'a',
-    inherited: false,
-    share: () => ({ slots: ['a', 'b'].slice(0, trainers).map(node => ({ node, device: 'cpu:0', free: false })), fit: [] }),
-    requeue: async () => {},
-    group: () => undefined,
-    start: async () => {},
-    dismiss: request => new Promise(resolve => dismissed.push({ ...request, resolve })),
-    decided: () => {},
-    emit: event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type)),
-    fail: () => told.push('failed'),
-    resumePoint: async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' }),
-    ...own
-  }
-  const synchronous = own.group !== undefined
-  const actor = new JobCoordinator(jobOf({ strategy: synchronous ? 'allreduce' : 'gossip', trainers }), synchronous, ports)
+    jobs: tableOf(job),
+    mesh: {
+      peer: own.self ?? 'a',
+      agreement: own.agreement ?? { propose: unused, learn: unused, decided: unused },
+      alive: () => own.alive ?? ['a', 'b'],
+      members: () => (own.left ?? []).map(peer => ({ peer, state: 'left' })),
+      missing: () => [],
+      capabilities: () => undefined,
+      hostName: (peer: string) => `host-${peer}`
+    },
+    runtime: { at: () => ({ call }), voters: () => [] },
+    queue: { share: () => own.share ?? share() },
+    completion: { fail: () => told.push('failed'), checkpoint: async () => undefined },
+    files: { beginning: own.resumePoint ?? (async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' })) }
+  } as unknown as CoordinatorComponents & ConstructorParameters<typeof JobVoters>[0]
+  const actor = new JobCoordinator(job, { ...node, voters: new JobVoters(node) })
   return {
     actor,
+    job,
     told,
     logged,
     dismissed,
@@ -208,7 +225,7 @@ const grouped = (more: Partial<GroupRecord> = {}): GroupRecord => ({
 t.test('who is yet to take the state over is not among those that train', async t => {
   const group = grouped()
   const agreement = { propose: unused, learn: async () => undefined, decided: unused }
-  const { actor, pass, enrol } = world(2, { group: () => group, agreement })
+  const { actor, pass, enrol } = world(2, { group, agreement })
   await actor.begin()
   enrol('a', '', { ready: true, generation: 1, step: 38 })
   enrol('b', '', { ready: true, generation: 1 })
@@ -225,21 +242,19 @@ t.test('a vote that one who has left had asked for does not block the next gener
   const value = groupRecord.encode(grouped({ generation: 2, members: [memberOn('b')] }))
   const ballot = { round: 1, peer: 'a', nonce: 1 }
   agreement.receive('a', encodeAgreement({ kind: 'accept', key: 'job/j1/2', ballot, group: groupOf(['a', 'b']), value }))
-  const decided: GroupRecord[] = []
   const group = grouped()
-  const { actor, pass, enrol } = world(2, {
+  const { job, actor, pass, enrol } = world(2, {
     self: 'b',
-    alive: () => ['b'],
-    left: () => ['a'],
-    group: () => group,
-    decided: g => void decided.push(g),
+    alive: ['b'],
+    left: ['a'],
+    group,
     agreement: { propose: (key, options) => agreement.propose(key, options), learn: async () => undefined, decided: unused }
   })
   await actor.begin()
   enrol('b', '', { ready: true, generation: 1, step: 40 })
   await pass(2000)
   await pass(0)
-  t.match(decided, [{ generation: 2, members: [{ trainer: 't-b' }] }])
+  t.match(job.group, { generation: 2, members: [{ trainer: 't-b' }] })
   actor.end()
   await agreement.stop()
 })
@@ -252,7 +267,7 @@ t.test('a node that is about to end is no voter of what comes', async t => {
     asked.push(groupRecord.decode(await choose([{ peer: 'a', report: voterReport.encode({ trainers: [state] }) }])))
     throw new Error('enough is known')
   }
-  const { actor, pass, enrol } = world(2, { group: () => group, agreement: { propose, learn: async () => undefined, decided: unused } })
+  const { actor, pass, enrol } = world(2, { group, agreement: { propose, learn: async () => undefined, decided: unused } })
   await actor.begin()
   for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 1, step: 40 })
   await pass(2000)
@@ -271,10 +286,10 @@ t.test('where all voters have left, others take their place', async t => {
   }
   const { actor, pass, enrol } = world(1, {
     self: 'b',
-    alive: () => ['b'],
-    left: () => ['a'],
-    share: () => ({ slots: [{ node: 'b', device: 'cpu:0', free: false }], fit: [] }),
-    group: () => group,
+    alive: ['b'],
+    left: ['a'],
+    share: { slots: [{ node: 'b', device: 'cpu:0', free: false }], fit: [] },
+    group,
     agreement: { propose, learn: async () => undefined, decided: unused }
   })
   await actor.begin()
@@ -297,6 +312,6 @@ t.test('while it cannot be said where a job begins its trainers wait, and that i
   await pass(2000)
   for (; tries < 4; await pass(100)) t.same(enrol('a', '', { ready: true, generation: 0 }), {})
   t.match(enrol('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000020' })
-  t.same(logged, ['does not begin yet: waits for node b'])
+  t.same(logged, ['the job cannot start yet: waits for node b'])
   actor.end()
 })

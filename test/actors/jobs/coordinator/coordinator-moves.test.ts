@@ -60,7 +60,7 @@ t.test('trainers that voted for a generation which nobody decided do not stand s
   const world = running(['a', 'b'])
   t.same(proposals(world.pass(3000)), [])
   world.enrol('a', { generation: 1, fence: 2 })
-  t.match(proposals(world.step({ type: 'tick' })), [{ generation: 2, reason: 'stood still' }])
+  t.match(proposals(world.step({ type: 'tick' })), [{ generation: 2, reason: 'an earlier vote was not completed' }])
 })
 
 t.test('a trainer whose device is for another job hands its state on before it goes', async t => {
@@ -75,7 +75,7 @@ t.test('a trainer whose device is for another job hands its state on before it g
   world.state.group!.resume = { step: 70, epoch: 0, position: 0, hash: 'h', from: ['t-a'] }
   t.same(proposals(world.pass(1000)), [], 'b is yet to take it over')
   world.enrol('b', { generation: 2, step: 70 })
-  t.match(proposals(world.step({ type: 'tick' })), [{ members: [{ node: 'b' }], reason: 'gave up 1' }])
+  t.match(proposals(world.step({ type: 'tick' })), [{ members: [{ node: 'b' }], reason: 'released 1' }])
 
   const alone = new World(['a'], { trainers: 1 }, false)
   alone.view(() => false)

@@ -2,13 +2,12 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { forgetOrphanedRegisters, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/jobs/files/cleanup.ts'
-import { jobOf } from '../job/jobs.ts'
+import { jobOf, localJob } from '../../training/job/jobs.ts'
 
 t.test('all but the newest four checkpoints are removed once nobody has read them for a minute', async t => {
   let now = 0
-  const job = new LocalJob(jobOf(), t.testdir())
+  const job = localJob(jobOf(), t.testdir())
   const old = new OldCheckpoints({ now: () => now, setTimer: () => () => {} })
   for (const checkpoint of [1, 2, 3, 4, 5, 6]) {
     mkdirSync(join(job.folder, `checkpoints/${checkpoint}`), { recursive: true })
@@ -48,7 +47,7 @@ t.test('all but the newest four checkpoints are removed once nobody has read the
 t.test('folders of jobs that nobody knows go when nothing has been written there for long', async t => {
   const names = ['known', 'unknown', 'written', 'recent', 'j1']
   const folder = t.testdir({ known: {}, unknown: {}, written: { 'events.jsonl': '' }, recent: {}, j1: {} })
-  const job = new LocalJob(jobOf(), folder)
+  const job = localJob(jobOf(), folder)
   job.result = { state: 'done', message: '', step: 6, samples: 6, finished: 0 }
   t.same(await markEnded(folder, name => (name === 'j1' ? job : undefined)), [job])
   const monthAgo = Date.now() / 1000 - 30 * 86_400
@@ -64,7 +63,7 @@ t.test('folders of jobs that nobody knows go when nothing has been written there
 })
 
 t.test('a job that has ended is one also where its folder takes no mark, as on a full disk', async t => {
-  const job = new LocalJob(jobOf(), t.testdir({ j1: { ended: {} } }))
+  const job = localJob(jobOf(), t.testdir({ j1: { ended: {} } }))
   job.result = { state: 'done', message: '', step: 6, samples: 6, finished: 0 }
   t.same(await markEnded(t.testdirName, () => job), [job])
   await job.journal.flush()

@@ -1,14 +1,14 @@
 import t from 'tap'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { checkEnoughDevices, resolveAfter } from '../../../../actors/jobs/agent/submission.ts'
 import { book } from '../../../../actors/jobs/queue/account-core.ts'
 import { type After, cycleFrom, type Exit, readinessOf } from '../../../../actors/jobs/queue/after-core.ts'
 import { AGING_INTERVAL_MS, MAX_PRIORITY } from '../../../../actors/jobs/queue/limits.ts'
 import { plan, serves } from '../../../../actors/jobs/queue/plan-core.ts'
 import { freshAccount, type QueuedJob } from '../../../../actors/jobs/queue/types.ts'
-import { checkEnoughDevices, resolveAfter } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
-import { createRng, NotFoundError } from '../../../../common/index.ts'
-import { jobOf as recordOf } from '../job/jobs.ts'
+import { createRng } from '../../../../common/index.ts'
+import { jobOf as recordOf } from '../../training/job/jobs.ts'
 import { gpuOf, jobOf, QueueMesh, STEP, slotsOf } from './mesh.ts'
 
 const seed = Number(process.env['SEED'] ?? 1)
@@ -239,15 +239,15 @@ t.test(
     )
     refused({ where: { region: 'eu' } }, /^2 trainers need as many devices with region=eu: this mesh of 3 nodes has 1, 1 too few; /)
     refused({ trainers: { min: 4, max: 9 } }, /^4 trainers need as many devices: this mesh of 3 nodes has 3, 1 too few; /)
-    const jobs = {
-      job: (id: string) => {
-        if (id !== 'first') throw new NotFoundError(`no job is named ${id}`)
-        return { record: { job: 'j-1' }, result: { state: 'failed' } } as unknown as LocalJob
-      }
-    }
+    const failed = { record: { job: 'j-1', spec: { name: 'first' } }, result: { state: 'failed' } } as unknown as LocalJob
+    const jobs = new Map([['j-1', failed]])
     t.same(resolveAfter([{ job: 'first', exit: 'any' }], jobs), [{ job: 'j-1', exit: 'any' }])
     const after = (job: string) => () => resolveAfter([{ job, exit: 'done' }], jobs)
     t.throws(after('first'), { name: 'InvalidParametersError', message: /job j-1 has already ended \(failed\).*--after first:any/ })
-    t.throws(after('nobody'), { name: 'InvalidParametersError', exitCode: 2, message: '--after nobody: no job is named nobody' })
+    t.throws(after('nobody'), {
+      name: 'InvalidParametersError',
+      exitCode: 2,
+      message: '--after nobody: no job is named nobody; known: j-1'
+    })
   }
 )

@@ -1,0 +1,182 @@
+import { setTimeout as sleep } from 'node:timers/promises'
+import { NotFoundError, UnreachableError } from '../../../common/index.ts'
+import { Coordinator } from '../actors.ts'
+import { readJobRecord } from '../compatibility.ts'
+import { absentHistoryWarning } from '../events/absent-history.ts'
+import { follow } from '../events/follow.ts'
+import { eventWithHostNames } from '../events/host-names.ts'
+import { samplesOf } from '../records.ts'
+import {
+  type AnyJobStatus,
+  type CallOptions,
+  isFinal,
+  type JobEvent,
+  type JobFile,
+  type JobRecovery,
+  type TrainerStatus
+} from '../types.ts'
+import type { WorkerState } from '../worker.ts'
+import type { AgentComponents } from './agent.ts'
+import { jobNamed, type LocalJob } from './local-job.ts'
+import { submitJob } from './submission.ts'
+
+/** Implements the part of a node's API that is about jobs. `NodeService` documents the methods. */
+export class JobService<Status extends AnyJobStatus> {
+  readonly #node: AgentComponents
+
+  constructor(node: AgentComponents) {
+    this.#node = node
+  }
+
+  submit(spec: unknown, options: CallOptions = {}): Promise<{ job: string; warnings: string[] }> {
+    return submitJob(this.#node, spec, options.signal)
+  }
+
+  async jobs(): Promise<Status[]> {
+    return await Promise.all(
+      [...this.#node.jobs.values()].sort((a, b) => a.record.submitted - b.record.submitted).map(job => this.#status(job))
+    )
+  }
+
+  async job(id: string): Promise<Status> {
+    return await this.#status(await this.#find(id))
+  }
+
+  async *follow(id: string, options: CallOptions & { from?: number; live?: boolean } = {}): AsyncIterable<JobEvent> {
+    const job = await this.#find(id)
+    let skip = options.from ?? 0
+    let final = false
+    const { mesh, closed: closing } = this.#node
+    const signal = options.signal === undefined ? closing : AbortSignal.any([options.signal, closing])
+    const warning = absentHistoryWarning(mesh, job)
+    if (warning !== undefined && skip-- <= 0) yield eventWithHostNames(warning, mesh)
+    for await (const event of follow(mesh, job, { ...options, signal })) {
+      if (event.type === 'state' && isFinal(event.state)) {
+        final = true
+        // The event may arrive before the result record. A caller that sees a final state must also see it in the job's status.
+        await waitForResult(job, signal, 5000)
+      }
+      if (skip-- > 0) continue
+      yield eventWithHostNames(event, mesh)
+    }
+    if (closing.aborted && !final)
+      throw new UnreachableError(`this node is closing; job ${job.record.job} continues on the other nodes, or when this node restarts`)
+    // The node whose journal holds the final event may have died since, but the result record is replicated.
+    if (!final && job.result !== undefined) {
+      const { state, message } = job.result
+      yield { type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
+    }
+  }
+
+  async stop(id: string, options: CallOptions = {}): Promise<void> {
+    const job = await this.#find(id)
+    if (job.result !== undefined) return
+    this.#node.completion.requestStop(job.record.job)
+    const { closed: closing } = this.#node
+    await waitForResult(job, options.signal === undefined ? closing : AbortSignal.any([options.signal, closing]))
+    if (closing.aborted && job.result === undefined)
+      throw new UnreachableError(`this node is closing before job ${job.record.job} has ended`)
+  }
+
+  async files(id: string): Promise<JobFile[]> {
+    return this.#node.files.list(await this.#find(id))
+  }
+
+  async *file(id: string, name: string, options: CallOptions = {}): AsyncIterable<Uint8Array> {
+    yield* this.#node.files.read(await this.#find(id), name, options.signal)
+  }
+
+  async recoverJob(id: string, options: CallOptions & { force: boolean }): Promise<JobRecovery> {
+    return await this.#node.voters.recover(await this.#find(id), options)
+  }
+
+  /** Returns the status of each worker on this node. */
+  protected async workers(): Promise<TrainerStatus[]> {
+    const locals = [...this.#node.jobs.values()].flatMap(job => [...job.workers.values()].map(t => ({ job: job.record.job, ...t })))
+    return await Promise.all(
+      locals.map(async ({ job, slot, host }) => {
+        const status: TrainerStatus = { job, slot, pid: host.pid ?? 0, state: host.phase, step: 0 }
+        if (!host.ready) return status
+        try {
+          const { phase, progress, channels, eventLoopDelay } = (await host.call('status', null, this.#node.mesh.peer, {
+            deadline: 1000
+          })) as WorkerState
+          return { ...status, state: phase, step: progress.step, channels, eventLoopDelay }
+        } catch {
+          // A worker that is busy or has just exited is listed with what its node knows.
+          return status
+        }
+      })
+    )
+  }
+
+  /** Looks up a job. It retries for two seconds, because the record of a job that was just submitted elsewhere may still be in flight. */
+  async #find(id: string): Promise<LocalJob> {
+    for (let attempt = 0; ; attempt++) {
+      try {
+        return jobNamed(this.#node.jobs, id)
+      } catch (error) {
+        if (!(error instanceof NotFoundError)) throw error
+        // The job may exist in a form that this release cannot read. Reading it then throws the reason.
+        const records = this.#node.mesh.records.list('job').filter(record => record.key.startsWith(id))
+        if (records.length === 1) readJobRecord(records[0]!.key, records[0]!.payload, this.#node.kinds)
+        if (attempt >= 20) throw error
+        await sleep(100)
+      }
+    }
+  }
+
+  async #status(job: LocalJob): Promise<Status> {
+    const { mesh, runtime, queue } = this.#node
+    const { record, result, group } = job
+    const { epochSize } = job.outline
+    const status = {
+      job: record.job,
+      ...(record.kind !== undefined && { kind: record.kind }),
+      spec: record.spec,
+      state: result?.state ?? (job.stopping ? 'stopping' : 'starting'),
+      generation: group?.generation ?? 0,
+      members: group?.members.map(m => ({ trainer: m.trainer, peer: m.node })) ?? [],
+      step: result?.step ?? group?.resume.step ?? 0,
+      epoch: group?.resume.epoch ?? 0,
+      samples: result?.samples ?? (group === undefined ? 0 : samplesOf(group.resume, epochSize)),
+      epochSize,
+      deviceSeconds: Math.round((job.usage?.account.used ?? 0) / 1000),
+      preempted: job.usage?.account.preempted ?? 0,
+      submitted: record.submitted
+    } as Status
+    if (result !== undefined) {
+      if (result.message !== '') status.message = mesh.withHostNames(result.message)
+      if (result.loss !== undefined) status.loss = result.loss
+      if (result.accuracy !== undefined) status.accuracy = result.accuracy
+      status.finished = result.finished
+      if (result.checkpoint !== undefined) status.checkpoint = result.checkpoint
+      status.epoch = epochSize > 0 ? Math.floor(result.samples / epochSize) : 0
+      return status
+    }
+    try {
+      const reported = await runtime.at(Coordinator, record.job).call('status', null, { deadline: 1500, idempotent: true })
+      const { state, message, progress, ...metrics } = reported
+      Object.assign(status, metrics, { step: progress.step, epoch: progress.epoch })
+      if (!job.stopping) status.state = state
+      if (message !== '') status.message = mesh.withHostNames(message)
+      if (state === 'paused') status.samplesPerSecond = 0
+      else if (state !== 'running') delete status.samplesPerSecond
+    } catch {
+      // The coordinator is unreachable or is moving to another node, so the status comes from what this node knows.
+      const waits = queue.waits(job)
+      if (waits !== undefined) Object.assign(status, { state: 'waiting', message: mesh.withHostNames(waits) })
+      else if (!job.stopping && (group !== undefined || job.usage?.account.begun)) {
+        const coordinator = mesh.hostName(runtime.owner(Coordinator.name, record.job))
+        Object.assign(status, { state: 'running', samplesPerSecond: 0, message: `the job's coordinator on ${coordinator} does not answer` })
+      }
+    }
+    return status
+  }
+}
+
+/** Waits until the job's result is known, `signal` is aborted, or the timeout has passed. */
+async function waitForResult(job: LocalJob, signal: AbortSignal, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
+  const until = performance.now() + timeoutMs
+  while (job.result === undefined && !signal.aborted && performance.now() < until) await sleep(20)
+}

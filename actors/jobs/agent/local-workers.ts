@@ -1,0 +1,115 @@
+import { DeadlineError, NotFoundError } from '../../../common/index.ts'
+import { Coordinator } from '../actors.ts'
+import { slotName } from '../coordinator/members.ts'
+import type { Files } from '../files/file-exchange.ts'
+import { holderOf } from '../queue/types.ts'
+import type { VoterReport } from '../records.ts'
+import type { FrozenState, WorkerInit } from '../worker.ts'
+import type { AgentContext, LocalJob } from './local-job.ts'
+
+/** A healthy worker freezes at once. One that does not confirm in this time is killed, which guarantees that it takes no more steps. */
+const FREEZE_TIMEOUT_MS = 1500
+/** How long a leaving worker may take to hand over its state. */
+export const LEAVE_TIMEOUT_MS = 15_000
+
+export interface LocalWorkersInit extends AgentContext {
+  files: Files
+  /** The multiaddrs at which other nodes reach this machine. */
+  announce?: string[]
+}
+
+/** Starts, freezes and stops this node's worker processes. Each one leases a device, which no other worker or actor can then use. */
+export class LocalWorkers {
+  readonly #init: LocalWorkersInit
+
+  constructor(init: LocalWorkersInit) {
+    this.#init = init
+  }
+
+  /**
+   * Starts a worker of `job` on a device.
+   *
+   * @throws OverloadedError if the device is leased, or NotFoundError if the device does not exist or the job has ended
+   */
+  async start(job: LocalJob, slot: string, device: string): Promise<void> {
+    const { mesh, runtime, announce, files, closed } = this.#init
+    const { record, kind, folder } = job
+    const id = record.job
+    if (job.workers.has(slot)) return
+    const found = mesh.capabilities(mesh.peer)?.devices.find(d => d.id === device)
+    if (found === undefined || slotName({ node: mesh.peer, device }) !== slot) throw new NotFoundError(`this node has no device ${device}`)
+    const lease = runtime.ledger.lease(device, holderOf(id), { itself: true })
+    try {
+      await files.fetchInputs(job)
+      if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
+      // Workers listen on any free port of their node's interfaces.
+      const listen = [...new Set(mesh.host.listening().map(anyPort))]
+      const init: WorkerInit = { job: kind.records.encode(record), slot, folder, listen, announce: announce?.map(anyPort) }
+      const { argument, env } = kind.launch?.(record, found, folder) ?? {}
+      const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
+      const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
+      job.workers.set(slot, { slot, lease, trainer: undefined, host })
+    } catch (error) {
+      lease.release()
+      throw error
+    }
+  }
+
+  /**
+   * Stops the worker in `slot` without restarting it, and releases its device.
+   *
+   * @param leaves - the job continues without this worker, so it first hands over the state that no other worker holds
+   */
+  async dismiss(job: LocalJob, slot: string, leaves = false): Promise<void> {
+    const local = job.workers.get(slot)
+    // If the handover fails, the worker is stopped anyway and the job recovers as it does after a crash.
+    if (leaves && local?.host.ready)
+      await local.host.call('leave', null, this.#init.mesh.peer, { deadline: LEAVE_TIMEOUT_MS }).catch(() => {})
+    // Another caller may have stopped the worker meanwhile.
+    if (local === undefined || job.workers.get(slot) !== local) return
+    job.workers.delete(slot)
+    await this.#init.runtime.stop(job.kind.worker, `${job.record.job}/${slot}`)
+    local.lease.release()
+  }
+
+  /** Freezes the job's local workers in every generation before this one, and returns their progress. */
+  async freeze(job: LocalJob, generation: number): Promise<VoterReport> {
+    const reports = await Promise.all(
+      [...job.workers.values()].map(async ({ host }) => {
+        if (!host.ready) return undefined
+        const { pid } = host
+        try {
+          await host.call('freeze', generation, this.#init.mesh.peer, { deadline: FREEZE_TIMEOUT_MS })
+          // The worker is frozen by now. Hashing its state takes time that depends on the model, so this call has no timeout.
+          return (await host.call('frozen', null, this.#init.mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as FrozenState
+        } catch (error) {
+          const hung = `it hung and was killed: it did not answer within ${FREEZE_TIMEOUT_MS / 1000} s when its group changed`
+          // A process that has ended by itself has a better reason, and its successor must not be killed in its place.
+          if (host.pid === pid) host.crash(error instanceof DeadlineError ? hung : `it could not pause: ${(error as Error).message}`)
+          return undefined
+        }
+      })
+    )
+    return { trainers: reports.filter(r => r !== undefined) }
+  }
+
+  /** Handles a worker process that exited unexpectedly. `final` means that it will not be restarted. */
+  #exited(job: LocalJob, slot: string, reason: string, final: boolean): void {
+    const local = job.workers.get(slot)
+    if (local === undefined) return
+    job.add({ type: 'log', level: 'warn', message: reason, node: this.#init.mesh.peer })
+    const { trainer } = local
+    local.trainer = undefined
+    const actor = this.#init.runtime.at(Coordinator, job.record.job)
+    // If this call fails, the coordinator notices the missing heartbeats a little later.
+    if (trainer !== undefined) actor.call('gone', final ? { trainer } : { trainer, reason }).catch(() => {})
+    if (!final) return
+    // Marking the slot as ineligible lets the job fail with this reason if no other slot can run it. If that call fails, the coordinator
+    // starts another worker in the slot, whose failure is reported again.
+    void this.dismiss(job, slot).then(() => actor.call('unfit', { slot, reason }).catch(() => {}))
+  }
+}
+
+function anyPort(address: string): string {
+  return address.replace(/\/tcp\/\d+.*$/, '/tcp/0')
+}

@@ -1,0 +1,83 @@
+import { NotFoundError, UnreachableError } from '../../../common/index.ts'
+import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
+import { Coordinator, Node, type NodeCalls } from '../actors.ts'
+import type { Files } from '../files/file-exchange.ts'
+import { checkCoordinatorHost } from '../job-actor.ts'
+import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
+import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
+import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
+import type { LocalWorkers } from './local-workers.ts'
+
+type NodeActorInit = AgentContext & { files: Files; workers: LocalWorkers; completion: JobCompletion }
+
+/**
+ * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`. The other calls are for this node's own workers.
+ */
+export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
+  const { mesh, runtime, jobs, workers, stopping } = init
+  const checkLocal = (peer: string) => {
+    if (peer !== mesh.peer) throw new UnreachableError(`this is node ${mesh.peer}, not ${peer}`)
+  }
+  return actor<null, Handlers<null, NodeCalls>>(Node.name, {
+    // A worker announces its checkpoint files to this actor while the `checkpoint` call is still in progress.
+    reentrant: true,
+    create: ({ key }) => {
+      checkLocal(key)
+      return null
+    },
+    calls: {
+      start: ({ from }, { job, slot, device }) => {
+        checkCoordinatorHost(runtime, from, job)
+        if (stopping.aborted) throw new UnreachableError('this node is stopping')
+        return workers.start(jobNamed(jobs, job), slot, device)
+      },
+      dismiss: ({ from }, { job, slot, leaves }) => {
+        checkCoordinatorHost(runtime, from, job)
+        return workers.dismiss(jobNamed(jobs, job), slot, leaves)
+      },
+      certify: ({ from }, { job, slot, peer }) => {
+        checkLocal(from)
+        const local = jobNamed(jobs, job).workers.get(slot)
+        if (local === undefined) throw new NotFoundError(`no trainer was started in ${slot}`)
+        local.trainer = peer
+        return { mesh: mesh.name, certificate: mesh.certifyTrainer(peer) }
+      },
+      checkpoint: async ({ from }, { job, slot }) => {
+        if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
+        const host = jobNamed(jobs, job).workers.get(slot)?.host
+        if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
+        return (await host.call('checkpoint', null, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint
+      },
+      locate: ({ from }, { job, checkpoint }) => {
+        checkLocal(from)
+        return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint)
+      },
+      stays: () => !stopping.aborted,
+      notice: ({ from }, { job, slot, notice }) => {
+        checkLocal(from)
+        return handleNotice(init, jobNamed(jobs, job), slot, notice)
+      }
+    }
+  })
+}
+
+async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, notice: WorkerNotice): Promise<void> {
+  switch (notice.type) {
+    case 'events':
+      for (const event of notice.events) job.add(event)
+      return
+    case 'files':
+      return await init.files.offer(job, notice.names)
+    case 'finished': {
+      const { step, samples, accuracy, loss } = notice
+      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss })
+    }
+    case 'failed':
+      if (notice.mends === 'nothing') return init.completion.fail(job, notice.message)
+      job.add({ type: 'log', level: 'error', message: notice.message, node: init.mesh.peer })
+      if (notice.mends === 'restart') return job.workers.get(slot)?.host.crash(notice.message)
+      await init.workers.dismiss(job, slot)
+      await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message })
+  }
+}

@@ -1,0 +1,127 @@
+import { randomBytes } from 'node:crypto'
+import { join } from 'node:path'
+import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
+import { Job } from '../actors.ts'
+import { describeOutdated, kindFeatures, kindNamed } from '../compatibility.ts'
+import { oneLossPauses, votersOf } from '../coordinator/group.ts'
+import { type After, readinessOf } from '../queue/after-core.ts'
+import { serves } from '../queue/plan-core.ts'
+import type { QueueSlot } from '../queue/types.ts'
+import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, trainersOf } from '../records.ts'
+import type { CommonSpec } from '../types.ts'
+import { version } from '../version.ts'
+import type { AgentComponents } from './agent.ts'
+import { jobNamed, type LocalJob } from './local-job.ts'
+
+/** How long a submission waits for the job's actor to store the record. */
+const STORE_TIMEOUT_MS = 10_000
+
+/**
+ * Checks a job, has its kind prepare its inputs, publishes its record to the mesh, and stores the record in the job's actor.
+ *
+ * @throws AbortedError if `signal` was aborted; a job that was already published is then stopped, because the caller never learns its id
+ */
+export async function submitJob(node: AgentComponents, input: unknown, signal?: AbortSignal): Promise<{ job: string; warnings: string[] }> {
+  const { mesh, runtime, files, queue } = node
+  const { kind: name, ...fields } = (input ?? {}) as { kind?: unknown }
+  const kind = kindNamed(node.kinds, name)
+  const spec = kind.parseSpec(fields)
+  if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
+  const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
+  const { slots, all } = queue.forecast(spec, requires)
+  const outdated = describeOutdated(mesh, requires)
+  if (!spec.wait) checkEnoughDevices(spec, all, mesh.alive().length)
+  if (!spec.wait && outdated !== undefined) checkEnoughUpToDate(spec, all, requires, outdated)
+
+  const job = randomBytes(5).toString('hex')
+  const warnings = outdated === undefined ? [] : [outdated]
+  let bytes: Uint8Array
+  try {
+    const workers = Math.max(trainersOf(spec).min, slots.length)
+    const addInputs = (names: string[]) => files.adopt(job, names)
+    const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, signal, addInputs })
+    if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
+    // The nodes that will probably host the first workers vote on the first generation. Preparing may have taken long, so it looks again.
+    const hosts = queue.forecast(spec, requires).slots
+    const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
+    const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, voters }
+    if (kind.name !== DEFAULT_KIND) record.kind = kind.name
+    if (requires.length > 0) record.requires = requires
+    if (kind.describe(record).generations && spec.onSplit !== 'continue' && voters.length > 1 && oneLossPauses(voters.length)) {
+      warnings.push(
+        `with ${voters.length} nodes, losing one pauses this job unless that node shuts down gracefully; a third node or --on-split continue avoids that`
+      )
+    }
+    bytes = kind.records.encode(record)
+    mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
+  } catch (error) {
+    await files.abandon(job)
+    throw error
+  }
+
+  try {
+    await runtime.at(Job, job).call('submit', bytes, { deadline: STORE_TIMEOUT_MS, idempotent: true, signal })
+  } catch (error) {
+    warnings.unshift(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
+  }
+  if (signal?.aborted !== true) return { job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
+  node.completion.requestStop(job)
+  throw new AbortedError(`the submission of job ${job} was cancelled`)
+}
+
+/**
+ * Rejects a job for which the mesh has too few matching devices. Devices that are in use count too.
+ *
+ * @throws InvalidParametersError that describes the devices that the mesh has
+ */
+export function checkEnoughDevices(spec: CommonSpec, slots: readonly QueueSlot[], nodes: number): void {
+  const { min } = trainersOf(spec)
+  const where = Object.entries(spec.where ?? {})
+  const fit = slots.filter(slot => serves(slot, { where: spec.where ?? {}, account: { unfit: [] } }))
+  if (fit.length >= min) return
+  if (fit.length === 0 && where.length > 0) {
+    const asked = where.map(([key, value]) => `${key}=${value}`)
+    const labels = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
+    const hint =
+      labels.length === 0 ? 'no node has a label (mesh join --label KEY=VALUE)' : `available labels: ${labels.slice(0, 20).join(', ')}`
+    throw new InvalidParametersError(
+      `--where ${asked.join(',')}: no device is on a node with ${asked.join(' and ')}; ${hint}; pass --wait to wait for one`
+    )
+  }
+  const of = where.length === 0 ? '' : ` with ${where.map(([key, value]) => `${key}=${value}`).join(', ')}`
+  throw new InvalidParametersError(
+    `${min} trainers need as many devices${of}: this mesh of ${nodes} node${nodes === 1 ? '' : 's'} has ${fit.length}, ${min - fit.length} too few; add nodes with mesh join, ask for fewer trainers, or pass --wait`
+  )
+}
+
+/** Rejects a job that would have enough devices if all nodes were up to date. @throws InvalidParametersError that names those nodes */
+function checkEnoughUpToDate(spec: CommonSpec, slots: readonly QueueSlot[], requires: string[], outdated: string): void {
+  const { min } = trainersOf(spec)
+  const usable = slots.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } })).length
+  if (usable >= min) return
+  throw new InvalidParametersError(
+    `${outdated}. That leaves ${usable} of the ${min} devices that it needs; upgrade those nodes to ${version}, ask for fewer trainers, or pass --wait`
+  )
+}
+
+/**
+ * Resolves the names in `--after` to job ids.
+ *
+ * @throws InvalidParametersError if a name is unknown or ambiguous, or if its job has already ended in a state other than the required one
+ */
+export function resolveAfter(after: After[], jobs: ReadonlyMap<string, LocalJob>): After[] {
+  return after.map(({ job: name, exit }) => {
+    let found: LocalJob
+    try {
+      found = jobNamed(jobs, name)
+    } catch (error) {
+      throw new InvalidParametersError(`--after ${name}: ${(error as Error).message}`)
+    }
+    const { job } = found.record
+    const readiness = readinessOf([{ job, exit }], () => found.result?.state ?? 'running')
+    if (readiness.state !== 'never') return { job, exit }
+    throw new InvalidParametersError(
+      `--after ${name}: job ${job} has already ended (${found.result?.state}); to start regardless of its result, pass --after ${name}:any`
+    )
+  })
+}

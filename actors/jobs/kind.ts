@@ -1,0 +1,72 @@
+import type { Device } from '../../mesh/index.ts'
+import type { ActorType } from '../runtime/index.ts'
+import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
+import type { WorkerCalls } from './worker.ts'
+
+/**
+ * Supplies what distinguishes one kind of job, such as training, from the others. All kinds share the queue, the coordinator, the files
+ * and the events. A node runs the kinds that it was started with, and never gets a job of another kind.
+ */
+export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
+  /** The value of `kind` in a specification. Every node must use the same name. */
+  readonly name: string
+  /** The codec of the kind's records. Create it with `jobRecordCodec`, from a schema that includes `jobRecordFields`. */
+  readonly records: Codec<R>
+  /** The process actor that runs on each of the job's devices. It also needs `GenerationCalls` if the job runs in generations. */
+  readonly worker: ActorType<WorkerCalls>
+  /** Matches the names of the job's results. When a worker offers one, the call returns once another node has a copy. */
+  readonly resultFiles: RegExp
+  /** Matches the names of the job's other files, such as its inputs. A node accepts no further names from its peers. */
+  readonly otherFiles?: RegExp
+  /** The features of this kind that were added after its first release. Each node publishes them (see compatibility.ts). */
+  readonly features?: readonly string[]
+  /** Set it if workers write checkpoints. They are then asked for one when the job is stopped or preempted, or their node shuts down. */
+  readonly checkpoints?: CheckpointFormat<R>
+  /** Validates a submitted specification, from which `kind` has been removed. @throws InvalidParametersError */
+  parseSpec(input: unknown): R['spec']
+  /** Returns those of {@link features} that a job needs. */
+  requiredFeatures?(spec: R['spec']): string[]
+  /** Checks the job's inputs on the submitting node, and returns the kind's own fields of the record. @throws InvalidParametersError */
+  prepare(spec: R['spec'], submission: Submission): Promise<Omit<R, keyof typeof jobRecordFields>>
+  /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */
+  describe(record: R): JobOutline
+  /** Returns what a worker gets in addition to `WorkerInit`, and its environment. The job's inputs are already in `folder`. */
+  launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
+}
+
+/** A job that is being submitted. If the submission fails, its folder is deleted. */
+export interface Submission {
+  /** The job's folder on this node. It does not exist yet. */
+  readonly folder: string
+  /** The number of workers that the job will probably start with. */
+  readonly workers: number
+  /** One-line warnings for the user. The kind may add to them. */
+  readonly warnings: string[]
+  readonly signal?: AbortSignal
+  /** Registers files in {@link folder} as inputs of the job, and returns their descriptions for the record. */
+  addInputs(names: string[]): Promise<Block[]>
+}
+
+export interface JobOutline {
+  /** The number of samples in one pass over the job's data. */
+  epochSize: number
+  /** The files that a node fetches before it starts a worker. */
+  inputs?: Block[]
+  /** The manifest of the checkpoint from which the job starts, until it has written its own. */
+  initialManifest?: Block
+  /** Set it if the workers act in lockstep, so that every change of their group must be decided by a vote. */
+  generations?: {
+    /** The name under which the group records list the workers' protocol. */
+    algorithm: string
+    /** Whether the first generation also waits for nodes that are slow to start their workers. */
+    waitForSlowNodes: boolean
+  }
+}
+
+/** Interprets a kind's checkpoints. Checkpoint N is complete once `checkpoints/N/` holds `state.safetensors` and `manifest.json`. */
+export interface CheckpointFormat<R> {
+  /** Reads the manifest at `path`, and returns the point from which the job continues. */
+  readStart(path: string): Promise<Start>
+  /** Returns the message of a failed job, which tells the user how to continue from its newest checkpoint. */
+  failureMessage(record: R, cause: string, checkpoint: string): string
+}

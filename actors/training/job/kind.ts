@@ -1,0 +1,51 @@
+import { join } from 'node:path'
+import type { DataFolders } from '../../../datasets/index.ts'
+import type { JobKind } from '../../jobs/index.ts'
+import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
+import { pinnedTo } from '../engines/probe.ts'
+import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
+import { strategyNamed } from '../strategies/index.ts'
+import { Trainer, type TrainerInit } from '../trainer/definition.ts'
+import { requiredFeatures, supportedFeatures } from './features.ts'
+import { checkSpec, type JobRecord, jobRecord } from './records.ts'
+import { checkStrategy, prepareJob } from './submission.ts'
+
+/** Returns the kind of job that trains a model. The argument holds the node's settings for its trainers. */
+export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bulkPorts' | 'fabrics'>): JobKind<JobRecord> {
+  return {
+    name: 'training',
+    records: jobRecord,
+    worker: Trainer,
+    resultFiles: /^model\.onnx(\.data)?$/,
+    otherFiles:
+      /^(model\/\w[\w.-]{0,99}|resume\/(state\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
+    features: supportedFeatures(),
+    requiredFeatures,
+    checkpoints: {
+      readStart: async path => resumePointOf(await readManifest(path)),
+      failureMessage({ job, spec }, cause, checkpoint) {
+        const command = `mesh fetch ${job} --out runs/${job} && mesh train --resume runs/${job}${resumeFlags(cause, spec.lr)}`
+        return withResumeAdvice(cause, checkpoint, command)
+      }
+    },
+    parseSpec(input) {
+      const spec = checkSpec(input)
+      checkStrategy(spec)
+      return spec
+    },
+    prepare: (spec, submission) => prepareJob(spec, submission, node.data),
+    describe: ({ spec, fingerprint, model = [], resume = [] }) => ({
+      epochSize: fingerprint.count,
+      inputs: [...model, ...resume],
+      initialManifest: resume.find(block => block.name === 'resume/manifest.json'),
+      // With `scaleLr`, the learning rate depends on the initial world size.
+      generations: strategyNamed(spec.strategy).synchronous ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr } : undefined
+    }),
+    launch(record, device, folder) {
+      const provider = device.kind === 'cpu' ? 'cpu' : (device.providers.find(p => p !== 'cpu') ?? 'cpu')
+      const resume = record.resume && { state: join(folder, 'resume/state.safetensors'), manifest: join(folder, 'resume/manifest.json') }
+      const argument: Partial<TrainerInit> = { ...node, provider, gpu: device.kind === 'gpu' ? device.uuid : undefined, resume }
+      return { argument, env: pinnedTo(device) }
+    }
+  }
+}
