@@ -112,7 +112,7 @@ async function idleShare(running: Iterable<Promise<unknown>>): Promise<number> {
 /** Runs a file `times` times in one process. @returns what it printed when it failed, else undefined */
 function run(file: string, times: number): Promise<string | undefined> {
   return new Promise((resolve, reject) => {
-    // Without tap around it a file has tap's default of 30 s, however busy the machine is; this is what .taprc says.
+    // tap's default timeout of 30 s is too short on a busy machine.
     const env = { ...process.env, TAP_TIMEOUT: '600' }
     const args = times === 1 ? [join(root, file)] : [join(root, 'scripts/again.ts'), file, String(times)]
     const child = spawn(process.execPath, args, { cwd: root, env, stdio: ['ignore', 'pipe', 'pipe'] })

@@ -18,4 +18,3 @@ export function step(program: string, args: string[]): void {
 
 export const biome = '@biomejs/biome/bin/biome'
 export const tsc = 'typescript/bin/tsc'
-export const tap = 'tap/dist/esm/run.mjs'

@@ -1,7 +1,62 @@
-// `npm test [-- ARGS]`: style, types, then the tests; ARGS (test files, tap's options) go to tap.
-import { biome, step, tsc } from './steps.ts'
-import { runTap } from './tap.ts'
+// `npm test`, `npm run test:unit`, `npm run test:faults` and `npm run test:interop` all run this file, each with the name of its suite.
+import { globSync } from 'node:fs'
+import { relative, resolve } from 'node:path'
+import { parseArgs } from 'node:util'
+import { dieWithRelauncher } from '../cli/relaunch.mjs'
+import { biome, root, step, tsc } from './steps.ts'
+import { startsProcesses } from './test-files.ts'
+import { runTests } from './test-runner.ts'
 
-step(biome, ['check', '--error-on-warnings', '.'])
-step(tsc, ['--noEmit', '-p', 'tsconfig.json'])
-runTap(['--jobs', '4', ...process.argv.slice(2)])
+const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX …]
+  PREFIX      run only the files whose path starts with this, such as test/mesh
+  --jobs N    the number of test processes that run at the same time
+  --retry     give a file that failed one more attempt at the end, and name it in the summary
+  --no-skips  count a skipped test as a failure`
+
+/** Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. */
+const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
+  default: { jobs: 5, includes: file => !/^test\/(faults|interop)\//.test(file) },
+  unit: { jobs: 6, includes: file => !startsProcesses(file) },
+  faults: { jobs: 5, includes: file => file.startsWith('test/faults/') },
+  interop: { jobs: 2, includes: file => file.startsWith('test/interop/') }
+}
+
+dieWithRelauncher()
+const { values, positionals } = parse()
+const [name = 'default', ...paths] = positionals
+const suite = suites[name] ?? fail(`there is no suite named '${name}'; choose one of ${Object.keys(suites).join(', ')}`)
+const jobs = Number(values.jobs ?? suite.jobs)
+if (!Number.isInteger(jobs) || jobs < 1) fail(`--jobs must be a positive integer, not '${values.jobs}'`)
+
+const all = globSync('test/**/*.test.ts', { cwd: root }).sort()
+const files = paths.length === 0 ? all.filter(suite.includes) : [...new Set(paths.flatMap(filesUnder))]
+if (name === 'default' && paths.length === 0) {
+  step(biome, ['check', '--error-on-warnings', '.'])
+  step(tsc, ['--noEmit', '-p', 'tsconfig.json'])
+}
+process.exitCode = (await runTests(files, { jobs, retry: values.retry, allowSkips: !values['no-skips'] })) ? 0 : 1
+
+/** A file that is named in full runs whichever suite it belongs to. */
+function filesUnder(path: string): string[] {
+  const prefix = relative(root, resolve(root, path))
+  const found = all.filter(file => file === prefix || (file.startsWith(prefix) && suite.includes(file)))
+  return found.length > 0
+    ? found
+    : fail(`no test of this suite has a path that starts with ${path}; give a file, or a folder such as test/mesh`)
+}
+
+function parse() {
+  try {
+    return parseArgs({
+      allowPositionals: true,
+      options: { jobs: { type: 'string' }, retry: { type: 'boolean', default: false }, 'no-skips': { type: 'boolean', default: false } }
+    })
+  } catch (error) {
+    return fail(`${(error as Error).message}\n${USAGE}`)
+  }
+}
+
+function fail(message: string): never {
+  console.error(message)
+  process.exit(2)
+}

@@ -6,17 +6,11 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
-import processOnSpawn from 'process-on-spawn'
 import t from 'tap'
 import { join, type RunningNode } from '../../index.ts'
 import { until } from '../processes/cluster.ts'
 
 t.setTimeout(300_000)
-// tap preloads a module into every child process, and a confined process may not read it.
-processOnSpawn.addListener(spawned => {
-  if (!spawned.args.includes('--permission')) return
-  spawned.env = Object.fromEntries(Object.entries(spawned.env).filter(([name]) => name !== 'NODE_OPTIONS' && !name.startsWith('_TAPJS_')))
-})
 
 /** A soft and a fenced counter. Their schema keeps only `field`, as zod would, and accepts NaN only if `lax` is set. */
 const counters = (field: string, lax = false) => `

@@ -6,18 +6,11 @@ import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { decode, encode } from '@ipld/dag-cbor'
-import processOnSpawn from 'process-on-spawn'
 import t from 'tap'
 import { defaultLimits, Sandbox, writeAssets } from '../../actors/runtime/sandbox/index.ts'
 import { silentLogger, systemClock } from '../../common/index.ts'
 import { join, type RunningNode } from '../../index.ts'
 import { until } from './cluster.ts'
-
-// tap's runner has every process load a module of tap's, by its environment. A confined one may read no such thing.
-processOnSpawn.addListener(spawned => {
-  if (!spawned.args.includes('--permission')) return
-  spawned.env = Object.fromEntries(Object.entries(spawned.env).filter(([name]) => name !== 'NODE_OPTIONS' && !name.startsWith('_TAPJS_')))
-})
 
 /** A module of two actors; their validator is their own, so that bundling it is quick. */
 const counter = (step: number, version = 1) => `
