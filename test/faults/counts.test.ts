@@ -3,8 +3,9 @@
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { JobEvent, JobSpec } from '../../actors/training/index.ts'
-import { Cluster, type ClusterNode, ended, until, Watch } from '../processes/cluster.ts'
+import { Cluster, ended, until, Watch } from '../processes/cluster.ts'
 import { type Applied, histogram, oneHotJob, readApplied } from './one-hot.ts'
+import { COUNTED } from './strategies.ts'
 
 t.setTimeout(1_200_000)
 const cluster = await Cluster.create(t)
@@ -12,6 +13,7 @@ const cluster = await Cluster.create(t)
 const { client } = await cluster.join('first')
 const others = await Promise.all([cluster.join('second'), cluster.join('third')])
 let started = 0
+const strategiesUnderKill = new Set<string>()
 
 /** Submits a job and waits until three trainers have reported steps. */
 async function start(spec: JobSpec): Promise<{ job: string; watch: Watch }> {
@@ -22,10 +24,11 @@ async function start(spec: JobSpec): Promise<{ job: string; watch: Watch }> {
   return { job, watch }
 }
 
-/** Removes a node, adds a new one, and waits until its trainer has trained. */
-async function replaceNode(watch: Watch, remove: (node: ClusterNode) => Promise<void> = node => node.kill()): Promise<void> {
+/** Kills a node, adds a new one, and waits until its trainer has trained. */
+async function replaceNode(job: string, watch: Watch): Promise<void> {
+  strategiesUnderKill.add((await client.job(job)).spec.strategy)
   const before = trainersOf(watch.events)
-  await remove(others.shift()!)
+  await others.shift()!.kill()
   others.push(await cluster.join(`node${++started}`))
   await watch.event('the new trainer to train', e => e.type === 'metrics' && !before.has(e.trainer))
 }
@@ -81,7 +84,7 @@ const large = await oneHotJob(join(cluster.folder, 'large'), 400_000)
 for (const [name, settings] of Object.entries(synchronous)) {
   t.test(`${name}: every sample is applied once per epoch across a kill, a join and a resume, as reported`, async t => {
     const { job, watch } = await start({ ...base, ...settings })
-    await replaceNode(watch)
+    await replaceNode(job, watch)
     await waitForEpochs(watch, 1)
     await client.stop(job)
     const stopped = await outcome(job, watch)
@@ -119,7 +122,7 @@ function warnedOfLoss(watch: Watch): boolean {
 }
 
 t.test('shards: when a node leaves in order, the weights hold exactly the reported samples', async t => {
-  const { job, watch } = await start({ ...sharded, epochs: 20 })
+  const { job, watch } = await start({ ...sharded, epochs: 10 })
   const leaving = others.shift()!
   await leaving.client.leave()
   await ended(leaving.process)
@@ -127,9 +130,9 @@ t.test('shards: when a node leaves in order, the weights hold exactly the report
   others.push(await cluster.join(`node${++started}`))
   const duplicated = sum([...watch.epochs().values()].map(e => e.duplicated))
   t.notOk(warnedOfLoss(watch))
-  t.equal(done.samples, 20 * SAMPLES)
+  t.equal(done.samples, 10 * SAMPLES)
   t.ok(
-    done.weights.every(weight => weight >= 20),
+    done.weights.every(weight => weight >= 10),
     'no sample is lost'
   )
   t.equal(sum(done.weights), done.samples + duplicated)
@@ -138,7 +141,7 @@ t.test('shards: when a node leaves in order, the weights hold exactly the report
 
 t.test('shards: after a kill and a join, the weights hold most of the reported samples', async t => {
   const { job, watch } = await start(sharded)
-  await replaceNode(watch)
+  await replaceNode(job, watch)
   await waitForEpochs(watch, 2)
   await client.stop(job)
   const stopped = await outcome(job, watch)
@@ -160,7 +163,7 @@ t.test('shards: after a kill and a join, the weights hold most of the reported s
 for (const strategy of ['gossip', 'd-psgd', 'ad-psgd']) {
   t.test(`${strategy}: after a kill and a join, most reported samples are in the checkpoint`, async t => {
     const { job, watch } = await start({ ...large, batch: BATCH, lr: BATCH, strategy })
-    await replaceNode(watch)
+    await replaceNode(job, watch)
     await client.stop(job)
     const stopped = await outcome(job, watch)
     const applied = stopped.weights.filter(weight => weight > 0).length
@@ -173,7 +176,7 @@ for (const strategy of ['gossip', 'd-psgd', 'ad-psgd']) {
 }
 
 t.test('gossip: every epoch is reported once although a killed node returns', async t => {
-  const epochs = 30
+  const epochs = 15
   const { watch } = await start({ ...base, batch: BATCH, lr: BATCH, strategy: 'gossip', epochs })
   await waitForEpochs(watch, 2)
   const returning = others.shift()!
@@ -182,4 +185,8 @@ t.test('gossip: every epoch is reported once although a killed node returns', as
   await watch.over
   t.equal(watch.epochs().size, epochs)
   assertEachEventOnce(t, watch.events)
+})
+
+t.test('a node was killed under each strategy that strategies.test.ts leaves to this file', async t => {
+  t.same([...strategiesUnderKill].sort(), COUNTED.toSorted())
 })

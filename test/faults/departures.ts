@@ -14,7 +14,7 @@ export const Counter = actor('counter', { state, calls: { add: ({ state }) => ++
 
 /** A job that is cheap to train and outlasts any test. */
 export function longJob(overrides: Partial<JobSpec> = {}): JobSpec {
-  return spec({ model: 'mlp?hidden=16', data: 'digits?train=4000&test=20', epochs: 1_000_000, lr: 0.002, logEvery: 50, ...overrides })
+  return spec({ data: 'digits?train=4000&test=20', epochs: 1_000_000, logEvery: 10, ...overrides })
 }
 
 export class Hosts {

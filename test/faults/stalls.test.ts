@@ -12,14 +12,14 @@ const LARGE = 'meta length > 1400'
 t.setTimeout(1_200_000)
 
 /** Starts a job on three hosts. The victim is the host that runs its coordinator, and the job is watched from another one. */
-async function train(t: Test, strategy: string) {
+async function train(t: Test, strategy: string, model = 'mlp?hidden=16') {
   const network = new Network(t)
   const cluster = await Cluster.create(t)
   const hosts = ['alpha', 'beta', 'gamma'].map(name => network.addHost(name))
   for (const host of hosts) await cluster.join(host.name, ['--fabric', 'stream'], host)
   await cluster.members(3)
   const { nodes } = cluster
-  const { job } = await nodes[0]!.client.submit(spec({ strategy, epochs: 1000, lr: 0.001 }))
+  const { job } = await nodes[0]!.client.submit(spec({ model, strategy, epochs: 1000, lr: 0.001 }))
   const candidates = nodes.map(({ peer }) => ({ peer, capabilities: undefined }))
   const [coordinator] = placementOrder({ actor: 'job', key: job }, undefined, candidates)
   const index = nodes.findIndex(node => node.peer === coordinator)
@@ -82,7 +82,7 @@ for (const strategy of ['allreduce', 'gossip']) {
 }
 
 t.test('a link so slow that a step outlasts the deadline is not evicted', options, async t => {
-  const { victim, watch, status, evictions } = await train(t, 'allreduce')
+  const { victim, watch, status, evictions } = await train(t, 'allreduce', 'lenet')
   const before = await status('the job', () => true)
   // Each rank sends 2.3 MB per step, which takes 15 s at this rate.
   const limit = ['tbf', 'rate', '1200kbit', 'burst', '8kb', 'latency', '50ms']

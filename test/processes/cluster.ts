@@ -10,6 +10,8 @@ import { defaults } from './embedded.ts'
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname
 /** Bound of every wait, ms: far beyond what a busy machine needs, so that only a hang reaches it. */
 const PATIENCE = 90_000
+/** The value of NODE_OPTIONS with which every batch takes at least 20 ms. slow-device.mjs explains why tests want that. */
+export const SLOW_DEVICE = `--import=${new URL('./slow-device.mjs', import.meta.url)}`
 
 /** The line a node says with `--json` once it is up. */
 interface Joined {
@@ -48,13 +50,16 @@ export class Cluster {
   readonly folder: string
   readonly nodes: ClusterNode[] = []
   readonly #running = new Set<ChildProcess>()
+  readonly #fullSpeed: boolean
 
-  private constructor(folder: string) {
+  private constructor(folder: string, fullSpeed: boolean) {
     this.folder = folder
+    this.#fullSpeed = fullSpeed
   }
 
-  static async create(t: Test): Promise<Cluster> {
-    const cluster = new Cluster(await mkdtemp(join(tmpdir(), 'gradmesh-cluster-')))
+  /** Each batch takes at least 20 ms, unless `fullSpeed` is set. Set it if the test only waits for jobs of many steps to finish. */
+  static async create(t: Test, { fullSpeed = false } = {}): Promise<Cluster> {
+    const cluster = new Cluster(await mkdtemp(join(tmpdir(), 'gradmesh-cluster-')), fullSpeed)
     t.teardown(() => cluster.close())
     return cluster
   }
@@ -114,9 +119,12 @@ export class Cluster {
     mesh = launcher
   ): { child: ChildProcess; output(): string } {
     const [program, ...rest] = [...through, process.execPath, mesh, ...args]
+    const inherited = this.#fullSpeed
+      ? process.env
+      : { ...process.env, NODE_OPTIONS: `${process.env['NODE_OPTIONS'] ?? ''} ${SLOW_DEVICE}` }
     const child = spawn(program!, rest, {
       stdio: ['ignore', 'pipe', 'pipe'],
-      env: { ...process.env, NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }
+      env: { ...inherited, NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }
     })
     let text = ''
     child.stdout.on('data', chunk => {
@@ -138,10 +146,11 @@ export class Cluster {
   }
 }
 
-/** A job of all trainers on a small data set, long enough for a test to happen to it. */
+/** Returns a job that trains a small model on all trainers. */
 export function spec(overrides: Partial<JobSpec> = {}): JobSpec {
+  const small = { model: 'mlp?hidden=16', data: 'digits?train=2000&test=100', batch: 8 }
   // With batches this small, LeNet diverges at the default learning rate, and that fails the job.
-  return { ...defaults, lr: 0.002, data: 'digits?train=2000&test=100', trainers: 'all', batch: 8, epochs: 2, logEvery: 5, ...overrides }
+  return { ...defaults, ...small, lr: 0.002, trainers: 'all', epochs: 2, logEvery: 5, ...overrides }
 }
 
 /** Collects a job's events as one node tells them. */

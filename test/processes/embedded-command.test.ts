@@ -11,7 +11,8 @@ import { openState } from '../../mesh/index.ts'
 import { Cluster, ended, jsonLines, until } from './cluster.ts'
 import { embedded, train } from './embedded.ts'
 
-const small = ['--model', 'lenet', '--data', 'digits?train=640&test=200', '--trainers', '2', '--batch', '16', '--seed', '1']
+const MODEL = 'mlp?hidden=16'
+const small = ['--model', MODEL, '--data', 'digits?train=640&test=200', '--trainers', '2', '--batch', '16', '--seed', '1']
 
 /** Process ids of the trainers of an embedded mesh: the children of the command, by the kernel's list. */
 async function childrenOf(pid: number): Promise<number[]> {
@@ -44,7 +45,7 @@ t.test('a run leaves its configuration, metrics, checkpoints and a model that sc
     rmSync(held!.directory, { recursive: true })
   })
   for (const { directory } of [dead!, held!]) utimesSync(directory, new Date(), new Date(Date.now() - 120_000))
-  const run = cluster.command(['train', ...small, '--epochs', '2', '--log-every', '1', '--out', out])
+  const run = cluster.command(['train', ...small, '--model', 'lenet', '--epochs', '2', '--log-every', '1', '--out', out])
   await ended(run.child)
   t.equal(run.child.exitCode, 0, run.output().slice(-1000))
   await until('what the killed one left to be gone', () => !existsSync(dead!.directory) || undefined)
@@ -162,7 +163,7 @@ t.test('Ctrl-C leaves a checkpoint, prints what resumes, exits 130; resuming end
 for (const strategy of ['allreduce', 'gossip']) {
   t.test(`${strategy}: when the only trainer is killed the job goes on from its last checkpoint`, async t => {
     const cluster = await Cluster.create(t)
-    const args = ['--model', 'lenet', '--data', 'digits?train=1600&test=20', '--trainers', '1', '--batch', '16', '--epochs', '1000']
+    const args = ['--model', MODEL, '--data', 'digits?train=1600&test=20', '--trainers', '1', '--batch', '16', '--epochs', '1000']
     const run = cluster.command([
       'train',
       '--json',
@@ -190,7 +191,14 @@ for (const strategy of ['allreduce', 'gossip']) {
 t.test('runs that are over before their first report is due tell how they went all the same', async t => {
   const node = await embedded(t, 2)
   for (const strategy of ['allreduce', 'gossip']) {
-    const { events } = await train(node, { data: 'digits?train=200&test=20', strategy, trainers: 2, batch: 16, logEvery: 1000 })
+    const { events } = await train(node, {
+      model: MODEL,
+      data: 'digits?train=200&test=20',
+      strategy,
+      trainers: 2,
+      batch: 16,
+      logEvery: 1000
+    })
     t.match(
       events.find(e => e.type === 'metrics'),
       { epoch: 0, loss: Number, samplesPerSecond: Number },

@@ -6,7 +6,18 @@ t.test('a job waits for a second node, outlives the command that submitted it, a
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
   const train = cluster.command([
-    ...['train', '--node', `${cluster.folder}/a`, '--model', 'lenet', '--data', 'digits?train=2000&test=100', '--trainers', '2', '--wait'],
+    ...[
+      'train',
+      '--node',
+      `${cluster.folder}/a`,
+      '--model',
+      'mlp?hidden=16',
+      '--data',
+      'digits?train=2000&test=100',
+      '--trainers',
+      '2',
+      '--wait'
+    ],
     // Longer than the test: nothing depends on how fast it trains.
     ...['--batch', '8', '--epochs', '1000', '--seed', '1', '--log-every', '5', '--out', `${cluster.folder}/out`]
   ])

@@ -1,10 +1,12 @@
 // starts processes
 import t from 'tap'
 import type { JobStatus } from '../../actors/training/index.ts'
-import { spec, until, Watch } from './cluster.ts'
+import { SLOW_DEVICE, spec, until, Watch } from './cluster.ts'
 import { embedded } from './embedded.ts'
 
 const samples = 320
+// The trainers inherit this.
+process.env['NODE_OPTIONS'] = SLOW_DEVICE
 
 t.test('two jobs share four slots; one gives way to an urgent job by a checkpoint, and each of its samples still counts once', async t => {
   const node = await embedded(t, 4)
@@ -47,4 +49,4 @@ t.test('two jobs share four slots; one gives way to an urgent job by a checkpoin
 })
 
 const gaveBack = (e: Watch['events'][number]) =>
-  e.type === 'log' && /gives its devices back: waits for its share: 2 devices of 4/.test(e.message)
+  e.type === 'log' && /releases its devices: waits for its share: 2 devices of 4/.test(e.message)

@@ -3,7 +3,7 @@ import t from 'tap'
 import { createView, observe } from '../../cli/terminal/job-view.ts'
 import { Cluster, spec, Watch } from './cluster.ts'
 
-const all = 1200
+const all = 2000
 const data = `digits?train=${all}&test=20`
 
 t.test('of two nodes one is killed: the job pauses, says so, and goes on when it is back', async t => {

@@ -3,7 +3,7 @@ import t, { type Test } from 'tap'
 import { createLedger, mergeLedger, sampleCounts } from '../../actors/training/ledger/index.ts'
 import type { ControlClient } from '../../cli/control/client.ts'
 import { tcpAllreduceAvailable } from '../../native/index.ts'
-import { Cluster, spec, until, Watch } from './cluster.ts'
+import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
 const all = 1200
 const data = `digits?train=${all}&test=100`
@@ -31,7 +31,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   const [a, b] = cluster.nodes
   // Longer than the test: nothing depends on how fast they train.
   const epochs = 1000
-  const { job } = await a.client.submit(spec({ strategy, data, epochs, logEvery: 1 }))
+  const { job } = await a.client.submit(spec({ strategy, data, epochs, lr: 0.01, logEvery: 1 }))
   const watch = new Watch(b.client, job)
   const trainers = (from: number) => new Set(watch.events.flatMap(e => (e.type === 'metrics' && e.step >= from ? [e.trainer] : [])))
   const losses = (of: (trainer: string) => boolean) => watch.events.flatMap(e => (e.type === 'metrics' && of(e.trainer) ? [e.loss] : []))
@@ -80,7 +80,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
 
 async function lastIsKilled(t: Test, cluster: Cluster, strategy: string): Promise<void> {
   const [a, b, c] = cluster.nodes.slice(-3)
-  const { job } = await a.client.submit(spec({ strategy, data, trainers: 3, wait: true, epochs: 2, logEvery: 1 }))
+  const { job } = await a.client.submit(spec({ strategy, data, trainers: 3, wait: true, epochs: 4, logEvery: 1 }))
   const watch = new Watch(b.client, job)
   // at once: the job must outlast it
   await watch.event('a step', e => e.type === 'metrics')
@@ -88,7 +88,7 @@ async function lastIsKilled(t: Test, cluster: Cluster, strategy: string): Promis
   await watch.over
   t.equal((await b.client.job(job)).state, 'done')
   const epochs = watch.epochs()
-  t.same([...epochs.keys()].sort(), [0, 1])
+  t.same([...epochs.keys()].sort(), [0, 1, 2, 3])
   for (const [epoch, { committed, duplicated }] of epochs) {
     t.equal(committed, all, `epoch ${epoch} commits every sample, once`)
     t.ok(duplicated <= inFlight(strategy, watch), `${duplicated} duplicated`)

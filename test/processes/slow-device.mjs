@@ -1,0 +1,17 @@
+// Tests preload this file into nodes and trainers. It makes an engine's thread sleep before each reply, as if it waited for a GPU.
+//
+// Most tests with real nodes need a job that is running while they wait for a timeout or for a process to start. At full speed such a job
+// takes every core, and everything else in the test suite slows down. The sleep also gives a job a minimum duration on any machine.
+import { basename } from 'node:path'
+import { parentPort } from 'node:worker_threads'
+
+const BATCH_TIME_MS = 20
+
+if (parentPort !== null && basename(process.argv[1] ?? '').includes('engine')) {
+  const neverChanges = new Int32Array(new SharedArrayBuffer(4))
+  const post = parentPort.postMessage.bind(parentPort)
+  parentPort.postMessage = (...args) => {
+    Atomics.wait(neverChanges, 0, 0, BATCH_TIME_MS)
+    post(...args)
+  }
+}
