@@ -36,6 +36,11 @@ export async function interruptible<T>(
   }
 }
 
+/** Like {@link interruptible}, but the first interrupt already rejects. Use it for work that has nothing to clean up. */
+export function untilInterrupted<T>(world: Pick<World, 'onInterrupt'>, work: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  return interruptible(world, abort => abort(), work)
+}
+
 /** Like {@link interruptible}, but the first interrupt aborts `signal` and waits for `work` to clean up partly written files. */
 export async function abortable<T>(world: Pick<World, 'onInterrupt'>, work: (signal: AbortSignal) => Promise<T>): Promise<T> {
   const first = new AbortController()

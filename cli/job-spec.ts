@@ -9,6 +9,7 @@ export interface JobFlags extends UpdateFlags {
   model?: string
   /** A Caffe solver, given instead of a model. */
   solver?: string
+  engine?: string
   loss?: string
   freeze?: string[]
   weights?: string
@@ -97,6 +98,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
       checkpointEvery: flags.checkpointEvery,
       evaluateEvery: flags.evaluateEvery,
       name: flags.name,
+      engine: flags.engine,
       loss: flags.loss,
       freeze: flags.freeze,
       weights: flags.weights === undefined ? undefined : resolve(cwd, flags.weights)

@@ -2,19 +2,17 @@ import { Command, Option } from 'commander'
 import { quote } from '../common/text/index.ts'
 import type { Parser } from './parse.ts'
 
-/** Creates a flag whose parser receives the flag's name, for use in error messages. */
+/** Creates a flag whose parser receives the flag's name, for use in error messages, and the value so far if the flag is repeated. */
 export function flag<T>(flags: string, description: string, parser: Parser<T>, fallback?: T): Option {
   const option = new Option(flags, description)
-  option.argParser(text => parser(option.long as string, text))
+  option.argParser((text, before: T | undefined) => parser(option.long as string, text, before))
   if (fallback !== undefined) option.default(fallback, String(fallback))
   return option
 }
 
 /** Creates a flag that may be repeated. Each value is parsed separately. */
 export function list(flags: string, description: string, parser: Parser<string>): Option {
-  const option = new Option(flags, description)
-  option.argParser((text, before: string[] | undefined) => [...(before ?? []), parser(option.long as string, text)])
-  return option
+  return flag<string[]>(flags, description, (name, text, before = []) => [...before, parser(name, text)])
 }
 
 /** Accepts any string. */

@@ -1,8 +1,8 @@
 import type { FabricChoice, JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_TRAINERS } from '../common/index.ts'
 
-/** Parses the value of one flag. @throws InvalidParametersError that names the flag and the value */
-export type Parser<T> = (flag: string, text: string) => T
+/** Parses the value of one flag. `before` is its earlier value, if it is repeated. @throws InvalidParametersError that names the flag and the value */
+export type Parser<T> = (flag: string, text: string, before?: T) => T
 
 function wrong(flag: string, takes: string, text: string): InvalidParametersError {
   return new InvalidParametersError(`${flag} takes ${takes}, not '${text.slice(0, 100)}'`)
@@ -61,7 +61,7 @@ export function duration(min: number, max: number): Parser<number> {
 }
 
 /** Parses `key=value` and adds it to the earlier labels. */
-export function label(flag: string, text: string, before: Record<string, string>): Record<string, string> {
+export function label(flag: string, text: string, before: Record<string, string> = {}): Record<string, string> {
   const [, key, value] = /^([A-Za-z0-9][\w.-]{0,62})=(.{0,255})$/.exec(text) ?? []
   if (key === undefined || value === undefined) throw wrong(flag, 'key=value', text)
   return { ...before, [key]: value }

@@ -131,6 +131,8 @@ export const jobResultSchema = z.object({
   samples: z.number(),
   accuracy: z.number().optional(),
   loss: z.number().optional(),
+  /** The total time that the worker which finished the job spent waiting for data. */
+  dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
   /** Milliseconds since 1970. */

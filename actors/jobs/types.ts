@@ -52,6 +52,8 @@ export interface AnyJobStatus {
   /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
   submitted: number
   finished?: number
+  /** Once the job is done: the total time that the worker which finished it spent waiting for data. */
+  dataWaitMs?: number
   /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
   checkpoint?: string
 }
@@ -78,6 +80,8 @@ export type JobEvent =
       exchangeMs: number
       /** The time of the optimizer step after the exchange. In asynchronous jobs that time is part of `exchangeMs`. */
       updateMs?: number
+      /** The mean time per step that the trainer spent waiting for data. */
+      dataWaitMs?: number
       /** How long the exchange overlapped with the backward pass. It is absent if the exchange starts after the backward pass. */
       aheadMs?: number
       /** Milliseconds since 1970. */

@@ -64,7 +64,7 @@ export type WorkerNotice =
   /** These files, named relative to the job's folder, are complete and may be fetched. */
   | { type: 'files'; names: string[] }
   /** The job is done and its results have been written. */
-  | { type: 'finished'; accuracy?: number; loss?: number; samples: number; step: number }
+  | { type: 'finished'; accuracy?: number; loss?: number; samples: number; step: number; dataWaitMs?: number }
   /** The worker cannot continue. `mends` says what may fix that. */
   | { type: 'failed'; message: string; mends: Remedy }
 

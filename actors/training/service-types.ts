@@ -100,7 +100,9 @@ export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 export interface JobSpec extends CommonSpec {
   /** The name of a built-in model, with options after a question mark, or the path of a model file. The file is copied to the nodes. */
   model: string
-  /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for an output of the model. @default softmax-ce */
+  /** The engine that runs the model. It is absent for the built-in ONNX engine. See docs/engines.md. */
+  engine?: string
+  /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for a model output. @default softmax-ce or mse */
   loss?: string
   /** The path of a file with initial weights, such as a `.caffemodel` for a Caffe net. The file is copied to the nodes. */
   weights?: string

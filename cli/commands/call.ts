@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import { DeadlineError, InvalidParametersError } from '../../common/index.ts'
 import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
-import { interruptible } from '../interrupt.ts'
+import { untilInterrupted } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { duration } from '../parse.ts'
 
@@ -15,20 +15,16 @@ export function callCommand(context: Context): Command {
     .action(async (address, method, text, { node, deadline }) => {
       const argument = parse(text)
       const { client } = await context.node(node)
-      await interruptible(
-        context,
-        abort => abort(),
-        async signal => {
-          const value = await client.actors.call(address, method, argument, { deadline, signal }).catch(error => {
-            if (!(error instanceof DeadlineError)) throw error
-            throw new DeadlineError(
-              `${error.message}; raise --deadline, or if a handler is stuck, run ${context.mesh} kill ${quote(address)}`
-            )
-          })
-          context.output.record({ type: 'value', address, method, value })
-          context.output.line(JSON.stringify(value))
-        }
-      )
+      await untilInterrupted(context, async signal => {
+        const value = await client.actors.call(address, method, argument, { deadline, signal }).catch(error => {
+          if (!(error instanceof DeadlineError)) throw error
+          throw new DeadlineError(
+            `${error.message}; raise --deadline, or if a handler is stuck, run ${context.mesh} kill ${quote(address)}`
+          )
+        })
+        context.output.record({ type: 'value', address, method, value })
+        context.output.line(JSON.stringify(value))
+      })
     })
 }
 

@@ -4,7 +4,7 @@ import type { ActorService, Deployed } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain, quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
-import { interruptible } from '../interrupt.ts'
+import { untilInterrupted } from '../interrupt.ts'
 import { atNode, nodeCommand } from '../options.ts'
 
 interface DeployFlags {
@@ -39,20 +39,16 @@ async function deploy(context: Context, module: string | undefined, { node, name
     if (!now) await reportOutdatedActors(context, client.actors, rollback, `to switch now, run: ${command}`)
     return
   }
-  await interruptible(
-    context,
-    abort => abort(),
-    async signal => {
-      // The bundler starts a process of its own, so only this command loads it.
-      const { bundleModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
-      const code = await bundleModule(resolve(context.cwd, module as string), { signal })
-      const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
-      report(context, 'deployed', deployed)
-      if (!now)
-        for (const deployedName of deployed.names)
-          await reportOutdatedActors(context, client.actors, deployedName, 'add --now to switch between two calls')
-    }
-  )
+  await untilInterrupted(context, async signal => {
+    // The bundler starts a process of its own, so only this command loads it.
+    const { bundleModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
+    const code = await bundleModule(resolve(context.cwd, module as string), { signal })
+    const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
+    report(context, 'deployed', deployed)
+    if (!now)
+      for (const deployedName of deployed.names)
+        await reportOutdatedActors(context, client.actors, deployedName, 'add --now to switch between two calls')
+  })
 }
 
 function report({ output, mesh }: Context, done: string, deployed: Deployed): void {

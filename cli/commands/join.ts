@@ -38,8 +38,6 @@ interface JoinFlags {
 }
 
 export function joinCommand(context: Context): Command {
-  const labels = flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', text)
-  labels.argParser((value, before: Record<string, string> | undefined) => label('--label', value, before ?? {}))
   return subcommand(
     'join',
     'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
@@ -52,7 +50,7 @@ export function joinCommand(context: Context): Command {
     .addOption(list('--peer <multiaddr>', 'a member to dial, such as /ip4/192.0.2.1/tcp/4001; may be repeated', multiaddr))
     .addOption(list('--listen <multiaddr>', 'an address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
     .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
-    .addOption(labels)
+    .addOption(flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label))
     .addOption(list('--data-root <dir>', 'allow jobs to read data only from this folder; may be repeated (default: any folder)', text))
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))

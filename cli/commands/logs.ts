@@ -4,7 +4,7 @@ import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
-import { interruptible } from '../interrupt.ts'
+import { untilInterrupted } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
@@ -16,21 +16,17 @@ export function logsCommand(context: Context): Command {
       // An actor's address always contains a slash, and a job id never does.
       const isActor = job.includes('/')
       const { client } = await context.node(node, isActor ? {} : { job })
-      await interruptible(
-        context,
-        abort => abort(),
-        async signal => {
-          if (isActor) return await showActor(context, client, job, follow, signal)
-          await showJob({
-            source: { service: client },
-            job,
-            output: context.output,
-            live: follow,
-            next: () => otherNode(context, job),
-            signal
-          })
-        }
-      )
+      await untilInterrupted(context, async signal => {
+        if (isActor) return await showActor(context, client, job, follow, signal)
+        await showJob({
+          source: { service: client },
+          job,
+          output: context.output,
+          live: follow,
+          next: () => otherNode(context, job),
+          signal
+        })
+      })
     })
 }
 

@@ -55,7 +55,11 @@ function merged(current: Policy, change: Partial<Policy>): Partial<Policy> {
   return Object.fromEntries(lists)
 }
 
-function items(_flag: string, text: string, separator = /,/): string[] {
+function items(_flag: string, text: string): string[] {
+  return split(text, /,/)
+}
+
+function split(text: string, separator: RegExp): string[] {
   return text
     .split(separator)
     .map(name => name.trim())
@@ -64,7 +68,7 @@ function items(_flag: string, text: string, separator = /,/): string[] {
 
 function paths(flag: string, text: string): PathGrant[] {
   // A path may contain commas, so a comma separates two grants only if NAME= follows it. Stray commas at the end of a path are ignored.
-  return items(flag, text, /,(?=[^=,/]+=|\s*(?:,|$))/).map(item => {
+  return split(text, /,(?=[^=,/]+=|\s*(?:,|$))/).map(item => {
     const [, name, path] = /^([^=]+)=(.+)$/.exec(item) ?? []
     if (name !== undefined && path !== undefined) return { name, path }
     throw new InvalidParametersError(`${flag} takes NAME=PATH, such as thumbnails=/data/pictures, not ${JSON.stringify(item)}`)

@@ -1,8 +1,8 @@
+import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
 import type { ProcessStatus } from '../../actors/runtime/index.ts'
-import { AbortedError } from '../../common/index.ts'
 import type { Context } from '../context.ts'
-import { interruptible } from '../interrupt.ts'
+import { untilInterrupted } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
 import { integer } from '../parse.ts'
 import { HostLookup } from '../terminal/hosts.ts'
@@ -16,53 +16,34 @@ export function topCommand(context: Context): Command {
     .addOption(flag('--times <n>', 'exit after n updates (default: run until Ctrl-C)', integer(1)))
     .action(async ({ node, times = Number.POSITIVE_INFINITY }) => {
       const { client } = await context.node(node)
-      await interruptible(
-        context,
-        abort => abort(),
-        async signal => {
-          const { output } = context
-          const hosts = new HostLookup(client)
-          let before = new Map<string, number>()
-          let last = context.now()
-          for (let update = 1; ; update++) {
-            const processes = await client.actors.processes({ signal })
-            const elapsed = context.now() - last
-            last = context.now()
-            const cpuUsage = new Map(
-              processes.flatMap(p => {
-                const used = before.get(keyOf(p))
-                return used === undefined || elapsed <= 0 ? [] : [[p, Math.max(0, p.cpu - used) / elapsed] as const]
-              })
-            )
-            before = new Map(processes.map(p => [keyOf(p), p.cpu]))
-            processes.sort((a, b) => (cpuUsage.get(b) ?? 0) - (cpuUsage.get(a) ?? 0) || b.memory - a.memory)
-            for (const process of processes) output.record({ type: 'process', ...process, share: cpuUsage.get(process) ?? null })
-            const lines =
-              processes.length === 0 ? ['no actor processes are running'] : await processTable(processes, hosts, output.columns, cpuUsage)
-            output.line(`${output.live ? CLEAR : ''}${lines.join('\n')}`)
-            if (update >= times) return
-            await wait(signal)
-          }
+      await untilInterrupted(context, async signal => {
+        const { output } = context
+        const hosts = new HostLookup(client)
+        let before = new Map<string, number>()
+        let last = context.now()
+        for (let update = 1; ; update++) {
+          const processes = await client.actors.processes({ signal })
+          const elapsed = context.now() - last
+          last = context.now()
+          const cpuUsage = new Map(
+            processes.flatMap(p => {
+              const used = before.get(keyOf(p))
+              return used === undefined || elapsed <= 0 ? [] : [[p, Math.max(0, p.cpu - used) / elapsed] as const]
+            })
+          )
+          before = new Map(processes.map(p => [keyOf(p), p.cpu]))
+          processes.sort((a, b) => (cpuUsage.get(b) ?? 0) - (cpuUsage.get(a) ?? 0) || b.memory - a.memory)
+          for (const process of processes) output.record({ type: 'process', ...process, share: cpuUsage.get(process) ?? null })
+          const lines =
+            processes.length === 0 ? ['no actor processes are running'] : await processTable(processes, hosts, output.columns, cpuUsage)
+          output.line(`${output.live ? CLEAR : ''}${lines.join('\n')}`)
+          if (update >= times) return
+          await setTimeout(REFRESH_INTERVAL_MS, undefined, { signal })
         }
-      )
+      })
     })
 }
 
 function keyOf({ node, pid, version }: ProcessStatus): string {
   return `${node}/${version}/${pid}`
-}
-
-/** @throws AbortedError */
-function wait(signal: AbortSignal): Promise<void> {
-  return new Promise((resolve, reject) => {
-    const timer = setTimeout(resolve, REFRESH_INTERVAL_MS)
-    signal.addEventListener(
-      'abort',
-      () => {
-        clearTimeout(timer)
-        reject(new AbortedError('interrupted'))
-      },
-      { once: true }
-    )
-  })
 }

@@ -1,6 +1,7 @@
 import { existsSync } from 'node:fs'
 import { basename, join, resolve } from 'node:path'
 import type { Command } from 'commander'
+import pLimit from 'p-limit'
 import { version } from '../../actors/jobs/version.ts'
 import {
   causeOf,
@@ -12,7 +13,7 @@ import {
   withResumeAdvice
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
-import { percent, quote } from '../../common/text/index.ts'
+import { percent, quote, significant } from '../../common/text/index.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { serveEmbedded } from '../control/embedded.ts'
@@ -45,20 +46,6 @@ interface Target extends JobSource {
 }
 
 export function trainCommand(context: Context): Command {
-  const strategyOption = flag('--strategy-option <key=value>', 'set an option of the strategy (docs/strategies.md); may be repeated', text)
-  strategyOption.argParser((value, before?: JobFlags['strategyOption']) => option('--strategy-option', value, before))
-  const whereOption = flag(
-    '--where <labels>',
-    'train only on nodes with these labels (see mesh join --label), such as gpu=h200,region=eu; device=cpu selects CPUs',
-    text
-  )
-  whereOption.argParser((value, before?: JobFlags['where']) => where('--where', value, before))
-  const afterOption = flag(
-    '--after <job>',
-    'start after this job succeeds; use JOB:failed to start after it fails, or JOB:any for either; may be repeated',
-    text
-  )
-  afterOption.argParser((value, before?: JobFlags['after']) => after('--after', value, before))
   const command = nodeCommand(
     'train',
     'train a model; if a node runs on this machine, the job runs on its mesh and outlives this command, otherwise it runs on local trainers'
@@ -84,7 +71,7 @@ export function trainCommand(context: Context): Command {
     .addOption(
       flag(
         '--loss <name>',
-        'the loss: softmax-ce, soft-ce, bce, mse, l1, huber, or output:NAME for a model output (default: softmax-ce)',
+        'the loss: softmax-ce, soft-ce, bce, mse, l1, huber, or output:NAME for a model output (default: softmax-ce, or mse for regression targets)',
         text
       )
     )
@@ -92,7 +79,7 @@ export function trainCommand(context: Context): Command {
     .addOption(
       flag('--strategy <name>', 'how trainers synchronize, such as allreduce or gossip (default: allreduce; docs/strategies.md)', text)
     )
-    .addOption(strategyOption)
+    .addOption(flag('--strategy-option <key=value>', 'set an option of the strategy (docs/strategies.md); may be repeated', option))
     .addOption(
       flag(
         '--codec <name>',
@@ -134,8 +121,20 @@ export function trainCommand(context: Context): Command {
         duration(1000, 86_400_000)
       )
     )
-    .addOption(whereOption)
-    .addOption(afterOption)
+    .addOption(
+      flag(
+        '--where <labels>',
+        'train only on nodes with these labels (see mesh join --label), such as gpu=h200,region=eu; device=cpu selects CPUs',
+        where
+      )
+    )
+    .addOption(
+      flag(
+        '--after <job>',
+        'start after this job succeeds; use JOB:failed to start after it fails, or JOB:any for either; may be repeated',
+        after
+      )
+    )
     .addOption(flag('--epochs <n>', 'number of passes over the data (default: 3)', integer(1, 1_000_000)))
     .addOption(flag('--steps <n>', 'number of steps to train; with --epochs, the first limit reached ends the job', integer(1)))
     .addOption(flag('--batch <n>', 'batch size per trainer (default: 32)', integer(1, 1_000_000)))
@@ -370,15 +369,13 @@ async function closeTarget({ embedded }: Target): Promise<void> {
 /** Follows the job until it ends. Checkpoints are downloaded as they appear, so that they outlive the node that wrote them. */
 async function followInto(context: Context, target: Target, job: string, folder: RunFolder, signal: AbortSignal): Promise<JobView> {
   const options = { signal, warn: (message: string) => context.output.warn(message) }
-  let syncing: Promise<unknown> = Promise.resolve()
-  const sync = () => {
-    syncing = syncing
-      .then(() => folder.sync(target.service, job, options))
-      .catch(error => {
-        if (!signal.aborted) context.output.warn(`the job's files could not be fetched now: ${(error as Error).message}`)
-      })
-  }
+  const syncs = pLimit(1)
+  const sync = () =>
+    folder.sync(target.service, job, options).catch(error => {
+      if (!signal.aborted) context.output.warn(`the job's files could not be fetched now: ${(error as Error).message}`)
+    })
   let gap = false
+  let evaluated = false
   const view = await showJob({
     source: target,
     job,
@@ -395,14 +392,16 @@ async function followInto(context: Context, target: Target, job: string, folder:
         if (!gap) context.output.warn(`metrics are missing from now on: ${(error as Error).message}`)
         gap = true
       }
-      if (event.type === 'checkpoint') sync()
+      if (event.type === 'checkpoint') void syncs(sync)
+      evaluated ||= event.type === 'evaluation'
     }
   })
+  const { step, loss, dataWaitMs } = await target.service.job(job, { signal })
   // The last metrics can be several steps older than a failure.
-  if (view.state === 'failed') view.step = Math.max(view.step, (await target.service.job(job, { signal })).step)
-  await syncing
+  if (view.state === 'failed') view.step = Math.max(view.step, step)
+  Object.assign(view, { dataWaitMs, trainingLoss: evaluated ? undefined : loss })
   try {
-    await folder.finish(target.service, job, view.state === 'done', options)
+    await syncs(() => folder.finish(target.service, job, view.state === 'done', options))
   } catch (error) {
     if (target.embedded === undefined || signal.aborted) throw error
     // The embedded node deletes its folder when it closes. Keep the job's files, so that a full disk does not cost hours of training.
@@ -419,7 +418,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   const { job, state, step, message } = view
   const { path: out, checkpoint } = folder
   const model = state === 'done' ? join(out, 'model.onnx') : null
-  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model })
+  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model, dataWaitMs: view.dataWaitMs })
   const resume = resumeCommand(context, flags, out)
   if (state === 'failed') {
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
@@ -433,6 +432,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     return
   }
   if (view.accuracy !== undefined) output.line(`test accuracy ${percent(view.accuracy)}`)
+  else if (view.trainingLoss !== undefined) output.line(`training loss ${significant(view.trainingLoss)}`)
   output.line(`model ${model}`)
   if (flags.minAccuracy !== undefined && !((view.accuracy ?? 0) >= flags.minAccuracy)) {
     throw new GradmeshError(`the test accuracy ${percent(view.accuracy ?? 0)} is below --min-accuracy ${percent(flags.minAccuracy)}`)

@@ -3,18 +3,19 @@ import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError, TooLargeError, toWireError, UnreachableError } from '../../common/index.ts'
 import { MAX_REQUEST_BYTES } from './protocol.ts'
 
-/** Handles one kind of request. */
+/** Handles one kind of request. Unless it has written the response itself, its result is sent as JSON, or `{}` if it has none. */
 export type Route = (args: {
   request: IncomingMessage
   response: ServerResponse
   url: URL
-  /** The segments of the path after the API version. */
-  parts: string[]
+  /** The path segments that the first and second `*` in the route's pattern stand for. */
+  id: string
+  item: string
   signal: AbortSignal
-}) => Promise<void>
+}) => Promise<unknown>
 
 /** Reads the request body as a JSON object. @throws TooLargeError, InvalidParametersError */
-export async function body(request: IncomingMessage, limit = MAX_REQUEST_BYTES): Promise<object> {
+export async function body<T extends object = Record<string, unknown>>(request: IncomingMessage, limit = MAX_REQUEST_BYTES): Promise<T> {
   const content = await rawBody(request, limit)
   try {
     const value = JSON.parse(content.toString('utf8'))
@@ -37,21 +38,13 @@ export async function rawBody(request: IncomingMessage, limit: number): Promise<
   return Buffer.concat(chunks)
 }
 
-export function json(response: ServerResponse, value: unknown): void {
-  response.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(value))
-}
-
-/** Streams items as JSON lines. If `items` throws, the error is passed through `mapError` and sent as the last line. */
-export async function jsonLines(
-  response: ServerResponse,
-  items: AsyncIterable<unknown>,
-  mapError: (error: unknown) => unknown
-): Promise<void> {
+/** Streams items as JSON lines. If `items` throws, the error is sent as the last line. */
+export async function jsonLines(response: ServerResponse, items: AsyncIterable<unknown>, signal: AbortSignal): Promise<void> {
   const lines = async function* (): AsyncGenerator<string> {
     try {
       for await (const item of items) yield `${JSON.stringify(item)}\n`
     } catch (error) {
-      yield `${JSON.stringify({ type: 'error', error: toWireError(mapError(error)) })}\n`
+      yield `${JSON.stringify({ type: 'error', error: toWireError(signal.aborted ? closingError() : error) })}\n`
     }
   }
   response.writeHead(200, { 'content-type': 'application/x-ndjson' }).flushHeaders()

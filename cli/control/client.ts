@@ -77,12 +77,7 @@ export class ControlClient implements NodeService {
   }
 
   recover(actor: string, { force, signal }: RecoverOptions): Promise<Recovery> {
-    return this.#node.json({
-      method: 'POST',
-      path: `/actors/${encodeURIComponent(actor)}/recover`,
-      body: { force },
-      ...(signal && { signal })
-    })
+    return this.#node.json({ method: 'POST', path: `/actors/${encodeURIComponent(actor)}/recover`, body: { force }, signal })
   }
 
   recoverJob(job: string, { force, signal }: CallOptions & { force: boolean }): Promise<JobRecovery> {

@@ -5,7 +5,7 @@ import { pipeline } from 'node:stream/promises'
 import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
 import { AdmissionError, GradmeshError, InvalidParametersError, NotFoundError, toWireError, VersionError } from '../../common/index.ts'
 import { actorRoutes } from './actor-routes.ts'
-import { body, closingError, json, jsonLines, type Route } from './answer.ts'
+import { body, closingError, jsonLines, type Route } from './answer.ts'
 import { withNamedErrors } from './named-errors.ts'
 import { API, MAX_CONNECTIONS, socketPath, tokenPath } from './protocol.ts'
 
@@ -29,7 +29,7 @@ export interface ControlServerInit {
 export async function serveControl({ folder, service }: ControlServerInit): Promise<ControlServer> {
   const path = socketPath(folder)
   await rm(path, { force: true })
-  const routes = withNamedErrors([...routesOf(service), ...actorRoutes(service.actors)], service)
+  const routes = withNamedErrors(Object.entries({ ...routesOf(service), ...actorRoutes(service.actors) }), service)
   // File permissions are not enough: deployed actors run as the same user, and those with network access could connect to the socket.
   const token = randomBytes(32).toString('hex')
   await writeFile(tokenPath(folder), token, { mode: 0o600 })
@@ -68,64 +68,30 @@ export async function serveControl({ folder, service }: ControlServerInit): Prom
   }
 }
 
-function routesOf(service: NodeService): [string, Route][] {
-  return [
-    ['GET ping', async ({ response }) => json(response, { pid: process.pid })],
-    ['GET status', async ({ response, signal }) => json(response, await service.status({ signal }))],
-    ['GET jobs', async ({ response, signal }) => json(response, await service.jobs({ signal }))],
-    ['GET jobs/*', async ({ response, parts, signal }) => json(response, await service.job(parts[1] as string, { signal }))],
-    [
-      'POST jobs',
-      async ({ request, response, signal }) => json(response, await service.submit((await body(request)) as JobSpec, { signal }))
-    ],
-    ['GET jobs/*/events', async args => events(service, args)],
-    [
-      'POST jobs/*/stop',
-      async ({ response, parts, signal }) => {
-        await service.stop(parts[1] as string, { signal })
-        json(response, {})
-      }
-    ],
-    ['GET jobs/*/files', async ({ response, parts, signal }) => json(response, await service.files(parts[1] as string, { signal }))],
-    [
-      'GET jobs/*/files/*',
-      async ({ response, parts, signal }) => stream(response, service.file(parts[1] as string, parts[3] as string, { signal }))
-    ],
-    [
-      'POST invite',
-      async ({ request, response, signal }) => {
-        const { ttl } = (await body(request)) as { ttl?: unknown }
-        if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
-        json(response, { invite: await service.invite({ ttl, signal }) })
-      }
-    ],
-    [
-      'POST members/*/revoke',
-      async ({ response, parts, signal }) => json(response, { peer: await service.revoke(parts[1] as string, { signal }) })
-    ],
-    [
-      'POST actors/*/recover',
-      async ({ request, response, parts, signal }) => {
-        const { force } = (await body(request)) as { force?: unknown }
-        json(response, await service.recover(parts[1] as string, { force: force === true, signal }))
-      }
-    ],
-    [
-      'POST jobs/*/recover',
-      async ({ request, response, parts, signal }) => {
-        const { force } = (await body(request)) as { force?: unknown }
-        json(response, await service.recoverJob(parts[1] as string, { force: force === true, signal }))
-      }
-    ],
-    [
-      'POST leave',
-      async ({ response }) => {
-        // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
-        await service.leave()
-        json(response, {})
-      }
-    ]
-  ]
+function routesOf(service: NodeService): Record<string, Route> {
+  return {
+    'GET ping': async () => ({ pid: process.pid }),
+    'GET status': ({ signal }) => service.status({ signal }),
+    'GET jobs': ({ signal }) => service.jobs({ signal }),
+    'GET jobs/*': ({ id, signal }) => service.job(id, { signal }),
+    'POST jobs': async ({ request, signal }) => service.submit(await body<JobSpec>(request), { signal }),
+    'GET jobs/*/events': args => events(service, args),
+    'POST jobs/*/stop': ({ id, signal }) => service.stop(id, { signal }),
+    'GET jobs/*/files': ({ id, signal }) => service.files(id, { signal }),
+    'GET jobs/*/files/*': ({ response, id, item, signal }) => stream(response, service.file(id, item, { signal })),
+    'POST invite': async ({ request, signal }) => {
+      const { ttl } = await body(request)
+      if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
+      return { invite: await service.invite({ ttl, signal }) }
+    },
+    'POST members/*/revoke': async ({ id, signal }) => ({ peer: await service.revoke(id, { signal }) }),
+    'POST actors/*/recover': async ({ request, id, signal }) =>
+      service.recover(id, { force: (await body(request)).force === true, signal }),
+    'POST jobs/*/recover': async ({ request, id, signal }) =>
+      service.recoverJob(id, { force: (await body(request)).force === true, signal }),
+    // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
+    'POST leave': () => service.leave()
+  }
 }
 
 async function answer(
@@ -147,7 +113,9 @@ async function answer(
     const pattern = parts.map((part, i) => (i % 2 === 1 ? '*' : part)).join('/')
     const route = routes.get(`${request.method} ${pattern}`)
     if (route === undefined) throw new NotFoundError(`this node's control socket has no ${request.method} ${url.pathname}`)
-    await route({ request, response, url, parts, signal: AbortSignal.any([gone.signal, closing]) })
+    const [, id = '', , item = ''] = parts
+    const result = await route({ request, response, url, id, item, signal: AbortSignal.any([gone.signal, closing]) })
+    if (!response.headersSent) response.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(result ?? {}))
   } catch (error) {
     if (gone.signal.aborted) return
     refuse(response, closing.aborted ? closingError() : error)
@@ -164,19 +132,19 @@ function checkToken({ headers }: IncomingMessage, token: string): void {
 }
 
 /** Streams a job's events until the job ends. */
-async function events(service: NodeService, { response, url, parts, signal }: Parameters<Route>[0]): Promise<void> {
+async function events(service: NodeService, { response, url, id, signal }: Parameters<Route>[0]): Promise<void> {
   const from = Number(url.searchParams.get('from') ?? 0)
   const live = url.searchParams.get('live') !== 'false'
   if (!Number.isSafeInteger(from) || from < 0) throw new InvalidParametersError('the parameter "from" must be an event index of 0 or more')
   const untilFinal = async function* (): AsyncGenerator<JobEvent> {
-    for await (const event of service.follow(parts[1] as string, { from, live, signal })) {
+    for await (const event of service.follow(id, { from, live, signal })) {
       yield event
       if (event.type === 'state' && isFinal(event.state)) return
     }
     // The client must not mistake the shutdown of this node for the end of the job.
     if (signal.aborted) throw closingError()
   }
-  await jsonLines(response, untilFinal(), error => (signal.aborted ? closingError() : error))
+  await jsonLines(response, untilFinal(), signal)
 }
 
 /** Streams a file. The status code is sent only after the first chunk is read, so that a missing file gets a proper error. */
@@ -185,12 +153,7 @@ async function stream(response: ServerResponse, chunks: AsyncIterable<Uint8Array
   const first = await iterator.next()
   response.writeHead(200, { 'content-type': 'application/octet-stream' })
   const rest = async function* () {
-    if (!first.done) yield first.value
-    for (;;) {
-      const next = await iterator.next()
-      if (next.done) return
-      yield next.value
-    }
+    for (let next = first; !next.done; next = await iterator.next()) yield next.value
   }
   // A failure after the first chunk destroys the connection: the reader sees a stream cut short, never a short file.
   await pipeline(rest(), response)

@@ -22,6 +22,9 @@ export interface JobView {
   /** The number of trainers in the current generation, or 0 before the first one. */
   size: number
   accuracy?: number
+  /** Set once the job has ended: the last training loss if there was no evaluation, and the time spent waiting for data. */
+  trainingLoss?: number
+  dataWaitMs?: number
   /** Why the job is waiting, paused or stalled. */
   message?: string
   /** The timestamp of the last progress line that was printed. */

@@ -118,8 +118,8 @@ export class JobCompletion {
   async conclude(job: LocalJob, found: JobResult): Promise<void> {
     if (job.result !== undefined) return
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
-    const { accuracy, loss, ...rest } = { ...found, message: found.message.slice(0, 2000) }
-    const proposed: JobResult = { ...rest, ...(Number.isFinite(accuracy) && { accuracy }), ...(Number.isFinite(loss) && { loss }) }
+    const proposed = { ...found, message: found.message.slice(0, 2000) }
+    for (const metric of ['accuracy', 'loss', 'dataWaitMs'] as const) if (!Number.isFinite(proposed[metric])) delete proposed[metric]
     // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
     const result = await this.#init.runtime
       .at(Job, job.record.job)

@@ -149,6 +149,7 @@ export class JobService<Status extends AnyJobStatus> {
       if (result.message !== '') status.message = mesh.withHostNames(result.message)
       if (result.loss !== undefined) status.loss = result.loss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
+      if (result.dataWaitMs !== undefined) status.dataWaitMs = result.dataWaitMs
       status.finished = result.finished
       if (result.checkpoint !== undefined) status.checkpoint = result.checkpoint
       status.epoch = epochSize > 0 ? Math.floor(result.samples / epochSize) : 0

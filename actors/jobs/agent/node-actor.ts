@@ -70,8 +70,8 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
     case 'files':
       return await init.files.offer(job, notice.names)
     case 'finished': {
-      const { step, samples, accuracy, loss } = notice
-      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss })
+      const { step, samples, accuracy, loss, dataWaitMs } = notice
+      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, dataWaitMs })
     }
     case 'failed':
       if (notice.mends === 'nothing') return init.completion.fail(job, notice.message)

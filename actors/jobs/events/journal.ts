@@ -1,6 +1,8 @@
+import { EventEmitter, once } from 'node:events'
 import { createReadStream } from 'node:fs'
 import { appendFile, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
+import pLimit from 'p-limit'
 import { checkFormatVersion, type Logger, silentLogger } from '../../../common/index.ts'
 import { makeFolder } from '../../../mesh/index.ts'
 import { type JobEvent, restoreNaN } from '../types.ts'
@@ -29,13 +31,13 @@ export class Journal {
   readonly #path: string
   readonly #logger: Logger
   readonly #entries: JournalEntry[] = []
-  readonly #listeners = new Set<() => void>()
+  /** Emits `change` when an entry is added and when the journal is closed. */
+  readonly #changes = new EventEmitter().setMaxListeners(0)
+  readonly #writes = pLimit(1)
   #unwritten = ''
-  #scheduled = false
   /** Whether the file may end in a partial line. The next write then starts with a newline, so that its first entry stays readable. */
   #mayEndMidLine = true
   #failing = false
-  #writing: Promise<void> = Promise.resolve()
   #count = 0
   #loaded: Promise<void>
   #closed = false
@@ -53,16 +55,15 @@ export class Journal {
       const entry = { n: ++this.#count, time: Date.now(), event }
       this.#keep(entry)
       this.#unwritten += JSON.stringify({ version: VERSION, ...entry }) + '\n'
-      this.#schedule()
-      for (const listener of this.#listeners) listener()
+      if (this.#writes.pendingCount === 0) void this.#writes(() => this.#write())
+      this.#changes.emit('change')
     })
   }
 
   /** Resolves once all events added so far have been written, or the write has failed. */
   async flush(): Promise<void> {
     await this.#loaded
-    if (this.#unwritten !== '') this.#schedule()
-    await this.#writing
+    await this.#writes(() => this.#write())
   }
 
   /** Flushes the journal and ends all live readers. Call it after the last event. */
@@ -70,7 +71,7 @@ export class Journal {
     await this.flush()
     this.#closed = true
     this.#entries.splice(0, Math.max(0, this.#entries.length - MAX_ENTRIES_WHEN_CLOSED))
-    for (const listener of this.#listeners) listener()
+    this.#changes.emit('change')
   }
 
   /**
@@ -106,20 +107,9 @@ export class Journal {
         continue
       }
       if (this.#closed || options.signal?.aborted) return
-      await this.#change(options.signal)
+      // This rejects only when the signal is aborted, which the next round notices.
+      await once(this.#changes, 'change', { signal: options.signal }).catch(() => {})
     }
-  }
-
-  #change(signal?: AbortSignal): Promise<void> {
-    return new Promise(resolve => {
-      const done = () => {
-        this.#listeners.delete(done)
-        signal?.removeEventListener('abort', done)
-        resolve()
-      }
-      this.#listeners.add(done)
-      signal?.addEventListener('abort', done)
-    })
   }
 
   #keep(entry: JournalEntry): void {
@@ -169,16 +159,10 @@ export class Journal {
     }
   }
 
-  #schedule(): void {
-    if (this.#scheduled) return
-    this.#scheduled = true
-    this.#writing = this.#writing.then(() => this.#write())
-  }
-
   async #write(): Promise<void> {
     const text = this.#unwritten
+    if (text === '') return
     this.#unwritten = ''
-    this.#scheduled = false
     try {
       await appendFile(this.#path, this.#mayEndMidLine ? `\n${text}` : text)
       this.#mayEndMidLine = false

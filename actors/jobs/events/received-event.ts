@@ -31,6 +31,7 @@ const eventSchema = z.discriminatedUnion('type', [
     computeMs: metric,
     exchangeMs: metric,
     updateMs: metric.optional(),
+    dataWaitMs: metric.optional(),
     aheadMs: metric.optional(),
     time: z.number()
   }),

@@ -102,14 +102,7 @@ export async function removeForgotten(folder: string, known: (job: string) => bo
     if (existsSync(mark)) await rename(mark, found)
     const age = existsSync(found) ? ENDED_JOB_TTL_MS : UNKNOWN_JOB_TTL_MS
     const paths = ['.', 'checkpoints', 'events.jsonl'].map(name => join(folder, job, name))
-    const times = await Promise.all(
-      paths.map(path =>
-        stat(path).then(
-          found => found.mtimeMs,
-          () => 0
-        )
-      )
-    )
+    const times = await Promise.all(paths.map(async path => (await stat(path).catch(() => undefined))?.mtimeMs ?? 0))
     if (Date.now() - Math.max(...times) > age) await rm(join(folder, job), { recursive: true, force: true })
   }
 }

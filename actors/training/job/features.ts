@@ -61,6 +61,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
   return beyondBaseline([
     ...givenKeys(spec).map(field => `field:${field}`),
     `strategy:${spec.strategy}`,
+    ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...optimizerFeatures(spec.optimizer),
     ...withSettings(`schedule:${policy}`, givenKeys(settings))
   ])

@@ -12,6 +12,8 @@ import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 
+const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
+
 type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume'>
 
 /** Checks the data, the model and the starting checkpoint against each other, and copies the files of the latter two into the job's folder. */
@@ -19,9 +21,12 @@ export async function prepareJob(given: JobSpec, submission: Submission, folders
   const { folder, workers, signal } = submission
   const checkpoint = given.resume === undefined || isSnapshot(given.resume) ? undefined : await latestCheckpoint(given.resume)
   const dataset = await openDataset(given.data, { ...folders, signal })
+  // The record names the loss, so that nodes of every release use the same one.
+  if (dataset.fingerprint.targets && given.engine === undefined && !given.model.endsWith('.prototxt'))
+    given = { ...given, loss: given.loss ?? 'mse' }
   let trial: Trial
   try {
-    trial = planTrial(given, dataset, workers)
+    trial = await planTrial(given, dataset, workers)
   } finally {
     // Only trainers read more samples.
     await dataset.close?.()
@@ -33,6 +38,7 @@ export async function prepareJob(given: JobSpec, submission: Submission, folders
   const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
   const warning = zeroLrWarning(given, samples, count, from)
   if (warning !== undefined) submission.warnings.push(warning)
+  if (fingerprint.testCount === 0) submission.warnings.push(NO_TEST_SPLIT)
   const spec = withEpochs(given, samples, count, from)
 
   // A snapshot of another framework is converted into a checkpoint while the model is prepared.
