@@ -17,13 +17,12 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
+import { setImmediate } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
-import { joinNativeAllreduce } from '../actors/training/collectives/native/allreduce.ts'
-import { strategyNamed } from '../actors/training/strategies/index.ts'
-import { StrategyExecutor } from '../actors/training/trainer/loops/strategy-executor.ts'
-import { createRng, silentLogger, systemClock } from '../common/index.ts'
+import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
-import { CIPHER_KEY_BYTES, createArena, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
+import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
+import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 import { pythonWithTorch } from '../test/models/pytorch/python.ts'
 import { type LinkedHost, withLink } from './allreduce-run.ts'
@@ -90,7 +89,7 @@ function cipher(ranks: number): Row[] {
   })
 }
 
-/** One rank, told by the parent what to do. */
+/** Runs one rank, which takes its orders from the parent process. */
 async function serve(): Promise<void> {
   const host = await createTestHost(values.listen)
   const over = values.over!
@@ -114,69 +113,31 @@ async function serve(): Promise<void> {
   })
   process.send?.({ peer: self, endpoints: endpoint.endpoints() })
 
-  /** Sums an array `warm + rounds` times; the times of the last ones, ms. */
+  /** Sums an array `warm + rounds` times, and returns the durations of the last `rounds` in milliseconds. */
   async function rounds(order: Extract<Order, { bytes: number }>): Promise<{ times: number[]; delay: number }> {
-    const strategy = strategyNamed('allreduce')
-    const state = strategy.create({})
-    const size = order.bytes / 4
-    const floats = (length: number) => new Float32Array(new SharedArrayBuffer(length * 4))
-    const gradients = createArena(order.bytes).floats(0, size)
-    const group = { size, tail: 0, optimizer: 0, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self) }
-    const sums = await joinNativeAllreduce({
-      ...{ ...group, generation: order.generation, array: gradients, allowed: over === 'shm', plain: over === 'plain' },
-      ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
-      channel: trainer => endpoint.channel(trainer),
-      lanes: trainer => endpoint.lanes(trainer),
-      partners: shared => (over === 'segments' ? undefined : strategy.partners!(state, { ...group, ...shared })),
-      fault(_, error) {
-        throw error
-      }
-    })
-    if (over === 'shm' && sums.group.shared?.length !== members.length) throw new Error('these ranks share no memory')
-    if (['stream', 'plain'].includes(over) && !sums.group.lanes) throw new Error('these ranks have no lanes for sums')
-    const sizes = strategy.arenas(state, { ...group, ...sums.group })
-    const arenas = {
-      gradients: gradients.fill(1),
-      parameters: floats(0),
-      optimizer: floats(0),
-      state: floats(0),
-      outgoing: floats(0),
-      landing: floats(sizes.landing)
-    }
+    const { generation, warm } = order
+    const arenas = createArenas({ parameters: order.bytes / 4 - TAIL, statistics: 0, optimizer: 0 })
+    const ranks = { generation, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self), endpoint }
+    const channelsOnly = over === 'segments'
+    const { backend, run } = await joinRank({ ...ranks, arenas, allowed: over === 'shm', plain: over === 'plain', channelsOnly })
+    if (backend.usesChannels !== channelsOnly) throw new Error(`these ranks cannot run the allreduce '${over}'`)
     const times: number[] = []
     const delay = monitorEventLoopDelay({ resolution: 1 })
-    return new Promise((resolve, reject) => {
-      let begun = 0
-      let round = 0
-      const driver = new StrategyExecutor(strategy, state, {
-        clock: systemClock,
-        random: createRng(1),
-        logger: silentLogger,
-        arenas,
-        channel: trainer => endpoint.channel(trainer),
-        compute(generation, step) {
-          if (round === order.warm) delay.enable()
-          if (round > order.warm) times.push(performance.now() - begun)
-          if (round++ === order.warm + order.rounds) {
-            delay.disable()
-            sums.close()
-            resolve({ times, delay: delay.percentile(99) / 1e6 })
-            return
-          }
-          setImmediate(() => {
-            begun = performance.now()
-            driver.event({ type: 'gradients', generation, step, samples: 1, rate: 1 })
-          })
-        },
-        sum: sums.sum,
-        allreduce: sums.allreduce,
-        apply() {},
-        message() {},
-        report() {},
-        fault: (_trainer, error) => reject(error)
-      })
-      driver.start({ job: 'bench', generation: order.generation, self, ...group, ...sums.group }, 0)
+    let begun = 0
+    arenas.gradients.fill(1)
+    // A round ends when the next one is requested, so there is one more round than is measured.
+    await run(warm + order.rounds + 1, {
+      async compute(step) {
+        if (step === warm + 1) delay.enable()
+        if (step > warm + 1) times.push(performance.now() - begun)
+        await setImmediate()
+        begun = performance.now()
+      },
+      apply() {}
     })
+    delay.disable()
+    backend.close()
+    return { times, delay: delay.percentile(99) / 1e6 }
   }
 }
 

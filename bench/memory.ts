@@ -9,14 +9,12 @@
 import { type ChildProcess, fork } from 'node:child_process'
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
+import { setImmediate } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
-import { joinNativeAllreduce } from '../actors/training/collectives/native/allreduce.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { strategyNamed } from '../actors/training/strategies/index.ts'
-import { createArenas, resizeArenas, TAIL } from '../actors/training/trainer/arenas.ts'
-import { StrategyExecutor } from '../actors/training/trainer/loops/strategy-executor.ts'
-import { createRng, silentLogger, systemClock } from '../common/index.ts'
+import { createArenas } from '../actors/training/trainer/arenas.ts'
 import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
+import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
 
 const { values } = parseArgs({
@@ -56,38 +54,11 @@ async function serve(): Promise<void> {
   const optimizer = createOptimizer({ name: 'sgd', momentum: 0.9 }, layout)
   const arenas = createArenas({ parameters: size, statistics: 0, optimizer: optimizer.stateFloats })
   const rank = members.findIndex(m => m.trainer === self)
-  const channel = (trainer: string) => endpoint.channel(trainer)
-  const strategy = strategyNamed('allreduce')
-  const state = strategy.create({})
-  const sizes = { size, tail: TAIL, optimizer: optimizer.stateFloats, members }
-  const sums = await joinNativeAllreduce({
-    ...{ generation: 1, members, rank, channel, array: arenas.gradients, allowed: over === 'shm' },
-    ...{ clock: systemClock, logger: silentLogger, signal: new AbortController().signal },
-    lanes: trainer => endpoint.lanes(trainer),
-    partners: shared => strategy.partners!(state, { ...sizes, rank, ...shared }),
-    fault(_, error) {
-      throw error
-    }
-  })
-  const group = { ...sizes, ...sums.group }
-  resizeArenas(arenas, strategy.arenas(state, group))
+  const { run } = await joinRank({ generation: 1, members, rank, endpoint, arenas, allowed: over === 'shm' })
   const { parameters, gradients } = arenas
-  const steps = Number(values.steps)
-  await new Promise<void>((resolve, reject) => {
-    const driver = new StrategyExecutor(strategy, state, {
-      ...{ clock: systemClock, random: createRng(1), logger: silentLogger, arenas, channel },
-      compute(generation, step) {
-        if (step > steps) resolve()
-        else setImmediate(() => driver.event({ type: 'gradients', generation, step, samples: 1, rate: 1 }))
-      },
-      apply: () => optimizer.apply({ parameters, gradients, state: arenas.optimizer, rate: 1e-3, scale: 0.5 }),
-      sum: sums.sum,
-      allreduce: sums.allreduce,
-      message() {},
-      report() {},
-      fault: (_trainer, error) => reject(error)
-    })
-    driver.start({ job: 'bench', generation: 1, self, rank, ...group }, 0)
+  await run(Number(values.steps), {
+    compute: () => setImmediate(),
+    apply: () => optimizer.apply({ parameters, gradients, state: arenas.optimizer, rate: 1e-3, scale: 0.5 })
   })
   const bytes = Object.values(arenas).reduce((sum: number, arena: Float32Array) => sum + arena.byteLength, 0)
   process.send!({ arenas: bytes, memory: memory() - before } satisfies Figures)

@@ -1,4 +1,5 @@
 import { type Progress, samplesOf } from '../../actors/jobs/records.ts'
+import { overChannels } from '../../actors/training/strategies/index.ts'
 import { type BatchSlice, BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, MAX_STALENESS } from './accounts.ts'
@@ -34,7 +35,7 @@ export async function simulate(init: SimulationInit): Promise<SimulationResult> 
       `a simulation needs positive integers for batch and budget, and a computeMs of at least 0; got ${batch}, ${budget} and ${computeMs}`
     )
   }
-  return new Simulation(init).run()
+  return new Simulation({ ...init, strategy: overChannels(init.strategy) }).run()
 }
 
 class Simulation {

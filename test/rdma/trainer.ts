@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import type { GroupRecord } from '../../actors/jobs/records.ts'
 import type { JobRecord } from '../../actors/training/job/records.ts'
 import type { JobSpec } from '../../actors/training/service-types.ts'
+import { Generation } from '../../actors/training/trainer/generations-core.ts'
 import { SynchronousSession } from '../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../actors/training/trainer/network/peers.ts'
 import type { AppliedStep, Reporter } from '../../actors/training/trainer/reporter.ts'
@@ -55,15 +56,11 @@ async function serve(steps: number): Promise<void> {
     (['stream', 'rdma'] as const).map(async fabric => {
       const trainer = await open(fabric)
       let session: SynchronousSession | undefined
-      const peers: Peers = new Peers({
-        endpoint: trainer.endpoint,
-        self: trainer.peer,
-        logger: silentLogger,
-        onMessage: (from, message) => session?.message(from, message),
-        onChange: (peer, connected) => connected || session?.channelLost(peer)
-      })
+      const peers = new Peers(trainer.endpoint, trainer.peer, silentLogger)
+      peers.on('message', (from, message) => session?.message(from, message))
+      peers.on('change', (peer, connected) => session?.channelChanged(peer, connected))
       const begin = (next: SynchronousSession | undefined) => {
-        session?.end()
+        session?.generation.end()
         session = next
       }
       return { ...trainer, peers, begin }
@@ -85,7 +82,6 @@ async function serve(steps: number): Promise<void> {
       resume: { step: 0, epoch: 0, position: 0, hash: '', from: [] }
     }
     const reporter = {
-      loadInitialState: async () => run.fromSeed(),
       applied: ({ step, loss }: AppliedStep) => say({ step, loss, kind: peers.channel(other.peer)?.kind ?? 'none' }),
       failed: (error: Error) => say({ failed: error.message }),
       epoch() {},
@@ -104,11 +100,12 @@ async function serve(steps: number): Promise<void> {
     while (channel.kind !== fabric) await pause(systemClock, 100, never)
     const session = new SynchronousSession(
       {
-        ...{ run, self, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
-        fault: (trainer, error) => say({ failed: `${trainer}: ${error.message}` }),
-        unreachable: () => {}
+        ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
+        initialState: { load: async () => run.fromSeed() },
+        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} },
+        roundCounts: async () => true
       },
-      group
+      new Generation(group, self)
     )
     trainer.begin(session)
     await session.begin()

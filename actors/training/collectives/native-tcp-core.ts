@@ -17,7 +17,7 @@ export interface ScheduleInit {
 }
 
 /**
- * Splits a rank's schedules by bucket, for the effect `allreduce`. The result is empty if the rank has nothing to do. Every float keeps the
+ * Splits a rank's schedules by bucket. The result is empty if the rank has nothing to do. Every float keeps the
  * schedule of its slice, so bucketing does not change the sum.
  */
 export function nativeBuckets({ algorithm, rank, world, length }: ScheduleInit, buckets: readonly number[] = [0]): NativeBucket[] {

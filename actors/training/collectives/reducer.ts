@@ -1,6 +1,5 @@
 import type { Coding } from '../compression/coding.ts'
-import type { Matrix } from '../compression/matrices.ts'
-import type { Arena, Member, StrategyEffect } from '../strategies/strategy.ts'
+import type { Arena, Group, StrategyEffect } from '../strategies/strategy.ts'
 
 /**
  * Combines one array per rank into a result that is bitwise identical on all ranks, once per round. All synchronous strategies use it,
@@ -22,7 +21,7 @@ export interface Reducer {
   landed(id: string, effects: StrategyEffect[]): boolean
   sent(id: string, effects: StrategyEffect[]): boolean
   /** Starts the next round. Call it only when {@link over} is true. */
-  next(effects: StrategyEffect[]): void
+  next(): void
 }
 
 /** The round to which this rank has contributed without having its result yet, or 0. Other ranks may already have that result. */
@@ -45,29 +44,52 @@ export interface ReductionOptions {
 }
 
 /** Describes the array to reduce. Codecs and rules see floats [0, size) of the arena; the `tail` floats after them are not compressed. */
-export interface ReducerInit {
-  /** The prefix of every transfer id. */
-  key: string
-  trainers: string[]
-  nodes: readonly Member[]
-  rank: number
+export interface ReducerLayout extends Pick<Group, 'matrices'> {
   arena: Arena
   size: number
   tail: number
+  /** The offset of the reducer's space in arena `outgoing`. `reducerSizes` says how much it needs. */
+  outgoing: number
+}
+
+export interface ReducerInit extends ReducerLayout {
+  /** The prefix of every transfer id. */
+  key: string
+  trainers: string[]
+  rank: number
   /** The index in the tail of the sample count that weights a rank's update. */
   samples: number
   /** The number of floats at the end of the tail that count samples. They are summed even under a robust rule. @default 0 */
   counts?: number
-  /** The offsets of the reducer's space in arenas `outgoing` and `state`. `reducerSizes` says how much it needs. */
-  outgoing: number
+  /** The offset of the reducer's space in arena `state`. */
   state: number
   /** The previous generation's {@link interruptedRound}. If this generation starts after that round, its private state takes effect. */
   interruptedRound: number
-  /** See {@link Group.shared}. */
-  shared?: readonly number[] | undefined
-  /** See {@link Group.lanes}. */
-  lanes?: boolean | undefined
-  matrices?: readonly Matrix[] | undefined
-  /** See {@link Group.buckets}. */
-  buckets?: readonly number[] | undefined
+}
+
+/** Creates the reducer for a plain sum, which asks the executor for the allreduce that the strategy has declared as `id`. */
+export function sumReducer(id: string, first: number): Reducer {
+  let round = first
+  let phase: 'none' | 'summing' | 'summed' | 'released' = 'none'
+  const enter = (next: typeof phase, of: string) => {
+    if (of === id) phase = next
+    return of === id
+  }
+  return {
+    round: () => round,
+    ready: () => phase !== 'none',
+    hasResult: () => phase === 'summed' || phase === 'released',
+    over: () => phase === 'released',
+    contribute(effects) {
+      phase = 'summing'
+      effects.push({ type: 'allreduce', id, from: 0 })
+    },
+    contributeFrom: (from, effects) => effects.push({ type: 'allreduce', id, from }),
+    landed: of => enter('summed', of),
+    sent: of => enter('released', of),
+    next() {
+      round++
+      phase = 'none'
+    }
+  }
 }

@@ -1,25 +1,13 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { codingBy, codingOptions, isPowerSgd } from '../compression/coding.ts'
-import { powerSgdReducer, powerSizes } from '../compression/power-sgd.ts'
+import { powerSgdLayout, powerSgdReducer } from '../compression/power-sgd.ts'
 import { aggregationNamed } from '../strategies/aggregation.ts'
 import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
-import type { ArenaSizes, Group, Member, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
-import {
-  collective,
-  collectiveLanded,
-  collectiveSent,
-  contribute,
-  hasResult,
-  nextRound,
-  receiveBufferSize,
-  roundOver
-} from './collective.ts'
+import type { AllreduceSpec, ArenaSizes, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
 import { allGatherReducer, gatherSizes } from './gather.ts'
-import { partnersOf } from './native-tcp-core.ts'
-import type { Reducer, ReducerInit, ReductionOptions } from './reducer.ts'
+import { type Reducer, type ReducerInit, type ReducerLayout, type ReductionOptions, sumReducer } from './reducer.ts'
 import { scatterCoding, scatterReducer, scatterSizes } from './scatter.ts'
 import { AUTO, algorithmNamed, algorithmNames, reductionShapeOf } from './schedules.ts'
-import { planSharedMemorySums } from './shared-memory-core.ts'
 
 /** The options that {@link parseReductionOptions} reads. */
 export const reductionOptionNames = ['algorithm', 'segment', ...codingOptions, 'aggregate', 'trainer-momentum'] as const
@@ -68,67 +56,30 @@ function powerSgdRank(codec: unknown): number {
 }
 
 /** The number of floats that a reducer needs in each of the strategy's arenas. */
-export function reducerSizes(
-  reduction: ReductionOptions,
-  {
-    size,
-    tail,
-    members,
-    shared,
-    lanes,
-    matrices = []
-  }: Pick<Group, 'size' | 'tail' | 'shared' | 'lanes'> & Pick<ReducerInit, 'matrices'> & { members: readonly Member[] }
-): ArenaSizes {
-  if (reduction.power > 0) return powerSizes({ ...reduction, matrices }, { size, tail, members })
-  const world = members.length
-  const coding = scatterCoding(reduction, size, world)
-  if (coding !== undefined) return scatterSizes(coding, { size, tail, world })
-  if (sendsToAll(reduction)) return gatherSizes(reduction, { size, tail, world })
-  if (shared?.length === world || lanes) return { landing: 0, outgoing: 0, state: 0 }
-  const algorithm = algorithmNamed(reduction.algorithm, reductionShapeOf(members, size + tail))
-  // The sizes differ slightly between ranks if the world size does not divide the length.
-  const landing = Math.max(...members.map((_, rank) => receiveBufferSize({ algorithm, rank, world, length: size + tail })))
-  return { landing, outgoing: 0, state: 0 }
+export function reducerSizes(reduction: ReductionOptions, layout: ReducerLayout, world: number): ArenaSizes {
+  if (reduction.power > 0) return powerSgdLayout(reduction.power, layout).sizes
+  const coding = scatterCoding(reduction, layout.size, world)
+  if (coding !== undefined) return scatterSizes(coding, { ...layout, world })
+  return sendsToAll(reduction) ? gatherSizes(reduction, { ...layout, world }) : { landing: 0, outgoing: 0, state: 0 }
 }
 
-/** This rank's peers in a plain allreduce. The result is undefined if the job sets `segment`, which only channels support. */
-export function allreducePartners(
-  reduction: ReductionOptions,
-  { size, tail, members, rank, shared = [] }: Pick<Group, 'size' | 'tail' | 'members' | 'rank' | 'shared'>
-): number[] | undefined {
-  if (reduction.segment !== undefined) return undefined
-  const length = size + tail
-  const whole = algorithmNamed(reduction.algorithm, reductionShapeOf(members, length))
-  const { algorithm = whole } = planSharedMemorySums({ algorithm: whole, rank, trainers: members.map(m => m.trainer), length, shared })
-  return partnersOf({ algorithm, rank, world: members.length, length })
+/** The allreduces that a reducer asks for, if it is created with this key and this first round. */
+export function reducerAllreduces(reduction: ReductionOptions, layout: ReducerLayout, key: string, round: number): AllreduceSpec[] {
+  if (sendsToAll(reduction)) return []
+  const { algorithm, segment, power } = reduction
+  const common = { round, algorithm, segment }
+  if (power === 0) return [{ ...common, id: key, range: { arena: layout.arena, offset: 0, length: layout.size + layout.tail } }]
+  const { sums, qs } = powerSgdLayout(power, layout)
+  return [
+    { ...common, id: `${key}p`, range: sums },
+    { ...common, id: `${key}q`, range: qs }
+  ]
 }
 
 /** Creates the reducer that the options select, and appends the receives of its first round to `effects`. */
 export function createReducer(reduction: ReductionOptions, init: ReducerInit, round: number, effects: StrategyEffect[]): Reducer {
-  if (reduction.power > 0) {
-    const { algorithm, segment, powerFeedback: feedback } = reduction
-    return powerSgdReducer({ algorithm, segment, feedback }, reduction.power, init.matrices ?? [], init, round, effects)
-  }
+  if (reduction.power > 0) return powerSgdReducer(reduction, init, round, effects)
   const coding = scatterCoding(reduction, init.size, init.trainers.length)
   if (coding !== undefined) return scatterReducer(coding, init, round, effects)
-  if (sendsToAll(reduction)) return allGatherReducer(reduction, init, round, effects)
-  const { key, trainers, rank, arena, nodes, shared, lanes, buckets } = init
-  const length = init.size + init.tail
-  const algorithm = algorithmNamed(reduction.algorithm, reductionShapeOf(nodes, length))
-  const c = collective(
-    { key, trainers, rank, algorithm, arena, length, segment: reduction.segment, shared, lanes, buckets },
-    round,
-    effects
-  )
-  return {
-    round: () => c.round,
-    ready: () => c.ready,
-    hasResult: () => hasResult(c),
-    over: () => roundOver(c),
-    contribute: out => contribute(c, out),
-    contributeFrom: (from, out) => contribute(c, out, from),
-    landed: (id, out) => collectiveLanded(c, id, out),
-    sent: (id, out) => collectiveSent(c, id, out),
-    next: () => nextRound(c)
-  }
+  return sendsToAll(reduction) ? allGatherReducer(reduction, init, round, effects) : sumReducer(init.key, round)
 }

@@ -1,50 +1,18 @@
 import { ADD, type SumSlice } from '../../../native/index.ts'
-import { type Algorithm, hierarchical, sliceBounds } from './schedules.ts'
+import { type Algorithm, sliceBounds } from './schedules.ts'
 
-/** A shared-memory sum of the floats [from, end). The ranks in its slices are indices into `shared`. */
+/** A shared-memory sum of the floats [from, end). The ranks in its slices are indices among those that share memory. */
 export interface SharedMemorySum {
   from: number
   end: number
   slices: SumSlice[]
 }
 
-/** The part of an allreduce that runs in shared memory; see {@link Group.shared}. */
-export interface SharedMemoryPlan {
-  /** One sum per bucket. It runs before any segment of that bucket is sent. */
-  before?: SharedMemorySum[]
-  /** The broadcast that runs when all segments are complete. */
-  after?: SharedMemorySum
-  /** The algorithm that remains for the segments. It is absent if they run the whole algorithm. */
-  algorithm?: Algorithm
-}
-
-const nothing: Algorithm = { name: 'nothing', program: () => [], order: () => [] }
-
-/** Plans the shared-memory part of an allreduce. `shared` lists either all ranks or the ranks of this node. */
-export function planSharedMemorySums(init: {
-  algorithm: Algorithm
-  rank: number
-  trainers: string[]
-  length: number
-  shared?: readonly number[]
-  buckets?: readonly number[]
-}): SharedMemoryPlan {
-  const { algorithm, rank, length, shared = [], buckets = [0] } = init
-  const world = init.trainers.length
-  if (shared.length < 2) return {}
-  if (shared.length === world) return { before: byBucket(sumOrder(algorithm, world, length), world, buckets), algorithm: nothing }
-  if (algorithm.inside === undefined || algorithm.inside.node(rank).join() !== shared.join()) return {}
-  return {
-    before: byBucket(sumOrder(hierarchical(shared.map(() => '')), shared.length, length), shared.length, buckets),
-    after: { from: 0, end: length, slices: [{ owner: 0, start: 0, end: length, order: [0] }] },
-    algorithm: algorithm.inside.across
-  }
-}
-
-/** Splits the sums by bucket and divides each bucket evenly among the ranks. Every float keeps its order of additions. */
-function byBucket(slices: readonly SumSlice[], world: number, buckets: readonly number[]): SharedMemorySum[] {
+/** Splits an allreduce by bucket and divides each bucket evenly among the ranks. Every float keeps its order of additions. */
+export function sharedMemorySums(algorithm: Algorithm, world: number, length: number, buckets: readonly number[]): SharedMemorySum[] {
+  const slices = sumOrder(algorithm, world, length)
   return buckets.map((from, i) => {
-    const end = buckets[i - 1] ?? slices.at(-1)!.end
+    const end = buckets[i - 1] ?? length
     const parts = Array.from({ length: world }, (_, owner) => {
       const [first, last] = sliceBounds(owner, world, end - from).map(float => from + float) as [number, number]
       return slices.map(s => ({ owner, start: Math.max(first, s.start), end: Math.min(last, s.end), order: s.order }))

@@ -1,17 +1,5 @@
-import {
-  type Collective,
-  collective,
-  collectiveLanded,
-  collectiveSent,
-  contribute,
-  hasResult,
-  nextRound,
-  receiveBufferSize,
-  roundOver
-} from '../collectives/collective.ts'
-import type { Reducer, ReducerInit, ReductionOptions } from '../collectives/reducer.ts'
-import { algorithmNamed, reductionShapeOf } from '../collectives/schedules.ts'
-import type { ArenaSizes, Member, Range, StrategyEffect } from '../strategies/strategy.ts'
+import { type Reducer, type ReducerInit, type ReducerLayout, type ReductionOptions, sumReducer } from '../collectives/reducer.ts'
+import type { Range, StrategyEffect } from '../strategies/strategy.ts'
 import type { Matrix } from './matrices.ts'
 
 interface Factor extends Matrix {
@@ -20,8 +8,13 @@ interface Factor extends Matrix {
   q: number
 }
 
-/** Divides an array into the matrices to factor and the rest: vectors, scalars, and matrices that factoring would not shrink. */
-function planOf(size: number, matrices: readonly Matrix[], rank: number) {
+/**
+ * Divides an array into the matrices to factor and the rest: vectors, scalars, and matrices that factoring would not shrink.
+ *
+ * Arena `outgoing` holds P with the unfactored rest and the tail (`sums`), then Q, then the orthonormalised P, then the residual of this
+ * round and that of the last completed round. Arena `state` holds the previous Q.
+ */
+export function powerSgdLayout(rank: number, { size, tail, outgoing, matrices = [] }: ReducerLayout) {
   const factors: Factor[] = []
   const rest: { offset: number; length: number }[] = []
   let [p, q, at, restSize] = [0, 0, 0, 0]
@@ -38,28 +31,13 @@ function planOf(size: number, matrices: readonly Matrix[], rank: number) {
     at = offset + rows * columns
   }
   leave(at, size - at)
-  return { factors, rest, restSize, p, q }
-}
-
-/**
- * `outgoing` holds P with the unfactored rest and the tail, then Q, then the orthonormalised P, then the residual of this round and that of
- * the last completed round. `state` holds the previous Q.
- */
-export function powerSizes(
-  { algorithm, power, matrices }: { algorithm: string; power: number; matrices: readonly Matrix[] },
-  { size, tail, members }: { size: number; tail: number; members: readonly Member[] }
-): ArenaSizes {
-  const { p, q, restSize } = planOf(size, matrices, power)
-  const world = members.length
-  const sums = [p + restSize + tail, q]
-  const landing = members.map((_, rank) =>
-    sums.reduce(
-      (all, length) =>
-        all + receiveBufferSize({ algorithm: algorithmNamed(algorithm, reductionShapeOf(members, length)), rank, world, length }),
-      0
-    )
-  )
-  return { landing: Math.max(...landing), outgoing: 2 * p + restSize + tail + q + 2 * size, state: q }
+  const out = (offset: number, length: number): Range => ({ arena: 'outgoing', offset: outgoing + offset, length })
+  const sums = out(0, p + restSize + tail)
+  const qs = out(sums.length, q)
+  const orthonormal = out(sums.length + q, p)
+  const fresh = out(sums.length + q + p, size)
+  const sizes = { landing: 0, outgoing: sums.length + q + p + 2 * size, state: q }
+  return { factors, rest, restSize, p, sums, qs, orthonormal, fresh, sizes }
 }
 
 /**
@@ -73,38 +51,21 @@ export function powerSizes(
  *
  * @see Vogels, Karimireddy & Jaggi 2019, arXiv 1905.13727
  */
-export function powerSgdReducer(
-  { algorithm, segment, feedback }: Pick<ReductionOptions, 'algorithm' | 'segment'> & { feedback: boolean },
-  rankOfFactors: number,
-  matrices: readonly Matrix[],
-  init: ReducerInit,
-  first: number,
-  effects: StrategyEffect[]
-): Reducer {
-  const { key, trainers, nodes, rank, size, tail } = init
-  const { factors, rest, restSize, p, q } = planOf(size, matrices, rankOfFactors)
-  const out = (offset: number, length: number): Range => ({ arena: 'outgoing', offset: init.outgoing + offset, length })
+export function powerSgdReducer(reduction: ReductionOptions, init: ReducerInit, first: number, effects: StrategyEffect[]): Reducer {
+  const { power: k, powerFeedback: feedback } = reduction
+  const { key, size, tail } = init
+  const { factors, rest, restSize, p, sums, qs, orthonormal, fresh } = powerSgdLayout(k, init)
   const part = (range: Range, offset: number, length: number): Range => ({ ...range, offset: range.offset + offset, length })
-  const sums = out(0, p + restSize + tail)
-  const qs = out(sums.length, q)
-  const orthonormal = out(sums.length + q, p)
-  const fresh = out(sums.length + q + p, size)
   const kept = part(fresh, size, size)
-  const lastQ: Range = { arena: 'state', offset: init.state, length: q }
+  const lastQ: Range = { arena: 'state', offset: init.state, length: qs.length }
   const array: Range = { arena: init.arena, offset: 0, length: size }
   const tails: Range = { ...array, offset: size, length: tail }
-  const k = rankOfFactors
   const pOf = (range: Range, f: Factor) => part(range, f.p, f.rows * k)
   const qOf = (range: Range, f: Factor) => part(range, f.q, f.columns * k)
   const matrixOf = (range: Range, f: Factor) => part(range, f.offset, f.rows * f.columns)
 
-  const sumOf = (suffix: string, range: Range, landing: number): Collective => {
-    const chosen = algorithmNamed(algorithm, reductionShapeOf(nodes, range.length))
-    const whole = { key: key + suffix, trainers, rank, algorithm: chosen, arena: range.arena, offset: range.offset, length: range.length }
-    return collective({ ...whole, landing, segment }, first, effects)
-  }
-  const c1 = sumOf('p', sums, 0)
-  const c2 = sumOf('q', qs, receiveBufferSize({ algorithm: c1.init.algorithm, rank, world: trainers.length, length: sums.length }))
+  const sumP = sumReducer(`${key}p`, first)
+  const sumQ = sumReducer(`${key}q`, first)
   // Another rank completed the interrupted round, so that round's residual counts; see gather.ts.
   if (feedback && init.interruptedRound > 0 && init.interruptedRound < first) effects.push({ type: 'copy', into: kept, from: fresh })
   let phase: 'none' | 'p' | 'q' | 'done' = 'none'
@@ -122,7 +83,7 @@ export function powerSgdReducer(
   }
 
   function advance(e: StrategyEffect[]): void {
-    if (phase === 'p' && hasResult(c1)) {
+    if (phase === 'p' && sumP.hasResult()) {
       phase = 'q'
       e.push({ type: 'copy', into: orthonormal, from: part(sums, 0, p) })
       for (const f of factors) {
@@ -136,9 +97,9 @@ export function powerSgdReducer(
         )
       }
       for (const { offset, length } of rest) e.push({ type: 'fill', into: part(fresh, offset, length), value: 0 })
-      contribute(c2, e)
+      sumQ.contribute(e, samples)
     }
-    if (phase === 'q' && hasResult(c2)) {
+    if (phase === 'q' && sumQ.hasResult()) {
       phase = 'done'
       for (const f of factors) {
         const { rows, columns } = f
@@ -160,10 +121,10 @@ export function powerSgdReducer(
   }
 
   return {
-    round: () => c1.round,
-    ready: () => c1.ready,
+    round: sumP.round,
+    ready: sumP.ready,
     hasResult: () => phase === 'done',
-    over: () => phase === 'done' && roundOver(c1) && roundOver(c2),
+    over: () => phase === 'done' && sumP.over() && sumQ.over(),
     contribute(e, n) {
       phase = 'p'
       samples = n
@@ -178,23 +139,18 @@ export function powerSgdReducer(
       }
       restInto((inArray, inSums) => e.push({ type: 'copy', into: inSums, from: inArray }))
       e.push({ type: 'copy', into: part(sums, p + restSize, tail), from: tails })
-      contribute(c1, e)
-      advance(e)
+      sumP.contribute(e, samples)
     },
     landed(id, e) {
-      if (!collectiveLanded(c1, id, e) && !collectiveLanded(c2, id, e)) return false
+      if (!sumP.landed(id, e) && !sumQ.landed(id, e)) return false
       advance(e)
       return true
     },
-    sent(id, e) {
-      if (!collectiveSent(c1, id, e) && !collectiveSent(c2, id, e)) return false
-      advance(e)
-      return true
-    },
+    sent: (id, e) => sumP.sent(id, e) || sumQ.sent(id, e),
     next() {
       phase = 'none'
-      nextRound(c1)
-      nextRound(c2)
+      sumP.next()
+      sumQ.next()
     }
   }
 }

@@ -6,9 +6,9 @@
  * between ranges of arenas, arithmetic on those ranges, and requests to compute and apply gradients. registry.ts lists all strategies.
  *
  * @example
- * import { strategyNamed } from './actors/training/strategies/index.ts'
+ * import { overChannels, strategyNamed } from './actors/training/strategies/index.ts'
  * import { createRng } from './common/index.ts'
- * const strategy = strategyNamed('allreduce')
+ * const strategy = overChannels(strategyNamed('allreduce'))
  * const state = strategy.create({})
  * const group = { job: 'j', generation: 1, self: 'a', members: [{ trainer: 'a' }], rank: 0, size: 10, tail: 3, optimizer: 0 }
  * const env = { now: 0, random: createRng(1) }
@@ -16,7 +16,8 @@
  * console.log(strategy.step(state, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)) // apply 1, compute 2
  */
 
-export { defaultSegmentSize } from '../collectives/collective.ts'
+export { defaultSegmentSize } from '../collectives/channels.ts'
+export { overChannels } from '../collectives/runner.ts'
 export { isPowerSgd } from '../compression/coding.ts'
 export * from '../compression/matrices.ts'
 export * from './arithmetic.ts'

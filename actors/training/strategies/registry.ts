@@ -1,4 +1,5 @@
 import { InvalidParametersError } from '../../../common/index.ts'
+import { overChannels } from '../collectives/runner.ts'
 import { adPsgd } from './gossip/ad-psgd.ts'
 import { dPsgd } from './gossip/d-psgd.ts'
 import { gosgd } from './gossip/gosgd.ts'
@@ -20,8 +21,8 @@ import { diloco } from './sync/diloco.ts'
 import { localSgd } from './sync/local-sgd.ts'
 import { slowmo } from './sync/slowmo.ts'
 
-/** All strategies, by name. To add a strategy, write one file and list it here. */
-export const strategies: ReadonlyMap<string, ExchangeStrategy<any>> = new Map<string, ExchangeStrategy<any>>(
+/** To add a strategy, write one file and list it here. */
+const registry = new Map<string, ExchangeStrategy<any>>(
   [
     allreduce,
     localSgd,
@@ -46,13 +47,16 @@ export const strategies: ReadonlyMap<string, ExchangeStrategy<any>> = new Map<st
   ].map(s => [s.name, s])
 )
 
+/** All strategies, by name, in a form that needs nothing but transfers from its executor; see {@link overChannels}. */
+export const strategies: ReadonlyMap<string, ExchangeStrategy<any>> = new Map([...registry].map(([name, s]) => [name, overChannels(s)]))
+
 /**
  * The strategy called `name`.
  *
  * @throws InvalidParametersError that lists the known names
  */
 export function strategyNamed(name: string): ExchangeStrategy<any> {
-  const strategy = strategies.get(name)
+  const strategy = registry.get(name)
   if (strategy === undefined) {
     throw new InvalidParametersError(
       `no exchange strategy is called '${name.slice(0, 100)}'; choose one of ${[...strategies.keys()].join(', ')}`

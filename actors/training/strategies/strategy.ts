@@ -1,5 +1,4 @@
 import type { CancelTimer, Env, SetTimer } from '../../../common/index.ts'
-import type { LaneSlice, SumSlice } from '../../../native/index.ts'
 import type { Matrix } from '../compression/matrices.ts'
 
 /**
@@ -54,13 +53,6 @@ export interface Group {
    */
   statistics?: number
   /**
-   * The ranks, including this one, that can sum through shared memory (effect `sum`). They are either the whole group or all ranks on this
-   * node, and all of them get the same list. @default none
-   */
-  shared?: number[]
-  /** Whether the executor offers the native TCP allreduce (effect `allreduce`). It is equal on all ranks. @default false */
-  lanes?: boolean
-  /**
    * The start offsets of the gradient buckets, in the order in which they become ready: the last layers come first, and the final offset is
    * 0. The running statistics and the tail belong to the first bucket. The offsets are equal on all ranks. @default [0]
    */
@@ -69,6 +61,22 @@ export interface Group {
   matrices?: readonly Matrix[]
   /** Whether a strategy with `rounds` sums the `count` of each local step along with the round. Equal on all ranks. @default false */
   counts?: boolean
+}
+
+/** The part of a {@link Group} that is equal on all ranks and determines the sizes of a strategy's buffers. */
+export type GroupLayout = Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'matrices' | 'counts'>
+
+/** An in-place sum of one range over all ranks, which a strategy repeats every round. It must be equal on all ranks. */
+export interface AllreduceSpec {
+  /** Names the allreduce in effects and events, and is the prefix of its transfer ids. */
+  id: string
+  /** The number of the first round, which is part of the transfer ids. */
+  round: number
+  range: Range
+  /** The name of the algorithm, which fixes the order of the additions. */
+  algorithm: string
+  /** The number of floats per transfer over a channel, if the job sets it. */
+  segment?: number | undefined
 }
 
 /**
@@ -85,8 +93,8 @@ export interface Group {
  *   computed. A `gradients` event always follows. Only synchronous strategies that ask for `stages` receive this event.
  * - `idle`: in an asynchronous job, there is nothing to train at the moment. The `compute` request stays open, and repeating it yields
  *   either `idle` again or the gradients. For a strategy with `backups`, it means that this rank has no samples in the step.
- * - `landed`: a transfer has been received completely, or a `sum` or `allreduce` has finished.
- * - `sent`: the receiver has the whole transfer, so the sent range is free.
+ * - `landed`: a transfer has been received completely, or the range of an `allreduce` holds the sum.
+ * - `sent`: the receiver has the whole transfer, so the sent range is free. After an `allreduce`, no peer reads its range any more.
  * - `failed`: a transfer broke, and the sender does not know whether it arrived. Only asynchronous strategies continue after this; the
  *   executor of a synchronous strategy freezes the generation.
  * - `message`: a small message from a peer's strategy. Messages are ordered per pair of trainers, and may be lost if a connection breaks.
@@ -115,7 +123,7 @@ export type StrategyEvent =
 /**
  * The outputs of a strategy. The executor runs them strictly in order, and delivers no further event until all effects of one call to
  * `step` have run. It may yield to other work between two effects. Arithmetic and `apply` finish before the next effect starts, whereas
- * `receive`, `send`, `sum` and `allreduce` only start an operation.
+ * `receive`, `send` and `allreduce` only start an operation.
  *
  * Communication:
  *
@@ -126,11 +134,8 @@ export type StrategyEvent =
  *   before it has received the whole range.
  * - `cancel`: abandon transfer `id`, as sender or as receiver, and free its range.
  * - `message`: send a small message to a peer's strategy.
- * - `sum`: sum the range in place over the ranks in `shared`, each slice in its given order (native/shm-allreduce.ts). Ranks are indices
- *   into `shared`, and slice offsets refer to the arena. `landed` reports that the result is complete here and that no peer reads the range
- *   any more. All ranks in `shared` must request the same sums in the same order, one at a time.
- * - `allreduce`: run each slice's schedule in place with the native TCP allreduce (native/tcp-allreduce.ts). It completes like `sum`. All
- *   ranks that have partners must request the same allreduces in the same order, one at a time. One may run at the same time as a `sum`.
+ * - `allreduce`: this rank's contribution to allreduce `id` ({@link ExchangeStrategy.allreduces}) is in its range, from offset `from` on.
+ *   The offsets of a round must be among {@link Group.buckets}, and the last one is 0. The events `landed` and `sent` follow in this order.
  *
  * Arithmetic, in float32:
  *
@@ -168,8 +173,7 @@ export type StrategyEvent =
 export type StrategyEffect =
   | { type: 'receive'; id: string; from: string; into: Range }
   | { type: 'send'; id: string; to: string; range: Range }
-  | { type: 'sum'; id: string; range: Range; slices: SumSlice[] }
-  | { type: 'allreduce'; id: string; range: Range; slices: LaneSlice[] }
+  | { type: 'allreduce'; id: string; from: number }
   | { type: 'reduce'; into: Range; from: Range }
   | { type: 'copy'; into: Range; from: Range }
   | { type: 'blend'; into: Range; from: Range; factor: number }
@@ -216,6 +220,9 @@ export type StrategyEffect =
   | SetTimer
   | CancelTimer
 
+/** The effects that remain when a `StrategyRunner` has passed the allreduces to their collectives. */
+export type ExecutorEffect = Exclude<StrategyEffect, { type: 'allreduce' }>
+
 /** The number of floats that the executor must allocate for each of the strategy's own arenas. */
 export interface ArenaSizes {
   outgoing: number
@@ -250,17 +257,9 @@ export interface ExchangeStrategy<S = unknown> {
   /** Creates the initial state. @throws InvalidParametersError that names an invalid option and its valid values */
   create(options: StrategyOptions): S
   /** The arena sizes that the executor allocates before it delivers the `group` event. */
-  arenas(
-    state: S,
-    group: Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'shared' | 'lanes' | 'matrices' | 'counts'>
-  ): ArenaSizes
-  /** Whether the strategy can sum arena `gradients` in shared memory. If so, the executor finds the ranks that share it. @default false */
-  sums?(state: S): boolean
-  /**
-   * For a strategy with `sums`: this rank's peers in the allreduce, to which the executor tries to open native TCP connections
-   * ({@link Group.lanes}). It returns undefined, on all ranks, if the strategy cannot use them.
-   */
-  partners?(state: S, group: Pick<Group, 'size' | 'tail' | 'members' | 'rank' | 'shared'>): number[] | undefined
+  arenas(state: S, group: GroupLayout): ArenaSizes
+  /** For synchronous strategies: the allreduces that it asks for in a generation that starts after `step` steps. @default none */
+  allreduces?(state: S, group: GroupLayout, generation: number, step: number): AllreduceSpec[]
   /** The maximum number of gradient buckets. With several, the exchange of one bucket overlaps the computation of the next. @default 1 */
   stages?(state: S): number
   /**

@@ -1,4 +1,5 @@
-import { InUseError, pause, systemClock } from '../../../common/index.ts'
+import { setTimeout } from 'node:timers/promises'
+import { InUseError } from '../../../common/index.ts'
 import { acquireHostLock, tryHostLock } from '../../../datasets/index.ts'
 
 /** A trainer whose node was killed exits, and so releases its GPU, within this time. */
@@ -12,8 +13,7 @@ const RELEASE_TIMEOUT_MS = 3000
  * @returns a function that releases the lock
  * @throws InUseError if another process holds the lock
  */
-export async function holdDevice(uuid: string, options: { timeoutMs?: number; signal?: AbortSignal } = {}): Promise<() => void> {
-  const { timeoutMs = RELEASE_TIMEOUT_MS, signal = new AbortController().signal } = options
+export async function holdDevice(uuid: string, { timeoutMs = RELEASE_TIMEOUT_MS } = {}): Promise<() => void> {
   const end = performance.now() + timeoutMs
   for (;;) {
     const release = await acquireHostLock(nameOf(uuid))
@@ -21,7 +21,7 @@ export async function holdDevice(uuid: string, options: { timeoutMs?: number; si
     if (performance.now() >= end) {
       throw new InUseError(`another node on this machine holds ${uuid}; run only one node per machine, or start the others with --gpus 0`)
     }
-    await pause(systemClock, 100, signal)
+    await setTimeout(100)
   }
 }
 

@@ -1,12 +1,15 @@
+import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import type { Score, Work } from '../../jobs/records.ts'
-import type { Handle } from '../../runtime/index.ts'
+import { type Handle, host } from '../../runtime/index.ts'
 import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
 import type { JobEvent } from '../service-types.ts'
-import type { Evaluation, TrainerNotice } from './definition.ts'
-import type { EvaluatorCalls } from './evaluator.ts'
+import { writeCheckpoint } from './checkpoints.ts'
+import type { Evaluation } from './definition.ts'
+import { type EvaluatorCalls, evaluatorOn } from './evaluator.ts'
+import type { Peers } from './network/peers.ts'
+import type { NodeClient } from './node-client.ts'
 import type { TrainingRun } from './run.ts'
-import { SerialQueue } from './serial-queue.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
 const MAX_QUEUED_EVENTS = 4096
@@ -36,57 +39,41 @@ export interface AppliedStep {
   last: boolean
 }
 
+/** @param waitedMs - how long the trainer has waited for data so far */
+function emptyWindow(waitedMs: number) {
+  return { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now(), waitedMs }
+}
+
 /** Reports a trainer's metrics, results and failures to its node, and writes its checkpoints and final model. Events are batched. */
 export class Reporter {
   readonly #run: TrainingRun
   readonly #evaluator: Handle<EvaluatorCalls>
-  readonly #self: string
-  readonly #node: string
-  readonly #channels: () => Record<string, number>
-  readonly #send: (notice: TrainerNotice) => Promise<unknown>
-  readonly #loadInitialState: (checkpoint?: string, signal?: AbortSignal) => Promise<void>
+  readonly #peers: Peers
+  readonly #node: NodeClient
   readonly #logger: Logger
   #queued: JobEvent[] = []
   #warnedOfLoss = false
   #flushing: Promise<void> | undefined
   #failedPermanently = false
-  readonly #writing = new SerialQueue()
-  #window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
+  readonly #writing = pLimit(1)
+  /** The sums over the steps since the last metrics event. */
+  #window = emptyWindow(0)
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
   readonly latest: { work?: Work; score?: Score } = {}
 
-  constructor(init: {
-    run: TrainingRun
-    evaluator: Handle<EvaluatorCalls>
-    self: string
-    /** The node that supervises this trainer. */
-    node: string
-    /** Returns the number of open channels for each transport. */
-    channels(): Record<string, number>
-    send(notice: TrainerNotice): Promise<unknown>
-    loadInitialState(checkpoint?: string, signal?: AbortSignal): Promise<void>
-    logger: Logger
-  }) {
-    this.#run = init.run
-    this.#evaluator = init.evaluator
-    this.#self = init.self
-    this.#node = init.node
-    this.#channels = init.channels
-    this.#send = init.send
-    this.#loadInitialState = init.loadInitialState
-    this.#logger = init.logger
-    init.run.divergence.onDiverged = error => this.failed(error)
-    init.run.divergence.onSkipped = message => this.warn(message)
+  constructor(run: TrainingRun, peers: Peers, node: NodeClient, logger: Logger) {
+    this.#run = run
+    this.#evaluator = host(evaluatorOn(run), run.job.job, peers.self, logger)
+    this.#peers = peers
+    this.#node = node
+    this.#logger = logger
+    run.divergence.onDiverged = error => this.failed(error)
+    run.divergence.onSkipped = message => this.warn(message)
   }
 
-  /** Loads the given checkpoint of this job or, by default, the state that the job started from. */
-  loadInitialState(checkpoint?: string, signal?: AbortSignal): Promise<void> {
-    return this.#loadInitialState(checkpoint, signal)
-  }
-
-  /** Evaluates parameters on the test set. */
-  evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation> {
-    return this.#evaluator.call('evaluate', parameters, { signal })
+  /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */
+  async evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation | undefined> {
+    return this.#run.dataset.test.count === 0 ? undefined : await this.#evaluator.call('evaluate', parameters, { signal })
   }
 
   applied(step: AppliedStep): void {
@@ -104,28 +91,30 @@ export class Reporter {
     this.event({
       type: 'metrics',
       job: this.#run.job.job,
-      trainer: this.#self,
+      trainer: this.#peers.self,
       rank: step.rank,
       step: step.step,
       epoch: step.epoch,
       ...work,
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
       bytesSent: step.bytesSent,
-      channels: this.#channels(),
+      channels: this.#peers.transportCounts(),
       computeMs: w.computeMs / w.steps,
       exchangeMs: w.exchangeMs / w.steps,
+      ...{ dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps },
       ...(w.updateMs > 0 ? { updateMs: w.updateMs / w.steps } : {}),
       ...(w.aheadMs > 0 ? { aheadMs: w.aheadMs / w.steps } : {}),
       time: Date.now()
     })
-    this.#window = { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now() }
+    this.#window = emptyWindow(this.#run.batches.waitMs)
   }
 
   epoch(epoch: number, committed: number, duplicated: number): void {
     this.event({ type: 'epoch', job: this.#run.job.job, epoch, committed, duplicated })
   }
 
-  evaluation(epoch: number, step: number, evaluation: Evaluation, worstLocalAccuracy?: number): void {
+  evaluation(epoch: number, step: number, evaluation: Evaluation | undefined, worstLocalAccuracy?: number): void {
+    if (evaluation === undefined) return
     const first = this.#run.initialLoss
     if (!this.#warnedOfLoss && first !== undefined && evaluation.loss > SUSPICIOUS_GROWTH * Math.max(Math.abs(first), 1)) {
       this.#warnedOfLoss = true
@@ -146,7 +135,7 @@ export class Reporter {
 
   /** Adds a warning to the job's log. */
   warn(message: string): void {
-    this.event({ type: 'log', level: 'warn', message, node: this.#node })
+    this.event({ type: 'log', level: 'warn', message, node: this.#node.peer })
   }
 
   event(event: JobEvent): void {
@@ -159,21 +148,22 @@ export class Reporter {
 
   /** Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. */
   checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
-    return this.#writing.do(async () => {
-      const { name, step, files } = await this.#run.checkpoint(extra)
-      await this.#send({ type: 'files', names: files })
+    return this.#writing(async () => {
+      const { name, step, files } = await writeCheckpoint(this.#run, extra)
+      await this.#node.notify({ type: 'files', names: files })
       this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
       return { name, step }
     })
   }
 
-  /** Writes the trained model and notifies the node that the run has finished. */
-  async finish(parameters: Float32Array, evaluation: Evaluation, samples = this.#run.samples): Promise<void> {
+  /** Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss. */
+  async finish(parameters: Float32Array, tested: Evaluation | undefined, samples = this.#run.samples): Promise<void> {
+    const evaluation = tested ?? { loss: this.latest.work?.loss ?? 0 }
     const names = await this.#evaluator.call('exportModel', { parameters, evaluation })
-    await this.#send({ type: 'files', names })
+    await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { step } = this.#run.progress
-    await this.#send({ type: 'finished', ...evaluation, samples, step })
+    await this.#node.notify({ type: 'finished', ...evaluation, samples, step, ...{ dataWaitMs: this.#run.batches.waitMs } })
   }
 
   /** Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. */
@@ -182,15 +172,15 @@ export class Reporter {
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
     this.#failedPermanently = permanent !== undefined
     const sending =
-      permanent === undefined ? this.#send({ type: 'failed', message: error.message, mends: 'restart' }) : this.#failJob(permanent)
+      permanent === undefined ? this.#node.notify({ type: 'failed', message: error.message, mends: 'restart' }) : this.#failJob(permanent)
     sending.catch(cause => this.#logger.error(`could not report this trainer's failure to its node (${cause.message}): ${error.message}`))
   }
 
   async #failJob({ message }: Error): Promise<void> {
     // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
-    await this.#writing.do(async () => {})
+    await this.#writing(async () => {})
     await this.#flushing
-    await this.#send({ type: 'failed', message, mends: 'nothing' })
+    await this.#node.notify({ type: 'failed', message, mends: 'nothing' })
   }
 
   async #flush(): Promise<void> {
@@ -199,7 +189,7 @@ export class Reporter {
     while (this.#queued.length > 0) {
       const events = this.#queued.splice(0, 256)
       try {
-        await this.#send({ type: 'events', events })
+        await this.#node.notify({ type: 'events', events })
       } catch (error) {
         this.#logger.warn(`${events.length} events were lost: ${error instanceof Error ? error.message : error}`)
       }

@@ -1,13 +1,13 @@
 import { type Logger, UnreachableError } from '../../../../common/index.ts'
-import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
-import { transferName } from '../../trainer/loops/strategy-executor.ts'
+import type { BulkEndpoint } from '../../../../mesh/bulk/index.ts'
+import { transferName } from '../../trainer/network/messages.ts'
 
 /** What a rank needs to negotiate the native allreduce with the other ranks of its generation. */
 export interface NegotiationInit {
   generation: number
   members: readonly { trainer: string; node: string }[]
   rank: number
-  channel(trainer: string): BulkChannel | undefined
+  endpoint: Pick<BulkEndpoint, 'channel' | 'lanes'>
   /** The gradients, which must start at the beginning of an arena. */
   array: Float32Array
   logger: Logger
@@ -27,7 +27,7 @@ export async function allToAll(
   await Promise.all(
     ranks.map(async r => {
       const { trainer } = init.members[r]!
-      const channel = init.channel(trainer)
+      const channel = init.endpoint.channel(trainer)
       if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
       const from = mine(r)
       const into = Buffer.alloc(from.length)

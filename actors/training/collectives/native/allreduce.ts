@@ -1,9 +1,13 @@
-import { type Clock, UnreachableError } from '../../../../common/index.ts'
+import { type Clock, invariant, UnreachableError } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
-import type { TcpAllreduce } from '../../../../native/index.ts'
-import type { Group } from '../../strategies/index.ts'
-import type { ExchangePorts } from '../../trainer/loops/strategy-executor.ts'
-import { joinShmAllreduce, type ShmAllreduceInit } from './shared-memory.ts'
+import type { LaneSlice, TcpAllreduce } from '../../../../native/index.ts'
+import type { AllreduceSpec } from '../../strategies/strategy.ts'
+import { channelBackend } from '../channels.ts'
+import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
+import { nativeBuckets, partnersOf } from '../native-tcp-core.ts'
+import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
+import { type SharedMemorySum, sharedMemorySums } from '../shared-memory-core.ts'
+import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
 import { joinTcpAllreduce, type TcpAllreduceInit } from './tcp.ts'
 
 /**
@@ -13,84 +17,143 @@ import { joinTcpAllreduce, type TcpAllreduceInit } from './tcp.ts'
 const FAULT_GRACE_MS = 3_000
 const WATCH_INTERVAL_MS = 1000
 
-/** The native allreduce of one generation. It may use shared memory, TCP, both or neither. */
-export interface NativeAllreduce extends Required<Pick<ExchangePorts, 'sum' | 'allreduce'>> {
-  /** Tells the strategy which native implementations are available. */
-  group: Pick<Group, 'shared' | 'lanes'>
-  /** Whether data has moved over a native TCP connection within the last second or two. */
-  readonly transferring: boolean
-  /**
-   * Stops using the array. Connections stay open, because a rank that does not know yet that the generation has ended would report a fault.
-   */
-  stop(): void
-  /** Stops and closes the connections. */
-  close(): void
-}
-
-export interface NativeAllreduceInit extends ShmAllreduceInit, TcpAllreduceInit {
-  /** Returns the ranks that the strategy exchanges with, or undefined if it cannot use the native TCP allreduce. */
-  partners(group: Pick<Group, 'shared'>): number[] | undefined
+/** Receives the reports of a {@link NativeBackend}. */
+export interface NativeObserver {
+  /** Called when the native layer starts to reduce a bucket. */
+  exchangeStarted?(): void
   /** Called with the number of bytes that each TCP allreduce has sent. */
-  sent?(bytes: number): void
+  sentNatively?(bytes: number): void
   /** Called when a connection to `trainer` breaks or stalls before the generation has ended. */
   fault(trainer: string, error: Error): void
 }
 
+export interface NativeBackendInit extends ShmAllreduceInit, TcpAllreduceInit {
+  observer: NativeObserver
+}
+
 /**
- * Negotiates with the other ranks which native allreduce implementations the generation uses.
- *
- * @throws the error of a channel that breaks in the meantime, or the signal's reason
+ * Carries out the allreduce of one generation's gradients in the fastest way that its ranks agree on: in shared memory if they are on one
+ * host, and otherwise over native TCP connections or, failing that, over their channels. With the hierarchical algorithm, the ranks of
+ * each node first sum in shared memory.
  */
-export async function joinNativeAllreduce(init: NativeAllreduceInit): Promise<NativeAllreduce> {
-  const shm = await joinShmAllreduce(init)
-  const shared = shm && { shared: shm.ranks }
-  let tcp: Awaited<ReturnType<typeof joinTcpAllreduce>>
-  let watch: TrafficWatch | undefined
-  let cancel = () => {}
-  const stop = () => {
-    watch?.stop()
-    cancel()
-    shm?.sum.close()
-    tcp?.sum?.stop()
+export class NativeBackend implements CollectiveBackend {
+  readonly #init: NativeBackendInit
+  #shm: ShmGroup | undefined
+  #tcp: { sum?: TcpAllreduce } | undefined
+  #watch: TrafficWatch | undefined
+  #cancelFault = () => {}
+
+  constructor(init: NativeBackendInit) {
+    this.#init = init
   }
-  const close = () => {
-    stop()
-    tcp?.sum?.close()
+
+  get usesChannels(): boolean {
+    return !this.#allShareMemory() && this.#tcp === undefined
   }
-  try {
-    const partners = shm?.ranks.length === init.members.length ? undefined : init.partners({ ...shared })
-    if (partners !== undefined) tcp = await joinTcpAllreduce(init, partners)
-    init.signal.throwIfAborted()
-  } catch (error) {
-    close()
-    throw error
+
+  /** Whether data has moved over a native TCP connection within the last second or two. */
+  get transferring(): boolean {
+    return this.#watch?.transferring ?? false
   }
-  if (tcp?.sum !== undefined) {
-    watch = new TrafficWatch(tcp.sum, init.clock, rank => {
-      const { trainer } = init.members[rank]!
-      init.fault(trainer, new StalledError(`${trainer} has acknowledged no gradients for ${STALL_TIMEOUT_MS / 1000} s`))
+
+  /**
+   * Negotiates with the other ranks which implementations carry out `spec`, whose range must be the whole array. Call it once, first.
+   *
+   * @throws the error of a channel that breaks in the meantime, or the signal's reason
+   */
+  async negotiate(spec: Pick<AllreduceSpec, 'algorithm' | 'segment'>): Promise<void> {
+    const { members, rank, array, clock, logger, observer, signal } = this.#init
+    const world = members.length
+    const { length } = array
+    const algorithm = algorithmNamed(spec.algorithm, reductionShapeOf(members, length))
+    try {
+      this.#shm = await joinShmAllreduce(this.#init)
+      // Only channels support a segment size.
+      if (!this.#allShareMemory() && spec.segment === undefined) {
+        const partners = partnersOf({ algorithm: this.#acrossNodes(algorithm) ?? algorithm, rank, world, length })
+        this.#tcp = await joinTcpAllreduce(this.#init, partners)
+      }
+      signal.throwIfAborted()
+    } catch (error) {
+      this.close()
+      throw error
+    }
+    if (this.#shm !== undefined) logger.info(describeSharedMemory(this.#shm.ranks, world, spec.algorithm))
+    if (this.#tcp !== undefined) logger.info('sums gradients natively over encrypted lanes')
+    if (this.#tcp?.sum === undefined) return
+    this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
+      const { trainer } = members[peer]!
+      observer.fault(trainer, new StalledError(`${trainer} has acknowledged no gradients for ${STALL_TIMEOUT_MS / 1000} s`))
     })
   }
-  return {
-    get transferring() {
-      return watch?.transferring ?? false
-    },
-    group: { ...shared, ...(tcp && { lanes: true }) },
-    sum: (_, slices, ended) => shm!.sum.run(slices, ended),
-    allreduce(slices, ended) {
-      const sum = tcp!.sum!
-      const before = sum.bytesSent
-      sum.run(slices, broken => {
-        init.sent?.(sum.bytesSent - before)
-        if (broken === undefined) return ended()
-        const { trainer } = init.members[broken.peer]!
-        const error = new UnreachableError(`a connection of the native TCP allreduce broke: ${broken.problem}`)
-        cancel = init.clock.setTimer(FAULT_GRACE_MS, () => init.fault(trainer, error))
-        ended(error)
-      })
-    },
-    stop,
-    close
+
+  create(init: CollectiveInit, listener: CollectiveListener): Collective {
+    const { length } = init.range
+    const ranks = this.#shm?.ranks ?? []
+    const sumsOf = (algorithm: Algorithm) => sharedMemorySums(algorithm, ranks.length, length, init.buckets)
+    if (this.#allShareMemory()) return this.#inSharedMemory(sumsOf(init.algorithm), listener)
+    const algorithm = this.#acrossNodes(init.algorithm)
+    if (algorithm === undefined) return this.#overNetwork(init, listener)
+    // The node sums its ranks, its first rank exchanges that sum with the other nodes, and the result is broadcast within the node.
+    const broadcast = this.#inSharedMemory([{ from: 0, end: length, slices: [{ owner: 0, start: 0, end: length, order: [0] }] }], listener)
+    const across = this.#overNetwork({ ...init, algorithm }, { summed() {}, released: () => broadcast.contribute(0) })
+    const inside = this.#inSharedMemory(sumsOf(hierarchical(ranks.map(() => ''))), {
+      summed: from => across.contribute(from),
+      released() {}
+    })
+    return { contribute: from => inside.contribute(from), transferred: id => across.transferred?.(id) ?? false }
+  }
+
+  /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */
+  stop(): void {
+    this.#watch?.stop()
+    this.#cancelFault()
+    this.#shm?.sum.close()
+    this.#tcp?.sum?.stop()
+  }
+
+  /** Stops and closes the connections. */
+  close(): void {
+    this.stop()
+    this.#tcp?.sum?.close()
+  }
+
+  #allShareMemory(): boolean {
+    return this.#shm?.ranks.length === this.#init.members.length
+  }
+
+  /** Returns the part of `algorithm` that crosses the network, if this node's ranks can do the rest in shared memory. */
+  #acrossNodes({ inside }: Algorithm): Algorithm | undefined {
+    return inside?.node(this.#init.rank).join() === this.#shm?.ranks.join() ? inside?.across : undefined
+  }
+
+  #inSharedMemory(sums: SharedMemorySum[], listener: CollectiveListener): Collective {
+    const reduce = ({ slices }: SharedMemorySum, done: () => void) => {
+      this.#init.observer.exchangeStarted?.()
+      // It fails only when another rank has left the generation, which this rank learns of from its node.
+      this.#shm!.sum.run(slices, error => error === undefined && done())
+    }
+    return bucketCollective(sums, reduce, listener)
+  }
+
+  #overNetwork(init: CollectiveInit, listener: CollectiveListener): Collective {
+    if (this.#tcp === undefined) return channelBackend.create(init, listener)
+    const buckets = nativeBuckets({ ...init, world: init.trainers.length, length: init.range.length }, init.buckets)
+    return bucketCollective(buckets, ({ slices }, done) => this.#reduceOverTcp(slices, done), listener)
+  }
+
+  #reduceOverTcp(slices: LaneSlice[], done: () => void): void {
+    const { members, clock, observer } = this.#init
+    const sum = this.#tcp?.sum
+    invariant(sum !== undefined, 'a rank with partners has connections to them')
+    const before = sum.bytesSent
+    observer.exchangeStarted?.()
+    sum.run(slices, broken => {
+      observer.sentNatively?.(sum.bytesSent - before)
+      if (broken === undefined) return done()
+      const error = new UnreachableError(`a connection of the native TCP allreduce broke: ${broken.problem}`)
+      this.#cancelFault = clock.setTimer(FAULT_GRACE_MS, () => observer.fault(members[broken.peer]!.trainer, error))
+    })
   }
 }
 

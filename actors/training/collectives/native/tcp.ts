@@ -8,8 +8,6 @@ const CONNECT_TIMEOUT_MS = 5_000
 
 export interface TcpAllreduceInit extends NegotiationInit {
   clock: Clock
-  /** See `BulkEndpoint.lanes`. The result is undefined if the channel has a faster transport or cannot have data connections. */
-  lanes(trainer: string): DataConnectionFactory | undefined
   /** Turns off encryption, so that benchmarks can measure its cost. It must be the same on all ranks. */
   plain?: boolean
 }
@@ -61,7 +59,7 @@ interface Offer {
 async function offer(init: TcpAllreduceInit, partners: readonly number[], over: AbortSignal): Promise<Map<number, Offer>> {
   const offers = new Map<number, Offer>()
   for (const rank of tcpAllreduceAvailable ? partners : []) {
-    const factory = init.lanes(init.members[rank]!.trainer)
+    const factory = init.endpoint.lanes(init.members[rank]!.trainer)
     const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
     const bytes = await factory?.offer(connection => {
       if (over.aborted) connection.socket.destroy()

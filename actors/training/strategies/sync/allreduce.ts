@@ -1,15 +1,15 @@
 import { InvalidParametersError, MAX_TRAINERS } from '../../../../common/index.ts'
-import { interruptedRound, type Reducer, type ReductionOptions } from '../../collectives/reducer.ts'
+import { interruptedRound, type Reducer, type ReducerLayout, type ReductionOptions } from '../../collectives/reducer.ts'
 import {
-  allreducePartners,
   createReducer,
   parseReductionOptions,
+  reducerAllreduces,
   reducerSizes,
   reductionOptionNames,
   sendsToAll
 } from '../../collectives/reduction.ts'
 import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, StrategyEffect } from '../strategy.ts'
+import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect } from '../strategy.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {
@@ -74,12 +74,12 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   stages: ({ stages }) => stages,
   backups: ({ backups }) => backups,
 
-  sums: ({ reduction, backups }) => !sendsToAll(reduction) && reduction.power === 0 && backups === 0,
-  partners: ({ reduction }, group) => allreducePartners(reduction, group),
+  allreduces: ({ reduction, backups }, group, generation, step) =>
+    backups > 0 ? [] : reducerAllreduces(reduction, layoutOf(group), `a${generation}`, step + 1),
   arenas: ({ reduction, backups }, group) =>
     backups > 0
       ? backupSizes(backups, { ...group, world: group.members.length })
-      : reducerSizes(reduction, { ...group, ...compressibleLayout(group) }),
+      : reducerSizes(reduction, layoutOf(group), group.members.length),
 
   step(state, event) {
     const effects: StrategyEffect[] = []
@@ -138,31 +138,15 @@ function begin(state: AllreduceState, group: Group, step: number, effects: Strat
   state.generation = group.generation
   state.step = step
   state.applied = false
-  const init = { key: `a${group.generation}`, trainers, nodes: group.members, rank: group.rank, arena: 'gradients' as const }
-  state.reducer = createReducer(
-    state.reduction,
-    {
-      ...init,
-      ...compressibleLayout(group),
-      samples: (group.statistics ?? 0) + 1,
-      counts: Math.max(0, group.tail - SAMPLE_COUNT),
-      outgoing: 0,
-      state: 0,
-      interruptedRound: state.interruptedRound,
-      shared: group.shared,
-      lanes: group.lanes,
-      matrices: group.matrices,
-      buckets: group.buckets
-    },
-    step + 1,
-    effects
-  )
+  const init = { ...layoutOf(group), key: `a${group.generation}`, trainers, rank: group.rank, interruptedRound: state.interruptedRound }
+  const inTail = { samples: (group.statistics ?? 0) + 1, counts: Math.max(0, group.tail - SAMPLE_COUNT) }
+  state.reducer = createReducer(state.reduction, { ...init, ...inTail, state: 0 }, step + 1, effects)
   effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
 }
 
 /** Moves the running statistics into the uncompressed tail. They are not gradients, so a compression error could not be corrected later. */
-function compressibleLayout({ size, tail, statistics = 0 }: Pick<Group, 'size' | 'tail' | 'statistics'>): { size: number; tail: number } {
-  return { size: size - statistics, tail: statistics + tail }
+function layoutOf({ size, tail, statistics = 0, matrices = [] }: GroupLayout): ReducerLayout {
+  return { arena: 'gradients', size: size - statistics, tail: statistics + tail, outgoing: 0, matrices }
 }
 
 function progress(state: AllreduceState, reducer: Reducer, effects: StrategyEffect[]): void {
@@ -173,7 +157,7 @@ function progress(state: AllreduceState, reducer: Reducer, effects: StrategyEffe
   }
   // Peers may still be reading the gradients until they have acknowledged them.
   if (!reducer.over()) return
-  reducer.next(effects)
+  reducer.next()
   state.applied = false
   effects.push({ type: 'compute', generation: state.generation, step: reducer.round() })
 }

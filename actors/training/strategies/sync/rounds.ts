@@ -1,8 +1,8 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
-import { interruptedRound, type Reducer, type ReductionOptions } from '../../collectives/reducer.ts'
-import { createReducer, parseReductionOptions, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
+import { interruptedRound, type Reducer, type ReducerLayout, type ReductionOptions } from '../../collectives/reducer.ts'
+import { createReducer, parseReductionOptions, reducerAllreduces, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
 import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import type { ExchangeStrategy, Group, GroupLayout, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 
 /** The inputs and the output of an outer update, which runs after the averaging at the end of a round. */
 export interface Round {
@@ -77,13 +77,12 @@ export interface RoundsState<O> {
 export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
   const averages = (state: RoundsState<O>) => outer.averagesOptimizer?.(state.options) ?? false
   /** The summed array is the parameter delta, then an uncompressed tail: running statistics, optimizer state, samples and counts. */
-  const parts = (
-    state: RoundsState<O>,
-    { size, optimizer, statistics = 0, counts }: Pick<Group, 'size' | 'optimizer' | 'statistics' | 'counts'>
-  ) => ({
-    size: size - statistics,
-    tail: statistics + (averages(state) ? optimizer : 0) + 1 + (counts ? state.h : 0)
-  })
+  function layoutOf(state: RoundsState<O>, { size, optimizer, statistics = 0, counts, matrices = [] }: GroupLayout): ReducerLayout {
+    const summed = { size: size - statistics, tail: statistics + (averages(state) ? optimizer : 0) + 1 + (counts ? state.h : 0) }
+    return { arena: 'outgoing', ...summed, outgoing: summed.size + summed.tail, matrices }
+  }
+  /** The round number follows from the step, so that a codec's warm-up continues across generations. */
+  const roundAfter = (state: RoundsState<O>, step: number) => Math.floor(step / state.h) + 1
 
   function begin(state: RoundsState<O>, group: Group, step: number, effects: StrategyEffect[]): void {
     const trainers = group.members.map(m => m.trainer)
@@ -99,19 +98,11 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     })
     Object.assign(state, { step, committed: step, samples: 0, counts: group.counts ? [] : undefined, last: false })
     effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) })
-    const { size, tail } = parts(state, group)
-    const init = { key: `r${group.generation}`, trainers, nodes: group.members, rank: group.rank, arena: 'outgoing' as const, size, tail }
+    const layout = layoutOf(state, group)
+    const init = { ...layout, key: `r${group.generation}`, trainers, rank: group.rank, interruptedRound: state.interruptedRound }
     const counts = group.counts ? state.h : 0
-    const own = {
-      samples: tail - counts - 1,
-      counts,
-      outgoing: size + tail,
-      state: group.size * (outer.momentum ? 2 : 1),
-      matrices: group.matrices,
-      interruptedRound: state.interruptedRound
-    }
-    // The round number follows from the step, so that a codec's warm-up continues across generations.
-    state.reducer = createReducer(state.reduction, { ...init, ...own }, Math.floor(step / state.h) + 1, effects)
+    const own = { samples: layout.tail - counts - 1, counts, state: group.size * (outer.momentum ? 2 : 1) }
+    state.reducer = createReducer(state.reduction, { ...init, ...own }, roundAfter(state, step), effects)
     effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
   }
 
@@ -172,7 +163,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       state.counts &&= []
     }
     if (reducer.over()) {
-      reducer.next(effects)
+      reducer.next()
       effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
     }
   }
@@ -210,14 +201,13 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     },
 
     arenas(state, group) {
-      const { size, tail } = parts(state, group)
-      const sums = reducerSizes(state.reduction, { size, tail, members: group.members, matrices: group.matrices })
-      return {
-        landing: sums.landing,
-        outgoing: size + tail + sums.outgoing,
-        state: group.size * (outer.momentum ? 2 : 1) + sums.state
-      }
+      const layout = layoutOf(state, group)
+      const sums = reducerSizes(state.reduction, layout, group.members.length)
+      return { landing: sums.landing, outgoing: layout.outgoing + sums.outgoing, state: group.size * (outer.momentum ? 2 : 1) + sums.state }
     },
+
+    allreduces: (state, group, generation, step) =>
+      reducerAllreduces(state.reduction, layoutOf(state, group), `r${generation}`, roundAfter(state, step)),
 
     step(state, event) {
       const effects: StrategyEffect[] = []

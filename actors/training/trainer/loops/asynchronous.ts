@@ -1,42 +1,23 @@
-/*
- * The training loop of asynchronous strategies, such as gossip and parameter servers. Trainers never wait at a barrier. The loop is driven
- * by two state machines: the sample ledger decides what to train on, and the strategy decides when to compute, exchange and apply.
- *
- * `begin` loads the initial state, connects to the other trainers and starts both. One step then runs as follows:
- *
- * 1. The ledger assigns this trainer a range of samples, which `#onLedgerDecision` stores. A range usually lasts for several steps.
- * 2. The strategy emits `compute`, and `StrategyExecutor` calls `#compute`. Without a range, that sends `idle` and is repeated once there
- *    is one.
- * 3. `#compute` reads the next batch of the range (`TrainingRun.read`), runs the forward and backward pass (`TrainingRun.compute`) and
- *    sends `gradients` to the strategy.
- * 4. The strategy exchanges gradients or parameters with other trainers, through the transfers of `StrategyExecutor` and through `message`.
- *    Depending on the strategy, this happens before, after or alongside step 5.
- * 5. The strategy emits `apply`. `#apply` takes the optimizer step (`TrainingRun.apply`), or only counts the step if the strategy updates
- *    the parameters itself. It commits the range to the ledger if this was its last batch, and reports metrics (`Reporter.applied`).
- * 6. `#atStepBoundary` starts `#checkpointAndEvaluate` if anything is due. That runs in the background, and the loop continues at step 2.
- *
- * When the ledger has finished the last epoch, `#finish` averages the replicas (`collectModel`) and writes the model (`Reporter.finish`).
- */
 import { AbortedError, pause } from '../../../../common/index.ts'
 import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { samplesPerStep } from '../../job/records.ts'
-import { STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
-import { resizeArenas, TAIL } from '../arenas.ts'
+import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
+import { resizeArenas } from '../arenas.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
 import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
+import { PREFETCHED_BATCHES, type SessionInit } from './session.ts'
 import { BoundaryTasks, type Due } from './step-boundaries.ts'
-import { StrategyExecutor } from './strategy-executor.ts'
-import type { SessionInit } from './synchronous.ts'
+import { StrategyExecutor, type TrainingLoop } from './strategy-executor.ts'
 
 /** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
-const GENERATION = 1
+export const GENERATION = 1
 /** How long a trainer waits for channels to all others before its first step. */
 const CONNECT_TIMEOUT_MS = 10_000
 /** How long a trainer waits for the updates that are in flight when the last epoch ends. */
@@ -52,10 +33,14 @@ interface Range {
   end: number
 }
 
-/** Runs an asynchronous job on one trainer. It takes local steps on ranges from the ledger and exchanges updates with the live trainers. */
-export class AsynchronousSession {
+/**
+ * Runs an asynchronous job, such as gossip or a parameter server, on one trainer. `#train` is the training loop. The sample ledger decides
+ * what to train on, and the strategy decides when to compute, exchange and apply. docs/asynchronous.md explains both.
+ */
+export class AsynchronousSession implements TrainingLoop {
   readonly #init: SessionInit
-  readonly #founders: string[]
+  /** Its members are the job's initial members. */
+  readonly #group: Group
   readonly #ended = new AbortController()
   readonly #executor: StrategyExecutor
   readonly #ledger: Ledger
@@ -67,9 +52,8 @@ export class AsynchronousSession {
   #range: Range | undefined
   /** The step that the strategy requested while the ledger had no range to assign. */
   #waitingStep: number | undefined
-  #computing = false
-  #lastBatchSize = 0
-  #computeMs = 0
+  /** The size and the duration of the last forward and backward pass. */
+  #computed = { trained: 0, computeMs: 0 }
   #lastStepAt = 0
   #staleness: number | undefined
   #started = false
@@ -79,9 +63,11 @@ export class AsynchronousSession {
 
   constructor(init: SessionInit, founders: string[], saved?: SavedRun) {
     this.#init = init
-    this.#founders = founders
     const { run } = init
-    const { spec } = run.job
+    const { job, spec } = run.job
+    const { self } = init.peers
+    const members = founders.map(trainer => ({ trainer }))
+    this.#group = { job, generation: GENERATION, self, members, rank: founders.indexOf(self), ...run.sizes }
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
     this.#stepsTaken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
@@ -91,35 +77,13 @@ export class AsynchronousSession {
     // The strategy's saved state belongs to the checkpoint's parameters, which a joining trainer does not load.
     const restored = this.founder && saved?.strategy.name === strategy.name
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
-    resizeArenas(
-      run.arenas,
-      strategy.arenas(state, {
-        size: run.arenas.parameters.length,
-        tail: TAIL,
-        optimizer: run.arenas.optimizer.length,
-        members: founders.map(trainer => ({ trainer })),
-        statistics: run.training.state.total
-      })
-    )
-    this.#executor = new StrategyExecutor(strategy, state, {
-      clock: init.clock,
-      random: init.random,
-      logger: init.logger,
-      arenas: run.arenas,
-      channel: trainer => init.peers.channel(trainer),
-      compute: (_, step) => this.#compute(step),
-      apply: (_, scale) => this.#apply(scale),
-      message: (to, body) => init.peers.send(to, { type: 'strategy', generation: GENERATION, body }),
-      report: (name, value) => {
-        if (name === 'staleness') this.#staleness = value
-      },
-      fault: (trainer, error) => init.logger.debug(`a transfer with ${trainer} failed: ${error.message}`)
-    })
+    resizeArenas(run.arenas, strategy.arenas(state, this.#group))
+    this.#executor = new StrategyExecutor(strategy, state, { ...init, arenas: run.arenas, loop: this })
   }
 
   /** Whether this trainer is one of the initial members, which all start from the same parameters. */
   get founder(): boolean {
-    return this.#founders.includes(this.#init.self)
+    return this.#group.rank >= 0
   }
 
   /** Whether this trainer has parameters. A joining trainer has none until a neighbour sends them. */
@@ -129,7 +93,7 @@ export class AsynchronousSession {
 
   /** Whether this trainer is computing a step or assembling the final model. */
   get busy(): boolean {
-    return this.#computing || this.#final !== undefined
+    return this.#executor.computing || this.#final !== undefined
   }
 
   /** The samples in all ranges that this trainer knows to be finished. */
@@ -137,11 +101,12 @@ export class AsynchronousSession {
     return committedSamples(this.#ledger)
   }
 
+  /** Loads the initial state, connects to the other trainers, and starts the ledger, the strategy and the loop. */
   async begin(): Promise<void> {
-    const { run, self, reporter } = this.#init
-    const rank = this.#founders.indexOf(self)
+    const { run, initialState } = this.#init
+    const { rank } = this.#group
     // Initial members load the same parameters. A joining trainer receives a neighbour's before its first step.
-    if (rank >= 0) await reporter.loadInitialState()
+    if (rank >= 0) await initialState.load()
     await this.#connect()
     // A joining trainer continues the learning rate schedule of the others.
     if (rank < 0) run.progress = { ...run.progress, step: this.#steps.furthest }
@@ -152,22 +117,81 @@ export class AsynchronousSession {
     this.#boundaryTasks = new BoundaryTasks(run.job.spec, rank >= 0 && run.progress.step === 0 ? -1 : run.progress.step, perform)
     this.#atStepBoundary()
     this.#ledgerExecutor.event({ type: 'start', alive: this.#alive(), joining: rank < 0 })
-    this.#executor.start(
-      {
-        job: run.job.job,
-        generation: GENERATION,
-        self,
-        members: this.#founders.map(trainer => ({ trainer })),
-        rank,
-        size: run.arenas.parameters.length,
-        tail: TAIL,
-        optimizer: run.arenas.optimizer.length,
-        statistics: run.training.state.total
-      },
-      // The strategy counts only this trainer's own steps, and a joining trainer has taken none.
-      rank < 0 ? 0 : run.progress.step
-    )
+    // The strategy counts only this trainer's own steps, and a joining trainer has taken none.
+    this.#executor.start(this.#group, rank < 0 ? 0 : run.progress.step)
     this.#notifyPeersChanged([])
+    this.#train().catch(error => this.#failed(error))
+  }
+
+  /** The training loop. It never waits at a barrier, and returns when the session ends. After the last epoch, `#finish` writes the model. */
+  async #train(): Promise<void> {
+    const { run } = this.#init
+    const { signal } = this.#ended
+    const executor = this.#executor
+    for (let step = await executor.nextStep(); step !== undefined; step = await executor.nextStep()) {
+      // A strategy requests gradients only once it has parameters.
+      run.initialised = true
+
+      // Take the range of samples that the ledger has assigned. Without one, the request is repeated when the ledger assigns one.
+      const range = this.#range
+      this.#waitingStep = range === undefined ? step : undefined
+      if (range === undefined) {
+        executor.event({ type: 'idle', generation: GENERATION, step })
+        continue
+      }
+
+      // Read the next batch of the range.
+      const [slice, ...following] = this.#batchesOf(range)
+      range.next = slice.end
+      const batch = await run.batches.read(slice)
+      const trained = batch.count
+      if (signal.aborted) return
+
+      // Run the forward and backward pass on a snapshot of the parameters, which updates from other trainers may change meanwhile.
+      const computing = run.compute(batch, undefined, signal)
+      run.batches.prefetch(following)
+      const { denominator, computeMs } = await computing
+      this.#computed = { trained, computeMs }
+
+      // Exchange and apply, in the order that the strategy chooses. It calls `apply` below, which also commits a finished range to the
+      // ledger and starts the checkpoint and the evaluation in the background if they are due.
+      executor.event({ type: 'gradients', generation: GENERATION, step, samples: denominator, rate: run.rate() })
+    }
+  }
+
+  apply(scale: number): void {
+    const { run, clock, reporter, peers } = this.#init
+    const { lossSum, denominator } = run.tail()
+    run.apply(scale)
+    const range = this.#range
+    if (range !== undefined && range.next >= range.end) {
+      this.#range = undefined
+      this.#ledgerExecutor.event({ type: 'trained', epoch: range.epoch, range: range.range })
+    }
+    run.progress = this.progress()
+    const now = clock.now()
+    reporter.applied({
+      rank: this.#alive().sort().indexOf(peers.self),
+      epoch: range?.epoch ?? 0,
+      step: run.progress.step,
+      samples: this.samples,
+      loss: denominator > 0 ? lossSum / denominator : 0,
+      ...this.#computed,
+      exchangeMs: Math.max(0, now - this.#lastStepAt - this.#computed.computeMs),
+      bytesSent: peers.bytesSent([...this.#known.keys()]),
+      last: this.#range === undefined || run.finished,
+      ...(this.#staleness === undefined ? {} : { staleness: this.#staleness })
+    })
+    this.#lastStepAt = now
+    this.#atStepBoundary()
+  }
+
+  report(name: string, value: number): void {
+    if (name === 'staleness') this.#staleness = value
+  }
+
+  fault(trainer: string, error: Error): void {
+    this.#init.logger.debug(`a transfer with ${trainer} failed: ${error.message}`)
   }
 
   /**
@@ -185,7 +209,7 @@ export class AsynchronousSession {
     this.#steps.setFurthest(step)
     // This is counted even while another trainer writes the checkpoints, because the furthest one may be dead when this one takes over.
     if (this.#started) this.#steps.count(this.#init.run.progress.step)
-    const { self } = this.#init
+    const { self } = this.#group
     const listed = new Map(peers.filter(p => p.trainer !== self).map(p => [p.trainer, p]))
     const dead = [...this.#known.keys()].filter(p => !listed.has(p))
     const joined = [...listed.keys()].some(p => !this.#known.has(p))
@@ -204,7 +228,8 @@ export class AsynchronousSession {
     const lost = dead.filter(trainer => this.#ledgerExecutor.isBusy(trainer)).length
     if (lost === 0) return
     // Only one trainer warns. It must have trained already, because a joining trainer may never have heard from the lost ones.
-    const { run, self, reporter } = this.#init
+    const { run, reporter } = this.#init
+    const { self } = this.#group
     const witnesses = this.#alive().filter(trainer => this.#ledger.indices.has(trainer))
     if ((evaluatorOf(run.job.job, witnesses) ?? self) !== self) return
     reporter.warn(
@@ -281,13 +306,13 @@ export class AsynchronousSession {
   }
 
   #alive(): string[] {
-    return [this.#init.self, ...this.#known.keys()]
+    return [this.#group.self, ...this.#known.keys()]
   }
 
   #notifyPeersChanged(dead: string[]): void {
     if (!this.#started) return
     this.#ledgerExecutor.event({ type: 'peers', alive: this.#alive() })
-    const connected = this.#alive().filter(p => p === this.#init.self || this.#init.peers.channel(p) !== undefined)
+    const connected = this.#alive().filter(p => p === this.#group.self || this.#init.peers.channel(p) !== undefined)
     this.#executor.event({ type: 'peers', alive: connected, dead })
   }
 
@@ -296,7 +321,7 @@ export class AsynchronousSession {
       case 'train':
         if (this.#leaving) break
         this.#range = { epoch: effect.epoch, range: effect.range, next: effect.start, end: effect.end }
-        if (this.#waitingStep !== undefined) this.#compute(this.#waitingStep)
+        if (this.#waitingStep !== undefined) this.#executor.requestStep(this.#waitingStep)
         break
       case 'complete':
         this.#epochOver(effect.epoch)
@@ -307,70 +332,16 @@ export class AsynchronousSession {
     }
   }
 
-  /** Returns the number of samples in one local step. */
-  #batchSize(): number {
+  /** Returns the next batch of a range and those to prefetch. */
+  #batchesOf({ epoch, next, end }: Range) {
     const { spec } = this.#init.run.job
-    return samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
-  }
-
-  #compute(step: number): void {
-    const { run } = this.#init
-    const range = this.#range
-    // A strategy requests gradients only once it has parameters.
-    run.initialised = true
-    if (this.#computing) return
-    if (range === undefined) {
-      this.#waitingStep = step
-      this.#executor.event({ type: 'idle', generation: GENERATION, step })
-      return
-    }
-    this.#computing = true
-    this.#waitingStep = undefined
-    const end = Math.min(range.next + this.#batchSize(), range.end)
-    const batch = run.read(range.epoch, range.next, end)
-    range.next = end
-    this.#lastBatchSize = batch.count
-    run.compute(batch, undefined, this.#ended.signal).then(
-      outcome => {
-        this.#computing = false
-        if (this.#ended.signal.aborted) return
-        this.#computeMs = outcome.computeMs
-        this.#executor.event({ type: 'gradients', generation: GENERATION, step, samples: outcome.denominator, rate: run.rate() })
-      },
-      error => this.#failed(error)
-    )
-  }
-
-  #apply(scale: number): void {
-    const { run, self, clock, reporter, peers } = this.#init
-    const { lossSum, denominator } = run.tail()
-    run.apply(scale)
-    const range = this.#range
-    if (range !== undefined && range.next >= range.end) {
-      this.#range = undefined
-      this.#ledgerExecutor.event({ type: 'trained', epoch: range.epoch, range: range.range })
-    }
-    run.progress = this.progress()
-    const now = clock.now()
-    reporter.applied({
-      rank: this.#alive().sort().indexOf(self),
-      epoch: range?.epoch ?? 0,
-      step: run.progress.step,
-      samples: this.samples,
-      loss: denominator > 0 ? lossSum / denominator : 0,
-      trained: this.#lastBatchSize,
-      computeMs: this.#computeMs,
-      exchangeMs: Math.max(0, now - this.#lastStepAt - this.#computeMs),
-      bytesSent: peers.bytesSent([...this.#known.keys()]),
-      last: this.#range === undefined || run.finished,
-      ...(this.#staleness === undefined ? {} : { staleness: this.#staleness })
-    })
-    this.#lastStepAt = now
-    this.#atStepBoundary()
+    const size = samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
+    const starts = Array.from({ length: 1 + PREFETCHED_BATCHES }, (_, i) => next + i * size)
+    return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }
 
   #isEvaluator(): boolean {
-    return evaluatorOf(this.#init.run.job.job, this.#alive()) === this.#init.self
+    return evaluatorOf(this.#init.run.job.job, this.#alive()) === this.#group.self
   }
 
   #epochOver(epoch: number): void {
@@ -429,7 +400,7 @@ export class AsynchronousSession {
         channels: this.#init.peers,
         weights,
         onReplica: async local => {
-          worst = minAccuracy(worst, (await reporter.evaluate(local, signal)).accuracy)
+          worst = minAccuracy(worst, (await reporter.evaluate(local, signal))?.accuracy)
         },
         signal
       })
@@ -442,7 +413,7 @@ export class AsynchronousSession {
       await reporter.checkpoint(this.checkpoint())
       const evaluation = await reporter.evaluate(model.mean, signal)
       const { epochs } = this.#ledger.spec
-      reporter.evaluation(epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation.accuracy))
+      reporter.evaluation(epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
       await reporter.finish(model.mean, evaluation, this.samples)
       return
     }

@@ -48,6 +48,15 @@ export class BatchSlices {
     return { epoch, start, end, sharers: backups === 0 ? world : assigned.length }
   }
 
+  /** Returns this rank's slices of the `steps` steps after the next one. With backup workers they are not known in advance. */
+  following(progress: Progress, steps: number): BatchSlice[] {
+    let at = progress
+    return Array.from({ length: this.#init.backups === 0 ? steps : 0 }, () => {
+      at = { step: at.step + 1, ...this.after(at) }
+      return this.next(at)
+    })
+  }
+
   /**
    * Returns the job's position after that step.
    *

@@ -11,7 +11,7 @@ import {
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import { rangeSizeOf } from '../../job/records.ts'
 import type { TrainingRun } from '../run.ts'
-import type { SessionInit } from './synchronous.ts'
+import type { SessionInit } from './session.ts'
 
 /** A decision of the ledger that the session acts on: which range to train on next, or that an epoch or the run has ended. */
 export type LedgerDecision = Extract<LedgerEffect, { type: 'train' | 'complete' | 'finished' }>
@@ -31,7 +31,7 @@ export class LedgerExecutor {
 
   constructor(init: SessionInit, ledger: Ledger, onDecision: (decision: LedgerDecision) => void) {
     this.#init = init
-    this.#state = createLedgerCore(init.self, ledger.spec, ledger)
+    this.#state = createLedgerCore(init.peers.self, ledger.spec, ledger)
     this.#onDecision = onDecision
     this.#timers = new Timers(init.clock, id => this.event({ type: 'timer', id }))
   }

@@ -51,3 +51,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     }
   }
 }
+
+/** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */
+export function transferName(generation: number, id: string): string {
+  return `${generation}:${id}`
+}

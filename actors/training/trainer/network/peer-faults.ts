@@ -32,7 +32,6 @@ export interface PeerFaultsInit {
   peers(): readonly JobPeer[]
   /** Asks the coordinator to evict either the unreachable trainers or this one. */
   requestEviction(diagnosis: Diagnosis): void
-  signal: AbortSignal
 }
 
 /**
@@ -89,7 +88,7 @@ export class PeerFaults {
 
   async #diagnoseAll(): Promise<void> {
     this.#diagnosing = true
-    while (this.#suspects.size > 0 && !this.#init.signal.aborted) {
+    while (this.#suspects.size > 0) {
       const suspects = new Map(this.#suspects)
       this.#suspects.clear()
       await this.#diagnose(suspects)
@@ -107,7 +106,7 @@ export class PeerFaults {
     const repeated = suspects.some(({ trainer }) => this.#stalls.get(trainer)?.repeated)
     const failed = probed.filter(({ trainer }, i) => !answers[i] || (repeated && this.#stalls.has(trainer)))
     const confirmed = suspects.filter(peer => failed.includes(peer))
-    if (confirmed.length === 0 || this.#init.signal.aborted) return
+    if (confirmed.length === 0) return
     const reachable = probed.filter(peer => !failed.includes(peer) && peer.node !== this.#init.node)
     // The other failures only serve as evidence against this host. If it is healthy, a failed probe is no reason to evict those peers.
     const unreachable = reachable.length > 0 ? confirmed : failed
@@ -123,7 +122,7 @@ export class PeerFaults {
     const { endpoint, clock } = this.#init
     const timeout = new AbortController()
     const cancel = clock.setTimer(PROBE_TIMEOUT_MS, () => timeout.abort())
-    const signal = AbortSignal.any([this.#init.signal, timeout.signal])
+    const { signal } = timeout
     try {
       while (!signal.aborted) {
         try {

@@ -1,7 +1,7 @@
+import { EventEmitter } from 'node:events'
 import { type Logger, pause, systemClock } from '../../../../common/index.ts'
-import { type BulkChannel, type BulkEndpoint, type DataConnectionFactory, StalledError } from '../../../../mesh/bulk/index.ts'
-import { transferName } from '../loops/strategy-executor.ts'
-import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
+import { type BulkChannel, type BulkEndpoint, StalledError } from '../../../../mesh/bulk/index.ts'
+import { decodeMessage, encodeMessage, type TrainerMessage, transferName } from './messages.ts'
 
 /** How long {@link Peers.dial} keeps trying to open a channel. */
 const DIAL_TIMEOUT_MS = 20_000
@@ -12,52 +12,40 @@ export interface PeerAddress {
   endpoints: string[]
 }
 
+interface PeerEvents {
+  message: [from: string, message: TrainerMessage]
+  /** A channel has opened or closed. */
+  change: [peer: string, connected: boolean]
+  /** {@link Peers.dial} has timed out while no channel to any peer is open. */
+  alone: []
+  /** The channel to a peer was closed because it had stopped delivering data. */
+  stall: [peer: string]
+}
+
 /** Manages a trainer's channels to the other trainers of its job, and sends and receives control messages over them. */
-export class Peers {
+export class Peers extends EventEmitter<PeerEvents> {
   /** This trainer's peer id. */
   readonly self: string
-  readonly #endpoint: BulkEndpoint
+  readonly endpoint: BulkEndpoint
   readonly #logger: Logger
-  readonly #onMessage: (from: string, message: TrainerMessage) => void
   /** The peers that have an open channel. */
   readonly #open = new Set<string>()
   readonly #dialing = new Set<string>()
   /** The error of the last failed attempt to connect to each peer. */
   readonly #problems = new Map<string, string>()
-  readonly #onChange: (peer: string, connected: boolean) => void
-  readonly #onAlone: () => void
-  readonly #onStall: (peer: string) => void
   /** The bytes that no open channel counts: those of native allreduces and of closed channels. */
   #otherBytesSent = 0
 
-  constructor(init: {
-    endpoint: BulkEndpoint
-    self: string
-    logger: Logger
-    onMessage(from: string, message: TrainerMessage): void
-    /** Called when a channel opens or closes. */
-    onChange(peer: string, connected: boolean): void
-    /** Called when {@link Peers.dial} times out while no channel to any peer is open. */
-    onAlone?(): void
-    /** Called when the channel to a peer was closed because it had stopped delivering data. */
-    onStall?(peer: string): void
-  }) {
-    this.#endpoint = init.endpoint
-    this.self = init.self
-    this.#logger = init.logger
-    this.#onMessage = init.onMessage
-    this.#onChange = init.onChange
-    this.#onAlone = init.onAlone ?? (() => {})
-    this.#onStall = init.onStall ?? (() => {})
-    this.#endpoint.onChannel(channel => this.#adopt(channel))
+  constructor(endpoint: BulkEndpoint, self: string, logger: Logger) {
+    super()
+    this.endpoint = endpoint
+    this.self = self
+    this.#logger = logger
+    this.endpoint.onChannel(channel => this.#adopt(channel))
   }
 
   channel(peer: string): BulkChannel | undefined {
-    return this.#endpoint.channel(peer)
-  }
-
-  lanes(peer: string): DataConnectionFactory | undefined {
-    return this.#endpoint.lanes(peer)
+    return this.endpoint.channel(peer)
   }
 
   /** Counts bytes that a native allreduce has sent over its own data connections. */
@@ -88,14 +76,14 @@ export class Peers {
   /** Replaces the set of peers that may connect. */
   allow(peers: Iterable<string>): void {
     const allowed = new Set(peers)
-    this.#endpoint.allow(peer => allowed.has(peer))
+    this.endpoint.allow(peer => allowed.has(peer))
     for (const peer of this.#problems.keys()) if (!allowed.has(peer)) this.#problems.delete(peer)
   }
 
   /** Cancels the transfers of `generation` and revokes the keys with which peers could access this trainer's memory. */
   endGeneration(generation: number): void {
     for (const peer of this.#open) this.channel(peer)?.cancel(id => id.startsWith(transferName(generation, '')))
-    this.#endpoint.renew()
+    this.endpoint.renew()
   }
 
   /** Returns the error of the last failed attempt to connect to `peer`. */
@@ -110,7 +98,7 @@ export class Peers {
         for (let attempt = 0; this.channel(trainer) === undefined; attempt++) {
           signal.throwIfAborted()
           try {
-            await this.#endpoint.connect(trainer, endpoints, { signal })
+            await this.endpoint.connect(trainer, endpoints, { signal })
           } catch (error) {
             signal.throwIfAborted()
             const problem = error instanceof Error ? error.message : String(error)
@@ -131,28 +119,24 @@ export class Peers {
     this.connect([address], AbortSignal.any([signal, AbortSignal.timeout(DIAL_TIMEOUT_MS)]))
       .catch(error => {
         this.#logger.debug(`no channel to ${trainer}: ${error instanceof Error ? error.message : error}`)
-        if (!signal.aborted && this.#open.size === 0) this.#onAlone()
+        if (!signal.aborted && this.#open.size === 0) this.emit('alone')
       })
       .finally(() => this.#dialing.delete(trainer))
   }
 
-  /** Sends a message without waiting for its delivery. Returns false if there is no channel or the channel refuses the message. */
-  send(peer: string, message: TrainerMessage): boolean {
-    const channel = this.channel(peer)
-    if (channel === undefined) return false
+  /** Sends a message without waiting for its delivery. It is dropped if there is no channel or the channel refuses it. */
+  send(peer: string, message: TrainerMessage): void {
     try {
-      channel.message(encodeMessage(message))
-      return true
+      this.channel(peer)?.message(encodeMessage(message))
     } catch (error) {
       this.#logger.debug(`a message to ${peer} was dropped: ${error instanceof Error ? error.message : error}`)
-      return false
     }
   }
 
   #adopt(channel: BulkChannel): void {
     channel.onMessage(bytes => {
       try {
-        this.#onMessage(channel.peer, decodeMessage(bytes))
+        this.emit('message', channel.peer, decodeMessage(bytes))
       } catch (error) {
         this.#logger.warn(`closing the channel to ${channel.peer}: ${error instanceof Error ? error.message : error}`)
         void channel.close()
@@ -160,11 +144,11 @@ export class Peers {
     })
     this.#open.add(channel.peer)
     channel.onClose(error => {
-      if (error instanceof StalledError) this.#onStall(channel.peer)
+      if (error instanceof StalledError) this.emit('stall', channel.peer)
       this.#otherBytesSent += channel.statistics.bytesSent
       if (this.channel(channel.peer) === undefined) this.#open.delete(channel.peer)
-      this.#onChange(channel.peer, false)
+      this.emit('change', channel.peer, false)
     })
-    this.#onChange(channel.peer, true)
+    this.emit('change', channel.peer, true)
   }
 }

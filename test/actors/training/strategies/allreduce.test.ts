@@ -1,5 +1,5 @@
 import t from 'tap'
-import { defaultSegmentSize } from '../../../../actors/training/collectives/collective.ts'
+import { defaultSegmentSize } from '../../../../actors/training/collectives/channels.ts'
 import { algorithmNamed } from '../../../../actors/training/collectives/schedules.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
@@ -158,35 +158,6 @@ t.test('hierarchical: the sum is whole on every rank, the same bits, and only fi
   }
 })
 
-t.test('ranks that share memory, all or the ones of a node, sum there to the same bits', async t => {
-  for (const algorithm of ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical']) {
-    for (let p = 2; p <= 8; p++) {
-      const nodes = 1 + (p % 3)
-      const nodeOf = (name: string) => `n${Number(name.slice(1)) % nodes}`
-      const size = createRng(`${seed}/shared/${algorithm}/${p}`).int(300)
-      const worlds = [undefined, () => true, (a: string, b: string) => nodeOf(a) === nodeOf(b)].map(share => {
-        const world = adder(p, createRng(`${seed}/shared/${p}`), size, algorithm)
-        Object.assign(world.init, { nodeOf, share })
-        for (const trainer of world.trainers.values()) trainer.lastStep = 3
-        world.group(1, names(p), () => 0)
-        t.ok(world.run(() => world.alive.every(x => x.applied === 3 && allreduce.settled(x.state))))
-        return world.alive
-      })
-      const [apart, ...others] = worlds
-      for (const shared of others) {
-        for (const [rank, trainer] of shared.entries())
-          t.same(trainer.arenas.parameters, apart[rank].arenas.parameters, `${algorithm} ${p} ${nodes}`)
-      }
-      t.ok(others[0].every(x => x.bytesSent === 0 && x.arenas.landing.length === 0))
-      if (algorithm === 'hierarchical' && nodes > 1)
-        t.ok(
-          others[1].slice(nodes).every(x => x.bytesSent === 0),
-          'only first ranks send'
-        )
-    }
-  }
-})
-
 t.test('segments grow with the array, from 1 to 4 MiB', async t => {
   const mebibytes = (bytes: number) => defaultSegmentSize(bytes / 4) / 2 ** 18
   t.same([0, 4096, 7e6, 26e6, 40e6, 100e6, 4e9].map(mebibytes), [1, 1, 1, 2, 3, 4, 4])
@@ -208,8 +179,6 @@ t.test('a freeze and a new generation without the dead, at any point, apply ever
     const world = adder(p, rng, size, ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical', 'auto', 'fp16'][rng.int(6)])
     const nodeOf = (name: string) => `n${Number(name.slice(1)) % 3}`
     world.init.nodeOf = nodeOf
-    const sharing = [undefined, () => true, (a: string, b: string) => nodeOf(a) === nodeOf(b)][rng.int(3)]
-    if (sharing !== undefined) world.init.share = sharing
     const all = names(p)
     // step k adds the ranks' mask of the generation that applied it
     world.init.engine.gradients = trainer => trainer.arenas.gradients.fill(2 ** all.indexOf(trainer.name))

@@ -1,7 +1,7 @@
 // Gradients that come a bucket at a time, last layers first: what is exchanged early is what is exchanged at once, sooner.
 import assert from 'node:assert/strict'
 import t from 'tap'
-import { type StrategyEvent, strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { overChannels, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import { World, type WorldInit } from './harness.ts'
 
@@ -36,7 +36,7 @@ function train(p: number, init: Partial<WorldInit> & { size: number }): World {
   return world
 }
 
-t.test('buckets change no bit, over streams and in memory that all ranks or those of a node share', async t => {
+t.test('buckets do not change any bit of the sum', async t => {
   for (let round = 0; round < 60; round++) {
     const rng = createRng(`${seed}/${round}`)
     const p = 1 + rng.int(6)
@@ -45,55 +45,26 @@ t.test('buckets change no bit, over streams and in memory that all ranks or thos
     const buckets = [...new Set([...borders, 0])].sort((a, b) => b - a)
     const options = { algorithm: ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical'][rng.int(4)], segment: 1 + rng.int(40) }
     const whole = train(p, { size, options, nodeOf })
-    for (const share of [undefined, () => true, (a: string, b: string) => nodeOf(a) === nodeOf(b)]) {
-      const cut = train(p, { size, options, nodeOf, buckets, ...(share && { share }) })
-      for (const { name, arenas } of cut.alive) {
-        t.same(arenas.parameters, whole.trainers.get(name)!.arenas.parameters, `round ${round}: ${p} ranks, ${buckets} of ${size}`)
-      }
+    for (const { name, arenas } of train(p, { size, options, nodeOf, buckets }).alive) {
+      t.same(arenas.parameters, whole.trainers.get(name)!.arenas.parameters, `round ${round}: ${p} ranks, ${buckets} of ${size}`)
     }
   }
 })
 
-for (const [how, share] of [
-  ['leave', undefined],
-  ['are summed in shared memory', () => true]
-] as const) {
-  t.test(`floats of the first bucket ${how} before the last stage has ended`, async t => {
-    const order = new Map(names(4).map(name => [name, [] as string[]]))
-    const strategy = {
-      ...allreduce,
-      step(state: any, event: StrategyEvent, env: any) {
-        const effects = allreduce.step(state, event, env)
-        const log = order.get(state.self)!
-        if (event.type === 'group') log.push('group')
-        if (event.type === 'ready' || event.type === 'gradients') log.push(event.type)
-        for (const { type } of effects) if (type === 'send' || type === 'sum') log.push(type)
-        return effects
-      },
-      create: (options: any) => ({ ...(allreduce.create(options) as object), self: undefined })
+t.test('every rank sends floats of the first bucket before the last stage has ended', async t => {
+  const plain = overChannels(allreduce)
+  const early = new Set<unknown>()
+  const strategy: typeof plain = {
+    ...plain,
+    step(state, event, env) {
+      const effects = plain.step(state, event, env)
+      if (event.type !== 'gradients' && !state.reducer?.ready() && effects.some(({ type }) => type === 'send')) early.add(state)
+      return effects
     }
-    const world = new World({
-      strategy,
-      rng: createRng(seed),
-      size: 100,
-      buckets: [60, 30, 0],
-      options: { segment: 5 },
-      computeDelay: () => 10,
-      ...(share && { share }),
-      engine: { gradients: x => x.arenas.gradients.fill(1), apply() {} }
-    })
-    for (const name of names(4)) {
-      const trainer = world.add(name)
-      trainer.lastStep = 1
-      trainer.state.self = name
-    }
-    world.group(1, names(4), () => 0)
-    t.ok(world.run(() => world.alive.every(x => x.applied === 1)))
-    const moves = share ? 'sum' : 'send'
-    const early = [...order.values()].filter(log => log.includes(moves) && log.indexOf(moves) < log.indexOf('gradients'))
-    t.equal(early.length, 4, 'on every rank')
-  })
-}
+  }
+  train(4, { strategy, size: 100, buckets: [60, 30, 0], options: { segment: 5 }, computeDelay: () => 10 })
+  t.equal(early.size, 4)
+})
 
 t.test('stages are refused where only a whole gradient is of use, and by strategies that send none', async t => {
   for (const options of [{ codec: 'fp16' }, { codec: 'powersgd:2' }, { aggregate: 'median' }, { 'trainer-momentum': 0.9 }]) {

@@ -3,6 +3,7 @@ import {
   type Arenas,
   type Group,
   isArithmetic,
+  overChannels,
   type Range,
   runArithmetic,
   type StrategyEffect,
@@ -11,7 +12,6 @@ import {
 } from '../../../../actors/training/strategies/index.ts'
 import type { Rng } from '../../../../common/index.ts'
 import { Heap, type ScheduledEvent } from '../../../../mesh/simulation/heap.ts'
-import { addUp } from './add-up.ts'
 import { carryOutDouble } from './double.ts'
 import { overlap } from './overlap.ts'
 import type { WorldInit } from './world-init.ts'
@@ -45,9 +45,6 @@ export class TestTrainer {
   sends = new Map<string, Transfer>()
   receives = new Map<string, { from: string; into: Range }>()
   timers = new Map<string, ScheduledEvent>()
-  /** Who shares memory with it, and the sum there that is under way. */
-  shared: string[] = []
-  sum: { effect: Extract<StrategyEffect, { type: 'sum' }>; made: boolean } | undefined
 
   constructor(name: string, state: unknown, rng: Rng) {
     this.name = name
@@ -70,7 +67,7 @@ export class World {
   #lastMessage = new Map<string, number>()
 
   constructor(init: WorldInit) {
-    this.init = init
+    this.init = { ...init, strategy: overChannels(init.strategy) }
   }
 
   add(name: string): TestTrainer {
@@ -103,7 +100,6 @@ export class World {
       this.#void(trainer)
       trainer.generation = generation
       const group = this.#groupOf(name, generation, members)
-      trainer.shared = (group.shared ?? []).map(rank => members[rank].trainer)
       const sizes = this.init.strategy.arenas(trainer.state, group)
       trainer.arenas = {
         parameters: trainer.arenas?.parameters ?? this.#floats(group.size),
@@ -162,7 +158,6 @@ export class World {
 
   #groupOf(self: string, generation: number, members: { trainer: string }[]): Group {
     const { size, tail = 0, optimizer = 0, statistics = 0, matrices = [], buckets = [0] } = this.init
-    const shared = members.flatMap((m, rank) => (m.trainer === self || this.init.share?.(self, m.trainer) ? [rank] : []))
     const rank = members.findIndex(m => m.trainer === self)
     return {
       job: 'test',
@@ -175,8 +170,7 @@ export class World {
       optimizer,
       statistics,
       matrices,
-      buckets,
-      ...(shared.length > 1 && { shared })
+      buckets
     }
   }
 
@@ -197,26 +191,6 @@ export class World {
     trainer.sends.clear()
     trainer.receives.clear()
     trainer.timers.clear()
-    trainer.sum = undefined
-  }
-
-  /** Carries a sum over shared memory out, once all have begun it; another may begin the next one before this one knows. */
-  #sum(names: string[]): void {
-    const trainers = names.map(name => this.trainers.get(name)!)
-    if (!trainers.every(x => x.sum?.made === false)) return
-    const { effect } = trainers[0].sum!
-    for (const x of trainers) assert.deepEqual([x.sum!.effect, x.shared], [effect, names], 'all make the same sum')
-    const floats = trainers.map(x => x.arenas[effect.range.arena])
-    addUp(effect.slices, floats)
-    for (const x of trainers) {
-      const { epoch } = x
-      x.sum!.made = true
-      this.at(this.#delay(this.init.latency ?? 0.1), () => {
-        if (x.epoch !== epoch) return
-        x.sum = undefined
-        this.give(x.name, { type: 'landed', id: effect.id })
-      })
-    }
   }
 
   #carryOut(trainer: TestTrainer, effect: StrategyEffect, event: StrategyEvent): void {
@@ -243,13 +217,6 @@ export class World {
         const transfer = { id: effect.id, from: name, to: effect.to, range: effect.range, delivered: false }
         trainer.sends.set(effect.id, transfer)
         if (this.trainers.get(effect.to)?.receives.has(effect.id)) this.#transfer(transfer)
-        return
-      }
-      case 'sum': {
-        assert.equal(trainer.sum, undefined, `${name} makes one sum at a time`)
-        this.#free(trainer, effect.range, `sum ${effect.id} over`)
-        trainer.sum = { effect, made: false }
-        this.#sum(trainer.shared)
         return
       }
       case 'cancel':
@@ -347,8 +314,6 @@ export class World {
 
   /** Nobody else reads or writes `range` of `trainer`. */
   #free(trainer: TestTrainer, range: Range, what: string): void {
-    if (trainer.sum !== undefined)
-      assert.ok(!overlap(trainer.sum.effect.range, range), `${trainer.name}: ${what} a range that is being summed`)
     for (const send of trainer.sends.values()) {
       // a peer that has the bytes reads them no more, even where its receipt is still on its way
       if (!send.delivered && overlap(send.range, range)) assert.fail(`${trainer.name}: ${what} a range that is being sent as ${send.id}`)

@@ -20,8 +20,6 @@ export interface WorldInit {
   tail?: number
   /** The node of a trainer. */
   nodeOf?: (trainer: string) => string
-  /** Whether two trainers share memory. @default nobody does */
-  share?: (a: string, b: string) => boolean
   /** Floats of the optimizer's state. */
   optimizer?: number
   statistics?: number

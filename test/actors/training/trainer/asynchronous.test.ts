@@ -5,7 +5,7 @@ import { decodeGossip, encodeGossip } from '../../../../actors/training/strategi
 import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { AsynchronousSession } from '../../../../actors/training/trainer/loops/asynchronous.ts'
 import { collectModel } from '../../../../actors/training/trainer/loops/final-model.ts'
-import type { SessionInit } from '../../../../actors/training/trainer/loops/synchronous.ts'
+import type { SessionInit } from '../../../../actors/training/trainer/loops/session.ts'
 import type { TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
 import type { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { TrainingRun } from '../../../../actors/training/trainer/run.ts'
@@ -22,17 +22,18 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   const run = {
     job: jobOf({ strategy, trainers: 2 }),
     dataset: { train: { count: 100 } },
-    training: { state: { total: 0 } },
+    sizes: { size: 4, tail: 4, optimizer: 0 },
     arenas: createArenas({ parameters: 4, statistics: 0, optimizer: 0 }),
     progress: { step: 0, epoch: 0, position: 0 },
     initialised: false,
-    read: () => ({ count: 8 }),
+    batches: { read: async () => ({ count: 8 }), prefetch() {} },
     compute: () => {
       asked.gradients++
       return new Promise(() => {})
     }
   }
   const peers = {
+    self: 'new',
     allow() {},
     dial() {},
     connect: async () => onConnect(asked.gradients),
@@ -45,7 +46,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   }
   const session = new AsynchronousSession(
     {
-      ...{ run, self: 'new', peers, reporter: { loadInitialState: async () => {} }, random: createRng('newcomer'), logger: silentLogger },
+      ...{ run, peers, initialState: { load: async () => {} }, random: createRng('newcomer'), logger: silentLogger },
       // Whoever waits by it for long waits for a few turns.
       clock: { ...systemClock, now: () => (waited += 500) }
     } as unknown as SessionInit,
@@ -55,6 +56,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   t.teardown(() => session.end())
   session.peers([{ trainer: 'founder', endpoints: [] }], 40)
   await session.begin()
+  await new Promise(setImmediate)
   return { session, told, asked }
 }
 
@@ -71,6 +73,7 @@ t.test('a newcomer to a job that went on from a checkpoint waits for parameters 
     const { session, asked } = await newcomer(t, name, { state: '', progress, strategy: { name, weight: 0.5, clock: 40 } })
     // Left alone, it takes the ranges of its samples by itself.
     session.peers([], 40)
+    await new Promise(setImmediate)
     t.match(session.checkpoint().strategy, { weight: 0 }, name)
     t.notOk(session.holdsState, name)
     t.equal(asked.gradients, 0, name)

@@ -15,8 +15,7 @@ function trainer(broken: string[]) {
     clock,
     node: 'a',
     peers: () => peers,
-    requestEviction: diagnosis => void complaints.push(diagnosis),
-    signal: new AbortController().signal
+    requestEviction: diagnosis => void complaints.push(diagnosis)
   })
   return { clock, complaints, faults }
 }

@@ -14,7 +14,7 @@ t.test('why a peer cannot be connected to is known, as long as it is of the grou
       throw new AdmissionError('the certificate of a is from 1 hour in the future')
     }
   } as unknown as BulkEndpoint
-  const peers = new Peers({ endpoint, self: 'b', logger: silentLogger, onMessage() {}, onChange() {} })
+  const peers = new Peers(endpoint, 'b', silentLogger)
   await t.rejects(peers.connect([{ trainer: 'a', endpoints: [] }], signal.signal))
   t.match(peers.problem('a'), /in the future/)
   peers.allow(['c'])

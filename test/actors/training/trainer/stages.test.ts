@@ -6,7 +6,8 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
-import { type SessionInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
+import { Generation } from '../../../../actors/training/trainer/generations-core.ts'
+import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { AppliedStep, Reporter } from '../../../../actors/training/trainer/reporter.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
@@ -79,11 +80,11 @@ async function train(t: Test, way: Way): Promise<Trained> {
     trainers.map(async ({ peer: self, endpoint }, rank) => {
       const run = runs[rank]!
       const done = Promise.withResolvers<void>()
-      const onMessage = (from: string, message: any) => session.message(from, message)
-      const peers = new Peers({ endpoint, self, logger: silentLogger, onMessage, onChange() {} })
+      const peers = new Peers(endpoint, self, silentLogger)
+      peers.on('message', (from, message) => session.message(from, message))
       if (loses && (self === group.members[1]!.trainer || 'backup-workers' in options)) {
-        const read = run.read.bind(run)
-        run.read = (epoch, start, end) => read(epoch, start, end - 1)
+        const read = run.batches.read.bind(run.batches)
+        run.batches.read = slice => read({ ...slice, end: slice.end - 1 })
       }
       const { forwardBackward } = run.engine
       if (held) {
@@ -96,7 +97,6 @@ async function train(t: Test, way: Way): Promise<Trained> {
         }
       }
       const reporter = {
-        loadInitialState: async () => run.fromSeed(),
         applied({ aheadMs }: AppliedStep) {
           ahead.push(aheadMs!)
           if (run.finished) done.resolve()
@@ -109,13 +109,13 @@ async function train(t: Test, way: Way): Promise<Trained> {
         checkpoint: async () => ({ name: '0', step: 0 }),
         async finish() {}
       } as unknown as Reporter
-      const init: SessionInit = {
-        ...{ run, self, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
-        fault: (_, error) => done.reject(error),
-        roundCounts: async () => counts,
-        unreachable: () => {}
+      const init: SynchronousInit = {
+        ...{ run, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
+        initialState: { load: async () => run.fromSeed() },
+        coordinator: { reportFault: done.reject, reportUnreachable() {} },
+        roundCounts: async () => counts
       }
-      const session: SynchronousSession = new SynchronousSession(init, group)
+      const session: SynchronousSession = new SynchronousSession(init, new Generation(group, self))
       await session.begin()
       await done.promise
       return { run, session, init }
@@ -125,11 +125,11 @@ async function train(t: Test, way: Way): Promise<Trained> {
   await until(() => told.length > 0 && ran.every(({ run }) => run.progress.counted !== undefined))
   const hashes = await Promise.all(ran.map(({ run }) => run.hash()))
   const totals = ran.map(({ run }) => run.samples)
-  for (const { session } of ran) session.end()
+  for (const { session } of ran) session.generation.end()
   for (const { session, init } of ran) {
-    const next = new SynchronousSession(init, { ...group, generation: 2 }, session)
+    const next = new SynchronousSession(init, new Generation({ ...group, generation: 2 }, init.peers.self), session)
     t.equal(next.strategyState, session.strategyState, 'the next generation goes on with what the strategy knows')
-    t.not(new SynchronousSession(init, group).strategyState, session.strategyState)
+    t.not(new SynchronousSession(init, new Generation(group, init.peers.self)).strategyState, session.strategyState)
   }
   for (const { run } of ran) await run.close()
   await Promise.all(pair.map(trainer => trainer.stop()))

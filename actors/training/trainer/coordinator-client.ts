@@ -1,0 +1,121 @@
+import { setTimeout } from 'node:timers/promises'
+import { FencedError, type Logger, systemClock } from '../../../common/index.ts'
+import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
+import { Coordinator, type CoordinatorCalls, type HeartbeatReply } from '../../jobs/actors.ts'
+import { MAX_ENDPOINTS, MAX_REASON } from '../../jobs/records.ts'
+import type { Handle, ProcessContext } from '../../runtime/index.ts'
+import type { TrainerInit } from './definition.ts'
+import { type Diagnosis, type JobPeer, PeerFaults } from './network/peer-faults.ts'
+import type { Peers } from './network/peers.ts'
+
+const HEARTBEAT_INTERVAL_MS = 500
+/** Heartbeats are more frequent while a trainer waits for the job to start or for a new generation, which the reply delivers. */
+const WAITING_HEARTBEAT_INTERVAL_MS = 100
+
+/** The part of a heartbeat that describes the training. */
+export type TrainingReport = Omit<Parameters<CoordinatorCalls['enrol']>[0], 'member'>
+
+/** What a {@link CoordinatorClient} needs from its trainer. */
+export interface CoordinatedTrainer {
+  /** Whether the trainer waits for the job to start or for a new generation. */
+  readonly waiting: boolean
+  /** The generation in which faults occur and its trainers. It is undefined until a synchronous job has one. */
+  currentGroup(): { generation: number; members: readonly JobPeer[] } | undefined
+  heartbeat(): TrainingReport
+  heartbeatAnswered(reply: HeartbeatReply): void
+}
+
+/** Sends a trainer's heartbeats and fault reports to the coordinator of its job. */
+export class CoordinatorClient {
+  readonly #context: ProcessContext<TrainerInit>
+  readonly #coordinator: Handle<CoordinatorCalls>
+  readonly #trainer: CoordinatedTrainer
+  readonly #peers: Peers
+  readonly #logger: Logger
+  readonly #faults: PeerFaults
+  /** The latest generation that this trainer has reported as unable to continue. */
+  #brokenGeneration = 0
+  /** The coordinator's latest description of an asynchronous job. A reply omits what has not changed since `version`. */
+  lastReply: HeartbeatReply = {}
+
+  constructor(context: ProcessContext<TrainerInit>, job: string, trainer: CoordinatedTrainer, peers: Peers, logger: Logger) {
+    this.#context = context
+    this.#coordinator = context.at(Coordinator, job)
+    this.#trainer = trainer
+    this.#peers = peers
+    this.#logger = logger
+    this.#faults = new PeerFaults({
+      endpoint: peers.endpoint,
+      clock: systemClock,
+      node: context.self,
+      peers: () => this.#otherTrainers(),
+      requestEviction: diagnosis => this.#sendFaultReport(diagnosis)
+    })
+  }
+
+  /** Sends heartbeats until the process exits. */
+  async sendHeartbeats(): Promise<never> {
+    for (;;) {
+      await this.sendHeartbeat()
+      await setTimeout(this.#trainer.waiting ? WAITING_HEARTBEAT_INTERVAL_MS : HEARTBEAT_INTERVAL_MS)
+    }
+  }
+
+  async sendHeartbeat(): Promise<void> {
+    const { self: trainer, endpoint } = this.#peers
+    const { self: node, argument } = this.#context
+    const { version } = this.lastReply
+    try {
+      const heartbeat = {
+        member: { trainer, node, slot: argument.slot, endpoints: endpoint.endpoints().slice(0, MAX_ENDPOINTS) },
+        ...this.#trainer.heartbeat(),
+        ...(this.#brokenGeneration === this.#trainer.currentGroup()?.generation && { broken: true }),
+        ...(version !== undefined && { version }),
+        probed: this.#faults.probationPassed
+      }
+      const update = await this.#coordinator.call('enrol', heartbeat, { deadline: 2000 })
+      this.#faults.followProbation(update.probe)
+      const reply = update.version === this.lastReply.version ? { ...this.lastReply, ...update } : update
+      if (reply.version !== undefined) this.lastReply = reply
+      this.#trainer.heartbeatAnswered(reply)
+    } catch (error) {
+      this.#logger.debug(`a heartbeat to the coordinator failed: ${error instanceof Error ? error.message : error}`)
+    }
+  }
+
+  /** Reports that this generation cannot continue, so that the coordinator forms another one. @param trainer - the peer involved */
+  reportFault(error: Error, trainer?: string): void {
+    const generation = this.#trainer.currentGroup()?.generation
+    if (generation === undefined || error instanceof FencedError) return
+    this.#logger.warn(`generation ${generation} cannot continue${trainer === undefined ? '' : ` with ${trainer}`}: ${error.message}`)
+    if (error instanceof StalledError && trainer !== undefined) this.reportStall(trainer)
+    this.#brokenGeneration = generation
+    this.#sendFaultReport({ unreachable: [], reachable: [], reason: error.message })
+  }
+
+  reportStall(trainer: string): void {
+    this.#faults.report([trainer], `a transfer made no progress for ${STALL_TIMEOUT_MS / 1000} s`)
+  }
+
+  /** Reports that connecting to these trainers, or by default to all others, has timed out. */
+  reportUnreachable(trainers = this.#otherTrainers().map(peer => peer.trainer)): void {
+    if (trainers.length === 0) return
+    const problem = trainers.map(trainer => this.#peers.problem(trainer)).find(problem => problem !== undefined) ?? 'no response'
+    this.#logger.warn(`cannot connect to ${trainers.join(', ')}: ${problem}`)
+    this.#faults.report(trainers, problem)
+  }
+
+  #sendFaultReport(diagnosis: Diagnosis): void {
+    const generation = this.#trainer.currentGroup()?.generation
+    if (generation === undefined) return
+    const report = { ...diagnosis, generation, trainer: this.#peers.self, reason: diagnosis.reason.slice(0, MAX_REASON) }
+    // A fault that lasts is reported again, and a broken generation is part of every heartbeat.
+    this.#coordinator
+      .call('complain', report)
+      .catch(error => this.#logger.debug(`the coordinator did not receive a fault report: ${error.message}`))
+  }
+
+  #otherTrainers(): JobPeer[] {
+    return this.#trainer.currentGroup()?.members.filter(peer => peer.trainer !== this.#peers.self) ?? []
+  }
+}

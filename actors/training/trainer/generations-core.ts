@@ -1,0 +1,169 @@
+/*
+ * A trainer's part in a change of generation, without I/O. docs/generations.md explains the whole protocol.
+ *
+ * 1. Before a node votes on generation g, it has its trainers `freeze` with g and then `report`.
+ * 2. The proposer chooses the state to resume from among those reports (`composeGroup`).
+ * 3. Once g is decided, each member `accept`s its record, `enter`s it and acquires the chosen state.
+ *
+ * This is safe because a report stays true: after step 1, the trainer never applies another step of an earlier generation.
+ */
+import { AbortedError, invariant } from '../../../common/index.ts'
+import { type GroupRecord, type Progress, parseProgress } from '../../jobs/records.ts'
+
+/** What the protocol knows of a trainer's copy of the model. */
+export interface ReplicaState {
+  /** Whether the arenas hold a complete state of the run. */
+  initialised: boolean
+  progress: Progress
+}
+
+/**
+ * The work that {@link Generation.acquireState} asks for.
+ *
+ * - `load`: load a checkpoint of the job or, without one, the state that the job started from. That makes the replica initialised.
+ * - `hash`: hash the replica's state, and pass the result to the generator.
+ * - `fetch`: request the starting state from `donor`, and overwrite the replica's arenas with it.
+ */
+export type StateTask = { type: 'load'; checkpoint: string | undefined } | { type: 'hash' } | { type: 'fetch'; donor: string }
+
+/** Decides which generation a trainer may take part in. */
+export class Generations {
+  readonly #self: string
+  #fence = 0
+  #entered = 0
+  /** The record of the latest generation that this trainer has accepted. It need not be a member. */
+  latest: GroupRecord | undefined
+  /** The generation that this trainer entered last, if it is a member of it. It may have ended. */
+  current: Generation | undefined
+
+  constructor(self: string) {
+    this.#self = self
+  }
+
+  /** This trainer never takes part in a generation below this one again. It need not be stored, because a restart changes the identity. */
+  get fence(): number {
+    return this.#fence
+  }
+
+  /** Accepts a decided record unless it is a duplicate, outdated or below the fence. Records may therefore arrive in any order. */
+  accept(record: GroupRecord): void {
+    if (record.generation > (this.latest?.generation ?? 0) && record.generation >= this.#fence) this.latest = record
+  }
+
+  /**
+   * Ends the current generation and enters the latest one. Call it once the trainer can train. It checks the fence again, because that may
+   * have risen while the model was loading. A trainer that is not a member keeps its state and has no current generation.
+   *
+   * @returns false if there is nothing to enter
+   */
+  enter(): boolean {
+    const record = this.latest
+    if (record === undefined || record.generation < this.#fence || record.generation === this.#entered) return false
+    this.#entered = record.generation
+    this.current?.end()
+    this.current = record.members.some(m => m.trainer === this.#self) ? new Generation(record, this.#self) : undefined
+    return true
+  }
+
+  /**
+   * Permanently ends all generations below `generation`. Even if the vote fails, the trainer waits until that one or a later one is
+   * decided. It is idempotent.
+   *
+   * @returns whether the current generation is among those that have ended
+   */
+  freeze(generation: number): boolean {
+    this.#fence = Math.max(this.#fence, generation)
+    if (this.current === undefined || this.current.record.generation >= generation) return false
+    this.current.end()
+    return true
+  }
+
+  /** Returns the trainer's report for a vote, except for the hash. It holds until the trainer enters a generation at or above the fence. */
+  report({ initialised, progress }: ReplicaState) {
+    return { trainer: this.#self, generation: this.latest?.generation ?? 0, initialised, progress }
+  }
+}
+
+/** One generation on one of its members: whether it has ended, how the member gets the starting state, and to whom it sends that state. */
+export class Generation {
+  readonly record: GroupRecord
+  readonly rank: number
+  readonly #self: string
+  readonly #ended = new AbortController()
+  readonly #stateRequests = new Set<string>()
+  #sendState: ((to: string) => void) | undefined
+
+  constructor(record: GroupRecord, self: string) {
+    this.record = record
+    this.rank = record.members.findIndex(m => m.trainer === self)
+    this.#self = self
+  }
+
+  /** Aborted when the generation ends. A listener must stop the training loop before it returns, because a vote may follow at once. */
+  get signal(): AbortSignal {
+    return this.#ended.signal
+  }
+
+  /** Whether this trainer has reached the starting state. */
+  get started(): boolean {
+    return this.#sendState !== undefined
+  }
+
+  end(): void {
+    if (!this.signal.aborted) this.#ended.abort(new AbortedError(`generation ${this.record.generation} has ended`))
+  }
+
+  includes(trainer: string): boolean {
+    return this.record.members.some(m => m.trainer === trainer)
+  }
+
+  /**
+   * Brings the replica to the starting state. It keeps its own state if that matches, and otherwise copies the state from another member
+   * and verifies the hash. The replica is not initialised during the copy, so a partial state is never reported in a vote.
+   *
+   * The caller performs each task and then resumes the generator. @throws AbortedError if the generation has ended by then
+   */
+  *acquireState(replica: ReplicaState): Generator<StateTask, void, string | undefined> {
+    const { resume } = this.record
+    const progress = parseProgress(resume)
+    invariant(progress !== undefined, 'a group record holds a valid progress')
+    this.signal.throwIfAborted()
+    const sameStep = replica.initialised && replica.progress.step === resume.step
+    if (resume.from.length === 0) {
+      // No member has a state, so each one loads the checkpoint or the initial weights by itself.
+      if (!sameStep) yield* this.#perform({ type: 'load', checkpoint: resume.checkpoint })
+      replica.progress = progress
+      return
+    }
+    // This trainer may have the right state even though its node did not vote. It keeps it, because a copy might never arrive.
+    if (resume.from.includes(this.#self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)) return
+    const donor = resume.from[this.rank % resume.from.length]!
+    replica.initialised = false
+    yield* this.#perform({ type: 'fetch', donor })
+    replica.progress = progress
+    // The copy is complete, so if this generation ends while it is hashed, the next one may start from it.
+    replica.initialised = true
+    const hash = yield* this.#perform({ type: 'hash' })
+    replica.initialised = hash === resume.hash
+    if (!replica.initialised) throw new Error(`the state received from ${donor} has hash ${hash}, but the group agreed on ${resume.hash}`)
+  }
+
+  /** Call it once the replica is at the starting state. `send` is then called once for each member that has requested or requests it. */
+  shareState(send: (to: string) => void): void {
+    this.#sendState = send
+    for (const trainer of this.#stateRequests) send(trainer)
+  }
+
+  /** Handles a request for the starting state of `generation`. Requests are repeated, because one for a later generation is ignored. */
+  stateRequested(from: string, generation: number): void {
+    if (generation !== this.record.generation || this.signal.aborted || !this.includes(from) || this.#stateRequests.has(from)) return
+    this.#stateRequests.add(from)
+    this.#sendState?.(from)
+  }
+
+  *#perform(task: StateTask): Generator<StateTask, string | undefined, string | undefined> {
+    const result = yield task
+    this.signal.throwIfAborted()
+    return result
+  }
+}

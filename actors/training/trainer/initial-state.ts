@@ -1,0 +1,52 @@
+import { GradmeshError, TooLargeError } from '../../../common/index.ts'
+import { readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { restoreCheckpoint } from './checkpoints.ts'
+import type { NodeClient } from './node-client.ts'
+import type { TrainingRun } from './run.ts'
+
+/** Loads the state that a job starts or restarts from: a checkpoint if there is one, and otherwise the initial weights for the seed. */
+export class InitialState {
+  readonly #run: TrainingRun
+  readonly #node: NodeClient
+  /** The checkpoint that {@link load} restores. */
+  saved: SavedRun | undefined
+  loading = false
+
+  constructor(run: TrainingRun, node: NodeClient, saved?: SavedRun) {
+    this.#run = run
+    this.#node = node
+    this.saved = saved
+  }
+
+  /** Chooses one of the job's own checkpoints. The node fetches it if necessary. */
+  async use(checkpoint: string): Promise<void> {
+    this.saved = await readSavedRun(await this.#node.locate(checkpoint))
+  }
+
+  /** @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten */
+  async load(checkpoint?: string, signal?: AbortSignal): Promise<void> {
+    const run = this.#run
+    this.loading = true
+    try {
+      if (checkpoint !== undefined) await this.use(checkpoint)
+      signal?.throwIfAborted()
+      const { saved } = this
+      if (saved === undefined) return await run.fromSeed()
+      // The divergence limit derives from the first loss, which resuming on the same data must not raise.
+      if (saved.data === run.job.fingerprint.digest) run.initialLoss = saved.initialLoss ?? run.initialLoss
+      const sameStrategy = saved.strategy.name === run.job.spec.strategy
+      await restoreCheckpoint(run, saved.state, saved.progress, sameStrategy, signal).catch(error => this.failJobIfInvalid(error))
+    } finally {
+      this.loading = false
+    }
+  }
+
+  /**
+   * Rethrows an error. An invalid starting checkpoint would fail on every trainer, so it first fails the whole job instead of retrying.
+   * Running out of memory is local and may be temporary, so it does not fail the job.
+   */
+  failJobIfInvalid(error: unknown): never {
+    if (error instanceof GradmeshError && error.exitCode === 2 && !(error instanceof TooLargeError)) this.#node.fail(error, 'nothing')
+    throw error
+  }
+}

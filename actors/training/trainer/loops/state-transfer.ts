@@ -1,0 +1,57 @@
+// The I/O of a state transfer. `Generation` decides what to transfer and when.
+import { AbortedError } from '../../../../common/index.ts'
+import { strategyNamed } from '../../strategies/index.ts'
+import { bytesOf, type StateArenas } from '../arenas.ts'
+import type { Generation } from '../generations-core.ts'
+import { transferName } from '../network/messages.ts'
+import type { SessionInit } from './session.ts'
+
+const REQUEST_INTERVAL_MS = 500
+
+/** Brings the run to the generation's starting state. */
+export async function acquireState(init: SessionInit, generation: Generation): Promise<void> {
+  const { run, initialState } = init
+  const tasks = generation.acquireState(run)
+  for (let next = tasks.next(); !next.done; ) {
+    const task = next.value
+    if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
+    if (task.type === 'fetch') await fetchState(init, generation, task.donor)
+    next = tasks.next(task.type === 'hash' ? await run.hash(strategyNamed(generation.record.algorithm).rounds) : undefined)
+  }
+}
+
+async function fetchState({ run, peers, coordinator, clock, logger }: SessionInit, generation: Generation, donor: string): Promise<void> {
+  const { record, signal } = generation
+  logger.debug(`fetching the state of step ${record.resume.step} from ${donor}`)
+  const channel = peers.channel(donor)
+  if (channel === undefined) throw new AbortedError(`the channel to ${donor} has closed`)
+  const transfers = transfersOf(generation, run.arenas).map(({ id, bytes }) => channel.receive(id, bytes, { signal }))
+  let cancel = () => {}
+  const request = () => {
+    peers.send(donor, { type: 'state', generation: record.generation })
+    cancel = clock.setTimer(REQUEST_INTERVAL_MS, request)
+  }
+  request()
+  try {
+    await Promise.all(transfers)
+  } catch (error) {
+    if (!signal.aborted) coordinator.reportFault(error as Error, donor)
+    throw error
+  } finally {
+    cancel()
+  }
+}
+
+/** Sends the starting state to a member. The arenas need no copy, because no step is committed until the receiver takes part. */
+export function sendState({ peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
+  const { signal } = generation
+  const channel = peers.channel(to)
+  for (const { id, bytes } of transfersOf(generation, arenas)) {
+    channel?.send(id, bytes, { signal }).catch(error => signal.aborted || coordinator.reportFault(error, to))
+  }
+}
+
+function transfersOf({ record }: Generation, { parameters, optimizer, state }: StateArenas): { id: string; bytes: Uint8Array }[] {
+  const arenas = Object.entries({ parameters, optimizer, strategy: state }).filter(([, arena]) => arena.length > 0)
+  return arenas.map(([name, arena]) => ({ id: transferName(record.generation, `state/${name}`), bytes: bytesOf(arena) }))
+}

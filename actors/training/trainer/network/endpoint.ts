@@ -1,0 +1,33 @@
+import { multiaddr } from '@multiformats/multiaddr'
+import { type Logger, systemClock } from '../../../../common/index.ts'
+import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
+import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
+import type { TrainerInit } from '../definition.ts'
+import { offerRoundCounts } from '../loops/round-counts.ts'
+import type { NodeClient } from '../node-client.ts'
+import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
+import { keepCertified } from './certificate-renewal.ts'
+
+/** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */
+export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeof createIdentity>, node: NodeClient, logger: Logger) {
+  const { listen: addresses, announce = [], bulkPorts, fabrics } = init
+  const { mesh, certificate } = await node.certify()
+  const authority = savedAuthority(identity, mesh, certificate)
+  keepCertified(authority, async () => (await node.certify()).certificate, { clock: systemClock, logger })
+  const listening = (listen: string[]) => withIpv4Fallback(listen, all => createHost({ authority, listen: all, announce, logger }))
+  const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
+  const bound = host.listening().map(address => multiaddr(address))
+  const ways = await availableTransports(fabrics, logger, bound)
+  const endpoint = createBulkEndpoint(host.libp2p, {
+    admitted: connection => host.admission(connection),
+    listening: bound,
+    ways,
+    logger,
+    onTravel: (peer, kind, reason) => {
+      if (reason === undefined) logger.info(`exchanges with ${peer} by ${kind}`)
+      else logger.warn(`a faster transport to ${peer} failed: ${reason.message}`)
+    },
+    ...(bulkPorts && { ports: bulkPorts.lanes })
+  })
+  return { endpoint, sharesMemory: ways.some(way => way.kind === 'shm'), roundCounts: await offerRoundCounts(host) }
+}

@@ -1,0 +1,193 @@
+// The contract of `Collective`, on real endpoints in one process: every implementation gives the bits that the algorithm prescribes.
+import t, { type Test } from 'tap'
+import { TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { algorithmNamed, reductionShapeOf } from '../../../../actors/training/collectives/schedules.ts'
+import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
+import { bytesOf, createArenas, TAIL } from '../../../../actors/training/trainer/arenas.ts'
+import { type Clock, silentLogger } from '../../../../common/index.ts'
+import { availableTransports, type BulkEndpointOptions, type DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
+import { OFFER_BYTES } from '../../../../mesh/bulk/transports/tcp/data-connection.ts'
+import { tcpAllreduceAvailable } from '../../../../native/index.ts'
+import { ManualClock } from '../../../manual-clock.ts'
+import { createTrainer, type Trainer, until } from '../../../mesh/bulk/hosts.ts'
+import { seeded } from '../../../native/cases.ts'
+import { addUp } from '../strategies/add-up.ts'
+import { joinRank, type RankInit } from './rank.ts'
+
+const { seed, rng } = seeded()
+const skip = !tcpAllreduceAvailable && 'no native layer'
+const size = 50_000 + rng.int(1000)
+const length = size + TAIL
+const contributions = Array.from({ length: 5 }, () => Float32Array.from({ length }, (_, i) => (rng.float() - 0.5) * (1 << (i % 20))))
+/** Time passes only when a test says so. */
+const timers = new Set<() => void>()
+const clock: Clock = {
+  now: () => 0,
+  setTimer(_, callback) {
+    timers.add(callback)
+    return () => void timers.delete(callback)
+  }
+}
+let generations = 0
+
+t.comment('seed', seed)
+
+async function connected(t: Test, options: BulkEndpointOptions[]): Promise<Trainer[]> {
+  const trainers = await Promise.all(options.map(own => createTrainer(own)))
+  t.teardown(() => Promise.all(trainers.map(trainer => trainer.stop())))
+  await Promise.all(trainers.flatMap(a => trainers.map(b => a !== b && a.endpoint.connect(b.peer, b.endpoint.endpoints()))))
+  return trainers
+}
+
+/** Starts a generation whose ranks are placed two to a node. @param more - returns the settings that differ on a rank */
+async function generation(t: Test, trainers: Trainer[], init: Partial<RankInit> = {}, more = (_rank: number): Partial<RankInit> => ({})) {
+  const members = trainers.map(({ peer }, rank) => ({ trainer: peer, node: `n${rank >> 1}` }))
+  const warnings: string[] = []
+  const faults: string[] = []
+  const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
+  const common = { generation: ++generations, members, clock, logger, ...init }
+  const channelBytes = () =>
+    trainers.flatMap(a => trainers.map(b => a.endpoint.channel(b.peer)?.statistics.payloadBytesReceived ?? 0)).reduce((a, b) => a + b)
+  let tcpBytes = 0
+  const ranks = await Promise.all(
+    trainers.map(async ({ endpoint }, rank) => {
+      const arenas = createArenas({ parameters: size, statistics: 0, optimizer: 0 })
+      const observer = {
+        sentNatively: (bytes: number) => (tcpBytes += bytes),
+        fault: (peer: string, error: Error) => faults.push(`${rank} with ${members.findIndex(m => m.trainer === peer)}: ${error.message}`)
+      }
+      const joined = await joinRank({ ...common, rank, endpoint, arenas, observer, ...more(rank) })
+      t.teardown(() => joined.backend.close())
+      return { ...joined, arenas }
+    })
+  )
+  /** Runs two steps. Returns whether every rank had the prescribed bits in both, and how many arrays per step went over each path. */
+  async function steps() {
+    const expected = contributions.slice(0, ranks.length).map(array => array.slice())
+    const algorithm = algorithmNamed(String(init.options?.['algorithm'] ?? 'auto'), reductionShapeOf(members, length))
+    addUp(sumOrder(algorithm, ranks.length, length), expected)
+    const before = channelBytes()
+    let exact = 0
+    const running = ranks.map(({ run, arenas: { gradients } }, rank) => {
+      let end = length
+      return run(2, {
+        async compute(_step, from) {
+          // A bucket that is read before it is contributed would put NaN into the sum.
+          if (end === length) gradients.fill(Number.NaN)
+          await new Promise(setImmediate)
+          gradients.set(contributions[rank].subarray(from, end), from)
+          end = from || length
+        },
+        apply: () => (exact += Number(Buffer.compare(bytesOf(gradients), bytesOf(expected[0])) === 0))
+      })
+    })
+    await Promise.all(running)
+    const arrays = (bytes: number) => Math.round(bytes / (2 * 4 * length))
+    return { exact: exact === 2 * ranks.length, channels: arrays(channelBytes() - before), tcp: arrays(tcpBytes) }
+  }
+  return { ranks, steps, warnings, faults, useChannels: ranks.map(({ backend }) => backend.usesChannels) }
+}
+
+t.test('channels, shared memory and native TCP give the same bits with every algorithm, in buckets or at once', { skip }, async t => {
+  const trainers = await connected(t, [{}, {}, {}, {}, {}])
+  const buckets = [30_000 + rng.int(1000), 1 + rng.int(1000), 0]
+  for (const [world, algorithm, arrays] of [
+    [2, 'auto', 2],
+    [3, 'ring', 4],
+    [4, 'halving-doubling', 6],
+    [4, 'recursive-doubling', 8],
+    [5, 'hierarchical', 8]
+  ] as const) {
+    for (const [name, init, traffic] of [
+      ['channels', { channelsOnly: true }, { channels: arrays, tcp: 0 }],
+      ['shared memory', { allowed: true }, { channels: 0, tcp: 0 }],
+      ['native TCP', {}, { channels: 0, tcp: arrays }]
+    ] as const) {
+      const options = { algorithm }
+      const { ranks, steps } = await generation(t, trainers.slice(0, world), { ...init, options, ...(world > 2 && { buckets }) })
+      t.same(await steps(), { exact: true, ...traffic }, `${algorithm} over ${name}`)
+      t.equal(ranks[0].arenas.landing.length > 0, name === 'channels', 'only channels need receive buffers')
+    }
+  }
+})
+
+t.test('nodes that sum in shared memory give the same bits, and only their first ranks use the network', { skip }, async t => {
+  const trainers = await connected(t, [{}, {}, {}, {}, {}])
+  // The last rank does not share memory, so the other ranks share it only within their nodes.
+  const onThreeHosts = (options: object) =>
+    generation(t, trainers, { options: { algorithm: 'hierarchical', ...options }, buckets: [20_000, 0] }, rank => ({ allowed: rank < 4 }))
+  t.same(await (await onThreeHosts({})).steps(), { exact: true, channels: 0, tcp: 4 })
+  t.same(await (await onThreeHosts({ segment: 5000 })).steps(), { exact: true, channels: 4, tcp: 0 }, 'a segment size selects channels')
+})
+
+t.test('all ranks use channels if two have a faster transport, or if one cannot have data connections', { skip }, async t => {
+  const ways = await availableTransports(['shm'])
+  for (const options of [
+    [{ ways }, { ways }, {}],
+    [{}, {}, { lanes: false }],
+    [{ ports: [1, 0] as const }, {}, {}, {}]
+  ]) {
+    const { steps, useChannels, warnings } = await generation(t, await connected(t, options))
+    t.same([useChannels.includes(false), warnings], [false, []])
+    t.match(await steps(), { exact: true, tcp: 0 })
+  }
+})
+
+t.test('a data connection that cannot be opened gives a warning, and no later generation waits for it', { skip }, async t => {
+  const cases: [RegExp, Partial<DataConnectionFactory>][] = [
+    [/not established within 5 s: open their ports in the firewall/, { connect: () => new Promise(() => {}) }],
+    [/port 1 does not answer \(ECONNREFUSED\)/, { offer: async () => Buffer.alloc(OFFER_BYTES, 1).fill(0, 1, 2) }]
+  ]
+  for (const [warning, fault] of cases) {
+    const trainers = await connected(t, [{}, {}, {}])
+    const warnings: string[] = []
+    const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
+    const real = trainers[0].endpoint
+    const endpoint = { channel: (peer: string) => real.channel(peer), lanes: (peer: string) => ({ ...real.lanes(peer)!, ...fault }) }
+    const joining = generation(t, trainers, { logger }, rank => (rank === 0 ? { endpoint } : {}))
+    let joined = false
+    void joining.finally(() => (joined = true))
+    await until(() => {
+      if (fault.connect !== undefined || warnings.length > 0) for (const timer of [...timers]) if (timers.delete(timer)) timer()
+      return joined
+    })
+    const first = await joining
+    t.same(first.useChannels, [true, true, true])
+    t.match(warnings.join('\n'), warning)
+    t.match(await first.steps(), { exact: true })
+    const second = await generation(t, trainers)
+    t.same([second.useChannels, second.warnings], [[true, true, true], []])
+  }
+})
+
+t.test('a native connection that breaks is a fault, unless the generation ends soon after', { skip }, async t => {
+  for (const ends of [false, true]) {
+    const { ranks, faults } = await generation(t, await connected(t, [{}, {}]))
+    ranks[0].backend.close()
+    const before = timers.size
+    void ranks[1].run(1, { compute() {}, apply: () => t.fail('there is no sum to apply') })
+    await until(() => timers.size > before)
+    t.same(faults, [])
+    if (ends) ranks[1].backend.stop()
+    for (const timer of [...timers]) if (timers.delete(timer)) timer()
+    t.match(faults.join(), ends ? /^$/ : /^1 with 0: a connection of the native TCP allreduce broke/)
+  }
+})
+
+t.test('a connection stalls only when its retransmissions go unanswered for ten seconds', async t => {
+  const clock = new ManualClock()
+  const connection = { peer: 2, bytes: 0, retransmitting: false }
+  const stalls: number[] = []
+  const watch = new TrafficWatch({ traffic: () => [connection] }, clock, rank => void stalls.push(rank))
+  await clock.advance(60_000)
+  t.same([stalls, watch.transferring], [[], false], 'the peer computes and does not read')
+  connection.retransmitting = true
+  for (let i = 0; i < 5; i++) {
+    await clock.advance(8000)
+    connection.bytes++
+  }
+  await clock.advance(1000)
+  t.same([stalls, watch.transferring], [[], true], 'the link is slow and lossy')
+  await clock.advance(10_000)
+  t.same(stalls, [2])
+})

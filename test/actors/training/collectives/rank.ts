@@ -1,0 +1,46 @@
+// One rank of the allreduce strategy on a real endpoint, without an engine. Tests and benchmarks share it.
+import { NativeBackend, type NativeBackendInit } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { arenaSizes } from '../../../../actors/training/collectives/runner.ts'
+import { type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { resizeArenas, TAIL, type TrainerArenas } from '../../../../actors/training/trainer/arenas.ts'
+import { StrategyExecutor } from '../../../../actors/training/trainer/loops/strategy-executor.ts'
+import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
+
+export type RankInit = Pick<NativeBackendInit, 'generation' | 'members' | 'rank' | 'endpoint'> &
+  Partial<NativeBackendInit> & {
+    arenas: TrainerArenas
+    options?: StrategyOptions
+    buckets?: number[]
+    /** Skips the negotiation, so that the allreduce runs over the channels. It must be equal on all ranks. */
+    channelsOnly?: boolean
+  }
+
+export async function joinRank(init: RankInit) {
+  const { generation, members, rank, endpoint, arenas, options = {}, buckets = [0], clock = systemClock } = init
+  const strategy = strategyNamed('allreduce')
+  const state = strategy.create(options)
+  const layout = { size: arenas.parameters.length, tail: TAIL, optimizer: arenas.optimizer.length, buckets }
+  const group = { job: 'test', generation, self: members[rank]!.trainer, members: [...members], rank, ...layout }
+  const fault = (_trainer: string, error: Error) => {
+    throw error
+  }
+  const defaults = { allowed: false, clock, logger: silentLogger, signal: new AbortController().signal, observer: { fault } }
+  const backend = new NativeBackend({ ...defaults, ...init, array: arenas.gradients })
+  if (!init.channelsOnly) await backend.negotiate(strategy.allreduces!(state, group, generation, 0)[0]!)
+  resizeArenas(arenas, arenaSizes(strategy, state, group, backend))
+
+  /** Runs `steps` steps. `compute` fills each bucket of the gradients, and `apply` is called with the sum in their place. */
+  async function run(steps: number, loop: { compute(step: number, from: number): unknown; apply(): void }): Promise<void> {
+    const peers = { channel: (trainer: string) => endpoint.channel(trainer), send() {} }
+    const executor = new StrategyExecutor(strategy, state, { peers, arenas, clock, random: createRng(1), loop: { ...loop, fault } })
+    executor.start(group, 0, backend)
+    for (let step = await executor.nextStep(); step !== undefined && step <= steps; step = await executor.nextStep()) {
+      for (const from of buckets) {
+        await loop.compute(step, from)
+        executor.event(from > 0 ? { type: 'ready', generation, step, from } : { type: 'gradients', generation, step, samples: 1, rate: 1 })
+      }
+    }
+    executor.freeze()
+  }
+  return { backend, run }
+}
