@@ -7,7 +7,7 @@ import { concatenate } from './parquet/assemble.ts'
 import { ParquetFile, type RowRange } from './parquet/file.ts'
 import { type Column, type Leaf, readFooter } from './parquet/footer.ts'
 import { isAuxiliary, splitFiles } from './split-files.ts'
-import { BLOCK_BYTES, listNames, mergeShapes, noteAbsentColumns, readEach, requireRecords } from './tables/common.ts'
+import { BLOCK_BYTES, listNames, mergeShapes, noteAbsentColumns, readEach, noRecords } from './tables/common.ts'
 import { partitionFields, partitionValues } from './tables/partitions.ts'
 import type { Field, Format, IndexContext, NdArray, RecordReader, SplitIndex, Value } from './types.ts'
 
@@ -42,10 +42,11 @@ export const parquetFormat: Format<ParquetDetails> = {
 
   async index(listing, context) {
     const splits = splitFiles(listing, listing.files.some(isParquet) ? isParquet : () => true, context)
-    const open = async (entry: FileEntry) => new ParquetFile(context.storage, entry, await readFooter(context.storage, entry, context.signal))
+    const open = async (entry: FileEntry) =>
+      new ParquetFile(context.storage, entry, await readFooter(context.storage, entry, context.signal))
     const [train, test] = await readEach([splits.train, splits.test ?? []], open, context)
     const all = [...train, ...test].filter(file => file.footer.groups.length > 0)
-    requireRecords(train.some(file => file.footer.groups.length > 0), listing)
+    if (train.every(file => file.footer.groups.length === 0)) throw noRecords(listing)
     const skipped = new Set(all.flatMap(file => file.footer.skipped))
     if (skipped.size > 0) context.note(`skipped ${listNames('column', [...skipped])}`)
     const fields = await Promise.all(mergeFields(all).map(field => refineField(field, all, context.signal)))
@@ -71,12 +72,14 @@ function mergeFields(files: ParquetFile[]): Field[] {
           `column '${printable(name)}' has ${first} in ${known.source} but ${second} in ${entry.displayName}; ` +
             'write the files with one schema, or select matching files with a glob pattern'
         )
-      const kind = ({ type, shape }: Field) => (shape ? `${shape.length}-dimensional arrays` : type === 'image' || type === 'bytes' ? 'bytes' : `${type}s`)
+      const kind = ({ type, shape }: Field) =>
+        shape ? `${shape.length}-dimensional arrays` : type === 'image' || type === 'bytes' ? 'bytes' : `${type}s`
       if (kind(field) !== kind(known.field)) throw conflict(kind(known.field), kind(field))
       const [before, now] = [known.field, field].map(({ classes }) => classes && `the classes ${printable(JSON.stringify(classes.names))}`)
       if (before && now && String(known.field.classes?.names) !== String(field.classes?.names)) throw conflict(before, now)
       if (field.classes) known.field.classes = field.classes
-      if (field.elements !== known.field.elements) known.field.elements = [field, known.field].some(f => f.elements === 'float') ? 'float' : 'integer'
+      if (field.elements !== known.field.elements)
+        known.field.elements = [field, known.field].some(f => f.elements === 'float') ? 'float' : 'integer'
     }
   }
   return [...merged.values()].map(({ field }) => field)
@@ -198,7 +201,9 @@ class ParquetReader implements RecordReader {
     const fields = this.#index.fields.filter(field => names.includes(field.name))
     const parts = this.#index.details[block]
     const limit = pLimit(8)
-    const files = new Map(await limit.map(new Set(parts.map(part => part.file)), async file => [file, await this.#open(file, signal)] as const))
+    const files = new Map(
+      await limit.map(new Set(parts.map(part => part.file)), async file => [file, await this.#open(file, signal)] as const)
+    )
     const tasks = [...files].flatMap(([position, file]) => parts.filter(part => part.file === position).map(part => ({ file, part })))
     const results = await limit.map(tasks, async ({ file, part }) => {
       const columns = fields.flatMap(field => columnOf(file, field.name) ?? [])

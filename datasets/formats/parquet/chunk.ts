@@ -29,7 +29,9 @@ interface PageLocation {
 /** Returns a function that serves reads from `bytes`, which start at `start`, where it can. */
 export function buffered(read: ReadBytes, start: number, bytes: Uint8Array): ReadBytes {
   return async (offset, length) =>
-    offset >= start && offset + length <= start + bytes.length ? bytes.subarray(offset - start, offset - start + length) : read(offset, length)
+    offset >= start && offset + length <= start + bytes.length
+      ? bytes.subarray(offset - start, offset - start + length)
+      : read(offset, length)
 }
 
 /** Reads one column chunk, and remembers where its pages are. */
@@ -137,7 +139,9 @@ export class ChunkReader {
     const { page_locations } = readOffsetIndex({ view: new DataView(bytes.buffer, bytes.byteOffset, bytes.length), offset: 0 })
     const found = page_locations.map(page => ({ offset: Number(page.offset), rowsBefore: Number(page.first_row_index) }))
     const pages = [...this.#pages, ...found, { offset: this.#end, rowsBefore: this.#rows }]
-    const isOrdered = pages.every((page, i) => i === 0 || (page.offset >= pages[i - 1].offset && page.rowsBefore >= pages[i - 1].rowsBefore))
+    const isOrdered = pages.every(
+      (page, i) => i === 0 || (page.offset >= pages[i - 1].offset && page.rowsBefore >= pages[i - 1].rowsBefore)
+    )
     check(isOrdered, 'a page index is invalid')
     this.#pages = pages
   }

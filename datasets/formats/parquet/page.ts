@@ -27,8 +27,10 @@ async function decompress(bytes: Uint8Array, size: number, codec: string): Promi
   const options = { maxOutputLength: Math.max(size, 1), chunkSize: Math.max(size + 1, 64) }
   let output: Uint8Array
   if (codec === 'UNCOMPRESSED' || size === 0) output = bytes.subarray(0, size)
-  else if (codec === 'SNAPPY') snappyUncompress(bytes, (output = new Uint8Array(size)))
-  else if (codec === 'GZIP') output = zlib.gunzipSync(bytes, options)
+  else if (codec === 'SNAPPY') {
+    output = new Uint8Array(size)
+    snappyUncompress(bytes, output)
+  } else if (codec === 'GZIP') output = zlib.gunzipSync(bytes, options)
   else if (codec === 'BROTLI') output = zlib.brotliDecompressSync(bytes, options)
   // Node.js has Zstandard from version 22.15 on.
   else if (codec === 'ZSTD' && zlib.zstdDecompressSync) output = zlib.zstdDecompressSync(bytes, options)
@@ -87,7 +89,8 @@ export async function decodeDataPage(header: PageHeader, body: Uint8Array, leaf:
     usesDictionary,
     values(start, end, dictionary) {
       if (start === end) return []
-      if (dictionary && usesDictionary) return lookUp(dictionary, decodeHybrid(bytes.subarray(1), bytes[0], start, new Int32Array(end - start)))
+      if (dictionary && usesDictionary)
+        return lookUp(dictionary, decodeHybrid(bytes.subarray(1), bytes[0], start, new Int32Array(end - start)))
       const count = definitions ? countOf(definitions, leaf.maxDefinition, 0, entries) : entries
       return decodeValues(bytes, encoding, leaf.element, count, start, end)
     }
@@ -147,11 +150,22 @@ export function decodeHybrid<T extends Uint8Array | Int32Array>(bytes: Uint8Arra
   return output
 }
 
-function unpack(view: DataView, offset: number, firstBit: number, width: number, output: Uint8Array | Int32Array, start: number, end: number) {
+function unpack(
+  view: DataView,
+  offset: number,
+  firstBit: number,
+  width: number,
+  output: Uint8Array | Int32Array,
+  start: number,
+  end: number
+) {
   const mask = (2 ** width - 1) | 0
   let [i, bit] = [start, firstBit]
   // One 32-bit load holds a whole value of up to 25 bits, but it must not reach past the page.
-  const fastEnd = width > 25 || (end - start) * width >= 2 ** 30 ? start : Math.min(end, start + Math.floor(((view.byteLength - offset - 4) * 8) / (width || 1)))
+  const fastEnd =
+    width > 25 || (end - start) * width >= 2 ** 30
+      ? start
+      : Math.min(end, start + Math.floor(((view.byteLength - offset - 4) * 8) / (width || 1)))
   for (; i < fastEnd; i++, bit += width) output[i] = (view.getInt32(offset + (bit >> 3), true) >>> (bit & 7)) & mask
   for (; i < end; i++) {
     let value = 0
@@ -193,7 +207,8 @@ function decodeValues(bytes: Uint8Array, encoding: Encoding, element: SchemaElem
   const header = { num_values: count, encoding, definition_level_encoding: 'RLE', repetition_level_encoding: 'RLE' } as const
   const values = readDataPage(bytes, header, decoder).dataPage
   const last: unknown = values.at(-1)
-  const isCutOff = last instanceof Uint8Array && last.buffer === bytes.buffer && last.byteOffset + last.length > bytes.byteOffset + bytes.length
+  const isCutOff =
+    last instanceof Uint8Array && last.buffer === bytes.buffer && last.byteOffset + last.length > bytes.byteOffset + bytes.length
   check(!isCutOff, 'a page ends before its last value')
   return interpret(values.slice(start, end), element)
 }
@@ -206,10 +221,12 @@ function interpret(physical: Physical, element: SchemaElement): Values {
   if (type === 'bytes') return physical as Uint8Array[]
   const { logical_type: logical } = element
   const annotation = element.converted_type ?? logical?.type
-  if (type === 'string' && !isTemporal(element) && annotation !== 'UUID') return (physical as Uint8Array[]).map(DEFAULT_PARSERS.stringFromBytes)
+  if (type === 'string' && !isTemporal(element) && annotation !== 'UUID')
+    return (physical as Uint8Array[]).map(DEFAULT_PARSERS.stringFromBytes)
   const full = logical?.type === 'DECIMAL' ? { ...element, converted_type: 'DECIMAL', scale: logical.scale } : element
   const values = convert(physical, { element: full, parsers: DEFAULT_PARSERS, utf8: false } as ColumnDecoder)
-  if (type === 'string') return Array.from(values as (Date | string)[], value => (value instanceof Date ? (value.toJSON() ?? '') : String(value)))
+  if (type === 'string')
+    return Array.from(values as (Date | string)[], value => (value instanceof Date ? (value.toJSON() ?? '') : String(value)))
   if (values instanceof BigInt64Array) return int64ToDoubles(values)
   if (elements === 'uint8' || element.type === 'BOOLEAN') return new Uint8Array(values as ArrayLike<number>)
   return Array.isArray(values) || values instanceof BigUint64Array ? Float64Array.from(values as ArrayLike<unknown>, Number) : values

@@ -1,8 +1,8 @@
 // What the readers of Parquet, CSV and JSON Lines have in common.
 import pLimit from 'p-limit'
 import { MalformedError } from '../../../common/index.ts'
-import type { FileEntry, Listing } from '../../storage/types.ts'
 import { printable } from '../../options.ts'
+import type { FileEntry, Listing } from '../../storage/types.ts'
 import type { Field, IndexContext } from '../types.ts'
 
 /** The memory that a decoded block should take. */
@@ -56,14 +56,21 @@ export async function readEach<T>(
   const results = await Promise.all(splits.map(files => limit.map(files, attempt)))
   const [first] = results
   if (first.every(result => result instanceof MalformedError)) {
-    throw first.length === 1 ? first[0] : new MalformedError(`could not read ${listNames('file', first.map(error => error.message))}`)
+    throw first.length === 1
+      ? first[0]
+      : new MalformedError(
+          `could not read ${listNames(
+            'file',
+            first.map(error => error.message)
+          )}`
+        )
   }
   for (const result of results.flat()) if (result instanceof MalformedError) context.bad(result.message)
   return results.map(split => split.filter((result): result is Awaited<T> => !(result instanceof MalformedError)))
 }
 
-export function requireRecords(hasRecords: boolean, listing: Listing): void {
-  if (!hasRecords) throw new MalformedError(`'${listing.displayName}' contains no rows of data`)
+export function noRecords(listing: Listing, problem?: string): MalformedError {
+  return new MalformedError(`'${listing.displayName}' contains no rows of data${problem ? ` that can be read (${problem})` : ''}`)
 }
 
 /** Reports the columns that only some files of a split have. */
@@ -75,7 +82,10 @@ export function noteAbsentColumns<File extends { entry: FileEntry }>(
 ): void {
   const absent = fields.flatMap(({ name }) => {
     const without = files.filter(file => !has(file, name))
-    return without.length === 0 ? [] : [`${quote(name)} (not in ${without[0].entry.displayName}${without.length > 1 ? ` and ${without.length - 1} more` : ''})`]
+    return without.length === 0
+      ? []
+      : [`${quote(name)} (not in ${without[0].entry.displayName}${without.length > 1 ? ` and ${without.length - 1} more` : ''})`]
   })
-  if (absent.length > 0) context.note(`values count as missing where a file does not have the column, which affects ${listNames('column', absent)}`)
+  if (absent.length > 0)
+    context.note(`values count as missing where a file does not have the column, which affects ${listNames('column', absent)}`)
 }

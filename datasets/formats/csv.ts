@@ -1,0 +1,153 @@
+// The CSV format, which includes TSV and the other forms in which spreadsheets and data tools save a table as text.
+import { invariant } from '../../common/index.ts'
+import type { FileEntry } from '../storage/types.ts'
+import { CsvScan } from './csv/scan.ts'
+import { sniffOptions } from './csv/sniff.ts'
+import { type Dialect, Tokenizer } from './csv/tokenizer.ts'
+import { splitFiles } from './split-files.ts'
+import { chooseDecimalMarks, columnsOption, type DecimalMark, isNumericColumn, missingWords, numberCell, parseNumber } from './tables/cells.ts'
+import { listNames, quote, readEach } from './tables/common.ts'
+import { type DecodeBlock, indexTextFiles, openTextFiles, requireRecords, type TextDetails, type TextFile } from './tables/row-blocks.ts'
+import { detectForm, encodingOption, scanText } from './tables/text-source.ts'
+import type { Field, Format, IndexContext, Value } from './types.ts'
+
+interface CsvLayout {
+  dialect: Dialect
+  width: number
+  /** For each of the file's names: the position of its column and its decimal mark. */
+  columns: { position: number; mark: DecimalMark }[]
+  missing: string[]
+}
+
+const isCsv = (file: FileEntry) => /\.(csv|tsv|tab|psv)(\.gz)?$/i.test(file.name)
+
+export const csvFormat: Format<TextDetails<CsvLayout>> = {
+  name: 'csv',
+
+  recognizes: listing => listing.files.some(isCsv),
+
+  async index(listing, context) {
+    const { storage, options, signal } = context
+    const missing = missingWords(options)
+    const sniffing = sniffOptions(options, missing)
+    const encoding = encodingOption(options)
+    const decimal = options.parse('decimal', 'point or comma', (text): DecimalMark | undefined =>
+      text === 'point' || text === '.' ? '.' : text === 'comma' || text === ',' ? ',' : undefined
+    )
+    const scanFile = async (entry: FileEntry) => {
+      const form = await detectForm(storage, entry, encoding, signal)
+      const scan = new CsvScan(entry.displayName, sniffing)
+      await scanText(storage, entry, form, piece => scan.scan(piece), signal)
+      invariant(scan.table, 'a scan that succeeds finds the layout')
+      const notes = scan.notes()
+      const positions = nameColumns(scan, scan.table.header, notes)
+      const counts = new Map([...positions].map(([name, position]) => [name, scan.counts[position]]))
+      return { entry, form, rows: scan.rows, table: scan.table, positions, counts, notes }
+    }
+    const splits = splitFiles(listing, listing.files.some(isCsv) ? isCsv : () => true, context)
+    const [train, test] = await readEach([splits.train, splits.test ?? []], scanFile, context, 4)
+    const all = [...train, ...test]
+    requireRecords(train, listing)
+
+    const names = [...new Set(all.flatMap(file => [...file.positions.keys()]))]
+    const categorical = columnsOption(options, 'categorical', names)
+    const fields = names.map((name): Field => {
+      const counts = all.flatMap(file => file.counts.get(name) ?? [])
+      return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
+    })
+    const numeric = new Set(fields.filter(field => field.type === 'number').map(field => field.name))
+    const complete = ({ entry, form, rows, table, positions, counts, notes }: (typeof all)[number]): TextFile<CsvLayout> => {
+      const { dialect, width } = table
+      // Only a file with semicolons is likely to use a point for thousands, and only one with commas to use a comma for them.
+      const usual = (cell: string) => (dialect.delimiter === ',' || (dialect.delimiter !== ';' && !cell.includes(',')) ? '.' : undefined)
+      const numericCounts = new Map([...counts].filter(([name]) => numeric.has(name) && decimal === undefined))
+      const marks = chooseDecimalMarks(numericCounts, usual, entry.displayName)
+      for (const [name, { ambiguous, marks: shown }] of numericCounts) {
+        const mark = marks.get(name) ?? '.'
+        if (ambiguous === undefined || ambiguous.includes(mark) || shown[mark] > 0) continue
+        notes.push(`read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`)
+      }
+      const columns = [...positions].map(([name, position]) => ({ position, mark: decimal ?? marks.get(name) ?? '.' }))
+      return { entry, form, rows, names: [...positions.keys()], layout: { dialect, width, columns, missing } }
+    }
+    const [trainIndex, testIndex] = [train, test].map(files => indexTextFiles(files.map(complete), fields, context))
+    reportNotes(all, context)
+    return { train: trainIndex, ...(testIndex.count > 0 && { test: testIndex }) }
+  },
+
+  open: (index, storage) => openTextFiles(index, storage, decodeBlock, () => 'row')
+}
+
+/** Returns the position of each column by a unique name. It leaves out a row index and columns that have neither a name nor values. */
+function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[]): Map<string, number> {
+  const positions = new Map<string, number>()
+  const renamed: string[] = []
+  const taken = new Set(header)
+  const copies = new Map<string, number>()
+  for (const [position, { numbers, words }] of scan.counts.entries()) {
+    const given = header?.[position]?.replace(/\s+/g, ' ').normalize() ?? ''
+    if (given === '' && numbers + words === 0) continue
+    const isUnnamedIndex = header && position === 0 && given === '' && scan.hasDistinctFirstCells
+    if (isUnnamedIndex || /^Unnamed: 0(\.\d+)*$/.test(given)) {
+      notes.push(`skipped column ${position + 1}, a row index without a name`)
+      continue
+    }
+    const base = given || `column${position + 1}`
+    let name = base
+    while (positions.has(name) || (name !== given && taken.has(name))) {
+      copies.set(base, (copies.get(base) ?? 1) + 1)
+      name = `${base}_${copies.get(base)}`
+    }
+    if (header && name !== given) renamed.push(quote(name))
+    positions.set(name, position)
+  }
+  if (renamed.length > 0) notes.push(`replaced empty or repeated names in ${listNames('column', renamed)}`)
+  if (!header) notes.push(`found no header, so the columns are named column1 to column${scan.counts.length}; --data-option header=1 changes that`)
+  return positions
+}
+
+/** Reports each note once, however many files it applies to. */
+function reportNotes(files: { entry: FileEntry; notes: string[] }[], context: IndexContext): void {
+  const pairs = files.flatMap(({ entry, notes }) => notes.map(note => ({ name: entry.displayName, note })))
+  for (const [note, [{ name }, ...others]] of Map.groupBy(pairs, pair => pair.note)) {
+    context.note(`${name}${others.length > 0 ? ` and ${others.length} more` : ''}: ${note}`)
+  }
+}
+
+const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, names, layout }) => {
+  const missing = new Set(layout.missing)
+  const hasMissingNumber = layout.missing.some(word => /\d/.test(word))
+  const byName = new Map(names.map((name, i) => [name, layout.columns[i]]))
+  const columns = fields.map(({ name, type }) => {
+    const { position, mark } = byName.get(name) ?? layout.columns[0]
+    const numbers = type === 'number' ? new Float64Array(rows) : undefined
+    return { name, position, mark, markByte: mark.charCodeAt(0), numbers, texts: new Array<Value>(numbers ? 0 : rows), words: new Map<number, string>() }
+  })
+  const tokenizer = new Tokenizer(bytes, layout.dialect)
+  let row = 0
+  while (tokenizer.next()) {
+    if (!isRecord()) continue
+    if (tokenizer.count < layout.width) return undefined
+    for (const { position, mark, markByte, numbers, texts, words } of columns) {
+      if (!numbers) {
+        const text = tokenizer.cell(position)
+        texts[row] = missing.has(text) ? null : text.normalize()
+        continue
+      }
+      numbers[row] = hasMissingNumber ? Number.NaN : tokenizer.simpleNumber(position, markByte)
+      if (!Number.isNaN(numbers[row])) continue
+      const value = numberCell(tokenizer.cell(position), mark, missing)
+      if (typeof value === 'string') words.set(row, value)
+      else numbers[row] = value
+    }
+    row++
+  }
+  if (row !== rows) return undefined
+  return Object.fromEntries(
+    columns.map(({ name, numbers, texts, words }) => [name, numbers ? withWords(numbers, words) : texts])
+  )
+}
+
+function withWords(numbers: Float64Array, words: Map<number, string>): ArrayLike<Value> {
+  return words.size === 0 ? numbers : Array.from(numbers, (value, row) => words.get(row) ?? (Number.isNaN(value) ? null : value))
+}

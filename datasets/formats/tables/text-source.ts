@@ -1,0 +1,199 @@
+// Gives the text formats the bytes of a file, also if it is compressed with gzip or saved as UTF-16.
+import { isUtf8 } from 'node:buffer'
+import { type FileHandle, mkdtemp, open, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { pipeline, Readable } from 'node:stream'
+import { TextDecoder } from 'node:util'
+import { createGunzip } from 'node:zlib'
+import { InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
+import type { UriOptions } from '../../options.ts'
+import type { FileEntry, Storage } from '../../storage/types.ts'
+
+const READ_BYTES = 2 ** 22
+/** The limit on the text of all converted files of a split, because each reader keeps it in a temporary file. */
+export const MAX_CONVERTED_BYTES = 2 ** 33
+export const MAX_ROW_BYTES = 2 ** 24
+/** A scan sees at least this much of the start of a file in its first piece, and of the end in its last piece. */
+const MARGIN_BYTES = 2 ** 18
+
+/** How a file's bytes become the text that offsets refer to. That text is UTF-8 or Windows-1252. */
+export interface TextForm {
+  gzip: boolean
+  /** The encoding that is converted to UTF-8, if any. */
+  encoding: string | undefined
+}
+
+export function isConverted({ gzip, encoding }: TextForm): boolean {
+  return gzip || encoding !== undefined
+}
+
+/** Reads the `encoding` option. */
+export function encodingOption(options: UriOptions): string | undefined {
+  const label = options.text('encoding')
+  try {
+    return label && new TextDecoder(label.replace(/^latin[-_]/i, 'latin').replace(/^utf-8-sig$/i, 'utf-8')).encoding
+  } catch (cause) {
+    throw new InvalidParametersError(`unknown encoding '${label}'; use a name such as utf-8, windows-1250 or shift_jis`, { cause })
+  }
+}
+
+const OTHER_FORMATS: [RegExp, string][] = [
+  [/^(504b0304|d0cf11e0)/, 'a spreadsheet or a ZIP archive, not text; save it as CSV or unpack it'],
+  [/^(28b52ffd|425a68..314159|fd377a58)/, 'compressed with Zstandard, bzip2 or xz; decompress it or use gzip'],
+  [/^5041523115/, 'in the Parquet format; rename it to end in .parquet'],
+  [new RegExp(`^${Buffer.from('version https://git-lfs').toString('hex')}`), "a Git LFS pointer; run 'git lfs pull'"]
+]
+
+/** Detects compression and UTF-16 from the first bytes. @throws MalformedError if the file is empty or is not text */
+export async function detectForm(storage: Storage, file: FileEntry, encoding?: string, signal?: AbortSignal): Promise<TextForm> {
+  let head: Uint8Array = await storage.read(file, 0, Math.min(file.size, 1024), { signal })
+  const gzip = head[0] === 0x1f && head[1] === 0x8b
+  if (gzip) head = (await Readable.from(textChunks(storage, file, { gzip, encoding: undefined }, signal)).find(() => true)) ?? []
+  const refuse = (problem: string) => new MalformedError(`${file.displayName}: the file is ${problem}`)
+  if (head.length === 0) throw refuse('empty')
+  const start = Buffer.from(head.subarray(0, 1024))
+  const hex = start.toString('hex')
+  for (const [signature, problem] of OTHER_FORMATS) if (signature.test(hex)) throw refuse(problem)
+  if (/^(fffe0000|0000feff)/.test(hex)) throw refuse('saved as UTF-32; save it as UTF-8')
+  if (/^(fffe|(..00){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16le' }
+  if (/^(feff|(00..){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16be' }
+  if (start.includes(0) && !encoding?.startsWith('utf-16')) throw refuse('binary, not text')
+  return { gzip, encoding: encoding === 'utf-8' ? undefined : encoding }
+}
+
+async function* fileChunks(storage: Storage, file: FileEntry, signal: AbortSignal | undefined): AsyncGenerator<Uint8Array> {
+  for (let offset = 0; offset < file.size; offset += READ_BYTES) {
+    yield await storage.read(file, offset, Math.min(READ_BYTES, file.size - offset), { signal })
+  }
+}
+
+async function* textChunks(storage: Storage, file: FileEntry, form: TextForm, signal: AbortSignal | undefined): AsyncGenerator<Uint8Array> {
+  // The stream reads one chunk ahead, so that the next request overlaps the work on this chunk.
+  let chunks: Readable = Readable.from(fileChunks(storage, file, signal), { highWaterMark: 1 })
+  // The pipeline's errors are thrown by the loop below.
+  if (form.gzip) chunks = pipeline(chunks, createGunzip({ chunkSize: 2 ** 18 }), () => {})
+  const decoder = form.encoding === undefined ? undefined : new TextDecoder(form.encoding)
+  let size = 0
+  try {
+    for await (const chunk of chunks) {
+      size += chunk.length
+      if (isConverted(form) && size > MAX_CONVERTED_BYTES) throw tooMuchToConvert(file.displayName)
+      yield decoder ? Buffer.from(decoder.decode(chunk, { stream: true })) : chunk
+    }
+  } catch (error) {
+    if (!(error instanceof Error && 'code' in error && String(error.code).startsWith('Z_'))) throw error
+    throw new MalformedError(`${file.displayName}: the gzip data is damaged (${error.message}); copy the file again`, { cause: error })
+  }
+}
+
+export function tooMuchToConvert(name: string): TooLargeError {
+  return new TooLargeError(
+    `${name} holds more than ${MAX_CONVERTED_BYTES / 2 ** 30} GiB of compressed or re-encoded text, which cannot be read in ranges; ` +
+      'store it as uncompressed UTF-8 or as Parquet'
+  )
+}
+
+/** A part of a file's text. */
+export interface Piece {
+  bytes: Buffer
+  /** The position of `bytes` in the text. */
+  offset: number
+  /** The scan must take only the rows that end within this many bytes. The rest is offered again. */
+  limit: number
+  isLast: boolean
+}
+
+/**
+ * Passes the text of a file to `scan` piece by piece, without a byte order mark.
+ *
+ * @param scan - returns the number of bytes that it has consumed
+ */
+export async function scanText(storage: Storage, file: FileEntry, form: TextForm, scan: (piece: Piece) => number, signal?: AbortSignal) {
+  let pending: Uint8Array[] = []
+  let [size, offset, fresh] = [0, 0, 0]
+  const flush = (isLast: boolean) => {
+    let bytes = Buffer.concat(pending)
+    while (offset <= 3 && bytes[0] === 0xef && bytes[1] === 0xbb && bytes[2] === 0xbf) [bytes, offset] = [bytes.subarray(3), offset + 3]
+    const consumed = scan({ bytes, offset, limit: isLast ? bytes.length : bytes.length - MARGIN_BYTES, isLast })
+    pending = [bytes.subarray(consumed)]
+    ;[size, offset, fresh] = [bytes.length - consumed, offset + consumed, 0]
+  }
+  for await (const chunk of textChunks(storage, file, form, signal)) {
+    if (fresh >= READ_BYTES) flush(false)
+    if (size - fresh > MAX_ROW_BYTES + MARGIN_BYTES) {
+      const cause = `the row at byte ${offset} is longer than ${MAX_ROW_BYTES / 2 ** 20} MiB`
+      throw new MalformedError(`${file.displayName}: ${cause}; look for a quote or bracket there that is never closed`)
+    }
+    pending.push(chunk)
+    size += chunk.length
+    fresh += chunk.length
+  }
+  flush(true)
+}
+
+const windows1252 = new TextDecoder('windows-1252')
+
+/** Decodes a cell or a line as UTF-8 if it is valid as such, and as Windows-1252, which includes Latin-1, otherwise. */
+export function decodeText(bytes: Buffer, start: number, end: number): string {
+  const text = bytes.toString('utf8', start, end)
+  if (!text.includes('\ufffd')) return text
+  const part = bytes.subarray(start, end)
+  // Without `stream`, some versions of Node.js decode Windows-1252 as Latin-1.
+  return isUtf8(part) ? text : windows1252.decode(part, { stream: true })
+}
+
+/** Reads ranges of text. A file that needs converting is converted once, into a temporary file that has no name and so is never left behind. */
+export class TextRanges {
+  readonly #storage: Storage
+  /** The position of each converted file in the temporary file. */
+  readonly #starts = new Map<string, number>()
+  #temporary: FileHandle | undefined
+  #size = 0
+  #queue: Promise<unknown> = Promise.resolve()
+
+  constructor(storage: Storage) {
+    this.#storage = storage
+  }
+
+  async read(file: FileEntry, form: TextForm, start: number, end: number, signal?: AbortSignal): Promise<Buffer> {
+    if (!isConverted(form)) {
+      const bytes = await this.#storage.read(file, start, end - start, { signal })
+      return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length)
+    }
+    const read = async () => {
+      this.#temporary ??= await openUnnamedFile()
+      const position = this.#starts.get(file.url) ?? (await this.#convert(file, form, this.#temporary, signal))
+      const { buffer, bytesRead } = await this.#temporary.read(Buffer.alloc(end - start), 0, end - start, position + start)
+      return buffer.subarray(0, bytesRead)
+    }
+    // An earlier read that failed has reported its error to its own caller.
+    const result = this.#queue.then(read, read)
+    this.#queue = result
+    return result
+  }
+
+  async #convert(file: FileEntry, form: TextForm, temporary: FileHandle, signal: AbortSignal | undefined): Promise<number> {
+    const start = this.#size
+    for await (const chunk of textChunks(this.#storage, file, form, signal)) {
+      await temporary.appendFile(chunk)
+      this.#size += chunk.length
+    }
+    this.#starts.set(file.url, start)
+    return start
+  }
+
+  async close(): Promise<void> {
+    await Promise.allSettled([this.#queue])
+    await this.#temporary?.close()
+  }
+}
+
+async function openUnnamedFile(): Promise<FileHandle> {
+  const folder = await mkdtemp(join(tmpdir(), 'gradmesh-'))
+  try {
+    return await open(join(folder, 'text'), 'a+')
+  } finally {
+    await rm(folder, { recursive: true })
+  }
+}
