@@ -12,7 +12,8 @@ const SAMPLE_RECORDS = 100_000
 const SAMPLE_VALUES = 4_000_000
 /** With fewer records than this, values that are all different are no sign of an identifier. */
 const MIN_RECORDS_FOR_IDENTIFIER = 10
-const DATE = /^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.](\d\d){1,2}|\d\d?[-. ]+\p{L}{3,9}[-., ]+\d{2,4}|\p{L}{3,9}\.? \d\d?,? \d{4})([T ,]|$)/u
+const DATE =
+  /^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.](\d\d){1,2}|\d\d?[-. ]+\p{L}{3,9}[-., ]+\d{2,4}|\p{L}{3,9}\.? \d\d?,? \d{4})([T ,]|$)/u
 
 /** Gives `(value − mean) / std`, and 0 for a missing value. With `missingIndicator`, a second element is 1 if the value is missing. */
 export interface NumberColumn {
@@ -58,7 +59,9 @@ const arraySize = (field: Field) => field.shape?.reduce((product, size) => produ
 export const tableEncoding: Encoding<TableSettings> = {
   name: 'table',
 
-  accepts: fields => fields.every(field => isScalar(field) || (field.type === 'array' && arraySize(field) > 0)) && (fields.length > 1 || fields.every(isScalar)),
+  accepts: fields =>
+    fields.every(field => isScalar(field) || (field.type === 'array' && arraySize(field) > 0)) &&
+    (fields.length > 1 || fields.every(isScalar)),
 
   async plan(allFields, records, context) {
     const { options } = context
@@ -77,7 +80,10 @@ export const tableEncoding: Encoding<TableSettings> = {
     const valuesPerRecord = fields.reduce((sum, field) => sum + arraySize(field), 0)
     checkWidth(valuesPerRecord)
     const limit = Math.min(SAMPLE_RECORDS, Math.max(100, Math.floor(SAMPLE_VALUES / valuesPerRecord)))
-    const sample = await records.sample(fields.map(field => field.name), limit)
+    const sample = await records.sample(
+      fields.map(field => field.name),
+      limit
+    )
 
     const columns: TableColumn[] = []
     const dropped = new Map<string, string[]>()
@@ -85,8 +91,10 @@ export const tableEncoding: Encoding<TableSettings> = {
     for (const field of fields) {
       const { name } = field
       const values = Array.from(sample.columns[name], value => (isMissing(value) ? null : value))
-      const isCategory = field.type === 'string' || (field.type === 'number' && (categorical.has(name) || field.classes?.names !== undefined))
-      const reason = kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
+      const isCategory =
+        field.type === 'string' || (field.type === 'number' && (categorical.has(name) || field.classes?.names !== undefined))
+      const reason =
+        kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
       if (reason) {
         dropped.set(reason, [...(dropped.get(reason) ?? []), quote(name)])
         continue
@@ -102,7 +110,12 @@ export const tableEncoding: Encoding<TableSettings> = {
       } else {
         const size = arraySize(field)
         const arrays = (values as (NdArray | null)[]).flatMap(value => (value?.data.length === size ? [value.data] : []))
-        const elements = Array.from({ length: size }, (_, i) => statistics(arrays.map(data => data[i]), standardize))
+        const elements = Array.from({ length: size }, (_, i) =>
+          statistics(
+            arrays.map(data => data[i]),
+            standardize
+          )
+        )
         columns.push({ name, kind: 'array', mean: elements.map(({ mean }) => mean), std: elements.map(({ std }) => std) })
       }
     }
@@ -116,7 +129,9 @@ export const tableEncoding: Encoding<TableSettings> = {
     checkWidth(tableWidth(columns))
     if (drops) context.note(`dropped ${drops}; --data-option keep=COLUMN keeps one`)
     if (incomplete.length > 0) {
-      context.note(`in ${scope}, values are missing in ${listNames('column', incomplete)}; they are marked, and numbers are replaced by the mean`)
+      context.note(
+        `in ${scope}, values are missing in ${listNames('column', incomplete)}; they are marked, and numbers are replaced by the mean`
+      )
     }
     if (truncated.length > 0) {
       const advice = '--data-option max-categories=N changes that'
@@ -136,7 +151,9 @@ function isLabel(name: string, labels: string[]): boolean {
 
 function checkWidth(width: number): void {
   if (width <= MAX_WIDTH) return
-  throw new TooLargeError(`the columns give ${width} values per record, and the limit is ${MAX_WIDTH}; leave some out with --data-option ignore=COLUMN`)
+  throw new TooLargeError(
+    `the columns give ${width} values per record, and the limit is ${MAX_WIDTH}; leave some out with --data-option ignore=COLUMN`
+  )
 }
 
 function countValues(values: Value[]): Map<Value, number> {
@@ -148,8 +165,13 @@ function countValues(values: Value[]): Map<Value, number> {
 /** Returns the most frequent values in sorted order, which does not depend on the order of the records or on the locale. */
 function mostFrequent(counts: Map<Value, number>, limit: number): CategoryColumn['categories'] {
   const compare = (a: Value, b: Value) => (a === null ? 1 : b === null ? -1 : a < b ? -1 : 1)
-  const ranked = [...counts].filter(([value]) => typeof value !== 'number' || Number.isFinite(value)).sort(([a, first], [b, second]) => second - first || compare(a, b))
-  return ranked.slice(0, limit).map(([value]) => value as string | number | null).sort(compare)
+  const ranked = [...counts]
+    .filter(([value]) => typeof value !== 'number' || Number.isFinite(value))
+    .sort(([a, first], [b, second]) => second - first || compare(a, b))
+  return ranked
+    .slice(0, limit)
+    .map(([value]) => value as string | number | null)
+    .sort(compare)
 }
 
 /** Returns why a column would not help a model, or would let it memorize the records. */
@@ -163,9 +185,11 @@ function reasonToDrop(field: Field, values: Value[], isCategorical: boolean, rec
   if (isCategorical) return undefined
   if (field.type === 'string' && present.every(value => DATE.test(value as string))) return 'dates'
   if (present.length < MIN_RECORDS_FOR_IDENTIFIER) return undefined
-  if (field.type === 'string') return distinct > present.length * (present.length < 100 ? 0.9 : 0.5) ? 'identifiers or free text' : undefined
+  if (field.type === 'string')
+    return distinct > present.length * (present.length < 100 ? 0.9 : 0.5) ? 'identifiers or free text' : undefined
   if (!present.every(Number.isInteger)) return undefined
-  const isNamedAsIdentifier = /(^|[^a-z])(id|uid|uuid|idx|key)$|^(index|row|row.?(number|no))$/i.test(field.name) || /[a-z]I[dD]$/.test(field.name)
+  const isNamedAsIdentifier =
+    /(^|[^a-z])(id|uid|uuid|idx|key)$|^(index|row|row.?(number|no))$/i.test(field.name) || /[a-z]I[dD]$/.test(field.name)
   return isNamedAsIdentifier && distinct > present.length * 0.9 ? 'identifiers or free text' : undefined
 }
 

@@ -5,7 +5,15 @@ import { CsvScan } from './csv/scan.ts'
 import { sniffOptions } from './csv/sniff.ts'
 import { type Dialect, Tokenizer } from './csv/tokenizer.ts'
 import { splitFiles } from './split-files.ts'
-import { chooseDecimalMarks, columnsOption, type DecimalMark, isNumericColumn, missingWords, numberCell, parseNumber } from './tables/cells.ts'
+import {
+  chooseDecimalMarks,
+  columnsOption,
+  type DecimalMark,
+  isNumericColumn,
+  missingWords,
+  numberCell,
+  parseNumber
+} from './tables/cells.ts'
 import { listNames, quote, readEach } from './tables/common.ts'
 import { type DecodeBlock, indexTextFiles, openTextFiles, requireRecords, type TextDetails, type TextFile } from './tables/row-blocks.ts'
 import { detectForm, encodingOption, scanText } from './tables/text-source.ts'
@@ -65,7 +73,9 @@ export const csvFormat: Format<TextDetails<CsvLayout>> = {
       for (const [name, { ambiguous, marks: shown }] of numericCounts) {
         const mark = marks.get(name) ?? '.'
         if (ambiguous === undefined || ambiguous.includes(mark) || shown[mark] > 0) continue
-        notes.push(`read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`)
+        notes.push(
+          `read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`
+        )
       }
       const columns = [...positions].map(([name, position]) => ({ position, mark: decimal ?? marks.get(name) ?? '.' }))
       return { entry, form, rows, names: [...positions.keys()], layout: { dialect, width, columns, missing } }
@@ -102,7 +112,8 @@ function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[
     positions.set(name, position)
   }
   if (renamed.length > 0) notes.push(`replaced empty or repeated names in ${listNames('column', renamed)}`)
-  if (!header) notes.push(`found no header, so the columns are named column1 to column${scan.counts.length}; --data-option header=1 changes that`)
+  if (!header)
+    notes.push(`found no header, so the columns are named column1 to column${scan.counts.length}; --data-option header=1 changes that`)
   return positions
 }
 
@@ -121,7 +132,15 @@ const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, na
   const columns = fields.map(({ name, type }) => {
     const { position, mark } = byName.get(name) ?? layout.columns[0]
     const numbers = type === 'number' ? new Float64Array(rows) : undefined
-    return { name, position, mark, markByte: mark.charCodeAt(0), numbers, texts: new Array<Value>(numbers ? 0 : rows), words: new Map<number, string>() }
+    return {
+      name,
+      position,
+      mark,
+      markByte: mark.charCodeAt(0),
+      numbers,
+      texts: new Array<Value>(numbers ? 0 : rows),
+      words: new Map<number, string>()
+    }
   })
   const tokenizer = new Tokenizer(bytes, layout.dialect)
   let row = 0
@@ -143,9 +162,7 @@ const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, na
     row++
   }
   if (row !== rows) return undefined
-  return Object.fromEntries(
-    columns.map(({ name, numbers, texts, words }) => [name, numbers ? withWords(numbers, words) : texts])
-  )
+  return Object.fromEntries(columns.map(({ name, numbers, texts, words }) => [name, numbers ? withWords(numbers, words) : texts]))
 }
 
 function withWords(numbers: Float64Array, words: Map<number, string>): ArrayLike<Value> {

@@ -7,7 +7,7 @@ import { concatenate } from './parquet/assemble.ts'
 import { ParquetFile, type RowRange } from './parquet/file.ts'
 import { type Column, type Leaf, readFooter } from './parquet/footer.ts'
 import { isAuxiliary, splitFiles } from './split-files.ts'
-import { BLOCK_BYTES, listNames, mergeShapes, noteAbsentColumns, readEach, noRecords } from './tables/common.ts'
+import { BLOCK_BYTES, listNames, mergeShapes, noRecords, noteAbsentColumns, readEach } from './tables/common.ts'
 import { partitionFields, partitionValues } from './tables/partitions.ts'
 import type { Field, Format, IndexContext, NdArray, RecordReader, SplitIndex, Value } from './types.ts'
 

@@ -119,7 +119,7 @@ export class CsvScan {
       const others = above.filter(row => row.length >= width).map(row => row[column] ?? '')
       if (!isWord(first) || others.length === 0 || others.some(other => other.startsWith(first))) return false
       const isAmongNumbers = others.filter(isNumber).length * 2 > others.length
-      if (TOTAL.test(first)) return isAmongNumbers || /^(grand )?total|^sum|^gesamt/i.test(first) && !first.includes(' ', 6)
+      if (TOTAL.test(first)) return isAmongNumbers || (/^(grand )?total|^sum|^gesamt/i.test(first) && !first.includes(' ', 6))
       if (isAmongNumbers) return filled * 2 <= width || (cells.length !== width && !cells.slice(1).some(isNumber))
       return filled === 1 && width > 1 && (first[0] === '\x1a' || (first.includes(' ') && (cells.length === 1 || width > 2)))
     }

@@ -117,7 +117,13 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
   }
   const used = regular.reduce((max, row) => Math.max(max, row.used), 0)
   const table = { dialect, titles: rows.slice(0, titles).map(row => row.cells.slice(0, row.used).join(dialect.delimiter)) }
-  if (!hasHeader) return { ...table, header: undefined, width: used > 0 ? Math.max(used, Math.min(cells, first.used)) : first.used, firstRow: first.number }
+  if (!hasHeader)
+    return {
+      ...table,
+      header: undefined,
+      width: used > 0 ? Math.max(used, Math.min(cells, first.used)) : first.used,
+      firstRow: first.number
+    }
   let header = first.cells
   // NumPy writes the header as a comment, and R leaves out the cell above its row names.
   if (header[0].startsWith('#') && header[0] !== '#') header = header.with(0, header[0].replace(/^#\s*/, ''))
@@ -126,7 +132,10 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
   if (hasRowNames) header = ['', ...header]
   const named = header.findLastIndex(cell => cell !== '') + 1
   if (regular.length > 0 && (header.length < used || named > cells)) {
-    const hint = dialect.delimiter === ',' && used > named ? 'put quotes around values that contain a comma, name every column, ' : 'correct the header, '
+    const hint =
+      dialect.delimiter === ',' && used > named
+        ? 'put quotes around values that contain a comma, name every column, '
+        : 'correct the header, '
     throw new MalformedError(
       `${fileName}: the header in row ${first.number} has ${counted(named, 'name')}, but most rows have ${counted(cells, 'cell')}; ` +
         `${hint}or pass --data-option skip-rows=${first.number} if that row is not the header`

@@ -104,7 +104,9 @@ export function isNumericColumn(name: string, counts: CellCounts[], context: Ind
   if (words * 9 <= numbers || (words <= numbers && examples.size < 4)) return true
   if (numbers * 9 > words) {
     const [example] = examples
-    context.note(`read column ${quote(name)} as text: ${words} of ${words + numbers} sampled values are not numbers, such as ${quote(example)}`)
+    context.note(
+      `read column ${quote(name)} as text: ${words} of ${words + numbers} sampled values are not numbers, such as ${quote(example)}`
+    )
   }
   return false
 }

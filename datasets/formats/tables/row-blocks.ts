@@ -1,7 +1,8 @@
 // Divides the rows of text files into blocks of bytes, and reads those blocks.
+
+import { MalformedError } from '../../../common/index.ts'
 import type { DataStorage, FileEntry, Listing } from '../../storage/types.ts'
 import type { Columns, Field, IndexContext, RecordReader, SplitIndex } from '../types.ts'
-import { MalformedError } from '../../../common/index.ts'
 import { BLOCK_BYTES, counted, noRecords, noteAbsentColumns } from './common.ts'
 import { partitionFields, partitionValues } from './partitions.ts'
 import { isConverted, MAX_CONVERTED_BYTES, type TextForm, TextRanges, tooMuchToConvert } from './text-source.ts'
@@ -77,7 +78,11 @@ export function requireRecords(files: { rows: RowBlocks }[], listing: Listing): 
 }
 
 /** Reports the bad rows of a split's files and returns its index. */
-export function indexTextFiles<Layout>(all: TextFile<Layout>[], allFields: Field[], context: IndexContext): SplitIndex<TextDetails<Layout>> {
+export function indexTextFiles<Layout>(
+  all: TextFile<Layout>[],
+  allFields: Field[],
+  context: IndexContext
+): SplitIndex<TextDetails<Layout>> {
   for (const { rows } of all) for (const problem of rows.bad) context.bad(problem)
   const files = all.filter(file => file.rows.count > 0)
   const names = new Map(files.map(file => [file, new Set(file.names)]))

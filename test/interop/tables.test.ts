@@ -1,0 +1,67 @@
+// starts processes
+import { readdirSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { csvFormat } from '../../datasets/formats/csv.ts'
+import { jsonFormat } from '../../datasets/formats/json.ts'
+import { parquetFormat } from '../../datasets/formats/parquet.ts'
+import type { Format } from '../../datasets/formats/types.ts'
+import { readAll } from '../datasets/tables/read.ts'
+import { findPython, runPython } from './programs.ts'
+
+const python = findPython('pyarrow', 'pandas', 'sklearn', 'PIL')
+
+await t.test('tables written by Python', { skip: python.skip, timeout: 300_000 }, async t => {
+  const folder = t.testdir()
+  const expected = JSON.parse(await runPython(python.path, new URL('tables.py', import.meta.url), [folder]))
+  const filesIn = (name: string) => readdirSync(join(folder, name)).map(file => [file, join(folder, name, file)])
+
+  await t.test('every Parquet type, codec and encoding gives the values that pyarrow wrote', async t => {
+    for (const [name, path] of filesIn('types')) t.strictSame((await readAll(parquetFormat, path)).columns, expected.types, name)
+    const { fields } = await readAll(parquetFormat, join(folder, 'types/snappy.parquet'))
+    t.strictSame(fields.matrix, { name: 'matrix', type: 'array', elements: 'uint8', shape: [2, 3] })
+    t.strictSame(fields.tokens, { name: 'tokens', type: 'array', elements: 'integer', shape: [-1] })
+    t.equal(fields.binary.type, 'bytes')
+  })
+
+  await t.test('one large row group is divided into blocks that together hold every row once', async t => {
+    for (const [name, path] of filesIn('large')) {
+      const { index, columns, describe } = await readAll(parquetFormat, path)
+      t.ok(index.blocks && index.blocks.length >= 5, `${name} has ${index.blocks?.length} blocks`)
+      const isRight = (id: unknown, row: number) => {
+        const list = columns.list[row] as number[]
+        return (
+          id === row &&
+          columns.odd[row] === (row % 2 ? row : null) &&
+          list.length === row % 200 &&
+          list.every((item, i) => item === row + i)
+        )
+      }
+      t.equal(columns.id.filter(isRight).length, 60_000)
+      t.match(describe(59_999), /, row 60000$/)
+    }
+  })
+
+  await t.test('a Hugging Face folder has images, class names and splits', async t => {
+    const { fields, columns, test, notes } = await readAll(parquetFormat, join(folder, 'hub'))
+    t.strictSame([fields.image.type, fields.raw.type, fields.label.classes?.names], ['image', 'image', ['cat', 'dog']])
+    t.strictSame(columns.image, expected.images)
+    t.equal(test?.index.count, 2)
+    t.strictSame(notes, ["skipped 1 column: 'tags' (a list of strings)"])
+  })
+
+  await t.test('files with differing schemas are matched by column name', async t => {
+    const { columns, fields, notes } = await readAll(parquetFormat, join(folder, 'differing'))
+    t.strictSame(columns, { x: [1, 2, 0.5], y: ['p', 'q', null], z: [null, null, 7] })
+    t.equal(fields.x.elements, 'float')
+    t.match(notes, [/1 column: 'y' \(not in .*b\.parquet\)/])
+    await t.rejects(readAll(parquetFormat, join(folder, 'conflict')), /'x' has numbers in .*a\.parquet but strings in .*b\.parquet/)
+  })
+
+  await t.test('a pandas frame is the same in every format', async t => {
+    for (const [name, path] of filesIn('pandas')) {
+      const format: Format = name.includes('.json') ? jsonFormat : name.endsWith('.parquet') ? parquetFormat : csvFormat
+      t.strictSame((await readAll(format, path)).columns, expected.frame, name)
+    }
+  })
+})
