@@ -1,4 +1,7 @@
-import { sampleSize } from './splits.ts'
+import { createHash } from 'node:crypto'
+import { sampleOrder } from './order.ts'
+import { type HoldOut, holdOut, type Selection, sourceId } from './selection.ts'
+import { checkId, sampleSize } from './splits.ts'
 import type { BasicDataset, BasicSplit, Dataset, Split, TensorSpec } from './types.ts'
 
 /** The name of a dataset's input if it has only one and the user did not name it. */
@@ -11,6 +14,7 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
   const withLoad = ({ count, read }: BasicSplit): Split => ({
     count,
     read,
+    order: (seed, epoch) => sampleOrder(count, seed, epoch),
     async load(ids) {
       const data = new Float32Array(ids.length * sampleSize(shape))
       const values = new Int32Array(ids.length * (positions ?? 1))
@@ -34,4 +38,24 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
     matches: async digest => digest === basic.fingerprint.digest,
     close: async () => await basic.close?.()
   }
+}
+
+/** Replaces the test split with samples that are held out of the training split. */
+export function withHoldOut(dataset: BasicDataset, rule: HoldOut): BasicDataset {
+  const { train, test } = holdOut(dataset.train.count, rule, dataset.uri)
+  const subset = (selection: Selection): BasicSplit => ({
+    count: selection.count,
+    read(ids, into, labels) {
+      const sourceIds = Array.from(ids, id => sourceId(selection, checkId(id, selection.count)))
+      dataset.train.read(sourceIds, into, labels)
+    }
+  })
+  const digest = validationDigest(dataset.fingerprint.digest, 'every' in rule ? rule.every : rule.fraction)
+  const fingerprint = { ...dataset.fingerprint, count: train.count, testCount: test.count, digest }
+  return { ...dataset, train: subset(train), test: subset(test), fingerprint }
+}
+
+/** Returns the digest of a dataset after samples have been held out with the given ratio or fraction. */
+export function validationDigest(digest: string, share: number): string {
+  return createHash('sha256').update(`${digest} validation 2 ${share}`).digest('hex')
 }

@@ -15,9 +15,10 @@
  * digits.train.read(order.subarray(start, end), data, labels)
  */
 
-export { fromBasic } from './basic-dataset.ts'
+export { DEFAULT_INPUT, fromBasic } from './basic-dataset.ts'
 export { EpochOrders } from './epoch-orders.ts'
-export { type BatchRange, type Loader, type LoaderOptions, openLoader } from './loader/loader.ts'
+export { type Loader, type LoaderOptions, openInBackground, openLoader } from './loader/loader.ts'
+export type { BatchRange } from './loader/messages.ts'
 export { datasetNames, openDataset } from './open.ts'
 export { MAX_SAMPLES, sampleOrder } from './order.ts'
 export { COLOUR_SCALE, GREY_SCALING } from './splits.ts'
@@ -25,3 +26,4 @@ export { type Positions, type StepQuery, type StepSlice, stepSlice, stepsPerEpoc
 export { acquireHostLock, tryHostLock } from './storage/host-lock.ts'
 export { shapes32Classes } from './synthetic/shapes32.ts'
 export type * from './types.ts'
+export { joinUri, parseUri, withOptions } from './uri.ts'

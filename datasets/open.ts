@@ -1,129 +1,75 @@
-import { fromBasic } from './basic-dataset.ts'
-import { openCifar } from './formats/cifar.ts'
-import { openFashionMnist } from './formats/fashion-mnist.ts'
-import { openIdxFolder } from './formats/idx-folder.ts'
-import { IMAGE_PARAMETERS, openImages } from './formats/image-folder.ts'
-import { openLmdbFolder } from './formats/lmdb-folder.ts'
-import { openNpyFolder } from './formats/npy-folder.ts'
-import { LENGTHS, openText } from './formats/text.ts'
-import { MAX_SAMPLES } from './order.ts'
+import { builtInNames, openBasic } from './basic-kinds.ts'
+import { orderOf } from './block-order.ts'
+import { blockingRead } from './loader/background.ts'
+import type { SplitName } from './loader/messages.ts'
+import { THREAD_MODULE, ThreadClient } from './loader/thread-client.ts'
 import { throwIfAborted } from './pace.ts'
-import { COLOUR_SCALE, GREY_SCALING } from './splits.ts'
-import { findFolder } from './storage/files.ts'
-import { MAX_SEED, openSynthetic, type SyntheticKind } from './synthetic/dataset.ts'
-import { DIGITS_SHAPE, digitGenerator } from './synthetic/digits.ts'
-import { openFables } from './synthetic/fables.ts'
-import { SHAPES32_SHAPE, shapeGenerator } from './synthetic/shapes32.ts'
-import type { BasicDataset, Dataset, OpenOptions } from './types.ts'
-import { type DatasetUri, formatUri, parseUri, type UriForm } from './uri.ts'
-import { holdOut, VALIDATION } from './validation.ts'
+import { openRecords } from './records/open-records.ts'
+import type { RecordDataset } from './records/record-dataset.ts'
+import type { Dataset, OpenOptions, Split } from './types.ts'
+import { parseUri } from './uri.ts'
 
-interface Kind extends UriForm {
-  open(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset>
-}
+/** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
+export const datasetNames: string[] = [...builtInNames, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
 
-const digits: SyntheticKind = {
-  version: 1,
-  shape: DIGITS_SHAPE,
-  classes: 10,
-  scaling: GREY_SCALING,
-  train: 12_000,
-  test: 2000,
-  createGenerator: digitGenerator
-}
-
-const shapes32: SyntheticKind = {
-  version: 1,
-  shape: SHAPES32_SHAPE,
-  classes: 10,
-  scaling: { mean: [96, 96, 96], scale: COLOUR_SCALE },
-  train: 10_000,
-  test: 2000,
-  createGenerator: shapeGenerator
-}
-
-const syntheticParameters = {
-  train: { min: 1, max: MAX_SAMPLES },
-  test: { min: 1, max: MAX_SAMPLES },
-  seed: { min: 0, max: MAX_SEED - 1 }
-}
-
-const kinds: ReadonlyMap<string, Kind> = new Map<string, Kind>([
-  ['digits', { parameters: syntheticParameters, open: (uri, options) => openSynthetic(uri, digits, options) }],
-  ['shapes32', { parameters: syntheticParameters, open: (uri, options) => openSynthetic(uri, shapes32, options) }],
-  ['fables', { parameters: { ...syntheticParameters, length: LENGTHS }, open: openFables }],
-  ['text', { path: 'FILE', parameters: { length: LENGTHS }, open: openText }],
-  ['fashion-mnist', { parameters: {}, open: (uri, options) => openFashionMnist(formatUri(uri), options) }],
-  [
-    'idx',
-    {
-      path: 'DIR',
-      parameters: { classes: { min: 1, max: 256 } },
-      open: async (uri, options) =>
-        openIdxFolder(formatUri(uri), await findFolder(uri.path!, options.dataRoots), uri.parameters.get('classes') ?? 10, options)
-    }
-  ],
-  [
-    'cifar',
-    {
-      path: 'DIR',
-      parameters: {},
-      open: async (uri, options) => openCifar(formatUri(uri), await findFolder(uri.path!, options.dataRoots), options)
-    }
-  ],
-  ['images', { path: 'DIR', parameters: IMAGE_PARAMETERS, open: openImages }],
-  [
-    'npy',
-    {
-      path: 'DIR',
-      parameters: {},
-      open: async (uri, options) => openNpyFolder(formatUri(uri), await findFolder(uri.path!, options.dataRoots), options)
-    }
-  ],
-  [
-    'lmdb',
-    {
-      path: 'DIR',
-      parameters: {},
-      open: async (uri, options) => openLmdbFolder(formatUri(uri), uri.path!, options)
-    }
-  ]
-])
-
-/** The URI forms, extended with the parameters that every dataset accepts. */
-const forms: ReadonlyMap<string, UriForm> = new Map(
-  Array.from(kinds, ([name, kind]) => [name, { ...kind, parameters: { ...kind.parameters, validation: VALIDATION } }])
-)
-
-/** The values that `--data` accepts, as shown in help text. */
-export const datasetNames: string[] = Array.from(kinds, ([name, kind]) => (kind.path === undefined ? name : `${name}:${kind.path}`))
+/** Closes the datasets that a program has dropped without closing them. */
+const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
+  // No caller is left to receive an error.
+  close().catch(() => {})
+})
 
 /**
- * Opens the dataset that `uri` specifies:
+ * Opens a dataset. `uri` is one of the built-in datasets `digits`, `shapes32`, `fables` and `fashion-mnist`, or the path, glob pattern or
+ * URL of files, whose format is recognized. A prefix such as `csv:` names the format, and options follow a `?`.
  *
- * - `digits[?train=N&test=M&seed=S]`: synthetic digits that look handwritten, 28×28 greyscale
- * - `shapes32[?train=N&test=M&seed=S]`: synthetic coloured shapes and textures, 32×32×3
- * - `fables[?train=N&test=M&seed=S&length=L]`: synthetic text, with L characters per sample
- * - `text:FILE[?length=L]`: a UTF-8 text file, whose last tenth is the test split
- * - `fashion-mnist`: Fashion-MNIST, if it is installed on this machine
- * - `idx:DIR[?classes=N]`: a folder with MNIST's file names, plain or gzip
- * - `cifar:DIR`: a folder with the binary version of CIFAR-10
- * - `images:DIR[?height=H&width=W&channels=1]`: images in one folder per class; `images:TRAIN,TEST`: two such folders, or two list files
- * - `npy:DIR`: a folder with the NumPy arrays x_train, y_train, x_test and y_test, whose labels are classes or regression targets
- * - `lmdb:DIR`: a folder with Caffe's training and test databases; `lmdb:TRAIN,TEST`: the paths of the two databases
- *
- * Every dataset also accepts `validation=N`, which holds out one in N training samples and evaluates on those instead of the test split.
- *
- * Opening a dataset blocks the event loop for at most about 5 ms at a time.
+ * @example
+ * const table = await openDataset('s3://bucket/patients.csv?label=diagnosis&test-fraction=0.2')
+ * const { inputs, labels } = await table.train.load([0, 1, 2])
+ * await table.close()
  *
  * @throws InvalidParametersError for an invalid URI or path, NotFoundError for a missing folder or file, MalformedError or TooLargeError
  * for an invalid file, and AbortedError if the signal is aborted
  */
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
-  const parsed = parseUri(uri, forms)
-  throwIfAborted(options.signal, `opening ${parsed.name}`)
-  const every = parsed.parameters.get('validation')
-  parsed.parameters.delete('validation')
-  const dataset = await kinds.get(parsed.name)!.open(parsed, options)
-  return fromBasic(every === undefined ? dataset : holdOut(dataset, every), parsed.name)
+  const parts = parseUri(uri)
+  throwIfAborted(options.signal, 'opening the dataset')
+  return (await openBasic(parts, options)) ?? withBlockingRead(await openRecords(parts, options), options)
+}
+
+/** Adds the synchronous `read` to the splits. Its first call opens the files again in a thread that this one can wait for. */
+function withBlockingRead(records: RecordDataset, { signal, onProgress, manifest, ...options }: OpenOptions): Dataset {
+  const { info, plan } = records
+  const resources: Resources = { records }
+  const owner = {
+    thread(): ThreadClient {
+      if (resources.thread === undefined) {
+        resources.thread = new ThreadClient(THREAD_MODULE)
+        resources.thread.callBlocking({ type: 'open', uri: info.uri, options, plan })
+      }
+      return resources.thread
+    }
+  }
+  const close = closerOf(resources)
+  unclosed.register(owner, close)
+  const split = (name: SplitName): Split => ({
+    count: records[name].count,
+    read: blockingRead(info, name, () => owner.thread()),
+    load: (ids, settings) => records[name].load(ids, settings),
+    order: (seed, epoch) => orderOf(records[name], seed, epoch)
+  })
+  return { ...info, train: split('train'), test: split('test'), matches: digest => records.matches(digest), close }
+}
+
+interface Resources {
+  records: RecordDataset
+  thread?: ThreadClient
+}
+
+/** This is a function of its own so that the returned closure does not keep the dataset's splits from being garbage collected. */
+function closerOf(resources: Resources): () => Promise<void> {
+  let closing: Promise<unknown> | undefined
+  return async () => {
+    closing ??= Promise.all([resources.records.close(), resources.thread?.close()])
+    await closing
+  }
 }

@@ -11,7 +11,7 @@ export function printable(text: string): string {
  * read is an error, so a misspelled or irrelevant option is never ignored.
  */
 export class UriOptions {
-  readonly #values: readonly [string, string][]
+  readonly #values: [string, string][]
   readonly #uri: string
   readonly #asked = new Set<string>()
 
@@ -24,6 +24,12 @@ export class UriOptions {
   /** Returns whether the option is present, without marking it as read. */
   has(name: string): boolean {
     return this.#values.some(([key]) => key === name)
+  }
+
+  /** Adds an option that the rest of the URI implies. */
+  imply(name: string, value: string): void {
+    this.#values.push([name, value])
+    this.#asked.add(name)
   }
 
   /** Returns all values of an option that may be repeated. */

@@ -1,3 +1,5 @@
+import type { StorageOptions } from './storage/types.ts'
+
 /** The conversion from bytes to floats: value = (byte − mean[channel]) · scale, computed in float64 and rounded once to float32. */
 export interface Scaling {
   /** The mean of each channel, on the byte scale of 0 to 255. */
@@ -10,6 +12,10 @@ export interface TensorSpec {
   name: string
   type: 'float32' | 'int32'
   shape: number[]
+  /** The value that pads a size of −1. @default 0 */
+  padding?: number
+  /** For token ids: the size of the vocabulary, if it is known. */
+  vocabulary?: number
 }
 
 /** A tensor whose first axis is the batch. It is the only user of its buffer, which can therefore be transferred to another thread. */
@@ -50,14 +56,26 @@ export interface BasicSplit {
   read(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array): void
 }
 
+export interface LoadOptions {
+  /** Applies the random transforms of this pass. Without it, only the deterministic ones are applied. */
+  training?: TrainingPass | undefined
+  signal?: AbortSignal | undefined
+}
+
+/** The blocks of a split that cannot be read in random order. They hold consecutive sample ids. */
+export interface BlockLayout {
+  /** The number of samples in each block. */
+  sizes: number[]
+  /** The number of blocks whose samples are shuffled together. */
+  perWindow: number
+}
+
 /** The training or test split of a dataset. An absent test split has a `count` of 0. */
 export interface Split extends BasicSplit {
-  /**
-   * Reads and decodes samples without blocking. Prefer this to `read`, which blocks the thread and supports only one input of fixed shape.
-   *
-   * @param options.training - applies the random transforms of this pass; without it, only the deterministic ones are applied
-   */
-  load(ids: ArrayLike<number>, options?: { training?: TrainingPass; signal?: AbortSignal }): Promise<DataBatch>
+  /** Reads and decodes samples. Prefer this to `read`, which blocks the thread and supports only one input of fixed shape. */
+  load(ids: ArrayLike<number>, options?: LoadOptions): Promise<DataBatch>
+  /** Returns the sample id at each position of an epoch, as a job with this seed trains on them. */
+  order(seed: number | string, epoch: number): Uint32Array
 }
 
 /** Nodes compare fingerprints before they train on the same URI. Equal fingerprints mean equal samples. */
@@ -137,16 +155,8 @@ export interface Dataset extends DatasetInfo {
   close(): Promise<void>
 }
 
-/** The folders where a node finds data and caches decoded images. */
-export interface DataFolders {
-  /**
-   * The folders that paths in a URI must be inside. A relative path is tried against each one in order. If this is undefined, any path is
-   * allowed and relative paths start at the working directory. If it is empty, no path is allowed.
-   */
-  dataRoots?: string[]
-  /** A folder, shared between processes, for indexes, downloaded blocks and decoded images. If undefined, nothing is cached on disk. */
-  cache?: string
-}
+/** Where a node may read data, and where it caches indexes, downloaded blocks and decoded images. */
+export type DataFolders = StorageOptions
 
 /** Options of `openDataset`. */
 export interface OpenOptions extends DataFolders {
@@ -154,8 +164,11 @@ export interface OpenOptions extends DataFolders {
   storedFrom?: number
   /** The seed of a synthetic dataset whose URI does not specify one. It is independent of the job's seed. @default 0 */
   seed?: number
-  /** What the model is trained for. It settles whether whole-number labels are classes or targets if the URI has no `task` option. */
-  task?: 'classification' | 'regression'
+  /**
+   * What is known about the model. It settles what the data leaves open, such as whether whole numbers are classes or quantities. The
+   * outcome is added to the dataset's `uri`.
+   */
+  model?: { loss?: string | undefined; channelsFirst?: boolean }
   signal?: AbortSignal
   /** Called periodically with the number of samples that are ready and the total number. */
   onProgress?(done: number, total: number): void

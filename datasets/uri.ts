@@ -1,79 +1,78 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { printable } from './options.ts'
+import { refuseCredentials } from './storage/credentials.ts'
+import { isHttp } from './storage/location.ts'
 
-/** A parsed dataset URI. */
+/** The parts of a dataset URI: `[prefix:]location[?name=value&…]`. */
+export interface UriParts {
+  /** The name of a format, as in `csv:data.txt`. */
+  prefix?: string
+  /** A path, URL or glob pattern, or the name of a built-in dataset. */
+  location: string
+  options: [name: string, value: string][]
+}
+
+/** A URI with integer parameters, as the built-in datasets and the readers that decode in advance take it. */
 export interface DatasetUri {
   name: string
   /** The path after `name:`, for datasets that are read from a file or folder. */
   path?: string
-  /** The integer parameters after `?`. */
   parameters: Map<string, number>
 }
 
-/** The syntax of one kind of URI: its parameters with their bounds, and whether a path follows the name. */
-export interface UriForm {
-  /** The placeholder for the path in messages. It is undefined if the URI takes no path. */
-  path?: string
-  parameters: Record<string, { min: number; max: number }>
-}
-
-const MAX_URI = 4096
+const MAX_URI_LENGTH = 4096
+/** A prefix has at least two letters and is not followed by `//`, which would make it the scheme of a URL. */
+const PREFIX = /^([a-z][a-z0-9-]+):(?!\/\/)/
+/** A `?` that is not followed by an option's name is part of a glob pattern. */
+const QUERY = /\?(?=[A-Za-z][\w-]*(?:[=&]|$))/
 
 /**
- * Parses `name`, `name?key=integer&…`, `name:PATH` or `name:PATH?key=…`, and validates it against the form for `name`.
+ * Splits a dataset URI into its parts. Option values may be percent-encoded. The query of an HTTP URL belongs to the server, so
+ * there the options follow a `#`.
  *
- * @throws InvalidParametersError that describes the problem and the valid choices
+ * @throws InvalidParametersError if it is not a string, is too long, or contains a null character or credentials
  */
-export function parseUri(uri: string, forms: ReadonlyMap<string, UriForm>): DatasetUri {
-  if (typeof uri !== 'string' || uri.length > MAX_URI) {
-    throw new InvalidParametersError(`a dataset URI must be a string of at most ${MAX_URI} characters`)
+export function parseUri(uri: string): UriParts {
+  if (typeof uri !== 'string' || uri.length > MAX_URI_LENGTH) {
+    throw new InvalidParametersError(`a dataset URI must be a string of at most ${MAX_URI_LENGTH} characters`)
   }
-  const match = /^([^:?]*)(?::([^?]*))?(?:\?(.*))?$/s.exec(uri)
-  const name = match?.[1] ?? ''
-  const form = forms.get(name)
-  if (form === undefined) {
-    throw new InvalidParametersError(`unknown dataset '${printable(uri)}'; choose one of ${listForms(forms)}`)
-  }
-  const path = match?.[2]
-  if (form.path !== undefined && !path) {
-    throw new InvalidParametersError(
-      `'${printable(uri)}' is missing the ${form.path === 'FILE' ? 'file' : 'folder'}: write ${name}:${form.path}`
-    )
-  }
-  if (form.path === undefined && path !== undefined) {
-    throw new InvalidParametersError(`'${name}' takes no folder, but '${printable(uri)}' gives one`)
-  }
-  if (path?.includes('\0')) throw new InvalidParametersError(`the folder in '${printable(uri)}' contains a null character`)
-  return { name, path, parameters: parseParameters(uri, match?.[3], form) }
+  refuseCredentials(uri)
+  if (uri.includes('\0')) throw new InvalidParametersError(`'${printable(uri)}' contains a null character`)
+  const prefix = PREFIX.exec(uri)?.[1]
+  const rest = prefix === undefined ? uri : uri.slice(prefix.length + 1)
+  const at = isHttp(rest) ? rest.indexOf('#') : rest.search(QUERY)
+  if (at === 0 || rest === '') throw new InvalidParametersError(`'${printable(uri)}' is missing the path of the data`)
+  const options = (at < 0 ? [] : rest.slice(at + 1).split('&')).map((part): [string, string] => {
+    const [name = '', value = ''] = part.split(/=(.*)/s)
+    return [name, decodeValue(value)]
+  })
+  return { ...(prefix && { prefix }), location: at < 0 ? rest : rest.slice(0, at), options }
+}
+
+/** The inverse of {@link parseUri}. */
+export function joinUri({ prefix, location, options }: UriParts): string {
+  const query = options.map(([name, value]) => `${name}=${value.replace(/[%&\0]/g, encodeURIComponent)}`).join('&')
+  return (prefix === undefined ? '' : `${prefix}:`) + location + (query === '' ? '' : (isHttp(location) ? '#' : '?') + query)
+}
+
+/** Returns the URI with more options. They replace those of the same name. */
+export function withOptions(uri: string, options: UriParts['options']): string {
+  if (options.length === 0) return uri
+  const parts = parseUri(uri)
+  return joinUri({ ...parts, options: [...parts.options.filter(([name]) => !options.some(([other]) => other === name)), ...options] })
 }
 
 /** Formats a URI in canonical form, with the parameters in the insertion order of the map. */
 export function formatUri({ name, path, parameters }: DatasetUri): string {
-  const query = Array.from(parameters, ([key, value]) => `${key}=${value}`).join('&')
-  return name + (path === undefined ? '' : `:${path}`) + (query === '' ? '' : `?${query}`)
+  const options = Array.from(parameters, ([key, value]): [string, string] => [key, String(value)])
+  return joinUri(path === undefined ? { location: name, options } : { prefix: name, location: path, options })
 }
 
-function parseParameters(uri: string, query: string | undefined, form: UriForm): Map<string, number> {
-  const parameters = new Map<string, number>()
-  if (query === undefined) return parameters
-  const known = Object.keys(form.parameters)
-  for (const part of query.split('&')) {
-    const [key, text] = part.split(/=(.*)/s) as [string, string | undefined]
-    const bounds = Object.hasOwn(form.parameters, key) ? form.parameters[key] : undefined
-    if (bounds === undefined) {
-      const choice = known.length === 0 ? 'it takes no parameters' : `valid parameters are ${known.join(', ')}`
-      throw new InvalidParametersError(`unknown parameter '${printable(key)}' in '${printable(uri)}'; ${choice}`)
-    }
-    if (parameters.has(key)) throw new InvalidParametersError(`'${key}' is given twice in '${printable(uri)}'`)
-    const value = text !== undefined && /^\d{1,15}$/.test(text) ? Number(text) : Number.NaN
-    if (!(value >= bounds.min && value <= bounds.max)) {
-      throw new InvalidParametersError(`'${key}' in '${printable(uri)}' must be an integer from ${bounds.min} to ${bounds.max}`)
-    }
-    parameters.set(key, value)
+/** A `%` that does not begin a valid escape is taken literally, as in the column name `growth %`. */
+function decodeValue(value: string): string {
+  try {
+    return decodeURIComponent(value)
+  } catch {
+    return value
   }
-  return parameters
-}
-
-function listForms(forms: ReadonlyMap<string, UriForm>): string {
-  return Array.from(forms, ([name, form]) => (form.path === undefined ? name : `${name}:${form.path}`)).join(', ')
 }

@@ -26,6 +26,8 @@ export interface Field {
   shape?: number[]
   /** For arrays that are known to be images: the order of their axes. */
   pixels?: 'chw' | 'hwc'
+  /** For images: whether models get the channels in blue, green, red order, as in Caffe. An array is stored in that order. */
+  bgr?: boolean
   /** For integers that are class indices or token ids by definition: the number of classes and their names, where they are known. */
   classes?: { count?: number; names?: string[] }
   /** The field's purpose, if the format defines one. It is the default for `--input` and `--label`. */
@@ -63,6 +65,8 @@ export interface RecordReader {
 export interface IndexContext {
   storage: DataStorage
   options: UriOptions
+  /** Set while separately given test data is indexed. */
+  split?: 'test'
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
   note(message: string): void
   /**

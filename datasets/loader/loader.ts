@@ -1,13 +1,17 @@
-import { EpochOrders } from '../epoch-orders.ts'
+import { isPlainBuiltIn } from '../basic-kinds.ts'
 import { openDataset } from '../open.ts'
-import type { DataBatch, Dataset, OpenOptions } from '../types.ts'
+import { sampleSize } from '../splits.ts'
+import type { DataBatch, Dataset } from '../types.ts'
+import { parseUri } from '../uri.ts'
+import { type BackgroundOptions, openInThread } from './background.ts'
+import { EpochReader } from './epoch-reader.ts'
+import type { BatchRange } from './messages.ts'
+import type { ThreadClient } from './thread-client.ts'
 
-/** Positions [start, end) of an epoch's sample order. The order depends on the seed and the epoch, but not on the number of trainers. */
-export interface BatchRange {
-  epoch: number
-  start: number
-  end: number
-}
+const PREFETCH_BATCHES = 8
+/** Prefetched batches take about this much memory at most, but two batches are always allowed. */
+const PREFETCH_BYTES = 96 * 2 ** 20
+const STARVED_INTERVAL_MS = 250
 
 /** Reads a training job's batches in the background. */
 export interface Loader {
@@ -25,22 +29,102 @@ export interface Loader {
   close(): Promise<void>
 }
 
-export interface LoaderOptions extends OpenOptions {
+export interface LoaderOptions extends BackgroundOptions {
   /** The job's seed, which determines the sample order and the random transforms. */
   jobSeed: number | string
   /** The number of epochs in the job. */
   epochs: number
 }
 
-/** Opens a dataset for training. It accepts the same URIs and throws the same errors as `openDataset`. */
-export async function openLoader(uri: string, { jobSeed: seed, epochs, ...options }: LoaderOptions): Promise<Loader> {
-  const dataset = await openDataset(uri, options)
-  const orders = new EpochOrders({ count: dataset.train.count, seed, epochs })
-  return {
-    dataset,
-    depth: 0,
-    batch: ({ epoch, start, end }) => dataset.train.load(orders.get(epoch).subarray(start, end), { training: { seed, epoch } }),
-    prefetch() {},
-    close: () => dataset.close()
+/**
+ * Opens a dataset for training. It accepts the same URIs and throws the same errors as `openDataset`. A built-in dataset is in memory, and
+ * copying a batch from there is faster than asking another thread for it.
+ */
+export async function openLoader(uri: string, { jobSeed, epochs, ...options }: LoaderOptions): Promise<Loader> {
+  if (!isPlainBuiltIn(parseUri(uri))) {
+    const { dataset, thread } = await openInThread(uri, options)
+    return new PrefetchingLoader(dataset, thread, jobSeed, epochs)
   }
+  const dataset = await openDataset(uri, options)
+  const reader = new EpochReader(dataset.train, jobSeed, epochs)
+  return { dataset, depth: 0, batch: range => reader.batch(range), prefetch() {}, close: () => dataset.close() }
+}
+
+/** Like `openDataset`, but files are indexed and decoded in another thread. The caller must close the dataset. */
+export async function openInBackground(uri: string, options: BackgroundOptions = {}): Promise<Dataset> {
+  return isPlainBuiltIn(parseUri(uri)) ? await openDataset(uri, options) : (await openInThread(uri, options)).dataset
+}
+
+interface Prefetched {
+  batch: Promise<DataBatch>
+  ready: boolean
+  /** The number of the last announcement that contained the batch. */
+  announcement: number
+}
+
+class PrefetchingLoader implements Loader {
+  readonly dataset: Dataset
+  readonly depth = PREFETCH_BATCHES
+  readonly #thread: ThreadClient
+  readonly #job: { seed: number | string; epochs: number }
+  readonly #prefetched = new Map<string, Prefetched>()
+  #announcements = 0
+  #starvedAt = 0
+
+  constructor(dataset: Dataset, thread: ThreadClient, seed: number | string, epochs: number) {
+    this.dataset = dataset
+    this.#thread = thread
+    this.#job = { seed, epochs }
+  }
+
+  batch(range: BatchRange): Promise<DataBatch> {
+    const entry = this.#prefetched.get(keyOf(range))
+    this.#prefetched.delete(keyOf(range))
+    if (entry?.ready !== true && performance.now() - this.#starvedAt > STARVED_INTERVAL_MS) {
+      this.#starvedAt = performance.now()
+      // If the thread has failed, the batch reports that.
+      this.#thread.call({ type: 'starved' }).catch(() => {})
+    }
+    return entry?.batch ?? this.#request(range)
+  }
+
+  prefetch(ranges: BatchRange[]): void {
+    const announcement = ++this.#announcements
+    const sampleBytes = 4 * sampleSize(this.dataset.shape)
+    let bytes = 0
+    for (const [i, range] of ranges.slice(0, PREFETCH_BATCHES).entries()) {
+      bytes += (range.end - range.start) * sampleBytes
+      if (i >= 2 && bytes > PREFETCH_BYTES) break
+      const entry = this.#prefetched.get(keyOf(range)) ?? this.#start(range)
+      entry.announcement = announcement
+    }
+    // A batch survives one announcement without it, because the caller may announce the following batches before it takes the current one.
+    for (const [key, entry] of this.#prefetched) if (entry.announcement < announcement - 1) this.#prefetched.delete(key)
+  }
+
+  close(): Promise<void> {
+    this.#prefetched.clear()
+    return this.dataset.close()
+  }
+
+  #start(range: BatchRange): Prefetched {
+    const entry: Prefetched = { batch: this.#request(range), ready: false, announcement: 0 }
+    // An error is thrown when the batch is taken. If it never is, the error does not matter.
+    entry.batch.then(
+      () => {
+        entry.ready = true
+      },
+      () => {}
+    )
+    this.#prefetched.set(keyOf(range), entry)
+    return entry
+  }
+
+  #request({ epoch, start, end }: BatchRange): Promise<DataBatch> {
+    return this.#thread.call({ type: 'batch', range: { epoch, start, end }, ...this.#job })
+  }
+}
+
+function keyOf({ epoch, start, end }: BatchRange): string {
+  return `${epoch} ${start} ${end}`
 }

@@ -65,7 +65,7 @@ t.test('the fingerprint depends on the text and the sample length', async t => {
 
 t.test('invalid text files are rejected with their name', async t => {
   const wrong = (uri: string, message: RegExp, options = {}) => t.rejects(openDataset(uri, options), { message, exitCode: 2 }, uri)
-  await wrong('text', /is missing the file: write text:FILE/)
+  await wrong('text', /is missing the path/)
   await wrong(`text:${base}/none.txt`, /there is no file 'none\.txt'/)
   await wrong(`text:${file('short.txt', 'abc')}`, /short\.txt has 3 characters, too few for samples of 64/)
   await wrong(`text:${file('same.txt', 'a'.repeat(500))}`, /only one distinct character/)

@@ -1,75 +1,67 @@
 import fc from 'fast-check'
 import t from 'tap'
-import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
-import { datasetNames, openDataset } from '../../datasets/index.ts'
-import { formatUri, parseUri, type UriForm } from '../../datasets/uri.ts'
+import { GradmeshError } from '../../common/index.ts'
+import { datasetNames, joinUri, openDataset, parseUri, withOptions } from '../../datasets/index.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
 
-const forms = new Map<string, UriForm>([
-  ['synthetic', { parameters: { train: { min: 1, max: 100 }, test: { min: 0, max: 9 } } }],
-  ['folder', { path: 'DIR', parameters: { classes: { min: 1, max: 256 } } }]
-])
-
-t.test('a URI can be parsed and formatted again', async t => {
-  t.strictSame(parseUri('synthetic', forms), { name: 'synthetic', path: undefined, parameters: new Map() })
-  t.strictSame(parseUri('synthetic?test=3&train=7', forms).parameters, new Map(Object.entries({ test: 3, train: 7 })))
-  t.strictSame(parseUri('folder:/a b/c:d', forms).path, '/a b/c:d', 'a path may hold colons and spaces')
-  t.strictSame(parseUri('folder:x?classes=26', forms), { name: 'folder', path: 'x', parameters: new Map([['classes', 26]]) })
-  fc.assert(
-    fc.property(fc.stringMatching(/^[^?\0]{1,40}$/), fc.integer({ min: 1, max: 256 }), (path, classes) => {
-      const uri = { name: 'folder', path, parameters: new Map([['classes', classes]]) }
-      t.strictSame(parseUri(formatUri(uri), forms), uri)
-    }),
-    { seed, numRuns: 50 }
-  )
+t.test('a URI is split into its prefix, location and options', async t => {
+  t.strictSame(parseUri('digits'), { location: 'digits', options: [] })
+  t.strictSame(parseUri('idx:/a b/c:d?classes=26'), { prefix: 'idx', location: '/a b/c:d', options: [['classes', '26']] })
+  t.strictSame(parseUri('csv:s3://bucket/a.txt'), { prefix: 'csv', location: 's3://bucket/a.txt', options: [] })
+  t.strictSame(parseUri('part-0?.csv?label=growth %'), { location: 'part-0?.csv', options: [['label', 'growth %']] })
+  t.strictSame(parseUri('https://host/a.csv?raw=true#label=y'), { location: 'https://host/a.csv?raw=true', options: [['label', 'y']] })
+  t.equal(withOptions('a.csv?label=x&skip-bad', [['label', 'R&D']]), 'a.csv?skip-bad=&label=R%26D')
 })
 
-t.test('an invalid URI gets a one-line error with the valid choices', async t => {
+t.test('any option value survives formatting and parsing', async t => {
+  const location = fc.constantFrom('a.csv', 'http://host/a.csv?raw=1', 'part-?.csv')
+  fc.assert(
+    fc.property(location, fc.array(fc.tuple(fc.constantFrom('label', 'input'), fc.string({ unit: 'grapheme' }))), (location, options) => {
+      return JSON.stringify(parseUri(joinUri({ location, options }))) === JSON.stringify({ location, options })
+    }),
+    { seed }
+  )
+  t.pass()
+})
+
+t.test('an invalid URI gets a one-line error that says what to change', async t => {
   const cases: [string, RegExp][] = [
-    ['nothing', /unknown dataset 'nothing'; choose one of synthetic, folder:DIR/],
-    ['', /unknown dataset/],
+    ['nothing', /unknown dataset 'nothing'.*one of digits, shapes32/],
+    ['digit', /did you mean 'digits'/],
+    ['', /missing the path/],
     ['__proto__', /unknown dataset/],
-    ['synthetic?size=3', /unknown parameter 'size'.*valid parameters are train, test/],
-    ['synthetic?toString=3', /unknown parameter/],
-    ['synthetic?train=0', /'train'.*integer from 1 to 100/],
-    ['synthetic?train=101', /'train'.*integer from 1 to 100/],
-    ['synthetic?train=-5', /'train'/],
-    ['synthetic?train=1e1', /'train'/],
-    ['synthetic?train=', /'train'/],
-    ['synthetic?train', /'train'/],
-    ['synthetic?', /unknown parameter/],
-    ['synthetic?train=1&train=2', /'train' is given twice/],
-    ['synthetic:/tmp', /'synthetic' takes no folder/],
-    ['folder', /is missing the folder: write folder:DIR/],
-    ['folder:', /is missing the folder/],
-    ['folder:a\0b', /null character/],
+    ['fables?size=3', /unknown parameter 'size'.*valid parameters are train, test/],
+    ['fables?lenght=3', /did you mean 'length'/],
+    ['fables?toString=3', /unknown parameter/],
+    ['digits?train=0', /'train'.*integer from 1 to 2147483647/],
+    ['digits?train=-5', /'train'/],
+    ['digits?train=1e1', /'train'/],
+    ['digits?train=', /'train'/],
+    ['digits?train', /'train'/],
+    ['digits?train=1&train=2', /'train' is given twice/],
+    ['digits:/tmp', /'digits' is built in and takes no folder/],
+    ['idx:', /missing the path/],
+    ['idx:a\0b', /null character/],
+    ['s3://key:secret@bucket/a', /user name or password/],
     ['x'.repeat(5000), /at most 4096 characters/]
   ]
-  for (const [uri, message] of cases) {
-    t.throws(() => parseUri(uri, forms), InvalidParametersError, uri.slice(0, 50))
-    t.throws(() => parseUri(uri, forms), { message }, uri.slice(0, 50))
-  }
+  for (const [uri, message] of cases) await t.rejects(openDataset(uri), { message, exitCode: 2 }, uri.slice(0, 50))
 })
 
 t.test('an arbitrary string is rejected with a one-line GradmeshError', async t => {
-  const names = datasetNames
-    .map(name => name.split(':')[0]!)
-    .filter(name => name !== 'digits' && name !== 'shapes32' && name !== 'fashion-mnist')
+  const names = datasetNames.filter(name => name.includes(':')).map(name => name.split(':')[0]!)
   const text = fc.oneof(
     fc.string(),
     fc.tuple(fc.constantFrom(...names), fc.string()).map(([name, rest]) => `${name}:no such folder${rest}`)
   )
   await fc.assert(
     fc.asyncProperty(text, async uri => {
-      const error = await openDataset(uri, { dataRoots: [] }).then(
-        () => undefined,
-        error => error
-      )
-      t.ok(error instanceof GradmeshError, uri)
-      t.notMatch(error.message, /\n/)
+      const error = await openDataset(uri, { dataRoots: [] }).catch(error => error)
+      return error instanceof GradmeshError && !error.message.includes('\n')
     }),
     { seed, numRuns: 200 }
   )
+  t.pass()
 })

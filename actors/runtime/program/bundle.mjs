@@ -12,6 +12,7 @@ const ending = existsSync(join(modules, 'cli', 'main.ts')) ? '.ts' : '.js'
 const [folder = programFolder(), ...named] = process.argv.slice(2)
 const entries = [
   'cli/main',
+  'datasets/loader/thread',
   'experiments/compare/worker',
   'actors/training/model/prepare-worker',
   'actors/training/engines/engine-worker',
@@ -19,7 +20,17 @@ const entries = [
   'actors/training/trainer/process'
 ]
 /** Packages that load files from beside their code, or that few commands need. */
-const external = ['esbuild', 'onnxruntime-node', 'sharp', 'vega', 'vega-lite']
+const external = [
+  '@aws-sdk/client-s3',
+  '@julusian/jpeg-turbo',
+  'esbuild',
+  'h5wasm',
+  'tokenizers',
+  'onnxruntime-node',
+  'sharp',
+  'vega',
+  'vega-lite'
+]
 /** How many bundle folders to retain. A node that is still running may load more files from an older folder. */
 const MAX_BUNDLES = 10
 

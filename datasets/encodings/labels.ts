@@ -1,0 +1,83 @@
+import type { Columns, Value } from '../formats/types.ts'
+import { printable } from '../options.ts'
+import type { Tensor } from '../types.ts'
+import { isArray, stackArrays } from './array.ts'
+import type { BadRecord } from './types.ts'
+
+/** The label of a position that counts for neither loss nor accuracy. */
+export const IGNORED_LABEL = -1
+
+/** How the label fields of a record become its labels. */
+export interface LabelSettings {
+  /**
+   * - `index`: the values are class indices
+   * - `name`: the values are looked up in `names`
+   * - `one-hot`: the class is the position of the 1 in an array
+   * - `target`: the values are regression targets
+   */
+  kind: 'index' | 'name' | 'one-hot' | 'target'
+  /** The number of classes, or of targets per sample. */
+  classes: number
+  /** The shape of one sample's labels. Only the first size may be −1. */
+  shape: number[]
+  names?: string[]
+  /** The length at which longer label arrays are cut off, if their length varies. */
+  maxLength?: number
+}
+
+export type LabelEncoder = (columns: Columns, count: number) => { labels: Tensor; bad: BadRecord[] }
+
+/** Returns the number in a field that holds one value, which may be stored as an array of one element. NaN stands for a missing value. */
+export function scalarOf(value: Value | undefined): number | string {
+  if (isArray(value)) return value.data.length === 1 ? value.data[0]! : Number.NaN
+  return typeof value === 'number' || (typeof value === 'string' && value !== '') ? value : Number.NaN
+}
+
+export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
+  const { kind, classes, shape, names, maxLength } = settings
+  const indexOf = new Map(kind === 'name' ? names!.map((name, i) => [name, i]) : [])
+  const classOf = (value: Value | undefined): number | undefined => {
+    if (kind === 'one-hot') return isArray(value) && value.data.includes(1) ? value.data.indexOf(1) : undefined
+    const scalar = scalarOf(value)
+    if (kind === 'name') return indexOf.get(String(scalar))
+    return Number.isInteger(scalar) && (scalar as number) < classes ? (scalar as number) : undefined
+  }
+
+  return (columns, count) => {
+    const bad: BadRecord[] = []
+    const values = columns[fields[0]!]!
+    if (fields.length === 1 && shape.length > 0) {
+      const targets = kind === 'target'
+      const padding = targets ? 0 : IGNORED_LABEL
+      const labels = stackArrays(
+        values,
+        count,
+        { type: targets ? 'float32' : 'int32', shape, padding, ...(maxLength && { maxLength }) },
+        bad
+      )
+      const size = labels.data.length / count
+      for (let i = 0; !targets && i < labels.data.length; i++) {
+        if (labels.data[i]! < classes) continue
+        const index = Math.floor(i / size)
+        bad.push({ index, reason: `it has the label ${labels.data[i]}, but there are only ${classes} classes` })
+        i = (index + 1) * size - 1
+      }
+      return { labels, bad }
+    }
+    const data = kind === 'target' ? new Float32Array(count * fields.length) : new Int32Array(count)
+    for (let index = 0; index < count; index++) {
+      for (let k = 0; k < fields.length; k++) {
+        const value = columns[fields[k]!]![index]
+        const label = kind === 'target' ? scalarOf(value) : classOf(value)
+        if (Number.isFinite(label)) data[index * fields.length + k] = label as number
+        else bad.push({ index, reason: whyInvalid(scalarOf(value), settings) })
+      }
+    }
+    return { labels: { data, shape: [count, ...shape] }, bad }
+  }
+}
+
+function whyInvalid(value: number | string, { kind, classes }: LabelSettings): string {
+  if (Number.isNaN(value)) return 'the label is missing'
+  return `the label '${printable(String(value))}' is not ${kind === 'target' ? 'a finite number' : `one of the ${classes} classes`}`
+}

@@ -1,0 +1,4 @@
+import type { Format } from './types.ts'
+
+/** All file formats, in the order in which they are tried on a bare path. */
+export const formats: readonly Format[] = []

@@ -1,0 +1,68 @@
+import { invariant } from '../../common/index.ts'
+import { encodings } from '../encodings/index.ts'
+import { createLabelEncoder, type LabelEncoder, type LabelSettings } from '../encodings/labels.ts'
+import type { BadRecord, Encoder, Encoding } from '../encodings/types.ts'
+import type { Columns } from '../formats/types.ts'
+import type { Preprocessing, Tensor, TrainingPass } from '../types.ts'
+
+/** The tensors of some records, and the records that could not be encoded. */
+export interface EncodedBatch {
+  inputs: Record<string, Tensor>
+  labels: Tensor
+  bad: BadRecord[]
+}
+
+/** Converts records to tensors, in this thread or in others. */
+export interface BatchEncoder {
+  encode(columns: Columns, ids: Uint32Array, training?: TrainingPass): Promise<EncodedBatch>
+}
+
+export function encodingNamed(name: string): Encoding {
+  const encoding = encodings.find(other => other.name === name)
+  invariant(encoding !== undefined, `the encoding ${name} exists`)
+  return encoding
+}
+
+/** Returns the names of all fields that the inputs and the labels are made from. */
+export function fieldsOf({ inputs, label }: Preprocessing): string[] {
+  return [...new Set([...inputs.flatMap(input => input.fields), ...label.fields])]
+}
+
+/** Applies a dataset's preprocessing in this thread. */
+export class LocalEncoder implements BatchEncoder {
+  readonly #inputs: { encoder: Encoder; names: string[] }[]
+  readonly #labels: LabelEncoder
+
+  private constructor(inputs: { encoder: Encoder; names: string[] }[], labels: LabelEncoder) {
+    this.#inputs = inputs
+    this.#labels = labels
+  }
+
+  static async create({ inputs, label }: Preprocessing): Promise<LocalEncoder> {
+    const encoders = inputs.map(async ({ encoding, name, settings }) => ({
+      encoder: await encodingNamed(encoding).create(settings),
+      names: encodingNamed(encoding)
+        .tensors(settings, name)
+        .tensors.map(tensor => tensor.name)
+    }))
+    return new LocalEncoder(await Promise.all(encoders), createLabelEncoder(label.fields, label.settings as LabelSettings))
+  }
+
+  async encode(columns: Columns, ids: Uint32Array, training?: TrainingPass): Promise<EncodedBatch> {
+    const batch: EncodedBatch = { inputs: {}, ...this.#labels(columns, ids.length) }
+    for (const { encoder, names } of this.#inputs) {
+      const { tensors, bad } = await encoder.encode(columns, ids, training)
+      for (const [i, name] of names.entries()) batch.inputs[name] = tensors[i]!
+      batch.bad.push(...bad)
+    }
+    return batch
+  }
+
+  /** Returns the records that `encode` would reject. */
+  async check(columns: Columns, ids: Uint32Array): Promise<BadRecord[]> {
+    const found = [this.#labels(columns, ids.length).bad]
+    for (const { encoder } of this.#inputs)
+      found.push(await (encoder.check?.(columns, ids.length) ?? encoder.encode(columns, ids).then(r => r.bad)))
+    return found.flat()
+  }
+}

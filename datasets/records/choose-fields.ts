@@ -1,0 +1,101 @@
+import { InvalidParametersError, nearest } from '../../common/index.ts'
+import { DEFAULT_INPUT } from '../basic-dataset.ts'
+import type { Field, IndexContext } from '../formats/types.ts'
+import { printable } from '../options.ts'
+
+/** The names that a label column is recognized by, in order of preference. */
+const LABEL_NAMES = ['label', 'labels', 'target', 'class', 'cls', 'y']
+/** The columns that Hugging Face's tokenizers write. Each becomes an input of the same name. */
+const TOKEN_INPUTS = ['input_ids', 'attention_mask', 'token_type_ids']
+const TEXT_NAMES = ['text', 'sentence', 'content', 'review']
+/** The number of column names that a message lists. */
+const LISTED_NAMES = 12
+
+/** One input of the model and the fields that it is made from. */
+export interface InputFields {
+  name: string
+  fields: Field[]
+}
+
+/**
+ * Chooses the fields for the labels and for each input, from the options `label` and `input` or else from the fields' roles, types and
+ * names.
+ *
+ * @param source - names the data in messages
+ */
+export function chooseFields(fields: Field[], source: string, context: IndexContext): { inputs: InputFields[]; labels: Field[] } {
+  const { options } = context
+  const columns = (list: string): Field[] => {
+    const whole = findField(fields, list)
+    return whole !== undefined ? [whole] : list.split(',').map(name => findField(fields, name) ?? missingColumn(name, fields, source))
+  }
+  const named = options.all('label').flatMap(columns)
+  const labels = named.length > 0 ? named : [defaultLabel(fields, source)]
+  const others = fields.filter(field => !labels.includes(field))
+
+  const given = options.all('input').map((text): InputFields => {
+    const [name, list] = findField(fields, text) === undefined ? text.split(/=(.*)/s) : [text]
+    return list === undefined ? { name: DEFAULT_INPUT, fields: columns(text) } : { name: name!, fields: columns(list) }
+  })
+  const inputs = [...Map.groupBy(given, input => input.name)].map(([name, parts]) => ({ name, fields: parts.flatMap(part => part.fields) }))
+  if (inputs.length > 0) return { inputs, labels }
+
+  const dropped = options.all('ignore').flatMap(columns)
+  const candidates = others.filter(field => !dropped.includes(field))
+  const chosen = defaultInputs(candidates, options.has('tokenizer'))
+  if (chosen.some(input => input.fields.length === 0)) {
+    throw new InvalidParametersError(
+      `${source} has no column for the model's input besides the label; its columns are ${listNames(fields)}`
+    )
+  }
+  const used = chosen.flatMap(input => input.fields)
+  const unused = candidates.filter(field => !used.includes(field))
+  if (unused.length > 0) context.note(`the model's input is ${listNames(used)}, without ${listNames(unused)}; choose others with --input`)
+  return { inputs: chosen, labels }
+}
+
+function defaultInputs(fields: Field[], hasTokenizer: boolean): InputFields[] {
+  const single = (chosen: Field[]) => [{ name: DEFAULT_INPUT, fields: chosen }]
+  const byRole = fields.filter(field => field.role === 'input')
+  if (byRole.length > 0) return byRole.length === 1 ? single(byRole) : byRole.map(field => ({ name: field.name, fields: [field] }))
+  const texts = fields.filter(field => field.type === 'string')
+  if (hasTokenizer && texts.length > 0) {
+    const text = texts.find(field => TEXT_NAMES.includes(field.name.toLowerCase()))
+    return single(text !== undefined ? [text] : texts.slice(0, 2))
+  }
+  const image = fields.find(field => field.type === 'image' || field.pixels !== undefined)
+  if (image !== undefined) return single([image])
+  const arrays = fields.filter(field => field.type === 'array')
+  const tokens = TOKEN_INPUTS.flatMap(name => arrays.filter(field => field.name === name))
+  if (tokens[0]?.name === TOKEN_INPUTS[0]) return tokens.map(field => ({ name: field.name, fields: [field] }))
+  if (arrays.length > 0) return single([arrays.find(field => field.name === 'features') ?? arrays[0]!])
+  return single(fields.filter(field => field.type !== 'bytes'))
+}
+
+function defaultLabel(fields: Field[], source: string): Field {
+  const byName = LABEL_NAMES.flatMap(name => fields.filter(field => field.name.toLowerCase() === name))
+  const label = fields.find(field => field.role === 'label') ?? byName[0] ?? fields.find(field => field.classes?.names !== undefined)
+  if (label !== undefined) return label
+  throw new InvalidParametersError(`${source} has no column named label or target; choose one of ${listNames(fields)} with --label COLUMN`)
+}
+
+/** Finds a field by its name, or else by the name in another case or Unicode normal form, if only one field matches in that way. */
+function findField(fields: Field[], name: string): Field | undefined {
+  const loose = (text: string) => text.normalize().trim().toLowerCase()
+  const similar = fields.filter(field => loose(field.name) === loose(name))
+  return fields.find(field => field.name === name) ?? (similar.length === 1 ? similar[0] : undefined)
+}
+
+function missingColumn(name: string, fields: Field[], source: string): never {
+  const names = fields.map(field => printable(field.name))
+  const advice = nearest(name, names) || `; its columns are ${listNames(fields)}`
+  throw new InvalidParametersError(`${source} has no column '${printable(name)}'${advice}`)
+}
+
+/** Lists the first and the last names, because a table's label is usually at one of its ends. */
+function listNames(fields: Field[]): string {
+  const names = fields.map(field => `'${printable(field.name)}'`)
+  if (names.length <= LISTED_NAMES) return names.join(', ')
+  const half = LISTED_NAMES / 2
+  return `${names.slice(0, half).join(', ')}, … (${names.length - LISTED_NAMES} more), ${names.slice(-half).join(', ')}`
+}

@@ -1,0 +1,97 @@
+import { InvalidParametersError, invariant, NotFoundError, nearest } from '../../common/index.ts'
+import { formats } from '../formats/index.ts'
+import type { Format, IndexContext, SplitIndex } from '../formats/types.ts'
+import { printable, type UriOptions } from '../options.ts'
+import type { DataStorage, Listing } from '../storage/index.ts'
+import { parseUri, type UriParts } from '../uri.ts'
+
+/** Files, and the name of their format if the user gave it. */
+export interface Source {
+  prefix: string | undefined
+  listing: Listing
+}
+
+/** The index of a split and the name of the format that reads it. */
+export interface IndexedSplit {
+  format: string
+  index: SplitIndex
+}
+
+/** What to do about files that cannot be read as they are, by their extension. */
+const CONVERSIONS: [RegExp, string][] = [
+  [/\.(xlsx?|xlsm|ods|numbers)$/i, 'save the sheet as CSV'],
+  [/\.(zip|7z|rar|tgz|gz|bz2|xz|zst)$/i, 'unpack it first'],
+  [/\.(arrow|feather|orc|avro)$/i, 'convert it to Parquet'],
+  [/\.(pt|pth|pkl|pickle|mat)$/i, 'save the arrays with numpy.savez']
+]
+
+export function formatNamed(name: string): Format {
+  const format = formats.find(other => other.name === name)
+  invariant(format !== undefined, `the format ${name} exists`)
+  return format
+}
+
+/**
+ * Lists the files of the training data and, if it is given separately, of the test data. A path with a comma that does not exist as a whole
+ * names the two splits.
+ *
+ * @param builtIn - the names of the built-in datasets, which a missing path may be a misspelling of
+ */
+export async function listSources(
+  uri: UriParts,
+  options: UriOptions,
+  storage: DataStorage,
+  { builtIn, signal }: { builtIn: string[]; signal?: AbortSignal | undefined }
+): Promise<Source[]> {
+  const list = async ({ prefix, location }: Omit<UriParts, 'options'>): Promise<Source> => {
+    if (prefix === undefined || formats.some(format => format.name === prefix))
+      return { prefix, listing: await storage.list(location, { signal }) }
+    // A file's name may contain a colon.
+    return await list({ location: `${prefix}:${location}` })
+  }
+  const testData = options.text('test-data')
+  if (testData !== undefined) {
+    const test = parseUri(testData)
+    if (test.options.length > 0) throw new InvalidParametersError('--test-data takes no options; those of --data apply to both splits')
+    return [await list(uri), await list({ ...uri, ...test })]
+  }
+  try {
+    return [await list(uri)]
+  } catch (error) {
+    if (!(error instanceof NotFoundError)) throw error
+    const parts = uri.location.split(',')
+    if (parts.length === 2 && !parts.includes('')) {
+      options.imply('test-data', parts[1]!)
+      return [await list({ ...uri, location: parts[0]! }), await list({ ...uri, location: parts[1]! })]
+    }
+    const known = uri.prefix === undefined ? builtIn : formats.map(format => format.name)
+    const name = uri.prefix ?? uri.location
+    if (known.includes(name) || !/^[\w-]+$/.test(name)) throw error
+    const advice = nearest(name, known) || `; give a path or URL, or one of ${builtIn.join(', ')}`
+    throw new NotFoundError(`unknown dataset '${printable(name)}': there is no such file or folder${advice}`, { cause: error })
+  }
+}
+
+/** Recognizes the format of each source and indexes it. */
+export async function indexSources(sources: Source[], context: IndexContext): Promise<{ train: IndexedSplit; test?: IndexedSplit }> {
+  const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
+  for (const { prefix, listing } of sources) {
+    const format = prefix === undefined ? await recognize(listing, context.storage) : formatNamed(prefix)
+    found.push({ format: format.name, ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test' })) })
+  }
+  const [first, last] = [found[0]!, found.at(-1)!]
+  const test = found.length > 1 ? (last.test ?? last.train) : first.test
+  return { train: { format: first.format, index: first.train }, ...(test && { test: { format: last.format, index: test } }) }
+}
+
+async function recognize(listing: Listing, storage: DataStorage): Promise<Format> {
+  const { files, displayName, kind } = listing
+  if (files.every(file => file.size === 0)) {
+    throw new InvalidParametersError(`'${printable(displayName)}' ${kind === 'file' ? 'is empty' : 'contains no data'}`)
+  }
+  for (const format of formats) if (await format.recognizes(listing, storage)) return format
+  const conversion = CONVERSIONS.find(([pattern]) => files.some(file => pattern.test(file.name)))?.[1]
+  const example = kind === 'file' ? '' : `, which holds files such as ${printable(files[0]!.name)},`
+  const advice = conversion ?? `name the format as in csv:PATH, with one of ${formats.map(format => format.name).join(', ')}`
+  throw new InvalidParametersError(`the format of '${printable(displayName)}'${example} is not recognized; ${advice}`)
+}

@@ -1,0 +1,29 @@
+import { builtInNames } from '../basic-kinds.ts'
+import { UriOptions } from '../options.ts'
+import { createStorage } from '../storage/index.ts'
+import type { OpenOptions } from '../types.ts'
+import { joinUri, type UriParts } from '../uri.ts'
+import { listSources } from './find-splits.ts'
+import { planDataset } from './plan.ts'
+import { cachedPlan } from './plan-cache.ts'
+import { RecordDataset } from './record-dataset.ts'
+
+/** Opens a dataset whose files are read on demand. */
+export async function openRecords(uri: UriParts, options: OpenOptions): Promise<RecordDataset> {
+  const { cache, manifest, model, signal } = options
+  const text = joinUri(uri)
+  const given = new UriOptions(uri.options, text)
+  const storage = createStorage(options)
+  try {
+    const sources = await listSources(uri, given, storage, { builtIn: builtInNames, signal })
+    const derive = () => planDataset(uri, sources, storage, given, options)
+    // The manifest of shared data must list every file that planning reads, so the plan cannot come from the cache.
+    const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, [text, model], sources, derive))
+    const dataset = await RecordDataset.open(plan, storage)
+    await storage.writeManifest?.([...plan.train.index.files, ...plan.test.index.files])
+    return dataset
+  } catch (error) {
+    await storage.close()
+    throw error
+  }
+}

@@ -1,0 +1,223 @@
+import { createHash } from 'node:crypto'
+import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
+import { encodings } from '../encodings/index.ts'
+import type { LabelSettings } from '../encodings/labels.ts'
+import type { Field, SplitIndex } from '../formats/types.ts'
+import { printable, type UriOptions } from '../options.ts'
+import { MAX_SAMPLES } from '../order.ts'
+import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
+import { type DataStorage, isRemote } from '../storage/index.ts'
+import type { OpenOptions, Preprocessing } from '../types.ts'
+import { joinUri, type UriParts } from '../uri.ts'
+import { LocalEncoder } from './batch-encoder.ts'
+import { chooseFields, type InputFields } from './choose-fields.ts'
+import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
+import { hashFiles } from './fingerprint.ts'
+import { markPixels } from './pixels.ts'
+import { type LabelContext, planLabels } from './plan-labels.ts'
+import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
+import { SelectedRecords } from './selected-records.ts'
+
+/** Every record of a dataset up to this size is checked before training. In a larger one, a bad record is found when it is read. */
+const CHECKED_BYTES = 128 * 2 ** 20
+/** The check is left out if it would need more requests to a server than this. */
+const CHECKED_REMOTE_FILES = 1000
+/** The number of bad records that an error names. */
+const NAMED_BAD_RECORDS = 100
+
+export interface SplitPlan extends IndexedSplit {
+  selection: Selection
+  /** The dataset's class for each of this split's class indices, if the split numbers its classes differently. */
+  classMap?: number[]
+}
+
+/** Everything that is derived from the files before training. It is plain data, so it can be cached and sent to another thread. */
+export interface DatasetPlan {
+  uri: string
+  train: SplitPlan
+  test: SplitPlan
+  preprocessing: Preprocessing
+  skipBad: boolean
+  notes: string[]
+  digest: string
+  /** Set if gradmesh 0.1.0 gave the URI the same meaning. It holds that release's splits and the URI's `validation` option. */
+  released?: { train: SplitIndex; test: SplitIndex; validation: number | undefined }
+}
+
+/**
+ * Indexes the files, divides the records into splits, chooses the columns, derives the preprocessing from the training records, and checks
+ * the records of a small dataset. The result depends only on the files and the URI that it contains, so every node derives the same plan.
+ */
+export async function planDataset(
+  uri: UriParts,
+  sources: Source[],
+  storage: DataStorage,
+  options: UriOptions,
+  { model, signal, onProgress }: OpenOptions
+): Promise<DatasetPlan> {
+  const [notes, bad] = [new Set<string>(), new Set<string>()]
+  const implied: UriParts['options'] = []
+  const { prefix, listing } = sources[0]!
+  const name = `'${printable(listing.displayName)}'`
+  const context: LabelContext = {
+    storage,
+    options,
+    signal,
+    ...(onProgress && { onProgress }),
+    loss: model?.loss,
+
+    released: prefix === 'npy' && listing.kind === 'folder',
+    note: message => notes.add(message),
+    bad: message => bad.add(message),
+    imply: (option, value) => implied.push([option, value])
+  }
+  const skipBad = options.flag('skip-bad') ?? false
+  const rule = holdOutOption(options)
+  if (sources.length > 1 && rule !== undefined && 'fraction' in rule) {
+    throw new InvalidParametersError('the test split is given twice; use either separate test data or --test-fraction')
+  }
+
+  const found = await indexSources(sources, context)
+  const { count, fields } = found.train.index
+  if (count === 0) throw badRecordsError(bad) ?? new MalformedError(`${name} contains no samples`)
+  if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
+  const held = rule === undefined ? undefined : holdOut(count, rule, name)
+  if (held !== undefined && found.test !== undefined && 'fraction' in rule!) {
+    notes.add(`--test-fraction replaces the ${found.test.index.count} test samples that ${name} has`)
+  }
+  const train: SplitPlan = { ...found.train, selection: held?.train ?? selectAll(count) }
+  const test: SplitPlan =
+    held === undefined && found.test !== undefined
+      ? { ...found.test, selection: selectAll(found.test.index.count) }
+      : { ...found.train, selection: held?.test ?? { count: 0, ids: new Uint32Array(0), except: false } }
+
+  const chosen = chooseFields(fields, name, context)
+  const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
+  checkTestFields(used, test.index)
+  const labels = chosen.labels.map(field => mergeClasses(field, test))
+  const open = async ({ format, index }: IndexedSplit) =>
+    new RecordSource(index, await formatNamed(format).open(index, storage), namesOf(used))
+  const trainSource = await open(train)
+  const testSource = test.index === train.index ? trainSource : await open(test)
+  let preprocessing: Preprocessing
+  try {
+    const splits = [new SelectedRecords(trainSource, train.selection, signal), new SelectedRecords(testSource, test.selection, signal)]
+    const scanned = splits.filter(split => split.count > 0)
+    preprocessing = { inputs: [], label: { fields: namesOf(labels), settings: await planLabels(labels, scanned, context) } }
+    for (const input of chosen.inputs) {
+      const marked = input.fields.map(field => markPixels(field, model?.channelsFirst === true, context))
+      preprocessing.inputs.push(await planInput({ ...input, fields: marked }, splits[0]!, context))
+    }
+    options.checkAllRead()
+    const encoder = await LocalEncoder.create(preprocessing)
+    for (const [i, split] of [train, test].entries()) {
+      if (!isSmall(split.index) || split.selection.count === 0) continue
+      split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), encoder, context))
+    }
+  } finally {
+    await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))
+  }
+  if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError(bad, train.selection.count === 0)
+  if (bad.size > 0) notes.add(`skipped ${bad.size} that cannot be read: ${listed([...bad], 3)}`)
+
+  const hash = createHash('sha256').update(`index 1 ${JSON.stringify(preprocessing)}`)
+  for (const { format, index, selection } of [train, test]) {
+    hash.update(`${format} ${selection.count} ${index.blocks?.join()} ${blocksPerWindow(index)};`).update(selection.ids)
+  }
+  hash.update(await hashFiles([...new Set([...train.index.files, ...test.index.files])], storage, signal))
+  const unchanged = context.released && implied.length + bad.size === 0 && uri.options.every(([option]) => option === 'validation')
+  const validation = rule !== undefined && 'every' in rule ? rule.every : undefined
+  return {
+    uri: joinUri({ ...uri, options: [...uri.options, ...implied] }),
+    train,
+    test,
+    preprocessing,
+    skipBad,
+    notes: [...notes],
+    digest: hash.digest('hex'),
+    ...(unchanged && found.test && { released: { train: train.index, test: found.test.index, validation } })
+  }
+}
+
+export function labelSettings({ preprocessing }: DatasetPlan): LabelSettings {
+  return preprocessing.label.settings as LabelSettings
+}
+
+async function planInput(
+  { name, fields }: InputFields,
+  records: SelectedRecords,
+  context: LabelContext
+): Promise<Preprocessing['inputs'][0]> {
+  const encoding = encodings.find(other => other.accepts(fields, context.options))
+  if (encoding === undefined) {
+    const columns = fields.map(field => `'${printable(field.name)}' (${field.type})`).join(', ')
+    throw new InvalidParametersError(`${columns} cannot be turned into one input; give each its own with --input NAME=COLUMN`)
+  }
+  return { encoding: encoding.name, name, fields: namesOf(fields), settings: await encoding.plan(fields, records, context) }
+}
+
+/** Reports every record that cannot be encoded, and returns their ids. */
+async function findBad(records: SelectedRecords, fields: string[], encoder: LocalEncoder, context: LabelContext): Promise<Set<number>> {
+  const found = new Set<number>()
+  let done = 0
+  for await (const { ids, columns } of records.scan(fields)) {
+    for (const { index, reason } of await encoder.check(columns, ids)) {
+      if (!found.has(ids[index]!)) context.bad(`${records.describe(ids[index]!)}: ${reason}`)
+      found.add(ids[index]!)
+    }
+    done += ids.length
+    context.onProgress?.(done, records.count)
+  }
+  return found
+}
+
+function isSmall(index: SplitIndex): boolean {
+  return bytesOf(index) <= CHECKED_BYTES && !(index.files.length > CHECKED_REMOTE_FILES && isRemote(index.files[0]!.url))
+}
+
+function checkTestFields(used: Field[], test: SplitIndex): void {
+  const source = `the test data '${printable(test.files[0]?.displayName ?? '')}'`
+  for (const { name, type } of used) {
+    const other = test.fields.find(field => field.name === name)
+    if (other === undefined) {
+      throw new InvalidParametersError(
+        `${source} has no column '${printable(name)}'; name only the training file and add --test-fraction 0.1`
+      )
+    }
+    // A column of a small test split may happen to hold only numbers, or nothing at all.
+    if (other.type !== type && !(type === 'string' && other.type === 'number')) {
+      throw new InvalidParametersError(
+        `'${printable(name)}' is of type ${type} in the training data, but of type ${other.type} in ${source}`
+      )
+    }
+  }
+}
+
+/** Returns the label field with the class names of both splits, and sets the test split's `classMap` if it has other names. */
+function mergeClasses(field: Field, test: SplitPlan): Field {
+  const own = field.classes?.names
+  const others = test.index.fields.find(other => other.name === field.name)?.classes
+  if (own === undefined || others?.names === undefined) {
+    const count = field.classes?.count
+    return count === undefined ? field : { ...field, classes: { ...field.classes, count: Math.max(count, others?.count ?? 0) } }
+  }
+  if (others.names.every((name, i) => name === own[i])) return field
+  const names = [...new Set([...own, ...others.names])]
+  const indexOf = new Map(names.map((name, i) => [name, i]))
+  test.classMap = others.names.map(name => indexOf.get(name)!)
+  return { ...field, classes: { names } }
+}
+
+function badRecordsError(bad: Set<string>, all = true): Error | undefined {
+  if (bad.size === 0) return undefined
+  const found = bad.size === 1 ? [...bad][0] : `${bad.size} samples or files cannot be read: ${listed([...bad], NAMED_BAD_RECORDS)}`
+  return new MalformedError(all ? found! : `${found}; correct the data, or add --skip-bad to train on the rest`)
+}
+
+function listed(messages: string[], limit: number): string {
+  return messages.slice(0, limit).join('; ') + (messages.length > limit ? `; and ${messages.length - limit} more` : '')
+}
+
+function namesOf(fields: Field[]): string[] {
+  return fields.map(field => field.name)
+}
