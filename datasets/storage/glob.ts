@@ -27,12 +27,15 @@ export function byName(a: FileEntry, b: FileEntry): number {
 export class Glob {
   /** The names that the pattern spells out without wildcards. Each of them must exist. */
   readonly literals: Set<string>
+  /** The text that every matching name starts with. */
+  readonly prefix: string
   /** For each alternative that has wildcards: the matcher of the whole name, and those of the parts before the first `**`. */
   private readonly wildcards: { whole: (name: string) => boolean; parts: ((part: string) => boolean)[] }[]
   private readonly literalFolders: Set<string>
 
   constructor(pattern: string) {
     const alternatives = expandBraces(pattern.replace(/\/+$/, ''))
+    this.prefix = pattern.replace(/[*?[{\\].*/s, '')
     this.literals = new Set(alternatives.filter(text => !WILDCARD.test(text)))
     this.literalFolders = new Set([...this.literals].flatMap(name => prefixes(name).slice(0, -1)))
     this.wildcards = alternatives
@@ -77,7 +80,7 @@ function compile(pattern: string): (name: string) => boolean {
 }
 
 /** Returns `a`, `a/b` and `a/b/c` for `a/b/c`. */
-function prefixes(name: string): string[] {
+export function prefixes(name: string): string[] {
   const all: string[] = []
   for (let end = name.indexOf('/'); end !== -1; end = name.indexOf('/', end + 1)) all.push(name.slice(0, end))
   all.push(name)

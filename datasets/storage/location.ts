@@ -48,3 +48,8 @@ export function splitUrl(url: string): { origin: string; pathname: string; query
   const pathStart = slash === -1 ? queryStart : Math.min(slash, queryStart)
   return { origin: url.slice(0, pathStart), pathname: url.slice(pathStart, queryStart), query: url.slice(queryStart) }
 }
+
+/** Decodes a part of an HTTP URL. A `%` that starts no valid escape is taken literally. */
+export function decodePart(text: string): string {
+  return text.replace(/(?:%[0-9a-f]{2})+/gi, escapes => Buffer.from(escapes.replaceAll('%', ''), 'hex').toString())
+}

@@ -2,15 +2,17 @@ import { realpathSync } from 'node:fs'
 import path from 'node:path'
 import { contains, InvalidParametersError } from '../../common/index.ts'
 import { printable } from '../options.ts'
-import { isRemote } from './location.ts'
+import { decodePart, isHttp, isRemote, splitUrl } from './location.ts'
 
-/** Confines local paths to a node's data roots. Without roots, every path is allowed. */
+/** Confines paths and URLs to a node's data roots. Without roots, every location is allowed. */
 export class DataRoots {
   private readonly roots: string[] | undefined
   private realRoots: string[] | undefined
+  private readonly urlPrefixes: string[]
 
   constructor(dataRoots: string[] | undefined) {
     this.roots = dataRoots?.filter(root => !isRemote(root)).map(root => path.resolve(root))
+    this.urlPrefixes = dataRoots?.filter(isRemote).flatMap(root => comparableUrl(root) ?? []) ?? []
   }
 
   get confined(): boolean {
@@ -46,6 +48,12 @@ export class DataRoots {
     throw outsideRootsError(displayName)
   }
 
+  allowsUrl(url: string): boolean {
+    if (!this.confined) return true
+    const comparable = comparableUrl(url)
+    return this.urlPrefixes.some(prefix => comparable?.startsWith(prefix))
+  }
+
   /** Says where `given` was looked for, for a message. */
   describeSearch(given: string): string {
     if (this.roots === undefined) return `the path resolves to ${printable(path.resolve(given))}`
@@ -57,6 +65,15 @@ export class DataRoots {
     this.realRoots = (this.roots ?? []).flatMap(root => realPathIfExists(root, root) ?? [])
     return this.realRoots
   }
+}
+
+/** Returns a form of the URL that ends with a slash, or undefined if a server could resolve it to a place outside its own prefix. */
+function comparableUrl(url: string): string | undefined {
+  const { origin, pathname } = splitUrl(url)
+  const decoded = isHttp(url) ? decodePart(pathname) : pathname
+  if (/(^|[/\\])\.\.($|[/\\;#])|\p{Cc}/u.test(decoded)) return undefined
+  const server = isHttp(url) ? URL.parse(url)?.origin : origin.toLowerCase().replace(/^s3a:/, 's3:')
+  return server && `${server}${decoded.replace(/\/+$/, '')}/`
 }
 
 function realPathIfExists(at: string, displayName: string): string | undefined {
