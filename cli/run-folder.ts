@@ -10,7 +10,7 @@ import {
   rmdirSync,
   rmSync,
   statSync,
-  writeSync
+  writeFileSync
 } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -26,7 +26,8 @@ const CONFIG = 'config.json'
 const METRICS = 'metrics.jsonl'
 const CHECKPOINTS = 'checkpoints'
 const MANIFEST = 'manifest.json'
-const MODEL = 'model.onnx'
+/** Matches the main file of the trained model. Its extension depends on the engine. */
+const MODEL = /^model\.\w+$/
 /** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
 const READ_CHUNK_BYTES = 2 ** 20
 /** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
@@ -127,7 +128,7 @@ export class RunFolder {
     if (event.type === 'checkpoint') this.#announced = Math.max(this.#announced, event.step)
     const line = `${this.#cut ? '\n' : ''}${JSON.stringify(event)}\n`
     this.#cut = true
-    wrap(this.path, () => writeWhole(this.#metrics, line))
+    wrap(this.path, () => writeFileSync(this.#metrics, line))
     this.#cut = false
   }
 
@@ -135,7 +136,7 @@ export class RunFolder {
   async sync(service: NodeService, job: string, options: SyncOptions = {}): Promise<JobFile[]> {
     const files = await service.files(job, options)
     // The manifest and the model mark their folder as complete, so they are downloaded last.
-    const key = ({ name }: JobFile) => [dirname(name), Number([MANIFEST, MODEL].includes(basename(name))), name].join(' ')
+    const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
     const left = new Set<string>()
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
       const folder = dirname(file.name)
@@ -170,7 +171,7 @@ export class RunFolder {
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
-      if (done ? files.some(({ name }) => name === MODEL) : !awaitsCheckpoint) return files
+      if (done ? this.model !== undefined : !awaitsCheckpoint) return files
       if (left === 0)
         throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
       await pause(systemClock, 500, options.signal ?? new AbortController().signal)
@@ -192,6 +193,12 @@ export class RunFolder {
   /** The path of the checkpoint that `--resume` would use, if there is one. */
   get checkpoint(): string | undefined {
     return newestCheckpoint(this.path)
+  }
+
+  /** The path of the trained model, once it has been downloaded. */
+  get model(): string | undefined {
+    const name = [...this.#fetched.keys()].find(name => MODEL.test(name))
+    return name && join(this.path, name)
   }
 
   close(): void {
@@ -340,7 +347,7 @@ function writeAtomically(path: string, content: Iterable<string>): void {
   wrap(dirname(path), () => {
     const file = openSync(temporary, 'w', 0o644)
     try {
-      for (const part of content) writeWhole(file, part)
+      for (const part of content) writeFileSync(file, part)
       fsyncSync(file)
     } finally {
       closeSync(file)
@@ -348,11 +355,6 @@ function writeAtomically(path: string, content: Iterable<string>): void {
     renameSync(temporary, path)
     syncFolder(dirname(path))
   })
-}
-
-function writeWhole(file: number, content: string): void {
-  const bytes = Buffer.from(content)
-  for (let at = 0; at < bytes.length; ) at += writeSync(file, bytes, at)
 }
 
 function syncFolder(path: string): void {

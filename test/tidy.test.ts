@@ -133,8 +133,8 @@ t.test('every module has an index.ts with a module comment and an example', asyn
 })
 
 t.test('the product imports only packages that are dependencies, and depends on none in vain', async t => {
-  const { dependencies } = JSON.parse(read('package.json')) as { dependencies: Record<string, string> }
-  const listed = new Set(Object.keys(dependencies))
+  const manifest = JSON.parse(read('package.json')) as Record<'dependencies' | 'optionalDependencies', object | undefined>
+  const listed = new Set(Object.keys({ ...manifest.dependencies, ...manifest.optionalDependencies }))
   const used = new Set<string>()
   const wrong: string[] = []
   for (const path of [...product, ...list('**/pb/**/*.ts')]) {

@@ -417,7 +417,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   const { output } = context
   const { job, state, step, message } = view
   const { path: out, checkpoint } = folder
-  const model = state === 'done' ? join(out, 'model.onnx') : null
+  const model = state === 'done' ? folder.model : null
   output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model, dataWaitMs: view.dataWaitMs })
   const resume = resumeCommand(context, flags, out)
   if (state === 'failed') {

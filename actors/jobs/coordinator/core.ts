@@ -204,7 +204,7 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 
 /** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */
 function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
-  const { slots, waits = 'waiting for a device' } = s.share
+  const { slots, waits = 'no device is available yet' } = s.share
   if (slots.length === 0) {
     // The reason changes as other jobs come and go, so the status is updated without an event.
     if (s.phase === 'waiting') s.message = waits
@@ -228,7 +228,7 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   }
   if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
   else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
-    effects.push(...enter(s, 'waiting', 'waiting for other jobs to release their devices', []))
+    effects.push(...enter(s, 'waiting', 'other jobs are still releasing their devices', []))
   // A member of the group is released by the next generation.
   const grouped = new Set(s.group?.members.map(m => m.trainer))
   for (const e of s.trainers.values()) {

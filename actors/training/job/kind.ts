@@ -16,7 +16,8 @@ export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bu
     name: 'training',
     records: jobRecord,
     worker: Trainer,
-    resultFiles: /^model\.onnx(\.data)?$/,
+    // An engine exports the model as `model.EXT`, and any companion files as `model.EXT.*`.
+    resultFiles: /^model\.\w[\w.-]{0,99}$/,
     otherFiles:
       /^(model\/\w[\w.-]{0,99}|resume\/(state\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     features: supportedFeatures(),

@@ -18,7 +18,7 @@ function actorOver(known: { record?: Uint8Array }) {
   return jobActor({ records } as unknown as Mesh, { owner: () => 'a' })
 }
 
-t.test('a job is made known again while it runs, and its actor goes long after it has ended', async t => {
+t.test('a running job is announced again, and its actor is erased long after the job has ended', async t => {
   const { runtime } = (await Meshes.of(t, ['a'])).node('a')
   const known: { record?: Uint8Array } = {}
   const Job = actorOver(known)
@@ -39,7 +39,7 @@ t.test('a job is made known again while it runs, and its actor goes long after i
   await t.rejects(job.call('status', null), NotFoundError)
 })
 
-t.test('who tells of a job that ended lately is told that it did, though the mesh has forgotten it', async t => {
+t.test('submitting a job that ended recently returns its result, even if the mesh has forgotten the job', async t => {
   const { runtime } = (await Meshes.of(t, ['a'])).node('a')
   const record = jobRecord.encode(jobOf())
   const known: { record?: Uint8Array } = { record }

@@ -1,4 +1,4 @@
-// What a node keeps of the jobs of its mesh. The mesh is its records alone.
+// Tests which jobs a node remembers. The fake mesh has only records.
 import { mkdirSync, readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { encode } from 'cborg'
@@ -74,7 +74,7 @@ function world(
   return { agent, records, stateDir }
 }
 
-t.test('a job that is given up while it is submitted does not run', async t => {
+t.test('a job whose submission is cancelled does not run', async t => {
   const giveUp = new AbortController()
   const { agent, records } = world(t, (_method, _argument, { signal }) => {
     const { promise, reject } = Promise.withResolvers<never>()
@@ -86,7 +86,7 @@ t.test('a job that is given up while it is submitted does not run', async t => {
   t.ok(records.get('job-control', `${records.list('job')[0]!.key}/stop`))
 })
 
-t.test('a job that the mesh does not take leaves no files', async t => {
+t.test('a job that the mesh rejects leaves no files', async t => {
   const { agent, records, stateDir } = world(t)
   records.put = () => {
     throw new OverloadedError('this mesh is full')
@@ -95,7 +95,7 @@ t.test('a job that the mesh does not take leaves no files', async t => {
   t.same(readdirSync(join(stateDir, 'jobs')), [])
 })
 
-t.test('the last 50 ended jobs are kept with their folders, and those that another comes after', async t => {
+t.test('a node keeps the last 50 ended jobs with their folders, and those that another job depends on', async t => {
   const { agent, records, stateDir } = world(t)
   agent.start()
   t.teardown(() => agent.close())
@@ -112,7 +112,7 @@ t.test('the last 50 ended jobs are kept with their folders, and those that anoth
       .list(kind)
       .filter(r => r.expiry > Date.now() + 4_000_000)
       .map(r => r.key)
-  // What is said of it to the others comes last.
+  // The expiry of the job's records is the last step.
   for (let i = 0; i < 1000 && lasting('job').includes('old1'); i++) await new Promise(resolve => setTimeout(resolve, 10))
   t.equal(folders(), 52)
   t.throws(() => jobNamed(agent.components.jobs, 'old1'), { name: 'NotFoundError' })
@@ -124,7 +124,7 @@ t.test('the last 50 ended jobs are kept with their folders, and those that anoth
   t.equal(lasting('job').length, 53)
 })
 
-t.test('a node that starts again knows the last generation that it had a part in', async t => {
+t.test('a restarted node knows the last generation that it voted on', async t => {
   const group = {
     job: 'j1',
     generation: 10,

@@ -1,4 +1,4 @@
-// How a job comes to its end: here, who writes its last checkpoint.
+// Tests which trainer writes a job's last checkpoint.
 import t from 'tap'
 import { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
 import type { AgentContext } from '../../../../actors/jobs/agent/local-job.ts'
@@ -6,7 +6,7 @@ import { evaluatorsOf } from '../../../../actors/jobs/coordinator/group.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, memberOn } from '../../training/job/jobs.ts'
 
-t.test('where the evaluator has no state yet, the next trainer writes the checkpoint', async t => {
+t.test('the next trainer writes the checkpoint if the evaluator has no state yet', async t => {
   const job = localJob(jobOf(), t.testdir())
   const trainers = ['a', 'b', 'c'].map(node => memberOn(node))
   const order = evaluatorsOf(

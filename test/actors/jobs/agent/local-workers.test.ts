@@ -7,7 +7,7 @@ import type { TrainerInit } from '../../../../actors/training/trainer/definition
 import { DeadlineError } from '../../../../common/index.ts'
 import { jobOf, localJob, training } from '../../training/job/jobs.ts'
 
-t.test('a trainer that stands still has all the time it needs to hash its state; one that does not is ended', async t => {
+t.test('a frozen worker may take long to hash its state, but one that does not freeze is killed', async t => {
   const job = localJob(jobOf(), join(t.testdir(), 'jobs'))
   t.teardown(() => job.journal.flush())
   const crashed: string[] = []
@@ -26,7 +26,7 @@ t.test('a trainer that stands still has all the time it needs to hash its state;
   t.same(crashed, ['stuck: it hung and was killed: it did not answer within 1.5 s when its group changed'])
 })
 
-t.test('trainers listen where their node does, and announce its given hosts with ports of their own', async t => {
+t.test("workers listen on their node's interfaces, and announce its addresses with their own ports", async t => {
   const spawned: TrainerInit[] = []
   const mesh = {
     peer: 'a',

@@ -1,4 +1,4 @@
-// What people call jobs and members.
+// How users name jobs and members.
 import t from 'tap'
 import { jobNamed, type LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { memberNamed } from '../../../../actors/training/node/member-named.ts'
@@ -7,7 +7,7 @@ import { createIdentity } from '../../../../mesh/index.ts'
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 
-t.test('a member is called by its id, by the end that status shows or by a beginning, and one that is gone by its id', async t => {
+t.test('a member is named by its id or by its beginning or end, and a departed member by its whole id', async t => {
   const [a, b, gone] = [1, 2, 3].map(() => createIdentity().peer) as [string, string, string]
   const members = [a, b]
   for (const name of [a, shortPeerId(a), a.slice(-8), a.slice(0, -8)]) t.equal(memberNamed(members, name), a, name)
@@ -17,7 +17,7 @@ t.test('a member is called by its id, by the end that status shows or by a begin
     t.throws(() => memberNamed(members, name), { name: 'NotFoundError' }, name)
 })
 
-t.test('a member is called by its host as the tables show it, by its hostname or by its address', async t => {
+t.test('a member is named by its host as the tables show it, by its hostname or by its address', async t => {
   const hosts = new Map(['gpu1 (10.0.0.1)', 'gpu2/node (10.0.0.2)', 'gpu2/node-1 (10.0.0.2)'].map(host => [createIdentity().peer, host]))
   const named = (name: string) => hosts.get(memberNamed([...hosts.keys()], name, peer => hosts.get(peer)!))
   for (const name of ['gpu1', '10.0.0.1', 'gpu1 (10.0.0.1)']) t.equal(named(name), 'gpu1 (10.0.0.1)', name)
@@ -26,7 +26,7 @@ t.test('a member is called by its host as the tables show it, by its hostname or
   t.throws(() => named('gpu'), { name: 'NotFoundError' })
 })
 
-t.test('an empty name is no job, though every id begins so', async t => {
+t.test('an empty name matches no job, although it is a prefix of every id', async t => {
   const job = { record: { job: 'a1b2', spec: {} } } as LocalJob
   const jobs = new Map([['a1b2', job]])
   t.equal(jobNamed(jobs, 'a1'), job)

@@ -1,4 +1,4 @@
-// What becomes of a job whose node ends: others go on with it, or it is saved. Mesh and runtime answer as the test says.
+// When a node shuts down, other nodes continue its jobs or it saves them. The mesh and the runtime are fakes.
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
@@ -38,7 +38,7 @@ async function end(t: Test, init: { staying: string[]; trainers?: string[]; sile
   return outcome ?? said[0]!
 }
 
-t.test('a job goes on where another node that stays trains it, and is saved where none does', async t => {
+t.test('a job continues if a node that stays also trains it, and is saved otherwise', async t => {
   t.match(await end(t, { staying: ['b', 'c'], trainers: ['a', 'b'] }), 'held elsewhere')
   t.match(await end(t, { staying: ['c'], trainers: ['a', 'b'] }), /saved at step 7, also on another node/)
   t.match(await end(t, { staying: ['b'], trainers: ['a', 'b'], silent: ['b'] }), /saved at step 7 and resumes when/)

@@ -4,7 +4,7 @@ import type { CoordinatorEffect } from '../../../../actors/jobs/coordinator/stat
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
 
-t.test('a fresh activation listens first, then asks for a trainer on every free slot, once', async t => {
+t.test('a new coordinator first waits for heartbeats, then requests one trainer for every free slot', async t => {
   const world = new World(['a', 'b', 'c'])
   t.same(world.pass(1400), [], 'nothing is started while running trainers may still report')
   const started = world.pass(300).filter(e => e.type === 'start')
@@ -15,7 +15,7 @@ t.test('a fresh activation listens first, then asks for a trainer on every free 
   )
 })
 
-t.test('the first generation waits for all, and names all', async t => {
+t.test('the first generation waits for all trainers and includes all of them', async t => {
   const world = new World(['a', 'b'])
   world.pass(2000)
   world.enrol('a')
@@ -26,7 +26,7 @@ t.test('the first generation waits for all, and names all', async t => {
   t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer), ['t-a', 't-b'])
 })
 
-t.test('a job of two on a mesh of three asks for two, and takes another slot when an owner refuses', async t => {
+t.test('a job of two trainers on three nodes requests two slots, and takes another if a node refuses', async t => {
   const world = new World(['a', 'b', 'c'], { trainers: 2 })
   const started = world.pass(2000).filter(e => e.type === 'start')
   t.equal(started.length, 2)
@@ -38,7 +38,7 @@ t.test('a job of two on a mesh of three asks for two, and takes another slot whe
   t.notOk(asked.has(next[0]?.type === 'start' && next[0].slot))
 })
 
-t.test('a death leads to a generation without the dead, at once', async t => {
+t.test('a death leads to a new generation without the dead trainer at once', async t => {
   const world = running(['a', 'b', 'c'])
   const [proposal] = proposals(world.step({ type: 'gone', trainer: 't-b' }))
   t.match(proposal, { generation: 2, reason: 'lost 1' })
@@ -46,7 +46,7 @@ t.test('a death leads to a generation without the dead, at once', async t => {
   t.same(proposals(world.pass(1000)), [], 'one proposal at a time')
 })
 
-t.test('a node that is declared dead, and a trainer that falls silent, are lost alike', async t => {
+t.test('a trainer is lost if its node is declared dead or its heartbeats stop', async t => {
   const dead = running(['a', 'b', 'c'])
   dead.nodes = ['a', 'b']
   t.match(proposals(dead.view(() => false)), [{ generation: 2, reason: 'lost 1' }])
@@ -54,7 +54,7 @@ t.test('a node that is declared dead, and a trainer that falls silent, are lost 
   t.match(proposals(silent.pass(HEARTBEAT_TIMEOUT_MS + 500, ['a', 'b'])), [{ generation: 2, reason: 'lost 1' }])
 })
 
-t.test('newcomers are gathered into one generation', async t => {
+t.test('trainers that join at about the same time are admitted in one generation', async t => {
   const world = running(['a', 'b'])
   world.nodes = ['a', 'b', 'c', 'd']
   world.view(node => node === 'c' || node === 'd')
@@ -79,7 +79,7 @@ t.test('a restarted process replaces its predecessor in the group', async t => {
   t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer).sort(), ['t-a', 't-b-2'])
 })
 
-t.test('without a majority the job pauses with a line that says so, tries again, and goes on', async t => {
+t.test('without a majority the job pauses with a message, retries, and continues', async t => {
   const world = running(['a', 'b'])
   world.step({ type: 'gone', trainer: 't-b' })
   const paused = world.step({ type: 'undecided', missing: ['b'], message: 'b is missing' })
@@ -125,7 +125,7 @@ t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or
   t.equal(starts(), before + 1)
 })
 
-t.test('an activation elsewhere that has read the group proposes nothing while all live', async t => {
+t.test('a coordinator that has moved proposes nothing while all members are alive', async t => {
   const old = running(['a', 'b', 'c'])
   const world = new World(['a', 'b', 'c'])
   world.step({ type: 'learned', group: old.state.group! })
@@ -138,7 +138,7 @@ t.test('an activation elsewhere that has read the group proposes nothing while a
   )
 })
 
-t.test('a job whose data is on no node fails with the reason instead of waiting for ever', async t => {
+t.test('a job whose data is on no node fails with the reason instead of waiting forever', async t => {
   const world = new World(['a'])
   world.pass(2000)
   world.view(() => false)
@@ -147,7 +147,7 @@ t.test('a job whose data is on no node fails with the reason instead of waiting 
   ])
 })
 
-t.test('an asynchronous job begins once its founders are there; those that come later join', async t => {
+t.test('an asynchronous job starts once its initial trainers are ready, and later trainers join it', async t => {
   const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
   world.pass(2000)
   world.enrol('a')
@@ -185,7 +185,7 @@ t.test('an asynchronous job begins once its founders are there; those that come 
   t.same(elsewhere.state.initial, ['t-b'], 'when all that held a state are gone, those that live begin anew')
 })
 
-t.test('a job that is given fewer slots goes on with fewer in one generation, and lets the others go after it', async t => {
+t.test('a job that gets fewer slots shrinks in one generation, and then stops the other trainers', async t => {
   const world = running(['a', 'b', 'c'])
   world.most = 2
   const [proposal] = proposals(world.view(() => false))
@@ -213,7 +213,7 @@ t.test('a job that is given fewer slots goes on with fewer in one generation, an
   t.equal(again.filter(e => e.type === 'dismiss').length, 1, 'its node could not be asked: it is asked again')
 })
 
-t.test('where trainers hand on what they hold, one that is let go is known to the others until it is gone', async t => {
+t.test('a trainer that hands over its state stays known to the others until it has exited', async t => {
   const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
   for (const node of world.nodes) world.enrol(node, { generation: 1 })
   world.pass(2000)
@@ -232,34 +232,31 @@ t.test('where trainers hand on what they hold, one that is let go is known to th
   t.same([...world.state.trainers.keys()], ['t-a'], 'what it still says counts no more')
 })
 
-t.test(
-  'a job that is given nothing ends its trainers at once, and begins its next generation whole when it is given slots again',
-  async t => {
-    const world = running(['a', 'b'], { trainers: 2 })
-    world.most = 0
-    t.match(
-      world.view(() => false),
-      [{ type: 'phase', phase: 'waiting' }, { type: 'requeue' }]
-    )
-    world.most = 2
-    t.same([...world.view(() => false), ...world.pass(500)], [], 'it is ended first')
-    world.step({ type: 'requeued', slots: ['a/cpu:0', 'b/cpu:0'] })
-    world.enrol('a', { generation: 1 })
-    t.equal(world.state.trainers.size, 0)
-    t.same(
-      world.view(node => node === 'a').filter(e => e.type === 'start'),
-      [],
-      'one of two is free: it waits for both'
-    )
-    t.equal(world.view().filter(e => e.type === 'start').length, 2)
-    world.enrol('a', { suffix: '-2' })
-    t.same(proposals(world.pass(1000, [])), [])
-    const [proposal] = proposals([...world.enrol('b', { suffix: '-2' }), ...world.pass(200, [])])
-    t.match(proposal, { generation: 2, reason: 'lost 2, joined 2' })
-  }
-)
+t.test('a preempted job stops its trainers at once, and starts its next generation with all of them when it gets slots again', async t => {
+  const world = running(['a', 'b'], { trainers: 2 })
+  world.most = 0
+  t.match(
+    world.view(() => false),
+    [{ type: 'phase', phase: 'waiting' }, { type: 'requeue' }]
+  )
+  world.most = 2
+  t.same([...world.view(() => false), ...world.pass(500)], [], 'it is ended first')
+  world.step({ type: 'requeued', slots: ['a/cpu:0', 'b/cpu:0'] })
+  world.enrol('a', { generation: 1 })
+  t.equal(world.state.trainers.size, 0)
+  t.same(
+    world.view(node => node === 'a').filter(e => e.type === 'start'),
+    [],
+    'one of two is free: it waits for both'
+  )
+  t.equal(world.view().filter(e => e.type === 'start').length, 2)
+  world.enrol('a', { suffix: '-2' })
+  t.same(proposals(world.pass(1000, [])), [])
+  const [proposal] = proposals([...world.enrol('b', { suffix: '-2' }), ...world.pass(200, [])])
+  t.match(proposal, { generation: 2, reason: 'lost 2, joined 2' })
+})
 
-t.test('a job that has begun fails once every device has failed it three times without a step between, and not before', async t => {
+t.test('a job that has started fails only when every device has failed it three times without progress', async t => {
   const world = running(['a', 'b'])
   const refuse = (node: string) => world.step({ type: 'refused', slot: `${node}/cpu:0`, reason: `${node}: out of memory`, unfit: true })
   for (const node of ['a', 'b', 'a', 'b', 'a']) t.same(refuse(node), [])
@@ -278,7 +275,7 @@ t.test('a job that has begun fails once every device has failed it three times w
   }
 })
 
-t.test('a trainer that is started again and again, too seldom for its node to give it up, counts as well', async t => {
+t.test('restarts that are too rare for a node to give up a device still count as failures', async t => {
   const world = running(['a'])
   const effects: CoordinatorEffect[] = []
   for (let i = 0; i < 18; i++) {
@@ -293,14 +290,14 @@ t.test('a trainer that is started again and again, too seldom for its node to gi
   ])
 })
 
-t.test('a node that takes a job over does not fail it while whoever trained it is away', async t => {
+t.test('a new coordinator does not fail a job while the nodes that trained it are away', async t => {
   const world = running(['a'])
   world.nodes = ['b']
   world.view()
   for (let i = 0; i < 9; i++) t.same(world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', unfit: true }), [])
 })
 
-t.test('a channel that broke before another node took the job over is told again', async t => {
+t.test('a channel that broke before the coordinator moved is reported again', async t => {
   const world = new World(['a', 'b'])
   world.step({ type: 'learned', group: running(['a', 'b']).state.group! })
   for (const node of ['a', 'b']) world.enrol(node, { generation: 1, broken: node === 'a' })
@@ -308,7 +305,7 @@ t.test('a channel that broke before another node took the job over is told again
   t.match(proposals(world.pass(2500)), [{ generation: 2, reason: 'a channel broke' }])
 })
 
-t.test('voters are renewed while it is still known who left', async t => {
+t.test('voters are replaced while it is still known which of them left', async t => {
   const left = running(['a', 'b'])
   left.state.group = { ...left.state.group!, voters: ['a', 'b', 'c'] }
   t.match(proposals(left.step({ type: 'view', alive: ['a', 'b'], left: ['c'], share: left.state.share })), [
@@ -321,7 +318,7 @@ t.test('voters are renewed while it is still known who left', async t => {
   t.same(few.state.left, ['c'], 'though membership forgets it')
 })
 
-t.test('a queue that has seen the job begin gives it no more time', async t => {
+t.test('a job that the queue has seen start is not treated as new', async t => {
   const world = running(['a'])
   world.begun = true
   world.view()
@@ -329,7 +326,7 @@ t.test('a queue that has seen the job begin gives it no more time', async t => {
   t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true }), [{ type: 'fail' }])
 })
 
-t.test('nor an asynchronous one, of which nobody has told it, for half an hour', async t => {
+t.test('an asynchronous job that trained under another coordinator does not fail for half an hour', async t => {
   const world = new World(['b'], { strategy: 'gossip', trainers: 1 }, false)
   world.begun = true
   world.view()
@@ -338,7 +335,7 @@ t.test('nor an asynchronous one, of which nobody has told it, for half an hour',
   t.match(refuse(), [{ type: 'fail', message: 'no such folder' }])
 })
 
-t.test('nodes that are slow to start are not waited for, where as many as the job needs are there', async t => {
+t.test('a job does not wait for slow nodes if it already has its minimum number of trainers', async t => {
   const first = (spec: Partial<JobSpec>) => {
     const world = new World(['a', 'b', 'c'], spec)
     world.pass(2000)
@@ -351,7 +348,7 @@ t.test('nodes that are slow to start are not waited for, where as many as the jo
   t.equal(first({ trainers: 'all', scaleLr: true }), 0, 'its rate goes by how many begin')
 })
 
-t.test('a device that fails a job again and again is asked more and more seldom, once there is something to lose', async t => {
+t.test('a device that keeps failing a job is retried less and less often, once the job has progress to lose', async t => {
   const pauses = (world: World) =>
     Array.from({ length: 6 }, () => {
       world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'out of memory', unfit: true })

@@ -3,7 +3,7 @@ import { proposals, running, World } from './coordinator-world.ts'
 
 const requeues = (effects: { type: string }[]) => effects.filter(e => e.type === 'requeue').length
 
-t.test('a trainer of which the plan does not know yet is not ended for it', async t => {
+t.test('a trainer that the plan does not know yet is not stopped', async t => {
   for (const synchronous of [true, false]) {
     const world = new World(['a'], { trainers: 1 }, synchronous)
     world.most = 0
@@ -17,7 +17,7 @@ t.test('a trainer of which the plan does not know yet is not ended for it', asyn
   }
 })
 
-t.test('trainers that enrol while others are ended for their devices go on', async t => {
+t.test('trainers that appear while others are being preempted keep running', async t => {
   const world = new World(['a', 'b'], { trainers: 2 }, false)
   world.view(() => false)
   world.pass(2000, [])
@@ -32,7 +32,7 @@ t.test('trainers that enrol while others are ended for their devices go on', asy
   t.same([...world.state.trainers.keys()], ['t-b'])
 })
 
-t.test('a job that has trained is not given up because those who can go on with it are away', async t => {
+t.test('a job that has trained does not fail because the nodes that can run it are away', async t => {
   for (const begun of [true, false]) {
     const world = new World(['b'], { trainers: 'all' }, false)
     world.begun = begun
@@ -46,7 +46,7 @@ t.test('a job that has trained is not given up because those who can go on with 
   }
 })
 
-t.test('a node that fetches a large model before it starts a trainer is given the time', async t => {
+t.test('a node may take its time to fetch a large model before it starts a trainer', async t => {
   const world = new World(['a'], { trainers: 1 }, false)
   const starts = (ms: number) => world.pass(ms).filter(e => e.type === 'start').length
   t.equal(starts(2000), 1)
@@ -56,14 +56,14 @@ t.test('a node that fetches a large model before it starts a trainer is given th
   t.equal(starts(20_000), 1, 'a process that was started and never enrolled is replaced')
 })
 
-t.test('trainers that voted for a generation which nobody decided do not stand still for good', async t => {
+t.test('trainers that were frozen for a generation that was never decided do not stay frozen', async t => {
   const world = running(['a', 'b'])
   t.same(proposals(world.pass(3000)), [])
   world.enrol('a', { generation: 1, fence: 2 })
   t.match(proposals(world.step({ type: 'tick' })), [{ generation: 2, reason: 'an earlier vote was not completed' }])
 })
 
-t.test('a trainer whose device is for another job hands its state on before it goes', async t => {
+t.test('a trainer whose device goes to another job hands over its state first', async t => {
   const world = running(['a'], { trainers: 1 })
   world.enrol('a', { generation: 1, step: 70 })
   world.nodes = ['b', 'a']
@@ -90,7 +90,7 @@ t.test('a trainer whose device is for another job hands its state on before it g
   t.match(ends(1000), [{ node: 'a' }])
 })
 
-t.test('an asynchronous job goes on without a trainer that can reach no other', async t => {
+t.test('an asynchronous job continues without a trainer that can reach no other', async t => {
   const world = new World(['a', 'b', 'c'], { trainers: 'all' }, false)
   world.view(() => false)
   world.pass(2000, [])

@@ -91,7 +91,7 @@ function world(trainers: number, own: Environment = {}) {
   }
 }
 
-t.test('a trainer that is not ready is told of no founders: those of its predecessor would make it wait for the dead', async t => {
+t.test('a trainer that is not ready gets no list of initial trainers, because it could name dead ones', async t => {
   const { actor, pass, enrol } = world(1)
   await actor.begin()
   await pass(2000)
@@ -107,7 +107,7 @@ t.test('a trainer that is not ready is told of no founders: those of its predece
   actor.end()
 })
 
-t.test('the figures of a job are those of all its trainers, and its accuracy outlives the one that found it', async t => {
+t.test('the metrics of a job combine all trainers, and its accuracy outlives the trainer that reported it', async t => {
   const { actor, pass, enrol } = world(2)
   await actor.begin()
   await pass(2000)
@@ -120,7 +120,7 @@ t.test('the figures of a job are those of all its trainers, and its accuracy out
   actor.end()
 })
 
-t.test('one that is let go is among the trainers until its node says that it has gone', async t => {
+t.test('a stopping trainer stays listed until its node confirms that it has exited', async t => {
   const { actor, pass, enrol, dismissed, shrink } = world(2)
   await actor.begin()
   await pass(2000)
@@ -138,7 +138,7 @@ t.test('one that is let go is among the trainers until its node says that it has
   actor.end()
 })
 
-t.test('who lives and where is said when it has changed, and not with each sign of life', async t => {
+t.test('the list of trainers is sent when it has changed, and not with every heartbeat reply', async t => {
   const { actor, pass, enrol } = world(2)
   await actor.begin()
   await pass(2000)
@@ -167,7 +167,7 @@ t.test('who lives and where is said when it has changed, and not with each sign 
   successor.actor.end()
 })
 
-t.test('newcomers whose donors all died are made founders from the last checkpoint', async t => {
+t.test('joining trainers restart from the last checkpoint if all trainers with the state have died', async t => {
   const { actor, pass, enrol } = world(2)
   await actor.begin()
   await pass(2000)
@@ -184,7 +184,7 @@ t.test('newcomers whose donors all died are made founders from the last checkpoi
   actor.end()
 })
 
-t.test('whoever takes a job over names its trainers once those that have its state have had time to enrol', async t => {
+t.test('a new coordinator lists its trainers only after those with the state have had time to send a heartbeat', async t => {
   const { actor, pass, enrol } = world(2)
   await actor.begin()
   t.equal(actor.trainers, undefined)
@@ -201,7 +201,7 @@ t.test('whoever takes a job over names its trainers once those that have its sta
   left.actor.end()
 })
 
-t.test('after its failure nothing more is told of a job', async t => {
+t.test('a job reports no events after it has failed', async t => {
   const { actor, pass, told } = world(1)
   await actor.begin()
   actor.unfit('a/cpu:0', 'out of memory')
@@ -222,7 +222,7 @@ const grouped = (more: Partial<GroupRecord> = {}): GroupRecord => ({
   ...more
 })
 
-t.test('who is yet to take the state over is not among those that train', async t => {
+t.test('a trainer that has yet to copy the state is not listed as a member', async t => {
   const group = grouped()
   const agreement = { propose: unused, learn: async () => undefined, decided: unused }
   const { actor, pass, enrol } = world(2, { group, agreement })
@@ -236,7 +236,7 @@ t.test('who is yet to take the state over is not among those that train', async 
   actor.end()
 })
 
-t.test('a vote that one who has left had asked for does not block the next generation', async t => {
+t.test('a vote that a departed node had started does not block the next generation', async t => {
   const store = { load: () => [], persist: async () => {} }
   const agreement = await createAgreement({ self: 'b', ports: { clock: systemClock, random: createRng('b'), send: () => {}, store } })
   const value = groupRecord.encode(grouped({ generation: 2, members: [memberOn('b')] }))
@@ -259,7 +259,7 @@ t.test('a vote that one who has left had asked for does not block the next gener
   await agreement.stop()
 })
 
-t.test('a node that is about to end is no voter of what comes', async t => {
+t.test('a node that is about to stop does not become a voter', async t => {
   const asked: GroupRecord[] = []
   const group = grouped({ resume: { step: 40, epoch: 0, position: 0, hash: 'h', from: ['t-a', 't-b'] } })
   const state = { trainer: 't-a', generation: 1, initialised: true, hash: 'h', progress: { step: 40, epoch: 0, position: 0 } }
@@ -277,7 +277,7 @@ t.test('a node that is about to end is no voter of what comes', async t => {
   actor.end()
 })
 
-t.test('where all voters have left, others take their place', async t => {
+t.test('live nodes replace the voters if all of them have left', async t => {
   const asked: string[][] = []
   const group = grouped({ members: [memberOn('a')], voters: ['a'] })
   const propose = async (_key: string, options: { voters: readonly string[] }): Promise<never> => {
@@ -301,7 +301,7 @@ t.test('where all voters have left, others take their place', async t => {
   actor.end()
 })
 
-t.test('while it cannot be said where a job begins its trainers wait, and that is told once', async t => {
+t.test('trainers wait while the starting point is unknown, and that is logged once', async t => {
   let tries = 0
   const resumePoint = async () => {
     if (++tries < 4) throw new Error('waits for node b')

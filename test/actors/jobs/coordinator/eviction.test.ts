@@ -13,21 +13,21 @@ function group(trainers: string[], from: string[] = []): GroupRecord {
 const without = (record: GroupRecord, trainer: string, unreachable: string[], reachable: string[] = []) =>
   chooseEvicted(record, { trainer, unreachable, reachable }).map(m => m.trainer)
 
-t.test('whoever holds the state stays, whoever complains', async t => {
+t.test('a trainer that holds the state is not evicted, whichever side reports the failure', async t => {
   const record = group(['a1', 'a2', 'b1', 'c1', 'c2'], ['a1', 'a2', 'b1'])
   t.same(without(record, 'a1', ['c1', 'c2']), ['c1', 'c2'])
   t.same(without(record, 'c1', ['a1']), ['c1', 'c2'])
   t.same(without(record, 'c2', ['a1', 'a2', 'b1']), ['c1', 'c2'])
 })
 
-t.test('among equals the node that misses several is cut off, and between two both sides name the same', async t => {
+t.test('the node that cannot reach several others is evicted, and two nodes agree on which of them is', async t => {
   const record = group(['a1', 'b1', 'b2', 'c1'])
   t.same(without(record, 'a1', ['b1', 'b2', 'c1']), ['a1'])
   t.same(without(record, 'b1', ['a1']), ['b1', 'b2'])
   t.same(without(record, 'a1', ['b1', 'b2']), ['b1', 'b2'])
 })
 
-t.test('never all are left out, and nobody for trainers that are not in the group', async () => {
+t.test('an eviction never removes all trainers, and ignores trainers outside the group', async () => {
   const names = fc.subarray(['a1', 'a2', 'b1', 'b2', 'c1', 'x1'])
   fc.assert(
     fc.property(

@@ -13,7 +13,7 @@ function report(trainer: string, step: number, hash = `h${step}`, initialised = 
   return { trainers: [{ trainer, generation: 1, initialised, hash, progress: { step, epoch: 0, position: step * 8 } }] }
 }
 
-t.test('a majority counts every voter, and two voters stand or fall together', async t => {
+t.test('a majority counts every voter, so two voters tolerate no failure', async t => {
   t.same([1, 2, 3, 4, 5].map(majority), [1, 2, 2, 3, 3])
   t.same([1, 2, 3, 4].map(oneLossPauses), [true, true, false, false])
 })
@@ -34,7 +34,7 @@ t.test('voters are the hosts of the trainers, topped up to three with other live
   )
 })
 
-t.test('where a job would begin need not be known while a member has its state', async t => {
+t.test('the starting checkpoint need not be known while a member holds the state', async t => {
   const init = { job: jobOf(), generation: 2, members: [memberOn('a')], alive: [], forced: false, reason: '' }
   const unknown = new UnreachableError('waits for node b')
   t.equal(composeGroup({ ...init, reports: [report('t-a', 7)], start: unknown }).resume.step, 7)
@@ -69,7 +69,7 @@ t.test('the next generation resumes from the highest step a member applied, and 
   )
 })
 
-t.test('the rate of a resumed job is scaled from the trainers that it first began with', async t => {
+t.test('a resumed job keeps its initial world size', async t => {
   const members = ['a', 'b', 'c'].map(node => memberOn(node))
   const init = { job: jobOf(), generation: 1, members, alive: [], reports: [], forced: false, reason: '' }
   t.equal(composeGroup({ ...init, start }).founders, 3)
@@ -82,7 +82,7 @@ t.test('the rate of a resumed job is scaled from the trainers that it first bega
   )
 })
 
-t.test('a state of a later generation comes before one that went on alone, and silent holders of the state are asked again', async t => {
+t.test('a state from a later generation wins, and the vote is retried if a holder of the state did not answer', async t => {
   const init = { job: jobOf(), generation: 3, members: [memberOn('a'), memberOn('b')], alive: [], forced: false, reason: '', start }
   const before = composeGroup({ ...init, generation: 2, reports: [] })
   const stale = report('t-a', 9)
@@ -99,7 +99,7 @@ t.test('a state of a later generation comes before one that went on alone, and s
   t.equal(composeGroup({ ...init, before, reports: [stale, nothing] }).resume.step, 9, 'it is not')
 })
 
-t.test('a state with another hash, of a trainer outside the group, or of one that never began is no source', async t => {
+t.test('a state is not a source if it has another hash, is outside the group, or is not initialized', async t => {
   const compose = (reports: VoterReport[]) =>
     composeGroup({
       job: jobOf(),
@@ -137,7 +137,7 @@ t.test('the group of the largest job can be decided', async t => {
   t.equal(groupRecord.decode(bytes).members.length, MAX_TRAINERS)
 })
 
-t.test('records that a peer made up are refused, never half taken', async t => {
+t.test('malformed records from a peer are rejected as a whole', async t => {
   const good = jobRecord.encode(jobOf())
   t.same(jobRecord.decode(good), jobOf())
   fc.assert(
@@ -159,7 +159,7 @@ t.test('records that a peer made up are refused, never half taken', async t => {
   )
 })
 
-t.test('no generation begins from a checkpoint while one who is ahead of it has yet to enrol', async t => {
+t.test('no generation starts from a checkpoint while a trainer with a later state has yet to send a heartbeat', async t => {
   const init = { job: jobOf(), alive: [], forced: false, reason: '', start: { ...start, step: 4 } }
   const before = composeGroup({ ...init, generation: 1, members: [memberOn('b')], reports: [] })
   const next = { ...init, generation: 2, members: [memberOn('a')], before, lost: before.members }
@@ -168,7 +168,7 @@ t.test('no generation begins from a checkpoint while one who is ahead of it has 
   t.equal(composeGroup({ ...next, lost: [], reports: [report('t-b', 9)] }).resume.step, 4, 'it was left out on purpose')
 })
 
-t.test('a trainer that was away is no source, though it was told of the generation that it missed', async t => {
+t.test('a trainer that was away is not a source, even if it has learned of the generation that it missed', async t => {
   const init = { job: jobOf(), alive: [], forced: false, reason: '', start: { ...start, step: 50 } }
   const before = composeGroup({ ...init, generation: 2, members: [memberOn('a')], reports: [] })
   const stale: VoterReport = { trainers: [{ ...report('t-c', 9).trainers[0]!, generation: 2 }] }

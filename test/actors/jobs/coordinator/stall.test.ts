@@ -28,7 +28,7 @@ t.test('a long step, evaluation or transfer is not a stall, and is mentioned aft
   t.match(wait(world, 60_000, 7, ['b']), [/^no step after step 7 for 5 minutes.* on b$/])
 })
 
-t.test('a job whose group forms again and again without a step is said to stand still, once; one that waited is not', async t => {
+t.test('a job whose group keeps forming again without a step is reported once, and a job that was waiting is not', async t => {
   const world = running(['a', 'b'])
   const said = () => world.effects.filter(e => e.type === 'phase' && e.message.startsWith('no step after step 0 for 5 minutes')).length
   for (let generation = 1; generation < 20; generation++) {

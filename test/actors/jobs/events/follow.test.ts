@@ -4,7 +4,7 @@ import { follow } from '../../../../actors/jobs/events/follow.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { goodRun } from '../../../cli/fake-node.ts'
 
-/** What a node makes of the past that another one tells of a job, line by line. */
+/** Returns the events that a node yields when another node sends it this history. */
 async function followed(told: unknown[]): Promise<unknown[]> {
   const mesh = {
     peer: 'a',
@@ -31,7 +31,7 @@ t.test("another node's events arrive as it tells them", async t => {
   t.same(await followed(entries(goodRun())), goodRun())
 })
 
-t.test('an event of a wrong shape is left out, and those after it are not', async t => {
+t.test('a malformed event is dropped, and later events are not', async t => {
   const resumed = { type: 'resumed', job: 'job-1' }
   const wrong = [
     { type: 'generation', job: 'job-1', generation: 2, reason: 'no members' },
@@ -43,7 +43,7 @@ t.test('an event of a wrong shape is left out, and those after it are not', asyn
   t.same(await followed(entries([...wrong, resumed])), [resumed])
 })
 
-t.test('a loss that diverged stays one, and text drives no terminal', async t => {
+t.test('a NaN loss stays NaN, and control characters are removed from text', async t => {
   const evaluation = { type: 'evaluation', job: 'job-1', epoch: 0, step: 1, loss: Number.NaN }
   t.same(await followed(entries([evaluation, { type: 'log', level: 'warn', message: 'a\u001b[2Jb', node: 'b' }])), [
     evaluation,
@@ -59,7 +59,7 @@ t.test("a job's end is told last, whoever's clock is ahead", async t => {
   t.same(await followed(entries([done, resumed])), [resumed, done])
 })
 
-/** Follows a job live that nodes b and c tell of as the test says: each time that one is asked, the next part. */
+/** Follows a job whose events come from nodes b and c. Each request to a node gets that node's next part. */
 function live(tell: Record<string, (() => AsyncGenerator<unknown> | unknown[])[]>) {
   let look = () => {}
   const mesh = {
@@ -85,7 +85,7 @@ function live(tell: Record<string, (() => AsyncGenerator<unknown> | unknown[])[]
 
 const log = (n: number, time: number, message = `${n}`) => ({ n, time, event: { type: 'log', level: 'info', message, node: 'b' } })
 
-t.test('a slow reader holds up several nodes, and then hears all of them to their end', async t => {
+t.test('a slow reader blocks several nodes, and then receives all of their events', async t => {
   const count = 8000
   let told = 0
   const tell = async function* () {
@@ -106,7 +106,7 @@ t.test('a slow reader holds up several nodes, and then hears all of them to thei
   t.equal(heard, 2 * count)
 })
 
-t.test('a node that counts on from an older number after a power cut is heard', async t => {
+t.test('events are not lost if a node continues from an older number after a power failure', async t => {
   const { job, events } = live({
     b: [() => [log(1, 10), log(2, 20), log(3, 30), null], () => [log(1, 10), log(2, 40, 'new'), null, log(3, 50, 'newer')]]
   })

@@ -16,7 +16,7 @@ async function past(journal: Journal): Promise<number[]> {
   return numbers
 }
 
-t.test('a reader gets the past, the mark where it ends, then what comes, in order, until the journal closes', async t => {
+t.test('a reader gets the history, a marker, and then new events in order until the journal closes', async t => {
   const journal = new Journal(join(folder, 'a.jsonl'))
   journal.add(event(0))
   journal.add(event(1))
@@ -51,7 +51,7 @@ t.test('a line without a version is read, and lines of a newer version are repor
   ])
 })
 
-t.test('a journal goes on after a restart, also behind a line that a crash cut short', async t => {
+t.test('a journal continues after a restart, even after a line that a crash truncated', async t => {
   const path = join(folder, 'b.jsonl')
   const before = new Journal(path)
   for (let i = 0; i < 3; i++) before.add(event(i))
@@ -65,13 +65,13 @@ t.test('a journal goes on after a restart, also behind a line that a crash cut s
   t.same(await past(new Journal(path)), [1, 2, 3, 4], 'the cut line swallows nothing that came after it')
 })
 
-t.test('a journal that cannot be written still serves who follows', async t => {
+t.test('a journal that cannot be written still serves its readers', async t => {
   const journal = new Journal('/proc/none/a.jsonl')
   journal.add(event(0))
   t.same(await past(journal), [1])
 })
 
-t.test('what cannot be written is told of once, and written when it can be', async t => {
+t.test('a write failure is logged once, and the events are written when that is possible again', async t => {
   const path = join(folder, 'full.jsonl')
   await mkdir(path)
   const warnings: string[] = []
@@ -88,7 +88,7 @@ t.test('what cannot be written is told of once, and written when it can be', asy
   t.same(await past(new Journal(path)), [1, 2, 3, 4])
 })
 
-t.test('a long journal is read piece by piece, across what was lost of it', async t => {
+t.test('a long journal is read in chunks, across gaps in the file', async t => {
   const path = join(folder, 'long.jsonl')
   const numbers = Array.from({ length: 4000 }, (_, i) => i + 1).filter(n => n !== 30 && n !== 3990)
   const told: JobEvent = { type: 'log', level: 'info', message: 'x'.repeat(3000), node: 'a' }
@@ -130,7 +130,7 @@ t.test('a large file is read again only when it has changed', async t => {
   t.not((await write('b', 1001)).cid, first.cid)
 })
 
-t.test('a file appears only with the content its id names', async t => {
+t.test('a file appears only if its content matches its id', async t => {
   async function* bytes(...parts: string[]) {
     for (const part of parts) yield new TextEncoder().encode(part)
   }

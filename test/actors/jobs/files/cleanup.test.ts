@@ -5,7 +5,7 @@ import t from 'tap'
 import { forgetOrphanedRegisters, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/jobs/files/cleanup.ts'
 import { jobOf, localJob } from '../../training/job/jobs.ts'
 
-t.test('all but the newest four checkpoints are removed once nobody has read them for a minute', async t => {
+t.test('all but the newest four checkpoints are removed once they have not been read for a minute', async t => {
   let now = 0
   const job = localJob(jobOf(), t.testdir())
   const old = new OldCheckpoints({ now: () => now, setTimer: () => () => {} })
@@ -44,7 +44,7 @@ t.test('all but the newest four checkpoints are removed once nobody has read the
   await job.journal.flush()
 })
 
-t.test('folders of jobs that nobody knows go when nothing has been written there for long', async t => {
+t.test('the folder of an unknown job is removed when it has not been modified for a long time', async t => {
   const names = ['known', 'unknown', 'written', 'recent', 'j1']
   const folder = t.testdir({ known: {}, unknown: {}, written: { 'events.jsonl': '' }, recent: {}, j1: {} })
   const job = localJob(jobOf(), folder)
@@ -62,14 +62,14 @@ t.test('folders of jobs that nobody knows go when nothing has been written there
   await job.journal.flush()
 })
 
-t.test('a job that has ended is one also where its folder takes no mark, as on a full disk', async t => {
+t.test('a job counts as ended even if the marker cannot be written, as on a full disk', async t => {
   const job = localJob(jobOf(), t.testdir({ j1: { ended: {} } }))
   job.result = { state: 'done', message: '', step: 6, samples: 6, finished: 0 }
   t.same(await markEnded(t.testdirName, () => job), [job])
   await job.journal.flush()
 })
 
-t.test('registers of what nobody knows go when they were there an hour before', async t => {
+t.test('registers of unknown jobs are removed after an hour', async t => {
   const keys = new Set(['actor/counter/x/1', 'job/j1/3', 'job/gone/2', 'junk'])
   let look = () => {}
   const setTimer = (_: number, callback: () => void) => {

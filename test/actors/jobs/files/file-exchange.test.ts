@@ -11,7 +11,7 @@ import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
 const name = 'checkpoints/00000001/manifest.json'
 
-t.test('of a job that has ended the newest checkpoint is offered alone', async t => {
+t.test('only the newest checkpoint of an ended job is offered', async t => {
   const [reader, holder] = await readerAndHolder(t)
   const names = [1, 2, 3].map(n => `checkpoints/${n}/manifest.json`)
   for (const name of names) {
@@ -26,7 +26,7 @@ t.test('of a job that has ended the newest checkpoint is offered alone', async t
   t.same(offered(), names.slice(2))
 })
 
-t.test('a file that its holder writes anew while it is asked for is the new one', async t => {
+t.test('a reader gets the new content of a file that its holder rewrites during the request', async t => {
   const [reader, holder] = await readerAndHolder(t)
   const write = async (text: string) => {
     mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
@@ -47,7 +47,7 @@ t.test('a file that its holder writes anew while it is asked for is the new one'
   await t.rejects(absent.next(), NotFoundError)
 })
 
-t.test('where a job goes on is known by manifests alone, of checkpoints whose tensors a live node holds', async t => {
+t.test('the resume point is read from manifests alone, among checkpoints whose tensors a live node holds', async t => {
   const [reader, holder] = await readerAndHolder(t)
   const names = (step: number) => ['state.safetensors', 'manifest.json'].map(file => `checkpoints/0000000${step}/${file}`)
   for (const step of [1, 2, 3]) {
@@ -89,7 +89,7 @@ t.test('a model is offered once another node has a copy of it', async t => {
   t.ok(existsSync(join(other.job.folder, 'model.onnx')))
 })
 
-t.test('who gives up a file that others wait for, too, takes it from nobody else', async t => {
+t.test('a reader that cancels a transfer does not fail other readers of the same file', async t => {
   const [reader, holder] = await readerAndHolder(t)
   mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
   writeFileSync(join(holder.job.folder, name), '{}')
@@ -111,7 +111,7 @@ t.test('who gives up a file that others wait for, too, takes it from nobody else
   t.equal(Buffer.from((await second).value!).toString(), '{}')
 })
 
-t.test('what a killed process wrote in part is removed when its job becomes known', async t => {
+t.test('partial files of a killed process are removed when their job becomes known', async t => {
   const [reader] = await readerAndHolder(t)
   const folder = join(reader.job.folder, 'checkpoints/00000001')
   mkdirSync(folder, { recursive: true })
@@ -133,7 +133,7 @@ async function readerAndHolder(t: Test): Promise<[Party, Party]> {
     t.teardown(async () => await job.journal.flush())
     return { job, mesh, files, folder }
   }) as [Party, Party]
-  // Not among the keepers of copies: one that is under way would be written into a folder that is being removed.
+  // The holder keeps no replicas, because a copy in progress could be written into a folder that is being removed.
   holder.mesh.alive = () => ['a']
   for (const stop of holder.files.start()) t.teardown(stop)
   return [reader, holder]

@@ -25,7 +25,7 @@ interface Trainer {
   rng: Rng
   speed: number
   dead: boolean
-  /** When it next answers, where its process is stopped in turns. */
+  /** When the trainer next answers, if its process is paused periodically. */
   awake?: (time: number) => number
   current: boolean
   completed: number[]
@@ -39,16 +39,16 @@ interface Happening {
   run(): void
 }
 
-/** Trainers of one job on a virtual clock; messages of a pair keep their order, some are lost where the test says so. */
+/** Simulates the trainers of one job. Messages between two trainers keep their order, and a test can drop some. */
 class World {
   readonly spec: LedgerSpec
   readonly rng: Rng
   readonly latency: number
   loss = 0
-  /** Whether a message gets from one to the other. */
+  /** Whether a message from one trainer reaches another. */
   linked: (from: string, to: string) => boolean = () => true
   readonly trainers = new Map<string, Trainer>()
-  /** Every range a trainer trained to the end. */
+  /** Every range that a trainer has finished. */
   readonly trained: string[] = []
   readonly started: string[] = []
   time = 0
@@ -101,7 +101,7 @@ class World {
     this.tell()
   }
 
-  /** Everyone learns, each some time later, who lives then. */
+  /** Notifies each trainer of the live trainers after a delay. */
   tell(): void {
     for (const { name } of this.alive) {
       this.at(this.rng.float() * 50 * this.latency, () => this.give(name, { type: 'peers', alive: this.alive.map(x => x.name) }))
@@ -189,7 +189,7 @@ class World {
     }
   }
 
-  /** Until every live trainer knows that all is done, and all know the same. */
+  /** Runs until all live trainers know that the job is done and have the same ledger. */
   finish(): void {
     this.run(() => this.alive.every(x => isFinished(x.state.ledger)))
     const digest = (x: Trainer) => JSON.stringify(x.state.ledger.epochs.map(e => e?.digest))
@@ -222,7 +222,7 @@ t.test('without faults every range is trained once, in every epoch, by trainers 
   }
 })
 
-t.test('trainers that join take part, and nothing is trained twice for it', async t => {
+t.test('joining trainers take part, and no range is trained twice because of them', async t => {
   for (let round = 0; round < 30; round++) {
     const rng = createRng(`${seed}/join/${round}`)
     const world = new World(spec, rng)
@@ -236,7 +236,7 @@ t.test('trainers that join take part, and nothing is trained twice for it', asyn
     }
     world.finish()
     t.same(world.figures().committed, exact)
-    // two that join in the same moment may not know of one another
+    // Two trainers that join at the same moment may not know of each other.
     t.ok(world.figures().duplicated <= (joiners - 1) * spec.rangeSize, `round ${round}: ${world.figures().duplicated}`)
     for (let i = 0; i < joiners; i++) t.ok(world.trainers.get(`t${n + i}`)!.state.ledger.names.includes(`t${n + i}`), 'a joiner trains')
   }
@@ -260,7 +260,7 @@ t.test('a trainer that joins late learns a ledger of many messages before it beg
   t.ok(world.trainers.get('t2')!.state.ledger.names.includes('t2'), 'it trains')
 })
 
-t.test('deaths lose nothing, and train twice at most what was in flight', async t => {
+t.test('deaths lose no range, and only ranges in flight are trained twice', async t => {
   for (let round = 0; round < 40; round++) {
     const rng = createRng(`${seed}/death/${round}`)
     const world = new World(spec, rng)
@@ -283,7 +283,7 @@ t.test('deaths lose nothing, and train twice at most what was in flight', async 
     t.same(committed, exact, `round ${round}`)
     if (world.loss === 0)
       t.ok(duplicated <= (deaths + 5) * 3 * spec.rangeSize, `round ${round}: ${deaths} deaths, ${duplicated} duplicated`)
-    // with nobody's news lost the ledger tells exactly what was trained
+    // If no message is lost, the ledger records exactly what was trained.
     if (deaths === 0) {
       const lengths = world.trained.reduce((sum, key) => sum + (key.endsWith('/100') ? 3 : 10), 0)
       t.equal(lengths, exact.length * spec.samples + duplicated)
@@ -291,19 +291,19 @@ t.test('deaths lose nothing, and train twice at most what was in flight', async 
   }
 })
 
-t.test('one that leaves frees what it was at', async t => {
+t.test('a trainer that leaves releases its current range', async t => {
   const world = new World(spec, createRng(`${seed}/leave`))
   world.found(3)
   world.run(() => world.time >= 200)
   world.give('t1', { type: 'leave' })
-  // what it said last is on its way
+  // Its last message is still in flight.
   world.run(() => world.time >= 240)
   world.kill('t1')
   world.finish()
   t.same(world.figures(), { committed: exact, duplicated: 0 })
 })
 
-t.test('both sides of a partition go on, and reconcile what they trained twice', async t => {
+t.test('both sides of a partition continue, and reconcile what they trained twice', async t => {
   const world = new World(spec, createRng(`${seed}/partition`))
   world.found(4)
   const side = (name: string) => name < 't2'
@@ -323,21 +323,21 @@ t.test('both sides of a partition go on, and reconcile what they trained twice',
   t.equal(lengths, spec.epochs * spec.samples + duplicated)
 })
 
-t.test('a straggler holds nobody up: the others train what it has left', async t => {
+t.test('a straggler delays no other trainer, and the others train its remaining ranges', async t => {
   const world = new World({ ...spec, epochs: 1, samples: 4000 }, createRng(`${seed}/straggler`))
   world.found(8, i => (i === 0 ? 5 : 1))
   world.finish()
   t.equal(world.figures().duplicated, 0)
-  // 400 ranges of 20 ms over 7.2 trainers, and at worst one of the straggler's ranges at the end
+  // The bound is 400 ranges of 20 ms over 7.2 trainers, plus one of the straggler's ranges at the end.
   const ideal = (400 * 20) / 7.2
   const end = Math.max(...world.alive.map(x => x.finishedAt!))
   t.ok(end < 1.15 * ideal + 120, `ideal ${ideal}, took ${end}`)
 })
 
-t.test('an owner that answers late holds nobody up either', async t => {
+t.test('an owner that answers late delays no other trainer', async t => {
   const world = new World({ ...spec, epochs: 1, samples: 4000 }, createRng(`${seed}/late`))
   world.found(2, i => (i === 0 ? 5 : 1))
-  // its process is stopped for four fifths of every 100 ms, and a range takes the other trainer 20
+  // Its process is paused for 80 of every 100 ms, and the other trainer needs 20 ms per range.
   world.trainers.get('t0')!.awake = time => (time % 100 < 20 ? time : Math.ceil(time / 100) * 100)
   world.finish()
   t.equal(world.figures().duplicated, 0)
@@ -346,7 +346,7 @@ t.test('an owner that answers late holds nobody up either', async t => {
   t.ok(end < 1.1 * ideal + 120, `ideal ${ideal}, took ${end}`)
 })
 
-t.test('lost messages delay nothing for good', async t => {
+t.test('lost messages cause only temporary delays', async t => {
   for (let round = 0; round < 10; round++) {
     const world = new World(spec, createRng(`${seed}/loss/${round}`))
     world.loss = 0.3
@@ -356,7 +356,7 @@ t.test('lost messages delay nothing for good', async t => {
   }
 })
 
-t.test('a job goes on from a checkpoint of its ledger', async t => {
+t.test('a job resumes from a checkpoint of its ledger', async t => {
   const first = new World(spec, createRng(`${seed}/checkpoint`))
   first.found(3)
   first.run(() => first.time >= 600)
@@ -373,7 +373,7 @@ t.test('a job goes on from a checkpoint of its ledger', async t => {
   )
 })
 
-t.test('bytes that no trainer sends change nothing that counts', async t => {
+t.test('malformed messages do not change the counts', async t => {
   const rng = createRng(`${seed}/hostile`)
   const state = createLedgerCore('a', spec)
   const env = { now: 0, random: rng }

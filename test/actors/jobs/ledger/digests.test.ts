@@ -8,7 +8,7 @@ import { createRng } from '../../../../common/index.ts'
 
 const spec = { job: 'j', samples: 300_000, rangeSize: 1, epochs: 2 }
 
-/** What `to` is told after its digests came to `from`; in bytes. */
+/** Returns how many bytes `from` sends to `to` in reply to its digests. */
 function exchange(from: Ledger, to: Ledger): number {
   const asked = encodeMessage({ type: 'digest', claim: { seq: 1, at: [] }, reply: false, digests: digestsOf(to) })
   const heard = decodeMessage(asked, from)
@@ -22,7 +22,7 @@ function exchange(from: Ledger, to: Ledger): number {
   return bytes
 }
 
-t.test('of a long epoch only those parts are told in which another lacks something', t => {
+t.test('only the sections of a long epoch in which a peer is missing something are sent', t => {
   const [a, b] = [createLedger(spec), createLedger(spec)]
   const rng = createRng('digests')
   for (let range = 0; range < 200_000; range++) {
@@ -43,7 +43,7 @@ t.test('of a long epoch only those parts are told in which another lacks somethi
   t.end()
 })
 
-t.test('whoever has nothing is told all, whatever the length of an epoch', t => {
+t.test('a peer with an empty ledger gets everything, whatever the length of an epoch', t => {
   for (const samples of [1, 1024, 1025, 300_000]) {
     const [a, b] = [createLedger({ ...spec, samples }), createLedger({ ...spec, samples })]
     for (let range = 0; range < samples; range++) commit(a, 0, range, 'a')

@@ -35,7 +35,7 @@ function merged(...parts: Ledger[]): Ledger {
   return ledger
 }
 
-/** All that can be asked of a ledger, apart from the order in which it learnt it. */
+/** Returns everything that can be observed of a ledger, except for the order in which it learned it. */
 function contents(ledger: Ledger) {
   return Array.from({ length: spec.epochs }, (_, epoch) => ({
     ...sampleCounts(ledger, epoch),
@@ -78,7 +78,7 @@ t.test('every sample counts once, and what is trained again is duplicated', asyn
   t.ok(isFinished(ledger))
 })
 
-t.test('a checkpoint says how often each range was trained, and not by whom', async t => {
+t.test('a checkpoint records how often each range was trained, but not by which trainer', async t => {
   const ledger = createLedger(spec)
   for (let range = 0; range < ledger.ranges; range++)
     for (const name of names.slice(0, 1 + (range % 3))) commit(ledger, 1, range, `${name}${range}`)
@@ -88,7 +88,7 @@ t.test('a checkpoint says how often each range was trained, and not by whom', as
   t.ok(bytes.length < encodeLedger(ledger).length)
 })
 
-t.test('a run that cuts its epochs otherwise goes on from those that are whole', async t => {
+t.test('a run with another range size resumes from the complete epochs', async t => {
   const ledger = createLedger(spec)
   for (let range = 0; range < ledger.ranges; range++) commit(ledger, 0, range, 'a')
   commit(ledger, 1, 3, 'b')
@@ -105,7 +105,7 @@ t.test('a run that cuts its epochs otherwise goes on from those that are whole',
   t.throws(() => resumeLedger({ ...spec, epochs: 1 }, { epoch: 2 }), { name: 'InvalidParametersError' })
 })
 
-t.test('sparse, dense and mixed sets come back from bytes, and take few of them', async t => {
+t.test('sparse, dense and mixed sets survive encoding and are compact', async t => {
   const rng = createRng(seed)
   for (const kind of ['one trainer', 'two at random', 'fifty at random', 'halves', 'sparse']) {
     const big = { job: 'j', samples: 200_000, rangeSize: 2, epochs: 1 }
@@ -160,7 +160,7 @@ t.test('bytes of a hostile peer are refused or harmless', async t => {
   t.ok(refused > 100)
 })
 
-t.test('specifications that make no sense are refused by name', async t => {
+t.test('an invalid specification is refused with the name of the field', async t => {
   t.throws(() => createLedger({ ...spec, samples: 0 }), { name: 'InvalidParametersError', message: /samples/ })
   t.throws(() => createLedger({ ...spec, rangeSize: 0.5 }), { name: 'InvalidParametersError', message: /rangeSize/ })
   t.throws(() => createLedger({ ...spec, epochs: Number.NaN }), { name: 'InvalidParametersError', message: /epochs/ })

@@ -7,7 +7,7 @@ import { freshAccount, holderOf } from '../../../../actors/jobs/queue/types.ts'
 import { silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
-t.test('a job that its actor knows to have ended is not trained again: its end is told anew', async t => {
+t.test('a job whose actor knows that it has ended is not trained again, and its result is published again', async t => {
   const job = localJob(jobOf(), t.testdir())
   job.coordinator = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
   const result = ended('done', '')
@@ -23,7 +23,7 @@ t.test('a job that its actor knows to have ended is not trained again: its end i
   t.same(await told.promise, [job, result])
 })
 
-t.test('devices whose trainers a coordinator does not know yet stay the job’s; those it has let go of do not', async t => {
+t.test('a job keeps the devices whose trainers its coordinator does not know yet, but not those that it has released', async t => {
   const job = localJob(jobOf({ trainers: 'all' }), t.testdir())
   const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }], held: { 'cpu:0': holderOf(job.record.job) } }
   const share = (trainers: unknown[] | undefined) => {
@@ -38,7 +38,7 @@ t.test('devices whose trainers a coordinator does not know yet stay the job’s;
   t.same(share([]), [])
 })
 
-/** A node of four devices, and jobs whose crews it hosts: each with the devices that it holds. */
+/** Creates a node with four devices that coordinates these jobs. Each job is given with the devices that it holds. */
 function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]][]) {
   const held: Record<string, string> = {}
   const jobs = given.map(([spec, devices], i) => {
@@ -59,13 +59,13 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
   return { jobs, shares: () => jobs.map(job => shareOf(job).sort()) }
 }
 
-t.test('a job that gives a device up for another does not take a free one while its trainer ends', async t => {
+t.test('a job that releases a device for another job does not take a free one while its trainer exits', async t => {
   const { jobs, shares } = nodeOf(t.testdir(), [{ trainers: { min: 2, max: 3 } }, [0, 1, 2]], [{ trainers: 2 }, []])
   jobs[0]!.coordinator!.usage.slots.pop()
   t.same(shares().map(String), ['0,1', '2,3'])
 })
 
-t.test('one job gives way to an urgent one, and the other stays where it is, also while the first one’s trainers end', async t => {
+t.test("one job yields to an urgent job and the other keeps its devices, also while the first one's trainers exit", async t => {
   const folder = t.testdir()
   for (const first of [0, 2]) {
     for (const ending of [false, true]) {

@@ -5,9 +5,9 @@ import { priorityOf } from '../../../../actors/jobs/queue/rank-core.ts'
 import { freshAccount, type QueuedJob, type QueueSlot } from '../../../../actors/jobs/queue/types.ts'
 import type { Rng } from '../../../../common/index.ts'
 
-/** Between two steps of the queue's small world, ms. */
+/** The milliseconds between two steps of the simulated queue. */
 export const STEP = 1000
-/** Steps between two bookings. */
+/** The number of steps between two usage reports. */
 const BOOKING = 5
 
 export function jobOf(job: string, overrides: Partial<QueuedJob> = {}): QueuedJob {
@@ -21,7 +21,7 @@ export function slotsOf(labels: Record<string, string>[], perNode = 1): QueueSlo
   )
 }
 
-/** The same place with a GPU in it. */
+/** Returns the same slot with a GPU as its device. */
 export function gpuOf({ node, device, ...slot }: QueueSlot): QueueSlot {
   const gpu = device.replace('cpu', 'gpu')
   return { ...slot, node, device: gpu, name: `${node}/${gpu}` }
@@ -32,7 +32,7 @@ interface Running {
   books: Ledgered
   counted: number
   held: Set<string>
-  /** Device-ms until it is over. */
+  /** The device-milliseconds that the job needs to finish. */
   work: number
   waitingSince: number
 }

@@ -14,7 +14,7 @@ import { gpuOf, jobOf, QueueMesh, STEP, slotsOf } from './mesh.ts'
 const seed = Number(process.env['SEED'] ?? 1)
 t.comment(`SEED=${seed}`)
 
-t.test('whatever the view: no slot is given twice, each serves its job, and a job gets what it needs or nothing', async t => {
+t.test('in any view, no slot is allocated twice, each slot suits its job, and a job gets its minimum or nothing', async t => {
   for (let round = 0; round < 400; round++) {
     const random = createRng(`${seed}/views/${round}`)
     const labels = Array.from({ length: 1 + random.int(8) }, () => ({ gpu: `g${random.int(3)}`, region: `r${random.int(2)}` }))
@@ -51,7 +51,7 @@ t.test('whatever the view: no slot is given twice, each serves its job, and a jo
       if (!got.every(slot => could.some(s => s.name === slot))) t.fail(`${say}: a slot does not serve ${job.job}`)
       if ((got.length === 0) !== (waits !== undefined)) t.fail(`${say}: ${job.job} is not said to wait`)
       if (runnable !== there.length >= need) t.fail(`${say}: ${job.job} is runnable or not`)
-      // Whoever waits although enough is left waits for one that is before it.
+      // A job that waits although enough devices are left must be waiting for a job that ranks before it.
       const left = could.filter(s => ![...made.jobs.values()].some(a => a.slots.includes(s.name)))
       if (
         got.length === 0 &&
@@ -70,7 +70,7 @@ t.test('whatever the view: no slot is given twice, each serves its job, and a jo
   t.pass()
 })
 
-t.test('two equal jobs use the same device time, elastic or not, also where their crews see the mesh late', async t => {
+t.test('two equal jobs use the same device time, elastic or not, even if their coordinators have outdated views', async t => {
   for (const [min, max, count] of [
     [1, 4, 4],
     [1, 5, 5],
@@ -88,7 +88,7 @@ t.test('two equal jobs use the same device time, elastic or not, also where thei
       for (let i = 0; i < steps; i++) mesh.step()
       const difference = Math.abs(mesh.used('a') - before - mesh.used('b'))
       const total = mesh.used('a') - before + mesh.used('b')
-      // One is ahead by a turn of all devices at the most, and what booking and news take; the other then catches up.
+      // One job leads by at most one time slice of all devices, plus the delay of usage reports. The other then catches up.
       const bound = 30_000 * count + 10 * STEP * count * (lag + 1)
       t.ok(difference <= bound, `${min}..${max} of ${count}, lag ${lag}: ${difference} device-ms apart, at most ${bound}`)
       t.ok(total >= 0.85 * steps * STEP * count, `and ${Math.round((100 * total) / (steps * STEP * count))} % of the time is used`)
@@ -96,7 +96,7 @@ t.test('two equal jobs use the same device time, elastic or not, also where thei
   }
 })
 
-t.test('the lowest priority has its turn, however many of the highest come', async t => {
+t.test('the lowest priority gets its turn, however many jobs of the highest priority arrive', async t => {
   const mesh = new QueueMesh(slotsOf([{}], 2), createRng(`${seed}/starve`), 1)
   mesh.submit('low', { priority: 0, min: 2, max: 2 })
   const bound = (MAX_PRIORITY + 1) * AGING_INTERVAL_MS + 10 * 60_000
@@ -109,7 +109,7 @@ t.test('the lowest priority has its turn, however many of the highest come', asy
   t.ok(mesh.used('low') >= 60_000, `it has used ${mesh.used('low')} device-ms`)
 })
 
-t.test('a higher priority goes first: an elastic job is shrunk for it, one that is not gives way and comes back', async t => {
+t.test('a higher priority goes first: an elastic job shrinks for it, and a fixed one is preempted and resumes', async t => {
   const mesh = new QueueMesh(slotsOf([{}], 4), createRng(seed))
   mesh.submit('elastic', { min: 1, max: 4 })
   for (let i = 0; i < 5; i++) mesh.step()
@@ -131,7 +131,7 @@ t.test('a higher priority goes first: an elastic job is shrunk for it, one that 
   t.match(rigid.jobs.get('rigid')?.books.account, { preempted: 1, turns: 2 })
 })
 
-t.test('jobs that end, in random numbers, sizes, labels and priorities: all are over in the end, and no slot ever had two', async t => {
+t.test('jobs of random sizes, labels and priorities all finish, and no slot ever has two jobs', async t => {
   for (let round = 0; round < 12; round++) {
     const random = createRng(`${seed}/drain/${round}`)
     const slots = slotsOf(
@@ -157,25 +157,22 @@ t.test('jobs that end, in random numbers, sizes, labels and priorities: all are 
   t.pass()
 })
 
-t.test(
-  'a job that needs a label has the one device with it, since another can do without; what nobody has it waits for and says so',
-  async t => {
-    const slots = slotsOf([{ gpu: 'h200' }, {}])
-    const mesh = new QueueMesh(slots, createRng(seed))
-    mesh.submit('any')
-    for (let i = 0; i < 3; i++) mesh.step()
-    mesh.jobs.get('any')!.held.clear()
-    mesh.jobs.get('any')!.held.add('n0/cpu:0')
-    mesh.submit('picky', { where: { gpu: 'h200' } })
-    for (let i = 0; i < 5; i++) mesh.step()
-    t.same([...mesh.jobs.get('picky')!.held], ['n0/cpu:0'])
-    t.same([...mesh.jobs.get('any')!.held], ['n1/cpu:0'])
-    const none = plan([jobOf('x', { where: { gpu: 'b300' }, min: 2 })], slots, 0).jobs.get('x')
-    t.match(none, { slots: [], runnable: false, waits: 'waits for 2 devices with gpu=b300: this mesh has 0 that could run it' })
-  }
-)
+t.test('a job that needs a label gets the only device that has it, and a job whose label no node has explains why it waits', async t => {
+  const slots = slotsOf([{ gpu: 'h200' }, {}])
+  const mesh = new QueueMesh(slots, createRng(seed))
+  mesh.submit('any')
+  for (let i = 0; i < 3; i++) mesh.step()
+  mesh.jobs.get('any')!.held.clear()
+  mesh.jobs.get('any')!.held.add('n0/cpu:0')
+  mesh.submit('picky', { where: { gpu: 'h200' } })
+  for (let i = 0; i < 5; i++) mesh.step()
+  t.same([...mesh.jobs.get('picky')!.held], ['n0/cpu:0'])
+  t.same([...mesh.jobs.get('any')!.held], ['n1/cpu:0'])
+  const none = plan([jobOf('x', { where: { gpu: 'b300' }, min: 2 })], slots, 0).jobs.get('x')
+  t.match(none, { slots: [], runnable: false, waits: 'waits for 2 devices with gpu=b300: this mesh has 0 that could run it' })
+})
 
-t.test('where the mesh has GPUs enough for a job no CPU sets their pace', async t => {
+t.test('a job gets no CPUs if the mesh has enough GPUs for it', async t => {
   const [cpu, ...others] = slotsOf([{}, {}, {}])
   const slots = [cpu!, ...others.map(gpuOf)]
   const given = (min: number, where = {}) =>
@@ -197,7 +194,7 @@ t.test('where the mesh has GPUs enough for a job no CPU sets their pace', async 
   )
 })
 
-t.test('a job that cannot run saves up no share; a report that comes twice is booked once', async t => {
+t.test('a blocked job earns no credit, and a repeated usage report counts once', async t => {
   const usage = { crew: 'a', counted: 500, phase: 'waiting', granted: 0, floor: 7000, begun: false, unfit: [] } as const
   const first = book({ account: freshAccount(0), last: { crew: '', counted: 0 } }, { ...usage, unfit: [], counted: 0 }, 10)
   t.match(first.account, { tag: 7000, phase: 'waiting', since: 10 })
@@ -208,7 +205,7 @@ t.test('a job that cannot run saves up no share; a report that comes twice is bo
   t.match(elsewhere.account, { tag: 7600, used: 600, preempted: 1, since: 40 })
 })
 
-t.test('what comes after a job: it waits, begins, or never can; a round of jobs is found', async t => {
+t.test('a job with dependencies waits, starts or is skipped, and a cycle is detected', async t => {
   const exits: Record<string, Exit | 'running'> = { ok: 'done', bad: 'failed', cut: 'stopped', on: 'running' }
   const ready = (...after: After[]) => readinessOf(after, job => exits[job])
   t.match(ready(), { state: 'ready' })
@@ -224,30 +221,27 @@ t.test('what comes after a job: it waits, begins, or never can; a round of jobs 
   t.same(cycleFrom('d', after), ['d', 'e', 'f'])
 })
 
-t.test(
-  'a job that the mesh has no devices for is refused with what there is; a job before it must be known, and end as it has to',
-  async t => {
-    const spec = (overrides: Partial<JobSpec>) => recordOf({ trainers: 2, ...overrides }).spec
-    const slots = slotsOf([{ gpu: 'h200' }, { gpu: 'h200', region: 'eu' }, {}])
-    checkEnoughDevices(spec({ where: { gpu: 'h200' } }), slots, 3)
-    checkEnoughDevices(spec({ trainers: 'all', where: { region: 'eu' } }), slots, 3)
-    const refused = (overrides: Partial<JobSpec>, message: RegExp) =>
-      t.throws(() => checkEnoughDevices(spec(overrides), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
-    refused(
-      { where: { gpu: 'b300' } },
-      /^--where gpu=b300: no device is on a node with gpu=b300; available labels: gpu=h200, region=eu; pass --wait to wait for one$/
-    )
-    refused({ where: { region: 'eu' } }, /^2 trainers need as many devices with region=eu: this mesh of 3 nodes has 1, 1 too few; /)
-    refused({ trainers: { min: 4, max: 9 } }, /^4 trainers need as many devices: this mesh of 3 nodes has 3, 1 too few; /)
-    const failed = { record: { job: 'j-1', spec: { name: 'first' } }, result: { state: 'failed' } } as unknown as LocalJob
-    const jobs = new Map([['j-1', failed]])
-    t.same(resolveAfter([{ job: 'first', exit: 'any' }], jobs), [{ job: 'j-1', exit: 'any' }])
-    const after = (job: string) => () => resolveAfter([{ job, exit: 'done' }], jobs)
-    t.throws(after('first'), { name: 'InvalidParametersError', message: /job j-1 has already ended \(failed\).*--after first:any/ })
-    t.throws(after('nobody'), {
-      name: 'InvalidParametersError',
-      exitCode: 2,
-      message: '--after nobody: no job is named nobody; known: j-1'
-    })
-  }
-)
+t.test('a job is refused if the mesh lacks its devices, or if a dependency is unknown or has ended in the wrong state', async t => {
+  const spec = (overrides: Partial<JobSpec>) => recordOf({ trainers: 2, ...overrides }).spec
+  const slots = slotsOf([{ gpu: 'h200' }, { gpu: 'h200', region: 'eu' }, {}])
+  checkEnoughDevices(spec({ where: { gpu: 'h200' } }), slots, 3)
+  checkEnoughDevices(spec({ trainers: 'all', where: { region: 'eu' } }), slots, 3)
+  const refused = (overrides: Partial<JobSpec>, message: RegExp) =>
+    t.throws(() => checkEnoughDevices(spec(overrides), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
+  refused(
+    { where: { gpu: 'b300' } },
+    /^--where gpu=b300: no device is on a node with gpu=b300; available labels: gpu=h200, region=eu; pass --wait to wait for one$/
+  )
+  refused({ where: { region: 'eu' } }, /^2 trainers need as many devices with region=eu: this mesh of 3 nodes has 1, 1 too few; /)
+  refused({ trainers: { min: 4, max: 9 } }, /^4 trainers need as many devices: this mesh of 3 nodes has 3, 1 too few; /)
+  const failed = { record: { job: 'j-1', spec: { name: 'first' } }, result: { state: 'failed' } } as unknown as LocalJob
+  const jobs = new Map([['j-1', failed]])
+  t.same(resolveAfter([{ job: 'first', exit: 'any' }], jobs), [{ job: 'j-1', exit: 'any' }])
+  const after = (job: string) => () => resolveAfter([{ job, exit: 'done' }], jobs)
+  t.throws(after('first'), { name: 'InvalidParametersError', message: /job j-1 has already ended \(failed\).*--after first:any/ })
+  t.throws(after('nobody'), {
+    name: 'InvalidParametersError',
+    exitCode: 2,
+    message: '--after nobody: no job is named nobody; known: j-1'
+  })
+})
