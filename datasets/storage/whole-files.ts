@@ -4,7 +4,6 @@ import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { TooLargeError } from '../../common/index.ts'
-import { bytes } from '../../common/text/index.ts'
 import { throwIfAborted } from '../pace.ts'
 import type { BlockCache } from './block-cache.ts'
 import { acquireHostLock } from './host-lock.ts'
@@ -55,8 +54,8 @@ export class WholeFiles {
     const needed = (this.totalBytes + file.size) / MAX_CACHE_FRACTION
     if (needed > this.cache.limit)
       throw new TooLargeError(
-        `${file.displayName} must be downloaded whole, which needs a cache of at least ${bytes(needed)}, but the limit is ` +
-          `${bytes(this.cache.limit)}; raise GRADMESH_CACHE_SIZE`
+        `${file.displayName} must be downloaded whole, which needs a cache of at least ${Math.ceil(needed / 1e6)} MB, but the limit is ` +
+          `${Math.floor(this.cache.limit / 1e6)} MB; raise GRADMESH_CACHE_SIZE`
       )
     const creating = this.create(file, key, download)
     this.paths.set(key, creating)
