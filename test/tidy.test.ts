@@ -14,7 +14,7 @@ const modules: Record<string, string[]> = {
   'common/text': [],
   native: ['common'],
   models: ['common'],
-  datasets: ['common', 'native'],
+  datasets: ['common', 'common/text', 'native'],
   mesh: ['common', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],

@@ -2,7 +2,7 @@ import { encode } from 'cborg'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
-import { type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
+import { FRESH_START, type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
@@ -77,7 +77,7 @@ export class JobCompletion {
         .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
       return { step: progress.step, samples, loss, accuracy }
     } catch {
-      const resume = job.group?.resume ?? { step: 0, epoch: 0, position: 0 }
+      const resume = job.group?.resume ?? FRESH_START
       return { step: resume.step, samples: samplesOf(resume, job.outline.epochSize) }
     }
   }

@@ -8,6 +8,7 @@ import { nodesSupporting } from '../compatibility.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import {
   type Complaint,
+  FRESH_START,
   type GroupMember,
   type GroupRecord,
   generationKey,
@@ -72,7 +73,7 @@ export class JobCoordinator implements LocalCoordinator {
   /** How long the trainers of this time slice have been starting, in milliseconds. */
   #starting = 0
   /** The job's progress when it last released its devices. */
-  #stopped: Progress = { step: 0, epoch: 0, position: 0 }
+  #stopped: Progress = FRESH_START
   #countedAt: number
 
   constructor(job: LocalJob, node: CoordinatorComponents) {
