@@ -1,11 +1,12 @@
 import { Command, CommanderError } from 'commander'
-import { version } from '../actors/training/node/version.ts'
+import { version } from '../actors/jobs/version.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { stateBase } from '../mesh/state/index.ts'
 import { calledAs } from './called-as.ts'
 import { actorsCommand } from './commands/actors.ts'
 import { callCommand } from './commands/call.ts'
 import { compareCommand } from './commands/compare.ts'
+import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { doctorCommand } from './commands/doctor.ts'
 import { eraseCommand } from './commands/erase.ts'
@@ -58,6 +59,7 @@ const commands = [
   revokeCommand,
   recoverCommand,
   compareCommand,
+  dataCommand,
   modelCommand,
   simulateCommand,
   doctorCommand

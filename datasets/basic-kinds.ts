@@ -89,8 +89,6 @@ const decodedInAdvance = new Map<string, BasicKind>([
   ['lmdb', { parameters: {}, open: (uri, options) => openLmdbFolder(formatUri(uri), uri.path!, options) }]
 ])
 
-export const builtInNames: string[] = [...builtIn.keys()]
-
 /** Returns whether a URI names a built-in dataset with no options that make reading a batch take time. */
 export function isPlainBuiltIn({ prefix, location, options }: UriParts): boolean {
   const kind = prefix === undefined ? builtIn.get(location) : undefined

@@ -1,4 +1,4 @@
-import { builtInNames, openBasic } from './basic-kinds.ts'
+import { openBasic } from './basic-kinds.ts'
 import { orderOf } from './block-order.ts'
 import { blockingRead } from './loader/background.ts'
 import type { SplitName } from './loader/messages.ts'
@@ -7,10 +7,10 @@ import { throwIfAborted } from './pace.ts'
 import { openRecords } from './records/open-records.ts'
 import type { RecordDataset } from './records/record-dataset.ts'
 import type { Dataset, OpenOptions, Split } from './types.ts'
-import { parseUri } from './uri.ts'
+import { BUILT_IN_NAMES, parseUri } from './uri.ts'
 
 /** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
-export const datasetNames: string[] = [...builtInNames, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
+export const datasetNames: string[] = [...BUILT_IN_NAMES, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
 
 /** Closes the datasets that a program has dropped without closing them. */
 const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {

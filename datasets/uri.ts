@@ -20,6 +20,9 @@ export interface DatasetUri {
   parameters: Map<string, number>
 }
 
+/** The datasets that are named without a path. */
+export const BUILT_IN_NAMES: readonly string[] = ['digits', 'shapes32', 'fables', 'fashion-mnist']
+
 const MAX_URI_LENGTH = 4096
 /** A prefix has at least two letters and is not followed by `//`, which would make it the scheme of a URL. */
 const PREFIX = /^([a-z][a-z0-9-]+):(?!\/\/)/

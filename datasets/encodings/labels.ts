@@ -79,5 +79,8 @@ export function createLabelEncoder(fields: string[], settings: LabelSettings): L
 
 function whyInvalid(value: number | string, { kind, classes }: LabelSettings): string {
   if (Number.isNaN(value)) return 'the label is missing'
+  if (typeof value === 'string' && kind === 'index') {
+    return `the label '${printable(value)}' is not a number like the others (--data-option categorical=COLUMN makes it a class)`
+  }
   return `the label '${printable(String(value))}' is not ${kind === 'target' ? 'a finite number' : `one of the ${classes} classes`}`
 }

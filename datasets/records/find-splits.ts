@@ -3,7 +3,7 @@ import { formats } from '../formats/index.ts'
 import type { Format, IndexContext, SplitIndex } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { DataStorage, Listing } from '../storage/index.ts'
-import { parseUri, type UriParts } from '../uri.ts'
+import { BUILT_IN_NAMES, parseUri, type UriParts } from '../uri.ts'
 
 /** Files, and the name of their format if the user gave it. */
 export interface Source {
@@ -34,15 +34,8 @@ export function formatNamed(name: string): Format {
 /**
  * Lists the files of the training data and, if it is given separately, of the test data. A path with a comma that does not exist as a whole
  * names the two splits.
- *
- * @param builtIn - the names of the built-in datasets, which a missing path may be a misspelling of
  */
-export async function listSources(
-  uri: UriParts,
-  options: UriOptions,
-  storage: DataStorage,
-  { builtIn, signal }: { builtIn: string[]; signal?: AbortSignal | undefined }
-): Promise<Source[]> {
+export async function listSources(uri: UriParts, options: UriOptions, storage: DataStorage, signal?: AbortSignal): Promise<Source[]> {
   const list = async ({ prefix, location }: Omit<UriParts, 'options'>): Promise<Source> => {
     if (prefix === undefined || formats.some(format => format.name === prefix))
       return { prefix, listing: await storage.list(location, { signal }) }
@@ -64,10 +57,10 @@ export async function listSources(
       options.imply('test-data', parts[1]!)
       return [await list({ ...uri, location: parts[0]! }), await list({ ...uri, location: parts[1]! })]
     }
-    const known = uri.prefix === undefined ? builtIn : formats.map(format => format.name)
+    const known = uri.prefix === undefined ? BUILT_IN_NAMES : formats.map(format => format.name)
     const name = uri.prefix ?? uri.location
     if (known.includes(name) || !/^[\w-]+$/.test(name)) throw error
-    const advice = nearest(name, known) || `; give a path or URL, or one of ${builtIn.join(', ')}`
+    const advice = nearest(name, known) || `; give a path or URL, or one of ${BUILT_IN_NAMES.join(', ')}`
     throw new NotFoundError(`unknown dataset '${printable(name)}': there is no such file or folder${advice}`, { cause: error })
   }
 }

@@ -1,4 +1,3 @@
-import { builtInNames } from '../basic-kinds.ts'
 import { UriOptions } from '../options.ts'
 import { createStorage } from '../storage/index.ts'
 import type { OpenOptions } from '../types.ts'
@@ -15,7 +14,7 @@ export async function openRecords(uri: UriParts, options: OpenOptions): Promise<
   const given = new UriOptions(uri.options, text)
   const storage = createStorage(options)
   try {
-    const sources = await listSources(uri, given, storage, { builtIn: builtInNames, signal })
+    const sources = await listSources(uri, given, storage, signal)
     const derive = () => planDataset(uri, sources, storage, given, options)
     // The manifest of shared data must list every file that planning reads, so the plan cannot come from the cache.
     const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, [text, model], sources, derive))

@@ -67,7 +67,7 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     return { kind: 'target', classes: sampleSize(stored), shape: flat(sampleSize(stored)) }
   }
 
-  const summary = await summarize(field.name, splits, context)
+  const summary = await summarize(field, splits, context)
   const name = `'${printable(field.name)}'`
   if (summary.values === 0) throw new MalformedError(`every label in ${name} is missing; choose another column with --label`)
   const size = summary.sizes[1]
@@ -151,11 +151,12 @@ function checkIndices(field: string, { min, max, negative, values, distinct, siz
   if (negative > 0) context.note(`${negative} of ${values} labels in ${field} are negative, so they count for neither loss nor accuracy`)
 }
 
-async function summarize(field: string, splits: SelectedRecords[], { onProgress }: IndexContext): Promise<LabelSummary> {
+async function summarize({ name: field, type }: Field, splits: SelectedRecords[], { onProgress }: IndexContext): Promise<LabelSummary> {
   const [min, max] = [Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY]
   const summary: LabelSummary = { values: 0, distinct: new Set(), min, max, negative: 0, whole: true, oneHot: true, sizes: [min, 0] }
   const add = (value: number | string): void => {
-    if (Number.isNaN(value)) return
+    // A stray word among numbers is reported later, as a bad record.
+    if (Number.isNaN(value) || (typeof value === 'string' && type !== 'string')) return
     summary.values++
     if (summary.distinct.size <= MAX_NAMES) summary.distinct.add(value)
     if (typeof value === 'string') return

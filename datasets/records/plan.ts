@@ -81,6 +81,12 @@ export async function planDataset(
   const { count, fields } = found.train.index
   if (count === 0) throw badRecordsError(bad) ?? new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
+  const chosen = chooseFields(fields, name, context)
+  const unlabelled = chosen.labels.some(label => found.test?.index.fields.every(field => field.name !== label.name))
+  if (unlabelled && sources.length === 1) {
+    notes.add(`${found.test!.index.files[0]?.displayName} has no labels, so it is not used as the test split`)
+    delete found.test
+  }
   const held = rule === undefined ? undefined : holdOut(count, rule, name)
   if (held !== undefined && found.test !== undefined && 'fraction' in rule!) {
     notes.add(`--test-fraction replaces the ${found.test.index.count} test samples that ${name} has`)
@@ -91,7 +97,6 @@ export async function planDataset(
       ? { ...found.test, selection: selectAll(found.test.index.count) }
       : { ...found.train, selection: held?.test ?? { count: 0, ids: new Uint32Array(0), except: false } }
 
-  const chosen = chooseFields(fields, name, context)
   const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
   checkTestFields(used, test.index)
   const labels = chosen.labels.map(field => mergeClasses(field, test))
