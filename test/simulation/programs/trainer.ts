@@ -1,165 +1,226 @@
 import type { GroupRecord } from '../../../actors/jobs/records.ts'
+import { type Generation, Generations, type ReplicaState } from '../../../actors/training/trainer/generations-core.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
 
 export interface TrainerOptions {
-  /** Goes on with the old generation though its node has reported how far it is: a broken variant. */
+  /** A broken variant, which continues the old generation although its node has reported its state. */
   unfrozen?: boolean
 }
 
-export type TrainerMessage =
-  /** The gradient of `step`, and of the step before it; says that all before has been applied. */
-  | { kind: 'gradient'; from: string; generation: number; step: number }
-  | { kind: 'copy'; from: string; generation: number }
-  | { kind: 'state'; generation: number; applied: number[] }
+export type TrainerMessage = { from: string; generation: number } & (
+  | { kind: 'gradient'; step: number }
+  | { kind: 'state request' }
+  | { kind: 'state'; applied: number[] }
+)
 
 export interface TrainerPorts {
-  /** To another member of the group. */
+  /** Sends a message to another member of the group. */
   tell(to: string, message: TrainerMessage): void
   complain(generation: number): void
 }
 
-/** Unanswered messages are repeated, and silence of the others is complained of, after so long, ms. */
-const RESEND = 300
-const PATIENCE = 1500
+/** The simulated network loses messages, so they are repeated at this interval, as TCP would do. */
+const RESEND_INTERVAL_MS = 300
+/** A generation that makes no progress for this long is reported as broken. */
+const STALL_TIMEOUT_MS = 1500
+
+/** What a trainer knows within one generation. */
+interface Session {
+  generation: Generation
+  /** The highest step for which each member has sent a gradient. That member has applied all earlier steps. */
+  heard: Map<string, number>
+  /** The members to which the starting state is being sent. */
+  receivers: string[]
+  /** The fetch in progress. */
+  fetch?: { donor: string; done(): void } | undefined
+  committed: number
+  computing: boolean
+  progressAt: number
+}
 
 /**
- * A rank of a synchronous job without its numbers: it applies a step when the gradients of all members are there, and holds it for
- * committed once all have said that they applied it, or a later generation's record names it. Says `applied`, `committed`, `resumed`, and
- * `dropped` when it gives up a state for another's.
+ * A rank of a synchronous job. The real `Generations` and `Generation` decide about freezing, entering a generation and transferring the
+ * state. Only the model and the I/O are simulated: the state is the list of the generations in which each step was applied.
+ *
+ * A step is applied when the gradients of all members have arrived. It counts as committed once all have applied it or a later generation
+ * starts from it. The checkers observe `applied`, `committed`, `resumed`, `killed`, and `dropped` when a copy overwrites the state.
  */
-export class SimulatedTrainer {
+export class SimulatedTrainer implements ReplicaState {
   readonly name: string
-  generation = 0
+  readonly generations: Generations
   ready = false
-  group: GroupRecord | undefined
+  initialised = false
+  progress = { step: 0, epoch: 0, position: 0 }
   readonly #host: Host
   readonly #options: TrainerOptions
   readonly #ports: TrainerPorts
-  /** Generation in which each step was applied; its length is the number of steps. */
   #applied: number[] = []
-  #initialised = false
-  /** No step is applied in generations before this one. */
-  #frozen = 0
-  /** The highest step of which each member has sent a gradient. */
-  readonly #heard = new Map<string, number>()
-  #committed = 0
-  #moved = 0
-  #ended = false
+  #session: Session | undefined
+  #killed = false
 
   constructor(name: string, host: Host, options: TrainerOptions, ports: TrainerPorts) {
     this.name = name
+    this.generations = new Generations(name)
     this.#host = host
     this.#options = options
     this.#ports = ports
   }
 
-  get step(): number {
-    return this.#applied.length
-  }
-
+  /** Call it when the model has loaded. */
   begin(): void {
+    if (this.#killed) return
     this.ready = true
-    this.#moved = this.#host.now()
-    this.#host.setTimer(`trainer:${this.name}`, RESEND)
+    this.#host.setTimer(`trainer:${this.name}`, RESEND_INTERVAL_MS)
+    this.#enter()
   }
 
   end(): void {
-    this.#ended = true
+    this.#killed = true
+    this.generations.current?.end()
     this.#host.observe('killed', { trainer: this.name })
   }
 
-  /** Stops in all generations before `generation`. @returns what its voter reports */
+  /** Freezes the generations below `generation`, and returns the report for the node's vote. */
   freeze(generation: number) {
-    if (!this.#options.unfrozen) this.#frozen = Math.max(this.#frozen, generation)
-    const progress = { step: this.step, epoch: 0, position: 0 }
-    const hash = this.#applied.join()
-    return { trainer: this.name, generation: this.generation, initialised: this.#initialised, hash, progress }
+    if (!this.#options.unfrozen) this.generations.freeze(generation)
+    return { ...this.generations.report(this), hash: this.initialised ? this.#hash() : '' }
   }
 
   adopt(group: GroupRecord): void {
-    if (group.generation <= this.generation || !group.members.some(m => m.trainer === this.name)) return
-    this.group = group
-    this.generation = group.generation
-    this.#moved = this.#host.now()
-    this.#heard.clear()
-    const { step, from, hash } = group.resume
-    if (from.length === 0) this.#resume([])
-    else if (from.includes(this.name)) this.#resume(this.#applied.slice(0, step))
-    else if (this.#initialised && this.#applied.join() === hash) this.#resume(this.#applied)
-    else {
-      this.#initialised = false
-      this.#host.observe('dropped', { trainer: this.name })
-      this.#ask()
-    }
+    this.generations.accept(group)
+    this.#enter()
   }
 
   receive(message: TrainerMessage): void {
-    if (message.generation !== this.generation || this.group === undefined) return
+    const session = this.#session
+    if (message.kind === 'state request') session?.generation.stateRequested(message.from, message.generation)
+    if (session?.generation.record.generation !== message.generation || session.generation.signal.aborted) return
     if (message.kind === 'gradient') {
-      this.#heard.set(message.from, Math.max(message.step, this.#heard.get(message.from) ?? -1))
-      this.#advance()
-    } else if (message.kind === 'copy') {
-      const { step, from } = this.group.resume
-      // Steps of this generation are not in it: all begin with the same.
-      if (from.includes(this.name)) this.#ports.tell(message.from, { ...message, kind: 'state', applied: this.#applied.slice(0, step) })
-    } else if (!this.#initialised) this.#resume(message.applied)
-  }
-
-  timer(id: string): void {
-    if (id !== `trainer:${this.name}` || this.#ended) return
-    this.#host.setTimer(id, RESEND)
-    if (this.group === undefined) return
-    if (this.#initialised) this.#say()
-    else this.#ask()
-    if (this.#host.now() - this.#moved > PATIENCE) this.#ports.complain(this.generation)
-  }
-
-  #ask(): void {
-    for (const to of this.group!.resume.from) this.#ports.tell(to, { kind: 'copy', from: this.name, generation: this.generation })
-  }
-
-  #resume(applied: number[]): void {
-    this.#initialised = true
-    this.#applied = [...applied]
-    const { generation, step } = this
-    const { members, resume } = this.group!
-    this.#host.observe('resumed', { trainer: this.name, generation, step, members: members.map(m => m.trainer), from: resume.from.length })
-    this.#committed = 0
-    this.#commit(step)
-    this.#say()
-    this.#advance()
-  }
-
-  #say(): void {
-    const { step, generation, name } = this
-    this.#heard.set(name, step)
-    for (const { trainer } of this.group!.members) {
-      if (trainer !== name) this.#ports.tell(trainer, { kind: 'gradient', from: name, generation, step })
+      session.heard.set(message.from, Math.max(message.step, session.heard.get(message.from) ?? -1))
+      this.#advance(session)
+    } else if (message.kind === 'state' && session.fetch !== undefined) {
+      const { done } = session.fetch
+      session.fetch = undefined
+      this.#applied = [...message.applied]
+      done()
     }
   }
 
-  #advance(): void {
-    if (!this.#initialised || this.#ended) return
-    const least = Math.min(...this.group!.members.map(m => this.#heard.get(m.trainer) ?? -1))
-    if (least < this.step || this.#frozen > this.generation) return
-    this.#commit(least)
-    // It computes for a while, and may be stopped meanwhile.
-    const { generation, step } = this
-    this.#host.later(5 + 20 * this.#host.random.float(), () => {
-      if (this.#ended || this.generation !== generation || this.step !== step || this.#frozen > generation) return
-      this.#applied.push(generation)
-      this.#moved = this.#host.now()
-      this.#host.observe('applied', { trainer: this.name, generation, step })
-      this.#say()
-      this.#advance()
+  timer(id: string): void {
+    if (id !== `trainer:${this.name}`) return
+    this.#host.setTimer(id, RESEND_INTERVAL_MS)
+    const session = this.#session
+    if (session === undefined || session.generation.signal.aborted) return
+    if (session.fetch !== undefined) this.#send(session, session.fetch.donor, { kind: 'state request' })
+    for (const to of session.receivers) if (!session.heard.has(to)) this.#sendState(session, to)
+    if (session.generation.started) this.#sendGradient(session)
+    if (this.#host.now() - session.progressAt > STALL_TIMEOUT_MS) this.#ports.complain(session.generation.record.generation)
+  }
+
+  #hash(): string {
+    return this.#applied.join()
+  }
+
+  #enter(): void {
+    if (!this.ready || !this.generations.enter()) return
+    const generation = this.generations.current
+    this.#session = generation && {
+      generation,
+      heard: new Map(),
+      receivers: [],
+      committed: 0,
+      computing: false,
+      progressAt: this.#host.now()
+    }
+    if (this.#session !== undefined) this.#acquireState(this.#session)
+  }
+
+  /** Performs the tasks of the real state transfer. Each takes a while, so that a freeze can interrupt it at any point. */
+  #acquireState(session: Session): void {
+    const { generation } = session
+    const tasks = generation.acquireState(this)
+    const soon = (run: () => void) => this.#host.later(100 * this.#host.random.float(), run)
+    const resume = (hash?: string): void => {
+      let next: ReturnType<typeof tasks.next>
+      try {
+        next = tasks.next(hash)
+      } catch {
+        // The generation has ended or the copy has the wrong hash. In the second case, the timer reports the generation as broken.
+        return
+      }
+      if (next.done) this.#startTraining(session)
+      else if (next.value.type === 'hash') soon(() => resume(this.#hash()))
+      else if (next.value.type === 'load') {
+        soon(() => {
+          if (generation.signal.aborted) return
+          this.#applied = []
+          this.initialised = true
+          resume()
+        })
+      } else {
+        // A transfer overwrites the arenas piece by piece, so they hold no valid state until it is complete.
+        this.#applied = this.#applied.map(() => -1)
+        this.#host.observe('dropped', { trainer: this.name })
+        session.fetch = { donor: next.value.donor, done: resume }
+        this.#send(session, next.value.donor, { kind: 'state request' })
+      }
+    }
+    // The members connect to each other first.
+    soon(resume)
+  }
+
+  #startTraining(session: Session): void {
+    const { generation, members, resume } = session.generation.record
+    const { step } = this.progress
+    this.#host.observe('resumed', { trainer: this.name, generation, step, members: members.map(m => m.trainer), from: resume.from.length })
+    this.#commit(session, step)
+    session.generation.shareState(to => {
+      session.receivers.push(to)
+      this.#sendState(session, to)
+    })
+    this.#sendGradient(session)
+    this.#advance(session)
+  }
+
+  #send({ generation }: Session, to: string, body: { kind: TrainerMessage['kind']; step?: number; applied?: number[] }): void {
+    this.#ports.tell(to, { ...body, from: this.name, generation: generation.record.generation } as TrainerMessage)
+  }
+
+  #sendState(session: Session, to: string): void {
+    this.#send(session, to, { kind: 'state', applied: [...this.#applied] })
+  }
+
+  #sendGradient(session: Session): void {
+    const { step } = this.progress
+    session.heard.set(this.name, step)
+    for (const { trainer } of session.generation.record.members) {
+      if (trainer !== this.name) this.#send(session, trainer, { kind: 'gradient', step })
+    }
+  }
+
+  #advance(session: Session): void {
+    const { record, signal, started } = session.generation
+    const { step } = this.progress
+    const least = Math.min(...record.members.map(m => session.heard.get(m.trainer) ?? -1))
+    if (!started || session.computing || least < step) return
+    this.#commit(session, least)
+    session.computing = true
+    this.#host.later(5 + 100 * this.#host.random.float(), () => {
+      if (signal.aborted) return
+      session.computing = false
+      session.progressAt = this.#host.now()
+      this.#applied.push(record.generation)
+      this.progress = { ...this.progress, step: step + 1 }
+      this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
+      this.#sendGradient(session)
+      this.#advance(session)
     })
   }
 
-  /** Steps before `until` have been applied by all. */
-  #commit(until: number): void {
-    for (; this.#committed < until; this.#committed++) {
-      const step = this.#committed
-      this.#host.observe('committed', { trainer: this.name, step, applied: this.#applied[step] })
+  /** Records that all members have applied the steps before `until`. */
+  #commit(session: Session, until: number): void {
+    for (; session.committed < until; session.committed++) {
+      this.#host.observe('committed', { trainer: this.name, step: session.committed, applied: this.#applied[session.committed] })
     }
   }
 }

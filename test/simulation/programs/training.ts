@@ -33,6 +33,8 @@ interface Enrol {
   generation: number
   step: number
   ready: boolean
+  /** The trainer's fence, if its generation is frozen. */
+  fence?: number
 }
 
 type Message =
@@ -47,8 +49,8 @@ type Message =
   | Enrol
 
 /**
- * A node with one device in a mesh that trains one synchronous job: membership, registers and the crew's core as they are, trainers that
- * exchange no numbers, only what says how far they are. Says `generation`, and what its trainer says.
+ * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
+ * generation logic are the real code. The checkers observe `generation` and the events of its trainer.
  */
 export function trainingProgram(names: string[], trainers: number, options: TrainingProgramOptions = {}): Boot {
   const { compose = composeGroup } = options
@@ -107,7 +109,8 @@ class TrainingNode {
       case 'complain':
         return void this.#step({ type: 'complained', generation: message.generation })
       case 'group':
-        return void this.#learn(message.group)
+        this.#learn(message.group)
+        return void this.#trainer?.adopt(message.group)
       case 'enrol':
         return void this.#enrolled(from, message)
       case 'trainer':
@@ -228,7 +231,7 @@ class TrainingNode {
     const name = `${this.#host.name}.${this.#host.life}.${++this.#sequence}`
     const trainer = new SimulatedTrainer(name, this.#host, this.#options, {
       tell: (to, message) => {
-        const node = this.#trainer?.group?.members.find(m => m.trainer === to)?.node
+        const node = this.#trainer?.generations.latest?.members.find(m => m.trainer === to)?.node
         if (node !== undefined) this.#tell(node, { kind: 'trainer', to, message })
       },
       complain: generation => this.#tell(this.#watcher(), { kind: 'complain', generation })
@@ -248,14 +251,15 @@ class TrainingNode {
     if (trainer === undefined) return
     const node = this.#host.name
     const member = { trainer: trainer.name, node, slot: slotName({ node, device: 'cpu0' }), endpoints: [] }
-    const { generation, step, ready } = trainer
-    this.#tell(this.#watcher(), { kind: 'enrol', member, generation, step, ready })
+    const { latest, current, fence } = trainer.generations
+    const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready }
+    this.#tell(this.#watcher(), { kind: 'enrol', member, ...state, ...(current?.signal.aborted && { fence }) })
   }
 
-  #enrolled(from: string, { member, generation, step, ready }: Enrol): void {
+  #enrolled(from: string, { member, generation, step, ready, fence }: Enrol): void {
     const crew = this.#crew
     if (crew === undefined) return
-    this.#step({ type: 'enrolled', member, generation, progress: { step, epoch: 0, position: 0 }, ready })
+    this.#step({ type: 'enrolled', member, generation, progress: { step, epoch: 0, position: 0 }, ready, ...(fence && { fence }) })
     if (generation > (crew.group?.generation ?? 0)) this.#read()
     else if (crew.group !== undefined && crew.group.generation > generation) this.#tell(from, { kind: 'group', group: crew.group })
   }
