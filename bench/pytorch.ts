@@ -10,8 +10,8 @@
  * libopenblas0-pthread), in `python3` or where GRADMESH_PYTHON says.
  */
 import { parseArgs } from 'node:util'
-import { compare, furthest } from '../test/models/pytorch/compare.ts'
-import { pythonWithTorch } from '../test/models/pytorch/python.ts'
+import { findPython } from '../test/interop/programs.ts'
+import { compare, furthest } from '../test/interop/pytorch/compare.ts'
 
 const { values } = parseArgs({
   options: {
@@ -27,15 +27,15 @@ const { values } = parseArgs({
   }
 })
 
-const found = await pythonWithTorch()
-if ('reason' in found) {
-  console.error(found.reason)
+const found = findPython('torch', 'onnx')
+if (found.skip) {
+  console.error(found.skip)
   process.exit(1)
 }
 const percent = (share: number) => `${(100 * share).toFixed(2)} %`
 const differences: number[] = []
 for (const seed of values.seeds.split(',').map(Number)) {
-  const { here, there, exact } = await compare(found.python, {
+  const { here, there, exact } = await compare(found.path, {
     data: values.data,
     widths: values.widths.split(',').map(Number),
     blocks: Number(values.blocks),

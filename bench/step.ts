@@ -16,7 +16,7 @@ import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
-import { pythonWithTorch } from '../test/models/pytorch/python.ts'
+import { findPython } from '../test/interop/programs.ts'
 
 const { values } = parseArgs({
   allowNegative: true,
@@ -48,9 +48,9 @@ interface Measured {
 /** Models that step.py has, too. */
 const twins = ['mlp', 'lenet', 'cifar10-quick', 'resnet20', 'gpt-nano']
 
-const found = values.pytorch ? await pythonWithTorch() : undefined
-if (found !== undefined && 'reason' in found) console.error(`${found.reason}; only gradmesh is measured`)
-const python = found !== undefined && 'python' in found ? found.python : undefined
+const found = values.pytorch ? findPython('torch') : undefined
+if (found?.skip) console.error(`${found.skip}; only gradmesh is measured`)
+const python = found?.skip === false ? found.path : undefined
 
 function measure(command: string, script: string, model: string, threads: string): Measured {
   const args = [fileURLToPath(new URL(script, import.meta.url)), model, threads, values.batch, values.steps, values['warm-up'], values.lr]

@@ -10,7 +10,7 @@ import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
 import { type JobSpec, startEmbedded } from '../actors/training/index.ts'
-import { pythonWithTorch } from '../test/models/pytorch/python.ts'
+import { findPython, runPython } from '../test/interop/programs.ts'
 
 const { values } = parseArgs({
   options: {
@@ -91,13 +91,13 @@ async function ours(model: string, trainers: number, stages: number): Promise<Me
   }
 }
 
-const torch = await pythonWithTorch()
-if ('reason' in torch) console.error(`${torch.reason}; only gradmesh is measured`)
+const torch = findPython('torch')
+if (torch.skip) console.error(`${torch.skip}; only gradmesh is measured`)
 
 function theirs(model: string, world: number): number | undefined {
-  if ('reason' in torch) return undefined
+  if (torch.skip) return undefined
   const script = new URL('./ddp.py', import.meta.url).pathname
-  const run = spawnSync(torch.python, [script, model, String(world), String(batch), String(steps)], {
+  const run = spawnSync(torch.path, [script, model, String(world), String(batch), String(steps)], {
     encoding: 'utf8',
     env: { ...process.env, OMP_NUM_THREADS: '1', OPENBLAS_NUM_THREADS: '1', MKL_NUM_THREADS: '1' }
   })
@@ -105,7 +105,7 @@ function theirs(model: string, world: number): number | undefined {
   return Number(run.stdout.trim().split('\n').at(-1))
 }
 
-if ('version' in torch) console.log(`PyTorch ${torch.version}`)
+if (!torch.skip) console.log((await runPython(torch.path, 'import torch; print("PyTorch", torch.__version__)')).trim())
 console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch ${batch} a trainer, median of ${values.repeats} runs`)
 console.log('| model | trainers | stages | gradmesh samples/s | PyTorch DDP samples/s | ratio | compute ms | exchange ms | update ms |')
 console.log('| --- | --- | --- | --- | --- | --- | --- | --- | --- |')

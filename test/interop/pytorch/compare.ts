@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { type JobEvent, type JobSpec, startEmbedded } from '../../../actors/training/index.ts'
 import { openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
-import { runPython } from './python.ts'
+import { runPython } from '../programs.ts'
 
 /** The run that both sides perform: one epoch of SGD on a residual network with batch normalization. */
 export interface Comparison {

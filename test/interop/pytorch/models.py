@@ -3,6 +3,7 @@
 usage: models.py FOLDER
 For each model writes NAME.onnx, NAME-newer.onnx where PyTorch has its newer exporter, and NAME.json: the batch, the summed loss, the gradients by parameter.
 """
+import copy
 import json
 import sys
 import warnings
@@ -168,7 +169,9 @@ def export(model, example, path, inputs=("data",), outputs=("scores",)):
 
 
 def export_newer(model, example, path):
-    """Not optimised, it has every parameter by its name."""
+    """Exports without optimization, which keeps every parameter under its name."""
+    # In training mode, PyTorch 2.10 fails to export the updates of running statistics.
+    model = copy.deepcopy(model).eval()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         torch.onnx.export(

@@ -1,12 +1,11 @@
-// starts processes
-// Where PyTorch is installed: our optimizers take torch.optim's steps.
+// Compares the steps of every optimizer with those of torch.optim.
 import { spawn } from 'node:child_process'
 import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { createOptimizer, type OptimizerSpec } from '../../actors/training/optimizers/index.ts'
 import { createRng } from '../../common/index.ts'
-import { pythonWithTorch } from '../models/pytorch/python.ts'
+import { findPython } from './programs.ts'
 
 const seed = process.env['SEED'] ?? String(Math.floor(Math.random() * 2 ** 32))
 t.comment('seed', seed)
@@ -27,16 +26,16 @@ const cases: [spec: OptimizerSpec, optimizer: string, options: object][] = [
   [{ name: 'adamw', weightDecay: 0.1, epsilon: 1e-5, clipNorm: 1 }, 'AdamW', { weight_decay: 0.1, eps: 1e-5 }]
 ]
 
-const found = await pythonWithTorch()
+const { path, skip } = findPython('torch')
 
-t.test('fifty steps end where those of torch.optim end, within float32', { skip: 'reason' in found && found.reason }, async t => {
+t.test('fifty steps end where those of torch.optim end, within float32', { skip }, async t => {
   const rng = createRng(seed)
   const draw = () => Array.from({ length: 40 }, () => Math.fround(rng.normal()))
   const given = cases.map(([spec, optimizer, options]) => ({
     ...{ optimizer, options, clip: spec.clipNorm ?? null, start: draw() },
     ...{ gradients: Array.from({ length: 50 }, draw), rates: Array.from({ length: 50 }, (_, i) => 0.02 * 0.5 ** Math.floor(i / 20)) }
   }))
-  const python = spawn((found as { python: string }).python, [fileURLToPath(new URL('./optimizers.py', import.meta.url))], {
+  const python = spawn(path, [fileURLToPath(new URL('./pytorch/optimizers.py', import.meta.url))], {
     stdio: ['pipe', 'pipe', 'inherit']
   })
   python.stdin.end(JSON.stringify(given))

@@ -1,11 +1,11 @@
-// Compares whole models with PyTorch's autograd, using files that PyTorch exports. It is skipped with a reason if PyTorch is missing.
+// Compares whole models with PyTorch's autograd, using files that PyTorch exports.
 import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
 import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { initialise, openOnnx, type TrainingGraph, trainingGraph } from '../../models/index.ts'
-import { pythonWithTorch, runPython } from './pytorch/python.ts'
+import { findPython, runPython } from './programs.ts'
 
 interface Expected {
   shape: number[]
@@ -41,15 +41,15 @@ async function step(training: TrainingGraph, given: Expected): Promise<{ loss: n
   return { loss: values(outputs.lossSum)[0], gradients: new Map(layout.parameters.map((p, i) => [p.name, values(outputs.gradients[i])])) }
 }
 
-const found = await pythonWithTorch()
-const skip = 'reason' in found ? found.reason : false
+const { path: python, skip } = findPython('torch', 'onnx', 'onnxscript')
 
 t.test('losses and gradients of whole models are those of PyTorch', { skip, timeout: 600_000 }, async t => {
-  if ('reason' in found) return
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-pytorch-'))
   t.teardown(() => rm(folder, { recursive: true }))
-  await runPython(found.python, new URL('./pytorch/models.py', import.meta.url), [folder])
-  for (const file of (await readdir(folder)).filter(f => f.endsWith('.onnx'))) {
+  await runPython(python, new URL('./pytorch/models.py', import.meta.url), [folder])
+  const files = (await readdir(folder)).filter(f => f.endsWith('.onnx'))
+  t.ok(files.includes('resnet.onnx') && files.includes('resnet-newer.onnx'), 'both of PyTorch’s exporters were used')
+  for (const file of files) {
     const name = file.slice(0, -'.onnx'.length)
     const given = JSON.parse(await readFile(join(folder, `${name.replace('-newer', '')}.json`), 'utf8')) as Expected
     const graph = await openOnnx(join(folder, file), { sample: given.shape.slice(1) })
