@@ -5,13 +5,13 @@ import assert from 'node:assert/strict'
 import { execFile } from 'node:child_process'
 import { mkdirSync, mkdtempSync, rmSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { delimiter, join } from 'node:path'
+import { delimiter, join, resolve } from 'node:path'
 import { pathToFileURL } from 'node:url'
-import { promisify } from 'node:util'
+import { parseArgs, promisify } from 'node:util'
 import { findCompiler } from '../native/build.mjs'
-import { root, tsc } from './steps.ts'
+import { PHASE_OPTIONS, root, tsc } from './steps.ts'
 
-const COMMAND_TIMEOUT_MS = 15 * 60_000
+const COMMAND_TIMEOUT_MS = 30 * 60_000
 const DATA = 'digits?train=1000&test=200'
 /** Guessing scores 0.1. */
 const MIN_ACCURACY = 0.5
@@ -37,16 +37,18 @@ try {
 `
 
 const sources: Record<string, () => Promise<string>> = { tarball: packTarball, git: commitToRepository }
-const names = process.argv.length > 2 ? process.argv.slice(2) : Object.keys(sources)
+// `--folder` names where the projects go. The two phases need it to find each other's work, and the caller removes it.
+const { values, positionals } = parseArgs({ allowPositionals: true, options: { folder: { type: 'string' }, ...PHASE_OPTIONS } })
+const names = positionals.length > 0 ? positionals : Object.keys(sources)
 if (!names.every(name => Object.hasOwn(sources, name))) {
   console.error(`cannot install from ${names.join(' ')}; give tarball, git, or nothing for both`)
   process.exit(2)
 }
 
-const scratch = mkdtempSync(join(tmpdir(), 'gm-install-'))
+const scratch = values.folder === undefined ? mkdtempSync(join(tmpdir(), 'gm-install-')) : resolve(values.folder)
 const env = userEnvironment()
 const checks = await Promise.allSettled(names.map(name => check(name, sources[name]!)))
-rmSync(scratch, { recursive: true, force: true })
+if (values.folder === undefined) rmSync(scratch, { recursive: true, force: true })
 for (const result of checks) {
   if (result.status === 'fulfilled') continue
   console.error(result.reason)
@@ -55,9 +57,11 @@ for (const result of checks) {
 
 /** Returns an environment that has this Node, but none of the checkout's commands and none of the current npm configuration. */
 function userEnvironment(): NodeJS.ProcessEnv {
-  mkdirSync(join(scratch, 'bin'))
-  symlinkSync(process.execPath, join(scratch, 'bin', 'node'))
-  writeFileSync(join(scratch, 'npmrc'), '')
+  if (!values.prepared) {
+    mkdirSync(join(scratch, 'bin'), { recursive: true })
+    symlinkSync(process.execPath, join(scratch, 'bin', 'node'))
+    writeFileSync(join(scratch, 'npmrc'), '')
+  }
   const path = (process.env['PATH'] ?? '').split(delimiter).filter(folder => !folder.includes('node_modules'))
   return {
     ...Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^(npm_|INIT_CWD$|GIT_(DIR|WORK_TREE|INDEX_FILE)$)/.test(name))),
@@ -98,6 +102,11 @@ async function commitToRepository(): Promise<string> {
 async function check(name: string, source: () => Promise<string>): Promise<void> {
   const report = (text: string) => console.log(`${name}: ${text} (${Math.round(process.uptime())} s)`)
   const project = join(scratch, name)
+  if (!values.prepared) await install(project, source, report)
+  if (!values['prepare-only']) await train(project, report)
+}
+
+async function install(project: string, source: () => Promise<string>, report: (text: string) => void): Promise<void> {
   mkdirSync(project)
   writeFileSync(join(project, 'package.json'), JSON.stringify({ name: 'consumer', private: true, type: 'module' }))
   await run(project, 'npm', 'install', '--no-audit', '--no-fund', await source())
@@ -106,7 +115,9 @@ async function check(name: string, source: () => Promise<string>): Promise<void>
   writeFileSync(join(project, 'consumer.ts'), CONSUMER)
   await run(project, 'node', join(root, 'node_modules', tsc), '--strict', '--module', 'nodenext', '--target', 'es2022', 'consumer.ts')
   report('a consumer compiles with --strict and without skipLibCheck')
+}
 
+async function train(project: string, report: (text: string) => void): Promise<void> {
   assertLearned(await run(project, 'node', 'consumer.js'))
   report('the library trained a model')
 

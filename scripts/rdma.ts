@@ -7,13 +7,14 @@ import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { findCompiler, flagsOf } from '../native/build.mjs'
 import { boot, type Kernel } from '../test/rdma/machine.ts'
-import { root } from './steps.ts'
+import { PHASE_OPTIONS, root } from './steps.ts'
 import { runDespiteUcx } from './ucx.ts'
 
 const { values } = parseArgs({
   options: {
     require: { type: 'boolean', default: false },
-    minutes: { type: 'string', default: '12' }
+    minutes: { type: 'string', default: '12' },
+    ...PHASE_OPTIONS
   }
 })
 
@@ -137,7 +138,8 @@ if (run('dpkg-deb', ['--version']) instanceof Error || run('apt-get', ['--versio
   skip('it needs apt-get (Debian or Ubuntu)')
 install()
 const linux = kernel()
-build()
+if (!values.prepared) build()
+if (values['prepare-only']) process.exit(0)
 await testOver('TCP', { GRADMESH_TEST_UCX_TLS: 'tcp' })
 await testOverSharedMemory()
 console.log(`== the virtual machine: Linux ${linux.version} on an emulated processor, at most ${values.minutes} minutes`)

@@ -1,14 +1,15 @@
-// `npm run test:asan`, `npm run test:tsan`: builds each part's drivers (test/native/drivers, PART.cc or PART.what.cc) with the part's own sources under a sanitizer,
-// and runs it. ASan comes with UBSan and the leak check. `-- --part core` runs one part alone.
+// `npm run test:asan` and `npm run test:tsan` build the drivers in test/native/drivers (PART.cc or PART.what.cc) with the sources of their
+// part under a sanitizer, and run them. ASan comes with UBSan and the leak check. `-- --part core` selects one part.
 import { spawnSync } from 'node:child_process'
 import { mkdirSync, readdirSync, readFileSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { root, sourcesOf } from '../native/artifact.mjs'
 import { findCompiler, flagsOf, parts } from '../native/build.mjs'
+import { PHASE_OPTIONS } from './steps.ts'
 import { runDespiteUcx } from './ucx.ts'
 
-const { values, positionals } = parseArgs({ allowPositionals: true, options: { part: { type: 'string' } } })
+const { values, positionals } = parseArgs({ allowPositionals: true, options: { part: { type: 'string' }, ...PHASE_OPTIONS } })
 const [kind, ...args] = positionals
 const sanitizers = { asan: ['-fsanitize=address,undefined'], tsan: ['-fsanitize=thread', '-Wno-tsan'] }[kind as string]
 const compiler = findCompiler()
@@ -38,13 +39,14 @@ for (const name of readdirSync(drivers).sort()) {
     const object = join(folder, `${part}-${basename(file, '.cc')}.o`)
     if (compiled.has(object)) return object
     compiled.add(object)
-    run(compiler.command, [...flagsOf(file), ...common, '-c', file, '-o', object])
+    compile(compiler.command, [...flagsOf(file), ...common, '-c', file, '-o', object])
     return object
   })
   const program = join(folder, driver)
-  run(compiler.command, [...objects, ...sanitizers, '-pthread', ...flags.filter(flag => flag.startsWith('-l')), '-o', program])
+  compile(compiler.command, [...objects, ...sanitizers, '-pthread', ...flags.filter(flag => flag.startsWith('-l')), '-o', program])
+  if (values['prepare-only']) continue
   console.log(`${kind}: ${driver}`)
-  // a driver that waits for a wake-up that never comes ends here, in ms
+  // The timeout ends a driver that waits for a wake-up that never comes.
   const ended = await runDespiteUcx(program, args, { timeout: 10 * 60_000 })
   if (ended !== 0) {
     console.error(`${kind}: ${driver} ended with ${ended}`)
@@ -52,7 +54,8 @@ for (const name of readdirSync(drivers).sort()) {
   }
 }
 
-function run(command: string, args: string[]): void {
+function compile(command: string, args: string[]): void {
+  if (values.prepared) return
   const { status, error } = spawnSync(command, args, { stdio: 'inherit' })
   if (error !== undefined) throw error
   if (status !== 0) process.exit(status ?? 1)

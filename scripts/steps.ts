@@ -18,3 +18,9 @@ export function step(program: string, args: string[]): void {
 
 export const biome = '@biomejs/biome/bin/biome'
 export const tsc = 'typescript/bin/tsc'
+
+/**
+ * The options of scripts that compile or install before they test. `--prepare-only` stops after that phase, and `--prepared` starts after
+ * it. CI uses them to prepare at low priority while other tests run.
+ */
+export const PHASE_OPTIONS = { 'prepare-only': { type: 'boolean', default: false }, prepared: { type: 'boolean', default: false } } as const
