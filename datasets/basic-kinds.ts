@@ -17,7 +17,7 @@ import { isRemote } from './storage/index.ts'
 import { MAX_SEED, openSynthetic, type SyntheticKind } from './synthetic/dataset.ts'
 import { DIGITS_SHAPE, digitGenerator } from './synthetic/digits.ts'
 import { openFables } from './synthetic/fables.ts'
-import { SHAPES32_SHAPE, shapeGenerator } from './synthetic/shapes32.ts'
+import { SHAPES32_SHAPE, shapeGenerator, shapes32Classes } from './synthetic/shapes32.ts'
 import { withTransforms } from './transforms/dataset.ts'
 import type { BasicDataset, Dataset, OpenOptions } from './types.ts'
 import { type DatasetUri, formatUri, joinUri, type UriParts, withOptions } from './uri.ts'
@@ -44,6 +44,7 @@ const shapes32: SyntheticKind = {
   version: 1,
   shape: SHAPES32_SHAPE,
   classes: 10,
+  classNames: shapes32Classes,
   scaling: { mean: [96, 96, 96], scale: COLOUR_SCALE },
   train: 10_000,
   test: 2000,

@@ -51,7 +51,7 @@ export function summarize(dataset: DatasetInfo): DataSummary {
     classes,
     targets: dataset.targets === true,
     ...(classNames && { classNames: classNames.slice(0, MAX_CLASS_NAMES) }),
-    ...(preprocessing && { labelColumns: preprocessing.label.fields })
+    ...(preprocessing?.label.fields.length && { labelColumns: preprocessing.label.fields })
   }
 }
 

@@ -11,6 +11,7 @@ export interface SyntheticKind {
   version: number
   shape: number[]
   classes: number
+  classNames?: readonly string[]
   scaling: Scaling
   /** The split sizes to use if the URI does not specify them. */
   train: number
@@ -85,6 +86,7 @@ export async function openSynthetic(
     train: trainSplit,
     test: testSplit,
     scaling: kind.scaling,
+    ...(kind.classNames && { classNames: [...kind.classNames] }),
     fingerprint: { count: train, testCount: test, shape: [...shape], classes: kind.classes, digest: hash.digest('hex') }
   }
 }

@@ -107,6 +107,7 @@ export async function openFables(uri: DatasetUri, { seed: defaultSeed = 0, signa
     shape,
     classes,
     positions: length,
+    classNames: [...FABLES_ALPHABET],
     train: await open(train, 0),
     test: await open(test, FIRST_TEST_ID),
     fingerprint: { count: train, testCount: test, shape, classes, positions: length, digest: hash.digest('hex') }
