@@ -3,7 +3,8 @@
  */
 
 import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
-import { type Batch, createEngine } from '../actors/training/engines/engine.ts'
+import type { GraphBatch } from '../actors/training/engines/onnx-runner.ts'
+import { startThread } from '../actors/training/engines/onnx-thread.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { createRng } from '../common/index.ts'
@@ -20,13 +21,13 @@ const optimizer = createOptimizer({ name: 'sgd', form: 'pytorch', momentum: 0.9 
 const arenas = createArenas({ parameters: graph.layout.total, statistics: graph.state.total, optimizer: optimizer.stateFloats })
 initialise(graph.layout, 1, arenas.parameters)
 initialise(graph.state, 1, arenas.parameters.subarray(graph.layout.total))
-const engine = await createEngine({ graph, provider: 'cpu', threads, parameters: arenas.parameters, gradients: arenas.gradients })
+const engine = await startThread({ graph, provider: 'cpu', threads, parameters: arenas.parameters, gradients: arenas.gradients })
 
 const rng = createRng(1)
 const sized = (shape: number[]) => shape.reduce((a, b) => a * b, count)
 const text = graph.inputs.labels.shape.length > 0
 const pick = () => rng.int(input.classes)
-let batch: Batch = {
+const batch: GraphBatch = {
   data: Float32Array.from({ length: sized(graph.inputs.data.shape) }, () => (text ? pick() : rng.float())),
   labels: Int32Array.from({ length: sized(graph.inputs.labels.shape) }, pick),
   ...(graph.inputs.samples === undefined ? {} : { samples: Int32Array.from({ length: count }, (_, i) => i) }),
@@ -36,9 +37,10 @@ let batch: Batch = {
 const times = { step: [] as number[], run: [] as number[], update: [] as number[] }
 const losses: number[] = []
 for (let i = 0; i < warmUp + steps; i++) {
+  // The engine takes over the buffer, so each step gets a copy, as it would from the loader.
+  const data = batch.data.slice()
   const start = performance.now()
-  const outcome = await engine.forwardBackward(batch)
-  batch = outcome.batch
+  const outcome = await engine.forwardBackward({ ...batch, data })
   const end = graph.layout.total + graph.state.total
   const [lossSum, denominator] = arenas.gradients.subarray(end, end + TAIL)
   const applied = performance.now()

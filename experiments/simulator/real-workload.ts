@@ -1,20 +1,15 @@
-import { writeSampleSeeds } from '../../actors/training/engines/sample-seeds.ts'
-import { labelsFor } from '../../actors/training/model/index.ts'
-import * as ort from '../../actors/training/onnx-runtime.ts'
-import {
-  createGradientRule,
-  createOptimizer,
-  type OptimizerSpec,
-  parseSchedule,
-  rateAt,
-  type Schedule
-} from '../../actors/training/optimizers/index.ts'
-import { type ArenaSizes, type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
-import { TAIL } from '../../actors/training/trainer/arenas.ts'
+import type { EngineDefinition } from '../../actors/training/engines/engine.ts'
+import { onnxEngine } from '../../actors/training/engines/onnx.ts'
+import type { OptimizerSpec, Schedule } from '../../actors/training/optimizers/index.ts'
+import { type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
+import { initializeParameters, TAIL } from '../../actors/training/trainer/arenas.ts'
+import { BatchReader } from '../../actors/training/trainer/batch-reader.ts'
+import { evaluateModel } from '../../actors/training/trainer/evaluator.ts'
+import { OptimizerStep } from '../../actors/training/trainer/optimizer-step.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { type Dataset, openDataset, type Split, sampleOrder } from '../../datasets/index.ts'
-import { buildNamedModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
-import type { SampleSlice, Score, TrainerWork, Workload } from './workload.ts'
+import { type Dataset, openDataset } from '../../datasets/index.ts'
+import { buildNamedModel } from '../../models/index.ts'
+import type { TrainerWork, Workload } from './workload.ts'
 
 /** The batch size for evaluation. */
 const EVALUATION_BATCH = 256
@@ -22,8 +17,8 @@ const EVALUATION_BATCH = 256
 export interface RealWorkloadInit {
   /** A model in the syntax of `mesh train --model`. */
   model: string
-  /** The graph of `model`, if the caller has already built it. */
-  training?: TrainingGraph
+  /** The engine that runs `model`. @default the ONNX engine */
+  engine?: EngineDefinition
   /** A dataset in the syntax of `mesh train --data`. */
   data: string
   /** The dataset of `data`, if the caller has already opened it. */
@@ -44,174 +39,87 @@ export interface RealWorkloadInit {
 }
 
 /**
- * Builds the training graph of a model and checks that simulated trainers support it.
+ * Checks that simulated trainers support a zoo model and its data.
  *
  * @param model - a model in the syntax of `mesh train --model`
  * @throws InvalidParametersError, MalformedError
  */
-export function simulatedModel(model: string, dataset: Dataset): TrainingGraph {
-  const training = trainingGraph(buildNamedModel(model, { shape: dataset.shape, classes: dataset.classes }))
-  const { size } = labelsFor(training.inputs.labels, dataset)
+export function simulatedModel(model: string, dataset: Dataset): void {
+  buildNamedModel(model, dataset)
+  const size = dataset.positions ?? 1
   if (size > 1) {
     throw new InvalidParametersError(
       `${dataset.uri} has ${size} labels a sample, which simulated trainers do not support; choose another dataset or use --real`
     )
   }
-  return training
 }
 
 /**
- * Creates a workload with real gradients. All simulated trainers share one ONNX Runtime session, which reads and writes each trainer's own
- * arenas in place. Running statistics are laid out as in a real trainer. The session runs on the calling thread, because the simulation
- * has nothing else to do in the meantime.
+ * Creates a workload with real gradients. All simulated trainers share one engine: a trainer's parameters are copied into the engine's
+ * arenas before each computation, and the gradients are copied back.
  *
  * @throws InvalidParametersError, MalformedError if the model or dataset cannot be loaded
  */
 export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
-  const { data, dataRoots, signal } = init
-  const dataset = init.dataset ?? (await openDataset(data, { dataRoots, signal }))
-  const training = init.training ?? simulatedModel(init.model, dataset)
-  const { layout, state: statistics, outputs } = training
-  const size = layout.total + statistics.total
-  const optimizer = createOptimizer(init.optimizer, layout)
-  const shape = createGradientRule(init.optimizer, layout)
-  const schedule = parseSchedule(init.schedule)
+  const { model, seed, optimizer, dataRoots, threads = 1, signal } = init
+  const dataset = init.dataset ?? (await openDataset(init.data, { dataRoots, signal }))
+  if (init.engine === undefined) simulatedModel(model, dataset)
+  const context = { spec: { model, seed, optimizer }, data: dataset, folder: '.', provider: 'cpu', threads, signal }
+  const engine = await (init.engine ?? onnxEngine).open({ ...context, mode: 'simulate' })
+  const size = engine.layout.total + engine.statistics.total
+  const step = new OptimizerStep(engine, init)
   const samples = Math.min(init.samples ?? dataset.train.count, dataset.train.count)
-  const testSamples = Math.min(init.testSamples ?? dataset.test.count, dataset.test.count)
-  const options: ort.SessionOptions = {
-    executionProviders: ['cpu'],
-    intraOpNumThreads: init.threads ?? 1,
-    interOpNumThreads: 1,
-    executionMode: 'sequential',
-    graphOptimizationLevel: 'all',
-    extra: { session: { intra_op: { allow_spinning: '0' } } }
-  }
-  const train = await ort.InferenceSession.create(training.train, options)
-  const score = await ort.InferenceSession.create(training.evaluate, options)
-  const scalars = [outputs.lossSum, outputs.denominator, outputs.correct].map(name => ({ name, value: new Float32Array(1) }))
-  const scalarFetches = Object.fromEntries(scalars.map(({ name, value }) => [name, new ort.Tensor('float32', value, [])]))
-  const batches = batchReader(dataset, training.inputs, init.seed)
+  const batches = new BatchReader(dataset, { count: samples, seed, epochs: 1 })
   const first = new Float32Array(size)
-  initialise(layout, init.seed, first)
-  initialise(statistics, init.seed, first.subarray(layout.total))
-  let order: { epoch: number; ids: Uint32Array } | undefined
-  let engineMs = 0
+  initializeParameters(engine, seed, first)
+  const allocate = (): Arenas => ({
+    parameters: first.slice(),
+    gradients: new Float32Array(size + TAIL),
+    optimizer: new Float32Array(step.optimizer.stateFloats),
+    ...{ outgoing: new Float32Array(0), landing: new Float32Array(0), state: new Float32Array(0) }
+  })
+  const shared = allocate()
+  await engine.start(shared)
 
-  const idsOf = ({ epoch, start, end }: SampleSlice): Uint32Array => {
-    if (order?.epoch !== epoch) order = { epoch, ids: sampleOrder(samples, init.seed, epoch) }
-    return order.ids.subarray(start, end)
-  }
-  const places = [...layout.parameters, ...statistics.parameters.map(p => ({ ...p, offset: layout.total + p.offset }))]
-  const tensors = (memory: Float32Array, names: readonly string[]) =>
-    Object.fromEntries(places.map((p, i) => [names[i]!, new ort.Tensor('float32', memory.subarray(p.offset, p.offset + p.size), p.shape)]))
-  const names = places.map(p => p.name)
-  const run = async (session: ort.InferenceSession, feeds: Record<string, ort.Tensor>, fetches: Record<string, ort.Tensor>) => {
-    const given = Object.fromEntries(session.inputNames.map(name => [name, feeds[name]!]))
-    const start = performance.now()
-    await session.run(given, fetches)
-    engineMs += performance.now() - start
-  }
-
-  return {
+  const workload = {
     size,
-    statistics: statistics.total,
+    statistics: engine.statistics.total,
     tail: TAIL,
-    optimizer: optimizer.stateFloats,
-    matrices: matricesOf(layout.parameters),
+    optimizer: step.optimizer.stateFloats,
+    matrices: matricesOf(engine.layout.parameters),
     samples,
-    get engineMs() {
-      return engineMs
-    },
+    engineMs: 0,
     open(): TrainerWork {
-      const arenas: Arenas = {
-        parameters: first.slice(),
-        gradients: new Float32Array(size + TAIL),
-        optimizer: new Float32Array(optimizer.stateFloats),
-        outgoing: new Float32Array(0),
-        landing: new Float32Array(0),
-        state: new Float32Array(0)
-      }
-      const feeds = tensors(arenas.parameters, names)
-      const fetches = { ...tensors(arenas.gradients, [...outputs.gradients, ...outputs.states]), ...scalarFetches }
-      const stepStatistics = () => ({ lossSum: arenas.gradients[size]!, denominator: arenas.gradients[size + 1]! })
+      const arenas = allocate()
       return {
         arenas,
-        resize(sizes: ArenaSizes) {
+        resize(sizes) {
           for (const name of ['outgoing', 'landing', 'state'] as const) {
             if (arenas[name].length !== sizes[name]) arenas[name] = new Float32Array(sizes[name])
           }
         },
-        gradients(slice, ownRules) {
-          if (slice.start === slice.end) {
-            arenas.gradients.fill(0)
-            return undefined
-          }
-          return run(train, { ...feeds, ...batches(dataset.train, idsOf(slice), slice.epoch) }, fetches).then(() => {
-            scalars.forEach(({ value }, i) => {
-              arenas.gradients[size + i] = value[0]!
-            })
-            // Like a real engine, store the weighted change in the running statistics, so that an allreduce yields their mean.
-            const { parameters, gradients } = arenas
-            const { denominator } = stepStatistics()
-            for (let i = layout.total; i < size; i++) gradients[i] = (gradients[i]! - parameters[i]!) * denominator
-            if (ownRules) shape(parameters, gradients, denominator)
-          })
+        async gradients(slice, ownRules) {
+          if (slice.start === slice.end) return void arenas.gradients.fill(0)
+          const batch = await batches.read(slice)
+          shared.parameters.set(arenas.parameters)
+          const { denominator, computeMs } = await engine.forwardBackward(batch)
+          workload.engineMs += computeMs
+          arenas.gradients.set(shared.gradients)
+          if (ownRules) step.adjustGradients(arenas.parameters, arenas.gradients, denominator)
         },
-        rate: applied => rateAt(schedule, init.lr, applied),
-        apply(applied, scale) {
-          const { denominator } = stepStatistics()
-          if (denominator === 0) return
-          const rate = rateAt(schedule, init.lr, applied) * scale
-          const { parameters, gradients, optimizer: state } = arenas
-          if (scale !== 0) optimizer.apply({ parameters, gradients, state, rate, scale: 1 / denominator })
-          // Running statistics advance even with a scale of 0, which means that another trainer applies the gradients.
-          for (let i = layout.total; i < size; i++) parameters[i]! += gradients[i]! / denominator
-        },
-        stepStatistics
+        rate: applied => step.rate(applied),
+        apply: (applied, scale) => step.apply(arenas, applied, scale),
+        stepStatistics: () => ({ lossSum: arenas.gradients[size]!, denominator: arenas.gradients[size + 1]! })
       }
     },
-    async evaluate(parameters): Promise<Score> {
-      const feeds = tensors(parameters, names)
-      const sums = [0, 0, 0]
-      for (let start = 0; start < testSamples; start += EVALUATION_BATCH) {
-        init.signal?.throwIfAborted()
-        const ids = Uint32Array.from({ length: Math.min(EVALUATION_BATCH, testSamples - start) }, (_, i) => start + i)
-        await run(score, { ...feeds, ...batches(dataset.test, ids) }, scalarFetches)
-        scalars.forEach(({ value }, i) => {
-          sums[i]! += value[0]!
-        })
-      }
-      return { loss: sums[0]! / sums[1]!, accuracy: sums[2]! / testSamples }
+    async evaluate(parameters: Float32Array) {
+      const start = performance.now()
+      const options = { batchSize: EVALUATION_BATCH, samples: init.testSamples, signal }
+      const { loss, accuracy = 0 } = await evaluateModel({ engine, dataset }, parameters, options)
+      workload.engineMs += performance.now() - start
+      return { loss, accuracy }
     },
-    async close() {
-      await train.release()
-      await score.release()
-    }
+    close: async () => await engine.close()
   }
-}
-
-/** Returns a function that reads a batch into tensors. The buffers are reused, so the previous session run must have finished. */
-function batchReader(dataset: Dataset, inputs: TrainingGraph['inputs'], seed: string | number) {
-  const size = dataset.shape.reduce((a, b) => a * b, 1)
-  let data = new Float32Array(0)
-  let labels = new Int32Array(0)
-  /** @param epoch - the training epoch, or undefined for evaluation */
-  return (split: Split, ids: Uint32Array, epoch?: number): Record<string, ort.Tensor> => {
-    const count = ids.length
-    if (labels.length < count) {
-      data = new Float32Array(count * size)
-      labels = new Int32Array(count)
-    }
-    split.read(ids, data, labels)
-    const batch = {
-      [inputs.data.name]: new ort.Tensor('float32', data.subarray(0, count * size), [count, ...inputs.data.shape]),
-      [inputs.labels.name]: new ort.Tensor('int32', labels.subarray(0, count), [count])
-    }
-    if (inputs.samples !== undefined) {
-      const numbers = new Int32Array(count)
-      writeSampleSeeds(numbers, seed, epoch, ids)
-      batch[inputs.samples.name] = new ort.Tensor('int32', numbers, [count])
-    }
-    return batch
-  }
+  return workload
 }

@@ -1,6 +1,6 @@
 import { readFile } from 'node:fs/promises'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
-import { type GroupRecord, type Progress, parseProgress, type Start } from '../job/records.ts'
+import { type GroupRecord, type Progress, parseProgress, type Start } from '../../jobs/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
 

@@ -1,6 +1,6 @@
-import type { TrainingGraph } from '../../../models/index.ts'
 import type { TrainedState } from '../model/index.ts'
 import type { StatePart } from '../optimizers/index.ts'
+import { type Layouts, tensorsOf } from '../trainer/arenas.ts'
 
 /** The arenas of a run after a step. */
 interface Trained {
@@ -13,25 +13,20 @@ interface Trained {
 }
 
 /** Gives access to the parameters and the optimizer state by tensor name, for writing snapshots in other formats. */
-export function trainedState(
-  trained: Trained,
-  { layout, state }: Pick<TrainingGraph, 'layout' | 'state'>,
-  parts: readonly StatePart[]
-): TrainedState {
-  const { step, rate, parameters, optimizer } = trained
-  const trainable = new Map(layout.parameters.map(p => [p.name, p]))
-  const statistics = new Map(state.parameters.map(p => [p.name, { ...p, offset: layout.total + p.offset }]))
+export function trainedState({ step, rate, parameters, optimizer }: Trained, layouts: Layouts, parts: readonly StatePart[]): TrainedState {
+  const { layout } = layouts
+  const places = new Map(tensorsOf(layouts).map(p => [p.name, p]))
   return {
     step,
     value(name) {
-      const place = trainable.get(name) ?? statistics.get(name)
+      const place = places.get(name)
       return place && parameters.subarray(place.offset, place.offset + place.size)
     },
     optimizer: parts
       .filter(part => part.size === layout.total)
       .map(part => name => {
-        const place = trainable.get(name)
-        if (place === undefined) return undefined
+        const place = places.get(name)
+        if (place === undefined || place.offset >= layout.total) return undefined
         const start = part.offset + place.offset
         const values = optimizer.subarray(start, start + place.size)
         return part.name === 'momentum' ? values.map(v => v * rate * place.lrMult) : values

@@ -1,27 +1,29 @@
 import { add } from '../../../native/index.ts'
 import type { Batch, Engine, Outcome } from './engine.ts'
 
-/** The batch of one step, split into micro-batches for gradient accumulation. */
-export interface Pieces {
+export interface AccumulateOptions {
   /** The number of micro-batches. */
   pieces: number
-  /** Loads one micro-batch. */
-  part(piece: number): Batch
   /** The array that the engine writes to. It ends up holding the sum over all micro-batches. */
   gradients: Float32Array
   /** Scratch space for the running sum, as long as `gradients`. */
   sums: Float32Array
-  onOutcome(outcome: Outcome): void
   /** Called during the last micro-batch when the summed gradients are final from index `from` to the end. */
-  onReady?: ((from: number) => void) | undefined
+  onReady?(from: number): void
   /** Aborts before the next micro-batch. */
-  signal?: AbortSignal | undefined
+  signal?: AbortSignal
 }
 
-/** Runs the micro-batches one at a time and sums their gradients in that order. */
-export async function accumulate(engine: Engine, { pieces, part, gradients, sums, onOutcome, onReady, signal }: Pieces): Promise<void> {
+/** Runs a batch as micro-batches, so that only the activations of one are in memory at a time, and sums their gradients in order. */
+export async function accumulate(engine: Engine, batch: Batch, { pieces, gradients, sums, onReady, signal }: AccumulateOptions) {
+  const total: Outcome = { lossSum: 0, denominator: 0, correct: 0, computeMs: 0 }
+  const run = async (piece: number, onReady?: (from: number) => void) => {
+    const [start, end] = [piece, piece + 1].map(i => Math.floor((batch.count * i) / pieces))
+    const outcome = await engine.forwardBackward(pickSamples(batch, end! - start!, start), { onReady })
+    for (const key of ['lossSum', 'denominator', 'correct', 'computeMs'] as const) total[key] += outcome[key]
+  }
   for (let piece = 0; piece < pieces - 1; piece++) {
-    onOutcome(await engine.forwardBackward(part(piece)))
+    await run(piece)
     if (piece === 0) sums.set(gradients)
     else add(sums, gradients)
     signal?.throwIfAborted()
@@ -31,12 +33,22 @@ export async function accumulate(engine: Engine, { pieces, part, gradients, sums
     add(gradients.subarray(from, summed), sums.subarray(from, summed))
     summed = from
   }
-  const options = {
-    onReady(from: number) {
-      sumFrom(from)
-      onReady?.(from)
-    }
-  }
-  onOutcome(await engine.forwardBackward(part(pieces - 1), options))
+  await run(pieces - 1, from => {
+    sumFrom(from)
+    onReady?.(from)
+  })
   sumFrom(0)
+  return total
+}
+
+/** Copies `count` samples of a batch from index `start` on. If the batch has too few, they are repeated. */
+export function pickSamples(batch: Batch, count: number, start = 0): Batch {
+  const pick = <T extends Float32Array | Int32Array | Uint32Array>(values: T): T => {
+    const size = values.length / batch.count
+    const into = new (values.constructor as new (length: number) => T)(count * size)
+    const source = values.subarray(start * size)
+    for (let at = 0; at < into.length; at += source.length) into.set(source.subarray(0, into.length - at), at)
+    return into
+  }
+  return { ...batch, count, ids: pick(batch.ids), data: pick(batch.data), labels: pick(batch.labels) }
 }

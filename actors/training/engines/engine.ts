@@ -1,20 +1,21 @@
-import { Worker } from 'node:worker_threads'
-import { CrashedError } from '../../../common/index.ts'
-import type { ParameterLayout, TrainingGraph, TrainingStage } from '../../../models/index.ts'
-import { moduleUrl, startOf } from '../../runtime/index.ts'
-import { type FloatsForThread, forThread } from '../trainer/arenas.ts'
-import { engineError, withoutInternals } from './engine-error.ts'
+/** The interface between a trainer and the code that runs its model. See docs/engines.md. */
+import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
+import type { Optimizer } from '../optimizers/index.ts'
+import type { JobSpec } from '../service-types.ts'
 
-/** A batch of samples. Its buffers are transferred to the engine and returned with the result. */
+/** A batch of samples. An engine may transfer the buffers of `data` and `labels` to another thread, so a batch is used only once. */
 export interface Batch {
-  /** `count` samples, stored consecutively. */
-  data: Float32Array<ArrayBuffer>
-  labels: Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
-  /** One random seed per sample, for graphs with random operations such as dropout. */
-  samples?: Int32Array<ArrayBuffer>
   count: number
+  /** The ids of the samples in their split. Random operations such as dropout must depend only on the seed, `epoch` and these. */
+  ids: Uint32Array
+  /** The epoch in which the samples are trained. It is absent during evaluation. */
+  epoch?: number
+  /** The samples and their labels, as `Split.read` writes them. */
+  data: Float32Array<ArrayBuffer>
+  labels: Int32Array<ArrayBuffer>
 }
 
+/** The result of running the model on a batch. */
 export interface Outcome {
   /** The sum of the per-sample losses. */
   lossSum: number
@@ -22,153 +23,95 @@ export interface Outcome {
   denominator: number
   /** The number of correct predictions. */
   correct: number
-  /** How long the session ran. */
   computeMs: number
-  /** The batch, returned so that the caller can reuse its buffers. */
-  batch: Batch
 }
 
-/**
- * Computes losses and gradients. The gradients are those of the summed loss, and are written to the `gradients` arena.
- *
- * A computation rejects with `InvalidParametersError` if the same batch would always fail, and with `CrashedError` if a retry may help.
- */
-export interface Engine {
-  readonly provider: string
-  /**
-   * Runs the forward and backward passes on a batch.
-   *
-   * @param options.onReady - for a graph with several gradient buckets (stages), called when the gradients are final from index `from`
-   *   to the end while the earlier ones are still being computed
-   */
-  forwardBackward(batch: Batch, options?: { onReady?(from: number): void }): Promise<Outcome>
-  /** Evaluates a batch with the given parameters, without computing gradients. */
-  forward(batch: Batch, parameters: Float32Array<SharedArrayBuffer>): Promise<Outcome>
-  close(): Promise<void>
+/** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
+export interface TensorLayout {
+  total: number
+  parameters: { name: string; shape: number[]; offset: number; size: number; lrMult: number; decayMult: number }[]
 }
 
-export interface EngineInit {
-  graph: TrainingGraph
-  /** The ONNX Runtime execution provider: `cpu`, `cuda` or `webgpu`. */
-  provider: string
-  /** The number of intra-op threads. */
-  threads: number
+/** The host memory that a trainer shares with its engine. */
+export interface EngineArenas {
   /** The parameters, followed by the running statistics. */
   parameters: Float32Array
   /**
-   * The gradients, then the changes in the running statistics, then the step statistics. The changes are multiplied by the loss's
-   * denominator, so that they can be summed over trainers and averaged like the gradients.
+   * The gradients of the summed loss. They are followed by the changes in the running statistics, multiplied by the loss's denominator so
+   * that they can be averaged like gradients, and then by four numbers: `lossSum`, `denominator`, `correct` and the batch's `count`.
    */
   gradients: Float32Array
+  /** The optimizer's state. */
+  optimizer: Float32Array
+}
+
+/**
+ * One job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the
+ * job. Any other error restarts the trainer. A call of `forward` may overlap another computation.
+ */
+export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore'> {
+  /** The trainable parameters. Every trainer of a job must arrive at the same layout. */
+  readonly layout: TensorLayout
+  /** The running statistics, which are updated without a gradient. Their offsets count from the end of the parameters. */
+  readonly statistics: TensorLayout
+  /** Whether {@link Outcome.correct} is meaningful, so that an accuracy is reported. */
+  readonly classifies: boolean
+  /** The offsets at which the gradient buckets start, in the order in which they are completed. The last one is 0. @default [0] */
+  readonly buckets?: number[]
+  /** The names of the tensors that keep their initial values. A checkpoint in which one of them was trained cannot be resumed. */
+  readonly frozen?: ReadonlySet<string>
+  /** Set this if the model cannot fail on the job's data, to skip the trial batches when the job is submitted. */
+  readonly skipTrial?: boolean
+  /** Replaces the job's optimizer, for example with one that runs on the device. */
+  readonly optimizer?: Optimizer
+  /** Writes the initial values of the parameters or the running statistics. They must depend only on the model and the seed. */
+  initialize(part: 'layout' | 'statistics', seed: number | string, into: Float32Array): void
+  /** Acquires the device. It is called once, before the first computation. An engine that is only inspected is closed without it. */
+  start(arenas: EngineArenas): void | Promise<void>
   /**
-   * Whether to copy the parameters at the start of each computation. This is required if they can change while it runs.
+   * Runs the forward and backward pass with the current parameters and fills the `gradients` arena.
    *
-   * @default false
+   * @param options.onReady - to be called for each bucket but the last, when the arena is final from index `from` to its end
    */
-  snapshot?: boolean
+  forwardBackward(batch: Batch, options?: { onReady?(from: number): void }): Promise<Outcome>
+  /** Evaluates a batch with other parameters, followed by their running statistics. It leaves the arenas unchanged. */
+  forward(batch: Batch, parameters: Float32Array): Promise<Outcome>
+  /**
+   * For an engine whose `optimizer` keeps the trainable parameters and its state on a device. This is called before each access to one of
+   * those arenas on the host. The engine must bring the arena up to date, and copy it back to the device before it next uses it there.
+   */
+  toHost?(arena: 'parameters' | 'optimizer'): void
+  /** Writes the trained model into an existing folder and returns the names of its files. */
+  export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
+  close(): void | Promise<void>
 }
 
-/** The position of a tensor in the parameter arena, in floats. */
-export interface Place {
-  name: string
-  shape: number[]
-  offset: number
-  size: number
-}
-
-/** The `workerData` of the engine's thread. */
-export interface EngineWorkerData {
-  train: TrainingStage[]
-  evaluate: Uint8Array
-  inputs: TrainingGraph['inputs']
-  outputs: TrainingGraph['outputs']
-  parameters: Place[]
-  /** The running statistics, which follow the parameters. */
-  states: Place[]
+/** The job, the data and the device that an engine is opened for. */
+export interface EngineContext extends Pick<ModelContext, 'data'> {
+  spec: ModelContext['spec'] & Pick<JobSpec, 'optimizer'> & { seed: number | string }
+  /** The folder with the files that {@link EngineDefinition.collect} returned. */
+  folder: string
+  /**
+   * A trainer opens its engine with `train`, and must not have its thread blocked for long. The submitting node uses `check`. With
+   * `simulate`, the engine may block the thread, and must keep its state in the arenas, which all simulated trainers take turns to use.
+   */
+  mode: 'train' | 'check' | 'simulate'
+  /** The kind of device: `cpu`, `cuda` or `webgpu`. */
   provider: string
+  /** The number of threads that a computation may use. */
   threads: number
-  parameterArena: FloatsForThread
-  gradientArena: FloatsForThread
-  snapshot: boolean
+  /** The number of gradient buckets that the strategy asks for. @default 1 */
+  buckets?: number
+  /** Whether the `parameters` arena can change during a computation. The engine must then compute with a copy. @default false */
+  volatile?: boolean
+  signal?: AbortSignal
 }
 
-export type EngineRequest =
-  | { type: 'train'; id: number; batch: Batch }
-  | { type: 'evaluate'; id: number; batch: Batch; parameters: Float32Array<SharedArrayBuffer> }
-
-export type EngineReply =
-  | { type: 'open' }
-  | { type: 'ready'; id: number; from: number }
-  | { type: 'done'; id: number; outcome: Outcome }
-  | { type: 'failed'; id: number; message: string }
-
-/** Creates an ONNX Runtime engine. It runs in a worker thread, because a session's `run()` blocks the calling thread. */
-export async function createEngine(init: EngineInit): Promise<Engine> {
-  const { graph } = init
-  const data: EngineWorkerData = {
-    train: graph.stages ?? [{ graph: graph.train, from: 0 }],
-    evaluate: graph.evaluate,
-    inputs: graph.inputs,
-    outputs: graph.outputs,
-    parameters: places(graph.layout, 0),
-    states: places(graph.state, graph.layout.total),
-    provider: init.provider,
-    threads: init.threads,
-    parameterArena: forThread(init.parameters),
-    gradientArena: forThread(init.gradients),
-    snapshot: init.snapshot ?? false
-  }
-  const worker = new Worker(startOf(moduleUrl(import.meta.url, './engine-worker')), { workerData: data })
-  const pending = new Map<number, PromiseWithResolvers<Outcome> & { batch: string; onReady?: ((from: number) => void) | undefined }>()
-  const ready = Promise.withResolvers<void>()
-  let failure: CrashedError | undefined
-  let sequence = 0
-
-  const fail = (error: CrashedError) => {
-    failure ??= error
-    ready.reject(error)
-    for (const p of pending.values()) p.reject(error)
-    pending.clear()
-  }
-  worker.on('message', (reply: EngineReply) => {
-    if (reply.type === 'open') return ready.resolve()
-    const waiting = pending.get(reply.id)
-    if (reply.type === 'ready') return waiting?.onReady?.(reply.from)
-    pending.delete(reply.id)
-    if (reply.type === 'done') waiting?.resolve(reply.outcome)
-    else waiting?.reject(engineError(reply.message, waiting.batch))
-  })
-  worker.on('error', error => {
-    fail(new CrashedError(`the engine's thread failed: ${withoutInternals(error instanceof Error ? error.message : String(error))}`))
-  })
-  worker.on('exit', code => fail(new CrashedError(`the engine's thread exited with code ${code}`)))
-  await ready.promise
-
-  const ask = (request: EngineRequest, onReady?: (from: number) => void): Promise<Outcome> => {
-    if (failure !== undefined) return Promise.reject(failure)
-    const waiting = Promise.withResolvers<Outcome>()
-    const { count } = request.batch
-    const batch = `${request.type === 'train' ? 'a training' : 'an evaluation'} batch of ${count} sample${count === 1 ? '' : 's'}`
-    pending.set(request.id, { ...waiting, batch, onReady })
-    worker.postMessage(request, buffersOf(request.batch))
-    return waiting.promise
-  }
-  return {
-    provider: init.provider,
-    forwardBackward: (batch, options) => ask({ type: 'train', id: ++sequence, batch }, options?.onReady),
-    forward: (batch, parameters) => ask({ type: 'evaluate', id: ++sequence, batch, parameters }),
-    close: async () => {
-      failure ??= new CrashedError('the engine is closed')
-      await worker.terminate()
-    }
-  }
-}
-
-function places({ parameters }: ParameterLayout, start: number): Place[] {
-  return parameters.map(({ name, shape, offset, size }) => ({ name, shape, offset: start + offset, size }))
-}
-
-/** Returns the transfer list for posting a batch to another thread. */
-export function buffersOf({ data, labels, samples }: Batch): ArrayBuffer[] {
-  return [data.buffer, labels.buffer, ...(samples === undefined ? [] : [samples.buffer])]
+/** An engine as a node registers it. A job selects it by its name. */
+export interface EngineDefinition {
+  name: string
+  /** Reads the model's files on the submitting node, so that they travel with the job. `name` is the name to give the main file. */
+  collect?(spec: EngineContext['spec'], name: string): Promise<ModelFile[]>
+  /** @throws InvalidParametersError if the model does not fit the job's data or loss */
+  open(context: EngineContext): Engine | Promise<Engine>
 }

@@ -12,6 +12,8 @@ export interface Session {
    * @returns at least the outputs that the session allocated
    */
   run(feeds: Tensors, fetches: Record<string, ort.Tensor | null>): Tensors | Promise<Tensors>
+  /** It is absent for a native session, which the garbage collector frees. */
+  release?(): Promise<void>
 }
 
 /** Opens a session with `threads` intra-op threads, through the native addon if possible and through onnxruntime-node otherwise. */

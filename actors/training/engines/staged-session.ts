@@ -40,6 +40,10 @@ export class StagedSession {
     }
   }
 
+  async release(): Promise<void> {
+    for (const { session } of this.#stages) await session.release?.()
+  }
+
   #cachedOutput(name: string, count: number): ort.Tensor | null {
     const dims = this.#shapes.get(`${count} ${name}`)
     const memory = this.#memory.get(name)

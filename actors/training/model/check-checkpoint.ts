@@ -1,11 +1,11 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import type { Graph, TrainingGraph } from '../../../models/index.ts'
 import { readSafetensors } from '../checkpoint/safetensors.ts'
 import { readSavedRun } from '../checkpoint/saved-run.ts'
+import type { Engine } from '../engines/engine.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
+import { type Layouts, tensorsOf } from '../trainer/arenas.ts'
 import { firstNonFinite } from '../trainer/divergence.ts'
-import type { OpenedModel } from './source.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {
@@ -21,15 +21,15 @@ type Tensors = ReadonlyMap<string, { shape: number[] }>
  * @param path - the checkpoint's name in error messages
  * @throws InvalidParametersError
  */
-export function checkShapes(path: string, tensors: Tensors, training: TrainingGraph, optimizer: Optimizer): void {
-  checkParameters(path, tensors, training)
+export function checkShapes(path: string, tensors: Tensors, layouts: Layouts, optimizer: Optimizer): void {
+  checkParameters(path, tensors, layouts)
   const saved = sizeOf(tensors, '@optimizer') ?? 0
   if (saved !== optimizer.stateFloats)
     throw new InvalidParametersError(`${path} has ${saved} values of optimizer state, but ${optimizer.name} needs ${optimizer.stateFloats}`)
 }
 
-function checkParameters(path: string, tensors: Tensors, { layout, state }: TrainingGraph): void {
-  for (const { name, shape, size: wanted } of [...layout.parameters, ...state.parameters]) {
+function checkParameters(path: string, tensors: Tensors, layouts: Layouts): void {
+  for (const { name, shape, size: wanted } of tensorsOf(layouts)) {
     if (sizeOf(tensors, name) === wanted) continue
     const problem = tensors.has(name) ? `has shape [${tensors.get(name)!.shape}]` : 'is missing'
     throw new InvalidParametersError(
@@ -39,7 +39,7 @@ function checkParameters(path: string, tensors: Tensors, { layout, state }: Trai
 }
 
 /** Rejects freezing a parameter that the run has trained. A frozen parameter has its initial values, so the training would be lost. */
-function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Graph): void {
+function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Engine): void {
   const lost = [...frozen].find(name => tensors.has(name))
   if (lost === undefined) return
   throw new InvalidParametersError(
@@ -67,15 +67,16 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
  *
  * @throws InvalidParametersError
  */
-export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointRequest, { graph, training }: OpenedModel): Promise<void> {
+export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointRequest, engine: Engine): Promise<void> {
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
   const { tensors } = await readSafetensors(saved.state)
   checkFinite(folder, tensors)
-  checkFrozen(folder, tensors, graph)
-  checkParameters(folder, tensors, training)
-  const optimizer = createOptimizer(spec, training.layout)
-  const before = saved.optimizer === undefined ? optimizer : createOptimizer(saved.optimizer, training.layout)
-  if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) return checkShapes(folder, tensors, training, optimizer)
+  checkFrozen(folder, tensors, engine)
+  checkParameters(folder, tensors, engine)
+  const optimizer = engine.optimizer ?? createOptimizer(spec, engine.layout)
+  const before =
+    saved.optimizer === undefined || engine.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)
+  if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) return checkShapes(folder, tensors, engine, optimizer)
   const parts = ({ stateParts }: Optimizer) => [...new Set(stateParts.map(part => part.name))].join(', ') || 'none'
   throw new InvalidParametersError(
     `${folder}: its optimizer's state is ${parts(before)} (${before.name}), but the job's would be ${parts(optimizer)} (${optimizer.name}); keep the run's optimizer, or start a new run with another --out`

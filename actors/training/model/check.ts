@@ -12,6 +12,8 @@ import type { ModelContext } from './source.ts'
  * @throws InvalidParametersError, MalformedError naming the file and the problem
  */
 export async function checkModel(spec: ModelContext['spec'], options: { signal?: AbortSignal } = {}): Promise<void> {
+  // Another engine has its own models and losses, and checks them when the job is submitted.
+  if (spec.engine !== undefined) return
   if (spec.loss !== undefined) parseLoss(spec.loss)
   const source = sourceOf(spec.model)
   if (spec.weights !== undefined && source?.takesWeights !== true) {

@@ -1,18 +1,9 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { TrainingGraph } from '../../../models/index.ts'
-import type { Batch } from '../engines/engine.ts'
 import type { ModelContext } from './source.ts'
 
-type GraphLabels = Batch['labels']
-
 /** Converts the labels of a batch from the dataset's representation to the one that a training graph takes. */
-export interface LabelEncoder {
-  /** The number of values per sample. */
-  readonly size: number
-  allocate(samples: number): GraphLabels
-  /** @param into - at least `labels.length · size` long, from {@link LabelEncoder.allocate} */
-  write(labels: Int32Array, into: GraphLabels): void
-}
+export type LabelEncoder = (labels: Int32Array<ArrayBuffer>) => Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
 
 /**
  * Returns the label conversion for a loss. Integer labels get the class index. Float labels get a one-hot vector, or the class index if
@@ -29,22 +20,19 @@ export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: Model
         `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], but the data has ${positions} regression targets per sample; choose a loss with float targets (mse, l1, huber, bce, soft-ce) and a model with that many outputs`
       )
     }
-    const numbers = (from: Int32Array) => new Float32Array(from.buffer, from.byteOffset, from.length)
-    return { size, allocate: samples => new Float32Array(samples * size), write: (from, into) => into.set(numbers(from)) }
+    return from => new Float32Array(from.buffer, from.byteOffset, from.length)
   }
   if (labels.type === 'float32' && positions === 1) {
-    const allocate = (samples: number) => new Float32Array(samples * size)
-    if (size === 1) return { size, allocate, write: (from, into) => into.set(from) }
-    if (size === data.classes) return { size, allocate, write: (from, into) => oneHot(from, into, size) }
-  } else if ((labels.type === 'int32' || labels.type === 'int64') && size === positions) {
-    return { size, allocate: samples => new Int32Array(samples * size), write: (from, into) => into.set(from) }
-  }
+    if (size === 1) return from => new Float32Array(from)
+    if (size === data.classes) return from => oneHot(from, size)
+  } else if ((labels.type === 'int32' || labels.type === 'int64') && size === positions) return from => from
   throw new InvalidParametersError(
     `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], which does not match the data (${data.classes} classes${positions === 1 ? '' : `, ${positions} labels per sample`}); choose another loss or other data`
   )
 }
 
-function oneHot(labels: Int32Array, into: GraphLabels, classes: number): void {
-  into.fill(0, 0, labels.length * classes)
+function oneHot(labels: Int32Array, classes: number): Float32Array<ArrayBuffer> {
+  const into = new Float32Array(labels.length * classes)
   for (const [i, label] of labels.entries()) if (label >= 0 && label < classes) into[i * classes + label] = 1
+  return into
 }

@@ -2,26 +2,26 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../common/index.ts'
-import { weightsOf } from './check.ts'
+import type { Engine } from '../engines/engine.ts'
+import { engineNamed } from '../engines/registry.ts'
 import { checkCheckpoint } from './check-checkpoint.ts'
 import { modelFileName } from './file-name.ts'
-import { openModel, sourceOf } from './open.ts'
 import type { PrepareData, PrepareReply } from './prepare.ts'
 import { writeRestored } from './restore.ts'
-import type { OpenedModel } from './source.ts'
 import { runTrial } from './trial.ts'
 
 /** A larger model is not tried, because the trial holds several copies of its parameters on a node that may only submit jobs. */
 const MAX_TRIAL_PARAMETERS = 2 ** 27
 
-async function prepare({ context, folder, snapshot, checkpoint }: PrepareData): Promise<OpenedModel> {
+async function prepare({ context, folder, snapshot, checkpoint, engines }: PrepareData): Promise<Engine> {
   const { model } = context.spec
   const name = modelFileName(model)
-  const files = (await sourceOf(model)?.collect(model, name, weightsOf(context.spec))) ?? []
+  const definition = await engineNamed(context.spec.engine, engines)
+  const files = (await definition.collect?.(context.spec, name)) ?? []
   if (files.length > 0) await mkdir(folder, { recursive: true })
   for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
   try {
-    const opened = await openModel(context, folder)
+    const opened = await definition.open({ ...context, folder, mode: 'check', provider: 'cpu', threads: 1 })
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
     await send({ names: files.map(file => file.name) })
@@ -34,16 +34,14 @@ async function prepare({ context, folder, snapshot, checkpoint }: PrepareData): 
   }
 }
 
-async function tryModel({ context, trial }: PrepareData, { graph, training }: OpenedModel): Promise<void> {
-  const { model } = context.spec
-  // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
-  const canFail = sourceOf(model) !== undefined || graph.nodes.some(node => node.op === 'Gather')
-  if (trial === undefined || !canFail || training.layout.total > MAX_TRIAL_PARAMETERS) return
+async function tryModel({ context, trial }: PrepareData, engine: Engine): Promise<void> {
   try {
-    await runTrial(trial, training, context.data)
+    if (trial !== undefined && !engine.skipTrial && engine.layout.total <= MAX_TRIAL_PARAMETERS) await runTrial(trial, engine)
   } catch (error) {
     // Other errors, such as running out of memory, are local. The trainers may run elsewhere, and they report their own errors.
-    if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${model}: ${error.message}`)
+    if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${context.spec.model}: ${error.message}`)
+  } finally {
+    await engine.close()
   }
 }
 

@@ -1,9 +1,9 @@
 import { fork } from 'node:child_process'
 import { AbortedError, CrashedError, fromWireError, InvalidParametersError, type WireError } from '../../../common/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
+import type { EngineContext } from '../engines/engine.ts'
 import type { CheckpointRequest } from './check-checkpoint.ts'
 import type { SnapshotRequest } from './restore.ts'
-import type { ModelContext } from './source.ts'
 import type { Trial } from './trial.ts'
 
 /** Signals that end a process whose native code has crashed. */
@@ -16,13 +16,15 @@ export interface PrepareOptions {
   checkpoint?: CheckpointRequest
   /** Batches that the model has to process. */
   trial?: Trial
+  /** The URLs of the node's engine modules. */
+  engines?: string[]
   signal?: AbortSignal
 }
 
 /** The request to the process that reads a model. */
 export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
   /** `context.spec.model` is a local path or a zoo name. */
-  context: ModelContext
+  context: Pick<EngineContext, 'spec' | 'data'>
   /** The folder to write the job's model files to. */
   folder: string
 }
@@ -38,8 +40,8 @@ export type PrepareReply = { names: string[] } | { done: true } | { error: WireE
  * @returns the names of those files, which is empty for a zoo model
  * @throws InvalidParametersError, MalformedError, TooLargeError naming the file and the problem
  */
-export async function prepareModel(context: ModelContext, folder: string, options: PrepareOptions = {}): Promise<string[]> {
-  const { signal, snapshot, checkpoint, trial } = options
+export async function prepareModel(context: PrepareData['context'], folder: string, options: PrepareOptions = {}): Promise<string[]> {
+  const { signal, snapshot, checkpoint, trial, engines } = options
   signal?.throwIfAborted()
   const execArgv = childArgs()
   // The output is ignored because ONNX Runtime prints every error that it also throws, with C++ source locations.
@@ -70,7 +72,7 @@ export async function prepareModel(context: ModelContext, folder: string, option
   const abort = () => done.reject(new AbortedError('reading the model was aborted'))
   signal?.addEventListener('abort', abort, { once: true })
   try {
-    child.send({ context, folder, snapshot, checkpoint, trial } satisfies PrepareData)
+    child.send({ context, folder, snapshot, checkpoint, trial, engines } satisfies PrepareData)
     return await done.promise
   } finally {
     signal?.removeEventListener('abort', abort)

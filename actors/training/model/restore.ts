@@ -2,11 +2,11 @@ import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { stepsPerEpoch } from '../../../datasets/index.ts'
-import { initialise } from '../../../models/index.ts'
 import { writeSafetensors } from '../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
+import type { Engine } from '../engines/engine.ts'
 import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import type { OpenedModel } from './source.ts'
+import { initializeParameters, tensorsOf } from '../trainer/arenas.ts'
 
 /** A request to convert a Caffe snapshot to a checkpoint. */
 export interface SnapshotRequest {
@@ -31,12 +31,12 @@ export function isSnapshot(resume: string): boolean {
  *
  * @throws InvalidParametersError if the snapshot does not match the model or the optimizer
  */
-export async function writeRestored(request: SnapshotRequest, { training, restore }: OpenedModel): Promise<void> {
+export async function writeRestored(request: SnapshotRequest, engine: Engine): Promise<void> {
   const { path, folder, optimizer: spec, seed, samples, count } = request
-  if (restore === undefined)
+  if (engine.restore === undefined)
     throw new InvalidParametersError(`${path}: a Caffe snapshot requires its net; pass --solver or --model net.prototxt`)
-  const state = await restore(path, {})
-  const { layout, state: statistics } = training
+  const state = await engine.restore(path, {})
+  const { layout, statistics } = engine
   const optimizer = createOptimizer(spec, layout)
   const parts = optimizer.stateParts.filter(part => part.size === layout.total)
   if (parts.length > 0 && state.optimizer.length !== parts.length) {
@@ -54,15 +54,9 @@ export async function writeRestored(request: SnapshotRequest, { training, restor
   // Restore the update count, if the optimizer has one.
   for (const part of optimizer.stateParts) if (part.size === 1) arena[part.offset] = state.step
 
-  const tensors = [layout, statistics].flatMap(of => {
-    const values = new Float32Array(of.total)
-    initialise(of, seed, values)
-    return of.parameters.map(({ name, shape, offset, size }) => ({
-      name,
-      shape,
-      data: state.value(name) ?? values.subarray(offset, offset + size)
-    }))
-  })
+  const values = new Float32Array(layout.total + statistics.total)
+  initializeParameters(engine, seed, values)
+  const tensors = tensorsOf(engine).map(p => ({ ...p, data: state.value(p.name) ?? values.subarray(p.offset, p.offset + p.size) }))
   await mkdir(folder, { recursive: true })
   await writeSafetensors(join(folder, 'state.safetensors'), [...tensors, { name: '@optimizer', shape: [arena.length], data: arena }])
   const perEpoch = stepsPerEpoch(count, samples)

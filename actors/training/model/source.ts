@@ -4,7 +4,7 @@ import type { JobSpec } from '../service-types.ts'
 
 /** The job settings, dataset and hardware that a model is opened for. */
 export interface ModelContext {
-  spec: Pick<JobSpec, 'model' | 'loss' | 'freeze' | 'weights'>
+  spec: Pick<JobSpec, 'model' | 'loss' | 'freeze' | 'weights'> & { engine?: string }
   /** The dataset that the model is trained on. */
   data: Pick<Fingerprint, 'shape' | 'classes' | 'positions' | 'targets'> & {
     /** How the dataset's values were derived from bytes. */

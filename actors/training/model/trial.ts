@@ -1,12 +1,11 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Dataset, Split } from '../../../datasets/index.ts'
-import { initialise, type TrainingGraph } from '../../../models/index.ts'
-import { type Batch, createEngine } from '../engines/engine.ts'
+import { pickSamples } from '../engines/accumulate.ts'
+import type { Batch, Engine } from '../engines/engine.ts'
 import type { JobSpec } from '../service-types.ts'
-import { createArenas, sharedFloats } from '../trainer/arenas.ts'
+import { createArenas, initializeParameters, sharedCopy } from '../trainer/arenas.ts'
+import { readBatch } from '../trainer/batch-reader.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
-import { labelsFor } from './labels.ts'
-import type { ModelContext } from './source.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64
@@ -14,11 +13,9 @@ const MAX_NUMBERS = 2 ** 20
 /** A batch that would take longer than this is tried with fewer samples, because the submitting node may be slower than the trainers. */
 const BATCH_BUDGET_MS = 500
 
-/** The first samples of a split, as `Split.read` writes them, and the batch sizes to try with them. */
+/** The first samples of a split, and the batch sizes to try with them. */
 interface TrialSplit {
-  data: Float32Array
-  labels: Int32Array
-  count: number
+  batch: Batch
   batchSizes: number[]
 }
 
@@ -34,14 +31,14 @@ export function planTrial(spec: JobSpec, dataset: Dataset, trainers: number): Tr
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   const take = (split: Split, batchSizes: number[]): TrialSplit => {
     const count = Math.min(split.count, MAX_SAMPLES, Math.ceil(MAX_NUMBERS / size), Math.max(0, ...batchSizes))
-    const data = new Float32Array(count * size)
-    const labels = new Int32Array(count * (dataset.positions ?? 1))
-    split.read(
-      Array.from({ length: count }, (_, id) => id),
-      data,
-      labels
-    )
-    return { data, labels, count, batchSizes }
+    return {
+      batch: readBatch(
+        dataset,
+        split,
+        new Uint32Array(count).map((_, id) => id)
+      ),
+      batchSizes
+    }
   }
   return {
     seed: spec.seed,
@@ -56,30 +53,17 @@ export function planTrial(spec: JobSpec, dataset: Dataset, trainers: number): Tr
  * @throws InvalidParametersError when the model cannot process one of them, which would happen on every trainer
  * @throws CrashedError or TooLargeError when this machine cannot run the trial, which says nothing about the trainers' machines
  */
-export async function runTrial(trial: Trial, training: TrainingGraph, data: ModelContext['data']): Promise<void> {
-  const { layout, state } = training
-  const { parameters, gradients } = createArenas({ parameters: layout.total, statistics: state.total, optimizer: 0 })
-  initialise(layout, trial.seed, parameters)
-  initialise(state, trial.seed, parameters.subarray(layout.total))
-  const evaluated = sharedFloats(parameters.length)
-  evaluated.set(parameters)
-  const labels = labelsFor(training.inputs.labels, data)
-  const batchOf = (split: TrialSplit, count: number): Batch => {
-    const batch = {
-      data: repeated(split.data, new Float32Array((count * split.data.length) / split.count)),
-      labels: labels.allocate(count),
-      count
-    }
-    labels.write(repeated(split.labels, new Int32Array((count * split.labels.length) / split.count)), batch.labels)
-    return training.inputs.samples === undefined ? batch : { ...batch, samples: new Int32Array(count) }
-  }
-  const engine = await createEngine({ graph: training, provider: 'cpu', threads: 1, parameters, gradients })
-  try {
-    await trySizes(trial.train.batchSizes, count => engine.forwardBackward(batchOf(trial.train, count)))
-    await trySizes(trial.test.batchSizes, count => engine.forward(batchOf(trial.test, count), evaluated))
-  } finally {
-    await engine.close()
-  }
+export async function runTrial({ seed, train, test }: Trial, engine: Engine): Promise<void> {
+  const arenas = createArenas({
+    parameters: engine.layout.total,
+    statistics: engine.statistics.total,
+    optimizer: engine.optimizer?.stateFloats ?? 0
+  })
+  initializeParameters(engine, seed, arenas.parameters)
+  const evaluated = sharedCopy(arenas.parameters)
+  await engine.start(arenas)
+  await trySizes(train.batchSizes, count => engine.forwardBackward({ ...pickSamples(train.batch, count), epoch: 0 }))
+  await trySizes(test.batchSizes, count => engine.forward(pickSamples(test.batch, count), evaluated))
 }
 
 /** Runs a batch of each size. A smaller batch stands in for a slow one, but only a size that the job really uses can fail the trial. */
@@ -97,9 +81,4 @@ async function trySizes(sizes: number[], run: (count: number) => Promise<{ compu
   const affordable = sampleMs === undefined ? Number.POSITIVE_INFINITY : Math.max(2, Math.floor(BATCH_BUDGET_MS / sampleMs))
   const skipsLarge = sizes.some(size => size > affordable) && (await timeOf(affordable)) !== undefined
   for (const size of sizes) if (size <= affordable || !skipsLarge) await run(size)
-}
-
-function repeated<T extends Float32Array | Int32Array>(values: Float32Array | Int32Array, into: T): T {
-  for (let at = 0; at < into.length; at += values.length) into.set(values.subarray(0, into.length - at), at)
-  return into
 }

@@ -1,6 +1,7 @@
 import { setImmediate } from 'node:timers/promises'
 import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts'
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
+import type { Engine, EngineArenas, TensorLayout } from '../engines/engine.ts'
 
 /**
  * The number of step statistics that are appended to the gradients and reduced with them: the loss sum, the loss denominator, the number of
@@ -16,11 +17,7 @@ export const TAIL = 4
  * same offsets, `gradients` holds the step's change to those statistics, multiplied by the loss denominator, followed by {@link TAIL}. One
  * reduction therefore covers everything, and a strategy that averages parameters also averages the statistics.
  */
-export interface TrainerArenas {
-  parameters: Float32Array
-  gradients: Float32Array
-  /** The optimizer's state. */
-  optimizer: Float32Array
+export interface TrainerArenas extends EngineArenas {
   /** The state that the strategy keeps between steps. */
   state: Float32Array
   /** The strategy's send buffer. */
@@ -37,6 +34,30 @@ export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; l
   for (const name of ['outgoing', 'landing', 'state'] as const) {
     if (arenas[name].length !== sizes[name]) arenas[name] = floats(sizes[name])
   }
+}
+
+export type PlacedTensor = TensorLayout['parameters'][number]
+export type Layouts = Pick<Engine, 'layout' | 'statistics'>
+
+/** Lists the parameters and running statistics with their offsets in the `parameters` arena. */
+export function tensorsOf({ layout, statistics }: Layouts): PlacedTensor[] {
+  return [...layout.parameters, ...statistics.parameters.map(p => ({ ...p, offset: layout.total + p.offset }))]
+}
+
+/** Writes the initial parameters and running statistics into an array with the layout of the `parameters` arena. */
+export function initializeParameters(engine: Engine, seed: number | string, into: Float32Array): void {
+  engine.initialize('layout', seed, into.subarray(0, engine.layout.total))
+  engine.initialize('statistics', seed, into.subarray(engine.layout.total))
+}
+
+/** Returns arenas that call {@link Engine.toHost} whenever the parameters or the optimizer state are accessed. */
+export function copiedOnDemand(host: TrainerArenas, toHost: NonNullable<Engine['toHost']>): TrainerArenas {
+  return new Proxy(host, {
+    get(_, name: keyof TrainerArenas) {
+      if (name === 'parameters' || name === 'optimizer') toHost(name)
+      return host[name]
+    }
+  })
 }
 
 export function createArenas(sizes: { parameters: number; statistics: number; optimizer: number }): TrainerArenas {
@@ -67,6 +88,12 @@ export function sharedFloats(length: number): Float32Array<SharedArrayBuffer> {
   return new Float32Array(new SharedArrayBuffer(length * 4))
 }
 
+export function sharedCopy(values: Float32Array): Float32Array<SharedArrayBuffer> {
+  const copy = sharedFloats(values.length)
+  copy.set(values)
+  return copy
+}
+
 /** A reference to one of the {@link TrainerArenas} that can be posted to another thread. */
 export type FloatsForThread = { arena: SharedArena; length: number } | { shared: Float32Array<SharedArrayBuffer> }
 
@@ -78,10 +105,9 @@ export function forThread(view: Float32Array): FloatsForThread {
   throw new InvalidParametersError('the engine needs a whole arena or a view of a SharedArrayBuffer')
 }
 
-/** Opens the same memory in this thread. `direct` is true if ONNX Runtime can create tensors over it. */
-export function fromThread(floats: FloatsForThread): { view: Float32Array; direct: boolean } {
-  if ('shared' in floats) return { view: floats.shared, direct: false }
-  return { view: openArena(floats.arena).floats(0, floats.length), direct: true }
+/** Opens the same memory in this thread. */
+export function fromThread(floats: FloatsForThread): Float32Array {
+  return 'shared' in floats ? floats.shared : openArena(floats.arena).floats(0, floats.length)
 }
 
 export function bytesOf(view: Float32Array): Uint8Array {

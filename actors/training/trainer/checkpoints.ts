@@ -1,4 +1,89 @@
+import { mkdir } from 'node:fs/promises'
+import { join } from 'node:path'
+import { GradmeshError } from '../../../common/index.ts'
+import type { Progress } from '../../jobs/records.ts'
+import { readSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
+import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
+import { trainedState } from '../checkpoint/trained-state.ts'
+import { writeAtomically } from '../checkpoint/write-file.ts'
+import { checkShapes } from '../model/index.ts'
+import { sharedCopy, tensorsOf } from './arenas.ts'
+import { readBatch } from './batch-reader.ts'
 import type { TrainingRun } from './run.ts'
 
-export const writeCheckpoint = (run: TrainingRun, ...args: Parameters<TrainingRun['checkpoint']>) => run.checkpoint(...args)
-export const restoreCheckpoint = (run: TrainingRun, ...args: Parameters<TrainingRun['restore']>) => run.restore(...args)
+/**
+ * Writes a checkpoint of a run's current state. The state is copied before anything is awaited, so training may continue meanwhile.
+ *
+ * @returns its name and its files, relative to the job's folder
+ * @throws GradmeshError if the run has diverged; nothing is written then
+ */
+export async function writeCheckpoint(
+  run: TrainingRun,
+  extra: { step?: number }
+): Promise<{ name: string; step: number; files: string[] }> {
+  const { job, engine, arenas } = run
+  const { step = run.progress.step } = extra
+  const name = String(step).padStart(8, '0')
+  const folder = join(run.folder, 'checkpoints', name)
+  const [parameters, optimizer, state] = [sharedCopy(arenas.parameters), arenas.optimizer.slice(), arenas.state.slice()]
+  const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
+  const manifest = {
+    format: CHECKPOINT_FORMAT,
+    job: job.job,
+    ...run.progress,
+    seed: job.spec.seed,
+    data: job.fingerprint.digest,
+    optimizer: job.spec.optimizer,
+    spec: job.spec,
+    parameters: engine.layout.total,
+    initialLoss: run.initialLoss,
+    ...extra
+  }
+  run.divergence.checkState(step, { parameters, optimizer, state })
+  await probeLoss(run, step, parameters)
+  await mkdir(folder, { recursive: true })
+  await writeSafetensors(join(folder, 'state.safetensors'), [
+    ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
+    { name: '@optimizer', shape: [optimizer.length], data: optimizer },
+    ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : [])
+  ])
+  const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
+  for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
+  await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
+  const names = ['state.safetensors', ...own.map(f => f.name), 'manifest.json']
+  return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
+}
+
+/** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */
+async function probeLoss({ probe, initialLoss, engine, dataset, divergence }: TrainingRun, step: number, parameters: Float32Array) {
+  if (probe === undefined || initialLoss === undefined) return
+  try {
+    const { lossSum, denominator } = await engine.forward(readBatch(dataset, dataset.train, probe), parameters)
+    if (denominator !== 0) divergence.checkProbe(step, lossSum / denominator, initialLoss, engine.statistics.total > 0)
+  } catch (error) {
+    // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
+    if (!(error instanceof GradmeshError)) throw error
+  }
+  divergence.throwIfDiverged()
+}
+
+/**
+ * Loads a checkpoint into a run.
+ *
+ * @param sameStrategy - whether the job uses the strategy that wrote the checkpoint; otherwise the strategy's state starts as zeros
+ * @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten
+ * @throws InvalidParametersError if the checkpoint does not match the model or the optimizer
+ */
+export async function restoreCheckpoint(run: TrainingRun, path: string, progress: Progress, sameStrategy: boolean, signal?: AbortSignal) {
+  const { engine, arenas } = run
+  const { tensors } = await readSafetensors(path)
+  signal?.throwIfAborted()
+  checkShapes(path, tensors, engine, run.step.optimizer)
+  for (const { name, offset } of tensorsOf(engine)) arenas.parameters.set(tensors.get(name)!.data, offset)
+  arenas.optimizer.set(tensors.get('@optimizer')!.data)
+  const state = sameStrategy ? tensors.get('@strategy')?.data : undefined
+  if (state?.length === arenas.state.length) arenas.state.set(state)
+  else arenas.state.fill(0)
+  run.progress = { ...progress }
+  run.initialised = true
+}

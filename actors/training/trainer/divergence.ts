@@ -33,7 +33,7 @@ export class DivergenceDetector {
   onDiverged: ((error: GradmeshError) => void) | undefined
   /** Called for the first local step that is skipped. */
   onSkipped: ((message: string) => void) | undefined
-  readonly #tensors: readonly { name: string; start: number; size: number }[]
+  readonly #tensors: readonly { name: string; offset: number; size: number }[]
   readonly #outvoted: boolean
   #skippedBefore = false
   /** The loss of the last step that was skipped in the current round. */
@@ -45,7 +45,7 @@ export class DivergenceDetector {
    * @param tensors - the names and places of the tensors in the parameter arena
    * @param outvoted - whether steps are local and their results are combined by robust aggregation
    */
-  constructor(tensors: readonly { name: string; start: number; size: number }[], outvoted: boolean) {
+  constructor(tensors: readonly { name: string; offset: number; size: number }[], outvoted: boolean) {
     this.#tensors = tensors
     this.#outvoted = outvoted
   }
@@ -124,7 +124,7 @@ export class DivergenceDetector {
     const values = arenas[name]?.subarray(start, start + size)
     const at = values === undefined ? -1 : firstNonFinite(values)
     if (values === undefined || at < 0) return
-    const tensor = this.#tensors.find(({ start: first, size }) => start + at >= first && start + at < first + size)
+    const tensor = this.#tensors.find(({ offset, size }) => start + at >= offset && start + at < offset + size)
     const places = { parameters: `parameter '${tensor?.name}'`, optimizer: 'the optimizer state', state: "the strategy's state" }
     this.report(step, `${places[name]} holds ${values[at]}`)
   }

@@ -1,12 +1,63 @@
+import { mkdir } from 'node:fs/promises'
+import type { Dataset } from '../../../datasets/index.ts'
 import { actor, type Handlers } from '../../runtime/index.ts'
+import type { Engine } from '../engines/engine.ts'
+import { sharedCopy } from './arenas.ts'
+import { readBatch } from './batch-reader.ts'
+import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
 import type { TrainingRun } from './run.ts'
 
 export type EvaluatorCalls = {
-  /** Evaluates parameters on the test set. They are copied before anything is awaited. */
+  /** See {@link evaluateRun}. */
   evaluate(parameters: Float32Array): Evaluation
-  /** Writes `model.onnx` and its companion files, and returns their names relative to the job's folder. */
-  exportModel(request: { parameters: Float32Array; evaluation: Evaluation }): string[]
+  /** See {@link exportRun}. */
+  exportModel(request: { parameters: Float32Array; evaluation?: Evaluation }): string[]
+}
+
+/** Evaluates parameters on the test split, or on its first `samples` samples. */
+export async function evaluateModel(
+  { engine, dataset }: { engine: Engine; dataset: Dataset },
+  parameters: Float32Array,
+  { batchSize, samples = dataset.test.count, signal }: { batchSize: number; samples?: number; signal?: AbortSignal }
+): Promise<Evaluation & { lossSum: number }> {
+  const count = Math.min(dataset.test.count, samples)
+  const sums = { lossSum: 0, denominator: 0, correct: 0 }
+  for (let start = 0; start < count; start += batchSize) {
+    signal?.throwIfAborted()
+    const ids = Uint32Array.from({ length: Math.min(batchSize, count - start) }, (_, i) => start + i)
+    const outcome = await engine.forward(readBatch(dataset, dataset.test, ids), parameters)
+    for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]
+  }
+  const { lossSum, denominator, correct } = sums
+  return { lossSum, loss: lossSum / denominator, ...(engine.classifies ? { accuracy: correct / denominator } : {}) }
+}
+
+/**
+ * Evaluates parameters as a run's job specifies. They are copied before anything is awaited, so training may continue.
+ *
+ * @throws GradmeshError if the run has diverged, which a test loss that is not finite also shows
+ */
+export async function evaluateRun(run: TrainingRun, parameters = run.arenas.parameters, signal?: AbortSignal): Promise<Evaluation> {
+  const { progress, divergence, job } = run
+  const copy = sharedCopy(parameters)
+  divergence.checkState(progress.step, { parameters: copy })
+  const options = { batchSize: evaluationBatchSize(job.spec), samples: job.spec.evaluateSamples, signal }
+  const { lossSum, ...result } = await evaluateModel(run, copy, options)
+  if (!Number.isFinite(lossSum)) {
+    divergence.report(progress.step, `the test loss is ${lossSum}`, 'lower --lr, or check the test data for NaN and infinite values')
+  }
+  divergence.throwIfDiverged()
+  return result
+}
+
+/** Writes the trained model and returns the names of its files relative to the job's folder. */
+export async function exportRun(run: TrainingRun, parameters: Float32Array, { accuracy }: Partial<Evaluation> = {}): Promise<string[]> {
+  const { progress, job, folder } = run
+  run.divergence.checkState(progress.step, { parameters })
+  const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
+  await mkdir(folder, { recursive: true })
+  return await run.engine.export(folder, parameters, { job: job.job, step: String(progress.step), ...score, data: job.spec.data })
 }
 
 /**
@@ -18,8 +69,8 @@ export function evaluatorOn(run: TrainingRun) {
     create: () => run,
     mailbox: 16,
     calls: {
-      evaluate: ({ state, signal }, parameters) => state.evaluate(parameters, signal),
-      exportModel: ({ state }, { parameters, evaluation }) => state.exportModel(parameters, evaluation)
+      evaluate: ({ state, signal }, parameters) => evaluateRun(state, parameters, signal),
+      exportModel: ({ state }, { parameters, evaluation }) => exportRun(state, parameters, evaluation)
     }
   })
 }

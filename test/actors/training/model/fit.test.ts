@@ -4,18 +4,18 @@ import { join } from 'node:path'
 import t from 'tap'
 import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { checkCheckpoint } from '../../../../actors/training/model/check-checkpoint.ts'
-import { openModel } from '../../../../actors/training/model/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { network } from './network.ts'
+import { openEngine } from './open.ts'
 
 const folder = t.testdir()
 await writeFile(join(folder, 'net.onnx'), network())
 const open = (freeze: string[] = []) =>
-  openModel({ spec: { model: 'net.onnx', freeze }, data: { shape: [1, 28, 28], classes: 10 } }, folder)
+  openEngine({ spec: { model: 'net.onnx', freeze }, data: { shape: [1, 28, 28], classes: 10 } }, folder)
 const opened = await open()
 
 async function saved(optimizer: OptimizerSpec): Promise<void> {
-  const { layout } = opened.training
+  const { layout } = opened
   const state = new Float32Array(createOptimizer(optimizer, layout).stateFloats)
   await writeSafetensors(join(folder, 'state.safetensors'), [
     ...layout.parameters.map(({ name, shape, size }) => ({ name, shape, data: new Float32Array(size) })),

@@ -4,9 +4,10 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import { checkCheckpoint } from '../../../../actors/training/model/check-checkpoint.ts'
-import { openModel } from '../../../../actors/training/model/index.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
+import { writeCheckpoint } from '../../../../actors/training/trainer/checkpoints.ts'
 import { DivergenceDetector } from '../../../../actors/training/trainer/divergence.ts'
+import { evaluateRun, exportRun } from '../../../../actors/training/trainer/evaluator.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'
@@ -23,7 +24,7 @@ async function started(t: Test, bad?: DataOptions['bad']): Promise<TrainingRun> 
   const run = await TrainingRun.open({ job: { ...jobOf(), spec, fingerprint }, provider: 'cpu', threads: 1, folder })
   t.teardown(() => run.close())
   run.fromSeed()
-  await run.compute(run.read(0, 0, 4))
+  await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 4 }))
   run.apply(1)
   return run
 }
@@ -35,9 +36,9 @@ t.test('a step with a NaN loss is not applied, and nothing is computed or writte
   run.apply(1)
   t.same(run.arenas.parameters, before)
   const diverged = { message: /^training diverged at step 2: the loss is NaN/ }
-  await t.rejects(run.compute(run.read(0, 4, 8)), diverged)
-  await t.rejects(run.checkpoint({}), diverged)
-  await t.rejects(run.exportModel(before, { loss: 1 }), diverged)
+  await t.rejects(run.compute(await run.batches.read({ epoch: 0, start: 4, end: 8 })), diverged)
+  await t.rejects(writeCheckpoint(run, {}), diverged)
+  await t.rejects(exportRun(run, before, { loss: 1 }), diverged)
 })
 
 t.test('no checkpoint is written of a state that a run could not resume from', async t => {
@@ -51,7 +52,7 @@ t.test('no checkpoint is written of a state that a run could not resume from', a
     await t.test(`${value} in the ${arena}`, async t => {
       const run = await started(t)
       run.arenas[arena][0] = value
-      await t.rejects(run.checkpoint({}), { message })
+      await t.rejects(writeCheckpoint(run, {}), { message })
       t.notOk(existsSync(join(run.folder, 'checkpoints')))
     })
   }
@@ -59,12 +60,11 @@ t.test('no checkpoint is written of a state that a run could not resume from', a
 
 t.test('a NaN test loss fails the run after its checkpoint is written, and a checkpoint with NaN is refused', async t => {
   const run = await started(t, { split: 'test', id: 1, value: Number.NaN })
-  const folder = join(run.folder, 'checkpoints', (await run.checkpoint({})).name)
-  await t.rejects(run.evaluate(), { message: /the test loss is NaN/ })
+  const folder = join(run.folder, 'checkpoints', (await writeCheckpoint(run, {})).name)
+  await t.rejects(evaluateRun(run), { message: /the test loss is NaN/ })
   await writeSafetensors(join(folder, 'state.safetensors'), [{ name: 'w', shape: [1, 1], data: Float32Array.of(Number.NaN) }])
   const { spec } = run.job
-  const model = await openModel({ spec, data: run.dataset }, join(run.folder, 'model'))
-  await t.rejects(checkCheckpoint({ folder, optimizer: spec.optimizer }, model), { exitCode: 2, message: /tensor 'w' holds NaN/ })
+  await t.rejects(checkCheckpoint({ folder, optimizer: spec.optimizer }, run.engine), { exitCode: 2, message: /tensor 'w' holds NaN/ })
 })
 
 t.test('a value that the loss hides is found within 64 steps, wherever it is', async t => {
@@ -72,7 +72,7 @@ t.test('a value that the loss hides is found within 64 steps, wherever it is', a
   for (const arena of ['parameters', 'optimizer'] as const) {
     for (const at of [0, 500_000, size - 1]) {
       const arenas = { parameters: new Float32Array(size).fill(3e38), optimizer: new Float32Array(size), state: new Float32Array(0) }
-      const detector = new DivergenceDetector([{ name: 'w', start: 0, size }], false)
+      const detector = new DivergenceDetector([{ name: 'w', offset: 0, size }], false)
       for (let step = 1; step <= 70; step++) detector.checkSlice(step, arenas)
       t.equal(detector.error, undefined, 'large finite values pass')
       arenas[arena][at] = Number.NEGATIVE_INFINITY

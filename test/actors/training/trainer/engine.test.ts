@@ -1,6 +1,7 @@
 // The engine's thread works on the arenas themselves, where there are arenas, with the bits of the way by copies.
 import t, { type Test } from 'tap'
-import { createEngine, type Engine } from '../../../../actors/training/engines/engine.ts'
+import type { GraphRunner } from '../../../../actors/training/engines/onnx-runner.ts'
+import { startThread } from '../../../../actors/training/engines/onnx-thread.ts'
 import { stateHash, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { buildModel, initialise, trainingGraph } from '../../../../models/index.ts'
 import { arenasAvailable, createArena, nativeReport } from '../../../../native/index.ts'
@@ -9,10 +10,10 @@ const skip = arenasAvailable ? false : `no arenas here: ${nativeReport().problem
 const model = buildModel('lenet', { shape: [1, 28, 28], classes: 4 })
 const graph = trainingGraph(model)
 const { total } = graph.layout
-const batch = () => ({
-  data: Float32Array.from({ length: 7840 }, (_, i) => Math.sin(i)),
-  labels: Int32Array.from({ length: 10 }, (_, i) => i % 4),
-  count: 10
+const batch = (count = 10) => ({
+  data: Float32Array.from({ length: 784 * count }, (_, i) => Math.sin(i)),
+  labels: Int32Array.from({ length: count }, (_, i) => i % 4),
+  count
 })
 
 interface Memory {
@@ -29,9 +30,9 @@ const mapped = (): Memory => ({
   gradients: createArena((total + TAIL) * 4).floats(0, total + TAIL)
 })
 
-async function start(t: Test, memory: Memory, snapshot: boolean, training = graph): Promise<Engine> {
+async function start(t: Test, memory: Memory, snapshot: boolean, training = graph): Promise<GraphRunner> {
   initialise(graph.layout, 5, memory.parameters)
-  const engine = await createEngine({ graph: training, provider: 'cpu', threads: 1, ...memory, snapshot })
+  const engine = await startThread({ graph: training, provider: 'cpu', threads: 1, ...memory, volatile: snapshot })
   t.teardown(() => engine.close())
   return engine
 }
@@ -61,7 +62,7 @@ t.test('in stages the gradients are the same, and what is said to be ready stays
     const engine = await start(t, memory, false, staged)
     // the second batch of a size finds its memory made, the third needs less of it
     for (const count of [10, 10, 4, 10]) {
-      const given = () => ({ ...batch(), count })
+      const given = () => batch(count)
       const expected = await whole.forwardBackward(given())
       const ready: { from: number; hash: Promise<string> }[] = []
       memory.gradients.fill(Number.NaN)
@@ -96,5 +97,5 @@ t.test('the next computation sees what was written to the arena, an evaluation o
 
 t.test('memory that no other thread can reach is refused', async t => {
   const memory = { parameters: new Float32Array(total), gradients: new Float32Array(total + TAIL) }
-  await t.rejects(createEngine({ graph, provider: 'cpu', threads: 1, ...memory }), { name: 'InvalidParametersError' })
+  await t.rejects(startThread({ graph, provider: 'cpu', threads: 1, ...memory }), { name: 'InvalidParametersError' })
 })

@@ -5,6 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
 import type { JobSpec, OptimizerSpec } from '../../../../actors/training/service-types.ts'
+import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/trainer/checkpoints.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'
@@ -23,7 +24,7 @@ async function open(spec: Partial<JobSpec>): Promise<TrainingRun> {
 }
 
 async function step(run: TrainingRun, from: number, to: number): Promise<void> {
-  await run.compute(run.read(0, from, to))
+  await run.compute(await run.batches.read({ epoch: 0, start: from, end: to }))
   run.apply(1)
 }
 
@@ -35,13 +36,13 @@ t.test('a run that goes on from a checkpoint has the bits of one that never stop
   for (const optimizer of optimizers) {
     const run = await open({ optimizer, schedule: { policy: 'cosine', maxSteps: 6, warmUp: { steps: 2 } } })
     for (let k = 0; k < 3; k++) await step(run, 8 * k, 8 * k + 8)
-    const { files } = await run.checkpoint({})
+    const { files } = await writeCheckpoint(run, {})
     const progress = { ...run.progress }
     for (let k = 3; k < 6; k++) await step(run, 8 * k, 8 * k + 8)
     const hash = await run.hash()
     const again = await open(run.job.spec)
     t.not(await again.hash(), hash)
-    await again.restore(join(folder, files[0]!), progress, true)
+    await restoreCheckpoint(again, join(folder, files[0]!), progress, true)
     for (let k = 3; k < 6; k++) await step(again, 8 * k, 8 * k + 8)
     t.equal(await again.hash(), hash, optimizer.name)
     const manifest = JSON.parse(readFileSync(join(folder, files[1]!), 'utf8'))

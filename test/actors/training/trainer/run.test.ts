@@ -4,9 +4,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { readSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
+import type { EngineDefinition } from '../../../../actors/training/engines/engine.ts'
+import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import * as ort from '../../../../actors/training/onnx-runtime.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
+import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/trainer/checkpoints.ts'
+import { evaluateRun, exportRun } from '../../../../actors/training/trainer/evaluator.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { realWorkload } from '../../../../experiments/simulator/index.ts'
@@ -40,7 +44,8 @@ async function open(t: Test, model: Uint8Array, change: Partial<JobSpec> = {}, b
 /** One step of a group by hand: positions from `start` on, split evenly, gradients summed on the first run and applied by all. */
 async function step(runs: TrainingRun[], start: number, end: number, epoch = 0): Promise<number> {
   const share = (end - start) / runs.length
-  for (const [rank, run] of runs.entries()) await run.compute(run.read(epoch, start + rank * share, start + (rank + 1) * share))
+  for (const [rank, run] of runs.entries())
+    await run.compute(await run.batches.read({ epoch, start: start + rank * share, end: start + (rank + 1) * share }))
   const sum = runs[0]!.arenas.gradients.slice()
   for (const run of runs.slice(1)) for (const [i, g] of run.arenas.gradients.entries()) sum[i]! += g
   for (const run of runs) {
@@ -69,9 +74,9 @@ t.test('a regression learns the numbers of its data', async t => {
   )
   const spec = { model: 'mlp?hidden=16', data: `npy:${t.testdir(files)}`, loss: 'mse' }
   const run = await open(t, new Uint8Array(0), { ...spec, lr: 0.1 })
-  const before = await run.evaluate()
+  const before = await evaluateRun(run)
   for (let epoch = 0; epoch < 150; epoch++) await step([run], 0, 64, epoch)
-  const after = await run.evaluate()
+  const after = await evaluateRun(run)
   t.ok(before.loss > 0.3 && after.loss < 0.05, `${before.loss} to ${after.loss}`)
   await t.rejects(open(t, new Uint8Array(0), { ...spec, loss: 'softmax-ce' }), {
     message: /2 regression targets per sample; choose a loss with float targets/
@@ -81,7 +86,7 @@ t.test('a regression learns the numbers of its data', async t => {
 t.test('strategies with rules of their own are handed gradients with the decay of the optimizer', async t => {
   const gradients = async (strategy: string) => {
     const run = await open(t, network('dropout'), { strategy, optimizer: { name: 'sgd', weightDecay: 0.5 } })
-    const { denominator } = await run.compute(run.read(0, 0, 16))
+    const { denominator } = await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 16 }))
     return { of: run.arenas.gradients.slice(), decay: run.arenas.parameters.map(w => 0.5 * w * denominator) }
   }
   const [plain, easgd, softsync] = [await gradients('allreduce'), await gradients('easgd'), await gradients('softsync')]
@@ -106,23 +111,22 @@ t.test('which elements dropout drops follows from seed, epoch and sample, not fr
   const first = await lossOf({}, 0)
   t.equal(await lossOf({}, 0), first, 'again the same')
   const order = await open(t, model)
-  const ids = order.read(0, 0, 32)
-  // The same samples in another epoch meet other masks.
-  const other = order.read(1, 0, 32)
-  t.notSame([...other.samples!], [...ids.samples!])
-  const { loss } = await order.evaluate()
-  t.equal((await order.evaluate()).loss, loss, 'nothing falls when the model is scored')
+  const lossIn = async (epoch: number) =>
+    (await order.compute({ ...(await order.batches.read({ epoch: 0, start: 0, end: 32 })), epoch })).lossSum
+  t.not(await lossIn(1), await lossIn(0), 'the same samples get other masks in another epoch')
+  const { loss } = await evaluateRun(order)
+  t.equal((await evaluateRun(order)).loss, loss, 'nothing falls when the model is scored')
 })
 
 t.test('running statistics are the mean over trainers, weighted by samples, and score and leave with the model', async t => {
   const model = network('batch normalization')
   const two = [await open(t, model), await open(t, model)]
-  const statistics = (run: TrainingRun) => run.arenas.parameters.slice(run.training.layout.total)
+  const statistics = (run: TrainingRun) => run.arenas.parameters.slice(run.engine.layout.total)
   t.same(statistics(two[0]!), Float32Array.of(0, 0, 0, 0, 1, 1, 1, 1))
   // What each would have by itself.
   const alone = [await open(t, model), await open(t, model)]
-  await alone[0]!.compute(alone[0]!.read(0, 0, 16))
-  await alone[1]!.compute(alone[1]!.read(0, 16, 32))
+  await alone[0]!.compute(await alone[0]!.batches.read({ epoch: 0, start: 0, end: 16 }))
+  await alone[1]!.compute(await alone[1]!.batches.read({ epoch: 0, start: 16, end: 32 }))
   for (const run of alone) run.apply(1)
   await step(two, 0, 32)
   const mean = statistics(alone[0]!).map((value, i) => (value + statistics(alone[1]!)[i]!) / 2)
@@ -132,16 +136,16 @@ t.test('running statistics are the mean over trainers, weighted by samples, and 
 
   const run = two[0]!
   await step([run], 32, 64)
-  const checkpoint = await run.checkpoint({})
+  const checkpoint = await writeCheckpoint(run, {})
   const path = join(run.folder, checkpoint.files[0]!)
   const { tensors } = await readSafetensors(path)
   t.same(tensors.get('bn.mean')!.data, statistics(run).subarray(0, 4))
   const resumed = two[1]!
-  await resumed.restore(path, run.progress, true)
+  await restoreCheckpoint(resumed, path, run.progress, true)
   t.equal(await resumed.hash(), await run.hash(), 'a checkpoint holds them')
 
-  const evaluation = await run.evaluate()
-  const bytes = await readFile(join(run.folder, ...(await run.exportModel(run.arenas.parameters, evaluation))))
+  const evaluation = await evaluateRun(run)
+  const bytes = await readFile(join(run.folder, ...(await exportRun(run, run.arenas.parameters, evaluation))))
   t.same(loadOnnx(bytes).states.get('bn.var')!.filler, { type: 'given', values: statistics(run).subarray(4) })
   const { test } = await openDataset(DATA)
   const data = new Float32Array(test.count * 784)
@@ -164,7 +168,8 @@ t.test('running statistics are the mean over trainers, weighted by samples, and 
 t.test('a simulated trainer takes the same steps, with running statistics and dropout', async t => {
   const run = await open(t, network('dropout', 'batch normalization'))
   const { model, data, seed, optimizer, lr } = run.job.spec
-  const workload = await realWorkload({ training: run.training, model, data, seed, optimizer, lr })
+  const engine: EngineDefinition = { name: 'file', open: context => onnxEngine.open({ ...context, folder: join(run.folder, 'model') }) }
+  const workload = await realWorkload({ engine, model, data, seed, optimizer, lr })
   t.teardown(() => workload.close())
   const work = workload.open()
   const { parameters } = work.arenas!
@@ -178,7 +183,7 @@ t.test('a simulated trainer takes the same steps, with running statistics and dr
     const [apart, moved] = [distance(part(parameters), part(run.arenas.parameters)), distance(part(parameters), part(before))]
     t.ok(apart < 1e-3 * moved, `${apart} apart after moving by ${moved}`)
   }
-  const [mine, theirs] = [await workload.evaluate!(parameters), await run.evaluate()]
+  const [mine, theirs] = [await workload.evaluate!(parameters), await evaluateRun(run)]
   t.ok(Math.abs(mine.loss - theirs.loss) < 1e-3, `loss ${mine.loss} and ${theirs.loss}`)
 })
 
@@ -189,10 +194,10 @@ t.test('where gradients go elsewhere the running statistics take the step all th
     [applied, 1],
     [sent, 0]
   ] as const) {
-    await run.compute(run.read(0, 0, 16))
+    await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 16 }))
     run.apply(scale)
   }
-  const { total } = sent.training.layout
+  const { total } = sent.engine.layout
   const halves = (run: TrainingRun) => [run.arenas.parameters.slice(0, total), run.arenas.parameters.slice(total)]
   t.same(halves(sent), [halves(fresh)[0], halves(applied)[1]])
   t.notSame(halves(sent)[1], halves(fresh)[1])
@@ -208,17 +213,18 @@ t.test('losses of numbers take one number a class and report no accuracy', async
   const first = await step([run], 0, 64)
   for (let i = 0; i < 5; i++) await step([run], 0, 64)
   t.ok((await step([run], 0, 64)) < first)
-  t.strictSame(Object.keys(await run.evaluate()), ['loss'])
+  t.strictSame(Object.keys(await evaluateRun(run)), ['loss'])
 })
 
 t.test('gradients that nobody wants any more leave nothing in those that follow', async t => {
   const run = await open(t, network('dropout'), { accumulate: 4 })
-  await run.compute(run.read(0, 0, 16))
+  await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 16 }))
   const expected = run.arenas.gradients.slice()
   const session = new AbortController()
-  const old = run.compute(run.read(0, 16, 32), undefined, session.signal)
+  const [first, second] = await Promise.all([0, 16].map(start => run.batches.read({ epoch: 0, start, end: start + 16 })))
+  const old = run.compute(second!, undefined, session.signal)
   session.abort()
-  const following = run.compute(run.read(0, 0, 16))
+  const following = run.compute(first!)
   await t.rejects(old, { name: 'AbortError' })
   await following
   t.same(run.arenas.gradients, expected)

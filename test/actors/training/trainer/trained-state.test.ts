@@ -8,7 +8,7 @@ t.test('momentum is told with the rate inside, whichever way the optimizer keeps
     ({ name, shape: [1], offset, size: 1, lrMult, decayMult: 1, filler: { type: 'constant', value: 0 } }) as ParameterInfo
   const training = {
     layout: { total: 2, parameters: [tensor('w', 0, 1), tensor('b', 1, 2)] },
-    state: { total: 1, parameters: [tensor('mean', 0, 1)] }
+    statistics: { total: 1, parameters: [tensor('mean', 0, 1)] }
   }
   const trained = { step: 3, rate: 0.5, parameters: Float32Array.of(1, 2, 3), optimizer: Float32Array.of(8, 8) }
   for (const [form, momentum] of Object.entries({ pytorch: [4, 8], caffe: [8, 8] }) as ['pytorch' | 'caffe', number[]][]) {
