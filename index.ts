@@ -44,6 +44,15 @@ export {
   type TraceHeaders,
   type TurnContext
 } from './actors/runtime/index.ts'
+export type {
+  Batch,
+  Engine,
+  EngineArenas,
+  EngineContext,
+  EngineDefinition,
+  Outcome,
+  TensorLayout
+} from './actors/training/engines/engine.ts'
 export {
   type EmbeddedNode,
   type JobEvent,
@@ -60,9 +69,20 @@ export {
   strategies,
   version
 } from './actors/training/index.ts'
+export type { Optimizer } from './actors/training/optimizers/index.ts'
 export * from './common/errors.ts'
 export type { Logger } from './common/index.ts'
-export { type Dataset, datasetNames, openDataset } from './datasets/index.ts'
+export {
+  type DataBatch,
+  type DataSummary,
+  type Dataset,
+  datasetNames,
+  type OpenOptions,
+  openDataset,
+  type Split,
+  type Tensor,
+  type TensorSpec
+} from './datasets/index.ts'
 export {
   buildModel,
   exportModel,
