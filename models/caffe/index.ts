@@ -39,10 +39,9 @@ export type { CaffeInput, ConvertedNet }
 
 /** Returns the sample shape that the net's data layers declare, or undefined if none does. */
 export function declaredShape(net: CaffeNet): number[] | undefined {
-  return net
-    .messages('layer')
-    .map(shapeOfData)
-    .find(shape => shape !== undefined)
+  const layers = net.messages('layer')
+  const resized = layers.map(listedImages).find(images => images !== undefined && images.height > 0 && images.width > 0)
+  return layers.map(shapeOfData).find(shape => shape !== undefined) ?? (resized && [resized.colour ? 3 : 1, resized.height, resized.width])
 }
 
 /** The settings of a net's data layers in one phase. */

@@ -4,8 +4,8 @@
  * layer is rejected because of its type and not because of an unknown field.
  *
  * Each entry is a message, with its fields separated by semicolons. A field is written as name, type (with * if repeated), number and
- * default. Number 0 means text format only. It is used for the fields of CaffeOnSpark, whose numbers differ between its versions and
- * sometimes collide with other fields. For that reason, only the Trained* messages are read from a weights file.
+ * default. Number 0 means text format only. It is used for the fields of CaffeOnSpark and other forks, whose numbers differ between
+ * versions and sometimes collide with other fields. For that reason, only the Trained* messages are read from a weights file.
  */
 const messages = `
 BlobShape: dim int* 1
@@ -105,6 +105,7 @@ MVNParameter: normalize_variance bool 1 true; across_channels bool 2; eps float 
 ParameterParameter: shape BlobShape 1
 PoolingParameter: pool PoolMethod 1 MAX; pad int 4 0; pad_h int 9 0; pad_w int 10 0; kernel_size int 2; kernel_h int 5; kernel_w int 6
   stride int 3 1; stride_h int 7; stride_w int 8; engine Engine 11 DEFAULT; global_pooling bool 12; round_mode RoundMode 13 CEIL
+  ceil_mode bool 0 true
 PowerParameter: power float 1 1; scale float 2 1; shift float 3
 PReLUParameter: filler FillerParameter 1; channel_shared bool 2
 PythonParameter: module string 1; layer string 2; param_str string 3; share_in_parallel bool 4

@@ -105,7 +105,7 @@ export function parseSolver(text: string, file: string): CaffeSolver {
     notes: notes(s)
   }
   if (clip !== undefined) solver.clip = clip
-  const [testIter] = s.numbers('test_iter')
+  const testIter = s.numbers('test_iter').at(-1)
   // If both `test_iter` and `test_interval` are 0, testing is disabled.
   if (testIter !== undefined && (testIter !== 0 || s.number('test_interval') !== 0)) {
     if (testIter < 1) s.fail("'test_iter' must be 1 or more", 'test_iter')
@@ -147,17 +147,28 @@ function nets(s: Message): Pick<CaffeSolver, 'train' | 'test' | 'trainState' | '
         `${given.length === 0 ? 'none' : given.join(' and ')}`
     )
   const train = reference(s, given[0])
-  const tests = ['test_net_param', 'test_net'].filter(field => s.has(field))
-  const testNetCount = tests.reduce((n, field) => n + (field === 'test_net' ? s.strings(field).length : s.messages(field).length), 0)
-  if (testNetCount > 1 || s.messages('test_state').length > 1 || s.numbers('test_iter').length > 1)
-    s.fail('only one net can be tested; remove the others')
-  const [trainState, testState] = [s.messages('train_state')[0], s.messages('test_state')[0]]
+  const { separate, count } = testNets(s)
+  const states = s.messages('test_state')
+  for (const [field, { length }] of Object.entries({ test_iter: s.numbers('test_iter'), test_state: states })) {
+    if (length > 0 && length !== count) s.fail(`there are ${count} test nets, so '${field}' must be given ${count} times`, field)
+  }
+  const test = count === separate.length ? separate.at(-1) : undefined
+  const [trainState, testState] = [s.messages('train_state')[0], states.at(-1)]
   return {
     train,
-    ...(testNetCount === 1 ? { test: reference(s, tests[0]) } : {}),
+    ...(test === undefined ? {} : { test }),
     ...(trainState === undefined ? {} : { trainState }),
     ...(testState === undefined ? {} : { testState })
   }
+}
+
+/** Returns the test nets in their own files or messages, and the number of all tests. The tests of the training net come after those. */
+function testNets(s: Message): { separate: NetReference[]; count: number } {
+  const separate = [
+    ...s.messages('test_net_param').map(net => ({ net: upgradeNet(net) })),
+    ...s.strings('test_net').map(file => ({ file, at: s.atField('test_net') }))
+  ]
+  return { separate, count: Math.max(separate.length, s.numbers('test_iter').length, s.messages('test_state').length) }
 }
 
 function reference(s: Message, field: string): NetReference {
@@ -219,6 +230,10 @@ function policy(s: Message, maxIter: number): SolverPolicy {
 
 function notes(s: Message): string[] {
   const found: string[] = []
+  const { count } = testNets(s)
+  const stages = s.messages('test_state').at(-1)?.strings('stage') ?? []
+  const which = stages.length > 0 ? ` (stage '${stages.join("', '")}')` : ''
+  if (count > 1) found.push(`${s.has('test_state') ? 'test_state' : 'test_iter'}: only the last of the ${count} tests is run${which}`)
   if (s.number('average_loss') > 1) found.push('average_loss: the loss is reported for single steps')
   if (s.string('snapshot_format') === 'HDF5') found.push('snapshot_format HDF5: snapshots are written as .caffemodel and .solverstate')
   if (s.bool('snapshot_diff')) found.push('snapshot_diff: snapshots do not contain gradients')

@@ -69,7 +69,9 @@ const pooling: LayerRule = c => {
   if (everything && ['kernel_size', 'kernel_h', 'kernel_w'].some(f => p.has(f)))
     c.refuse('global_pooling cannot be combined with a kernel size')
   const { kernel, stride, pad } = everything ? { kernel: spatial, stride: spatial.map(() => 1), pad: spatial.map(() => 0) } : geometry(c, p)
-  const ceil = p.string('round_mode') === 'CEIL'
+  // Many forks of Caffe call this setting ceil_mode.
+  const ceil = p.has('ceil_mode') ? p.bool('ceil_mode') : p.string('round_mode') === 'CEIL'
+  if (p.has('round_mode') && ceil !== (p.string('round_mode') === 'CEIL')) c.refuse('ceil_mode contradicts round_mode; remove one of them')
   spatial.forEach((size, i) => {
     if (pad[i] >= kernel[i]) c.refuse(`pad ${pad[i]} must be smaller than the kernel ${kernel[i]}`)
     if (ceil && pad[i] === 0 && Math.ceil((size - kernel[i]) / stride[i]) * stride[i] >= size) {

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { createRng, GradmeshError } from '../../../common/index.ts'
-import { type CaffeInput, caffeData, caffeModel, parseNet } from '../../../models/caffe/index.ts'
+import { type CaffeInput, caffeData, caffeModel, declaredShape, parseNet } from '../../../models/caffe/index.ts'
 import { layerTypes } from '../../../models/caffe/layers/index.ts'
 import { parameterLayout } from '../../../models/parameters.ts'
 import { trainingGraph, trainingParts } from '../../../models/training.ts'
@@ -22,6 +22,25 @@ t.test('nets have the same number of parameters as in Caffe', async t => {
   t.equal(total(quick(), small), 145_578)
   t.equal(total(alexnet(), large), 60_965_224)
   t.equal(total(googlenet(), large), 13_378_280)
+})
+
+t.test('ceil_mode, which forks of Caffe have, means the same as round_mode', async t => {
+  const pooled = (mode: string) =>
+    total(
+      `layer { name: "d" type: "Input" top: "data" }
+       layer { name: "p" type: "Pooling" bottom: "data" top: "p" pooling_param { kernel_size: 3 stride: 2 ${mode} } }
+       layer { name: "ip" type: "InnerProduct" bottom: "p" top: "ip" inner_product_param { num_output: 1 bias_term: false } }`,
+      { shape: [1, 8, 8] }
+    )
+  t.strictSame(['', 'ceil_mode: true', 'ceil_mode: false', 'round_mode: FLOOR'].map(pooled), [16, 16, 9, 9])
+  t.throws(() => pooled('ceil_mode: true round_mode: FLOOR'), { exitCode: 2, message: /ceil_mode contradicts round_mode/ })
+})
+
+t.test('an ImageData layer that resizes its images declares their shape', async t => {
+  const shapeOf = (settings: string) => declaredShape(parseNet(`layer { type: "ImageData" image_data_param { ${settings} } }`, 'net'))
+  t.strictSame(shapeOf('new_height: 8 new_width: 6'), [3, 8, 6])
+  t.strictSame(shapeOf('new_height: 8 new_width: 6 is_color: false'), [1, 8, 6])
+  t.equal(shapeOf(''), undefined)
 })
 
 t.test("Caffe's own nets have the expected numbers of parameters and of layers in each phase", needsCaffeFiles, async t => {

@@ -55,6 +55,14 @@ t.test('a solver may name its nets or contain them, and may have states', async 
   t.same(solver.testState?.strings('stage'), ['s'])
 })
 
+t.test('of several tests, the last one is run, with a note', async t => {
+  const staged = parse('test_state { stage: "a" } test_iter: 1 test_state { stage: "b" } test_iter: 2')
+  t.same([staged.testState?.strings('stage'), staged.testIter, staged.test], [['b'], 2, undefined])
+  t.same(staged.notes, ["test_state: only the last of the 2 tests is run (stage 'b')"])
+  t.match(parse('test_net: "a" test_net: "b" test_iter: 1 test_iter: 2'), { test: { file: 'b' }, testIter: 2 })
+  t.equal(parse('test_net: "a" test_iter: 1 test_iter: 2').test, undefined, 'the tests of the training net come last')
+})
+
 t.test('an invalid solver is rejected with a specific message', async t => {
   const refused = (text: string, message: RegExp, base = least) =>
     t.throws(() => parse(text, base), { name: 'MalformedError', exitCode: 2, message }, text)
@@ -65,7 +73,7 @@ t.test('an invalid solver is rejected with a specific message', async t => {
   refused('type: "SGD" solver_type: SGD', /older 'solver_type'/)
   refused('regularization_type: "L3"', /L1 or L2/)
   refused('train_net: "other"', /this one has train_net and net/)
-  refused('test_net: "a" test_net: "b"', /only one net can be tested/)
+  refused('test_net: "a" test_net: "b" test_iter: 1', /there are 2 test nets, so 'test_iter' must be given 2 times/)
   refused('test_interval: 10', /'test_interval' needs 'test_iter'/)
   refused('iter_size: 0', /^solver\.prototxt:2:1: 'iter_size' must be 1 or more/)
   refused('display: 5\n clip_gradients: 0', /^solver\.prototxt:3:2: 'clip_gradients' must be above 0, not 0/)
