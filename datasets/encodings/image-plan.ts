@@ -32,11 +32,7 @@ interface Summary extends Size {
  *
  * @throws InvalidParametersError if an option is invalid, MalformedError if no image of the sample can be read
  */
-export async function planImages(
-  field: Field & { bgr?: boolean },
-  records: TrainingRecords,
-  context: IndexContext
-): Promise<ImageSettings> {
+export async function planImages(field: Field, records: TrainingRecords, context: IndexContext): Promise<ImageSettings> {
   const { options, note } = context
   const request = readTransformOptions(options)
   const source: ImageSource =

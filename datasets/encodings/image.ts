@@ -67,7 +67,7 @@ async function collectBad(
       await use(values[index] ?? null, index)
     } catch (error) {
       if (!(error instanceof MalformedError)) throw error
-      bad.push({ index, reason: error.message })
+      bad.push({ index, reason: `it ${error.message}` })
     }
     if (pace.due()) await pace.rest()
   }

@@ -1,49 +1,53 @@
 import { createHash, type Hash } from 'node:crypto'
-import { MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
+import { MalformedError } from '../../common/index.ts'
 import { createPace } from '../pace.ts'
 import { addPlanes, byteSplit, COLOUR_SCALE } from '../splits.ts'
 import { type Folder, openFirst, readFully, type SourceFile } from '../storage/files.ts'
 import type { BasicDataset, OpenOptions, Scaling } from '../types.ts'
+import { CIFAR_10, CIFAR_IMAGE_BYTES, CIFAR_SHAPE, countRecords, missingBatchError, parseClassNames, recordBytes } from './cifar-batches.ts'
 
-const SHAPE = [3, 32, 32]
 const CLASSES = 10
 const PLANE = 32 * 32
-const IMAGE_BYTES = 3 * PLANE
-const RECORD_BYTES = 1 + IMAGE_BYTES
-const TRAIN = [1, 2, 3, 4, 5].map(i => `data_batch_${i}.bin`)
-const TEST = ['test_batch.bin']
-/** The maximum number of records in one file. The CIFAR-10 files have 10,000 each. */
-const MAX_RECORDS = 200_000
+const RECORD_BYTES = recordBytes(CIFAR_10)
+const TRAIN = CIFAR_10.train.map(name => `${name}.bin`)
+const TEST = CIFAR_10.test.map(name => `${name}.bin`)
 /** The number of records per read. */
 const BLOCK = 128
 
 /**
- * Opens the binary version of CIFAR-10 (Krizhevsky 2009). Each record is one label byte followed by 3,072 image bytes in red, green and
- * blue planes. Values are (byte − mean) / 32, where the mean of each channel is computed over the training files.
+ * Loads the binary version of CIFAR-10 into memory, with the samples and the digest of gradmesh 0.1.0. Values are (byte − mean) / 32, where
+ * the mean of each channel is computed over the training files.
  *
+ * @returns undefined if the folder has no such files, because `cifarFormat` also reads the other versions
  * @throws NotFoundError if a file is missing, MalformedError if a file is truncated or contains a label greater than 9
- * @see https://www.cs.toronto.edu/~kriz/cifar.html for the format
  */
-export async function openCifar(uri: string, folder: Folder, options: OpenOptions): Promise<BasicDataset> {
+export async function openCifar(uri: string, folder: Folder, options: OpenOptions): Promise<BasicDataset | undefined> {
   const hash = createHash('sha256').update(`cifar 1 ${COLOUR_SCALE};`)
   const files: SourceFile[] = []
   try {
-    for (const name of [...TRAIN, ...TEST]) files.push(await open(folder, name))
-    const counts = files.map(countRecords)
+    for (const name of [...TRAIN, ...TEST]) {
+      const file = await openFirst(folder, [name])
+      if (file === undefined && files.length === 0) return undefined
+      if (file === undefined) throw missingBatchError(folder.displayName, name, CIFAR_10, true)
+      files.push(file)
+    }
+    const classNames = await readClassNames(folder)
+    const counts = files.map(file => countRecords(file, CIFAR_10))
     const train = await readBatches(files.slice(0, TRAIN.length), counts.slice(0, TRAIN.length), hash, options)
     const test = await readBatches(files.slice(TRAIN.length), counts.slice(TRAIN.length), hash, options)
     const scaling: Scaling = { mean: train.sums.map(sum => sum / (train.labels.length * PLANE)), scale: COLOUR_SCALE }
     return {
       uri,
-      shape: [...SHAPE],
+      shape: [...CIFAR_SHAPE],
       classes: CLASSES,
-      train: byteSplit(train.images, train.labels, SHAPE, scaling),
-      test: byteSplit(test.images, test.labels, SHAPE, scaling),
+      train: byteSplit(train.images, train.labels, CIFAR_SHAPE, scaling),
+      test: byteSplit(test.images, test.labels, CIFAR_SHAPE, scaling),
       scaling,
+      ...(classNames && { classNames }),
       fingerprint: {
         count: train.labels.length,
         testCount: test.labels.length,
-        shape: [...SHAPE],
+        shape: [...CIFAR_SHAPE],
         classes: CLASSES,
         digest: hash.digest('hex')
       }
@@ -53,32 +57,18 @@ export async function openCifar(uri: string, folder: Folder, options: OpenOption
   }
 }
 
-async function open(folder: Folder, name: string): Promise<SourceFile> {
-  const file = await openFirst(folder, [name])
-  if (file !== undefined) return file
-  throw new NotFoundError(
-    `'${folder.displayName}' has no ${name}; a folder of CIFAR-10's binary version holds ` +
-      'data_batch_1.bin to data_batch_5.bin and test_batch.bin'
-  )
-}
-
-/** Computes the number of records in a file from its size. */
-function countRecords({ size, displayName }: SourceFile): number {
-  const whole = Math.ceil(size / RECORD_BYTES)
-  if (size === 0) throw new MalformedError(`${displayName}: is empty; copy it again`)
-  if (size % RECORD_BYTES !== 0) {
-    throw new MalformedError(
-      `${displayName}: is truncated or not a CIFAR-10 file: ` +
-        `expected ${whole * RECORD_BYTES} bytes (records of ${RECORD_BYTES}), found ${size}`
-    )
+async function readClassNames(folder: Folder): Promise<string[] | undefined> {
+  const file = await openFirst(folder, [CIFAR_10.labels[0]!.namesFile])
+  try {
+    return file === undefined || file.size > 2 ** 20 ? undefined : parseClassNames(await file.handle.readFile(), CLASSES)
+  } finally {
+    await file?.handle.close()
   }
-  if (whole > MAX_RECORDS) throw new TooLargeError(`${displayName}: ${whole} images exceed the limit of ${MAX_RECORDS}`)
-  return whole
 }
 
 async function readBatches(files: SourceFile[], counts: number[], hash: Hash, { signal, onProgress }: OpenOptions) {
   const total = counts.reduce((a, b) => a + b)
-  const images = new Uint8Array(total * IMAGE_BYTES)
+  const images = new Uint8Array(total * CIFAR_IMAGE_BYTES)
   const labels = new Uint8Array(total)
   const sums = [0, 0, 0]
   const block = new Uint8Array(BLOCK * RECORD_BYTES)
@@ -96,9 +86,9 @@ async function readBatches(files: SourceFile[], counts: number[], hash: Hash, { 
           )
         }
         labels[at] = bytes[r]!
-        images.set(bytes.subarray(r + 1, r + RECORD_BYTES), at * IMAGE_BYTES)
+        images.set(bytes.subarray(r + 1, r + RECORD_BYTES), at * CIFAR_IMAGE_BYTES)
       }
-      addPlanes(images.subarray((at - bytes.length / RECORD_BYTES) * IMAGE_BYTES, at * IMAGE_BYTES), PLANE, sums)
+      addPlanes(images.subarray((at - bytes.length / RECORD_BYTES) * CIFAR_IMAGE_BYTES, at * CIFAR_IMAGE_BYTES), PLANE, sums)
       if (pace.due()) await pace.rest()
     }
     onProgress?.(at, total)

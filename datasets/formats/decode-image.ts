@@ -1,15 +1,17 @@
 import { availableParallelism } from 'node:os'
 import { MalformedError } from '../../common/index.ts'
-import { printable } from '../options.ts'
+import { isBmp } from '../images/bmp.ts'
+import { undecodable } from '../images/decode.ts'
+import { readJpegHeader } from '../images/jpeg.ts'
+import { isNetpbm } from '../images/netpbm.ts'
+import { asBuffer, MAX_PIXELS, toPlanes, upright, withChannels } from '../images/pixels.ts'
+import { readPng } from '../images/png.ts'
+import type { BasicDataset } from '../types.ts'
 
 /** The number of images decoded concurrently. It is large enough to keep the cores busy while other images are read and written. */
 export const DECODE_CONCURRENCY = Math.max(8, 2 * availableParallelism())
-/** The maximum number of pixels in an image that will be resized. */
-const MAX_PIXELS = 2 ** 28
 /** The maximum number of pixels in an image that is not resized. */
 const MAX_UNRESIZED_PIXELS = 2 ** 24
-/** The weights of red, green and blue that OpenCV, and therefore Caffe, uses to convert to greyscale, in units of 2⁻¹⁴. */
-const GREY_WEIGHTS = [4899, 9617, 1868] as const
 
 /** The format to decode an image to. Properties that are undefined keep the value of the source image. */
 export interface ImageFormat {
@@ -21,51 +23,48 @@ export interface ImageFormat {
   bgr: boolean
 }
 
-export interface DecodedImage {
-  /** [channels, height, width] */
-  shape: number[]
-  data: Uint8Array
-  displayName: string
+/** Thrown by a reader that decodes in advance when it meets data that only the streaming reader of its format supports. */
+export class NeedsStreaming extends Error {}
+
+/** Returns the dataset, or undefined if its data needs the streaming reader. */
+export async function unlessStreamed(opening: Promise<BasicDataset>): Promise<BasicDataset | undefined> {
+  try {
+    return await opening
+  } catch (error) {
+    if (error instanceof NeedsStreaming) return undefined
+    throw error
+  }
 }
 
 /**
- * Decodes an image to bytes in CHW order. Like Caffe, it stretches the image to the requested size and ignores the aspect ratio.
+ * Decodes an image to bytes in CHW order, for the readers that decode in advance. Like Caffe, it stretches the image to the requested size.
+ * It uses sharp's resizing and colour management, because runs of gradmesh 0.1.0 can be resumed only with the same values.
  *
- * @param shown - the name of the image in error messages
- * @throws MalformedError if the bytes cannot be decoded
+ * @throws MalformedError whose message completes a sentence about the file, or NeedsStreaming
  */
-export async function decodeImage(
-  bytes: Uint8Array,
-  { height, width, bgr, ...form }: ImageFormat,
-  displayName: string
-): Promise<DecodedImage> {
+export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Promise<{ shape: number[]; data: Uint8Array }> {
+  const file = asBuffer(bytes)
+  if (file.length === 0) throw new MalformedError('is empty')
+  if (isBmp(file) || isNetpbm(file)) throw new NeedsStreaming()
   // Load sharp on demand, because it is large and many jobs do not use images.
   const { default: sharp } = await import('sharp')
-  const image = sharp(bytes, { limitInputPixels: height === undefined ? MAX_UNRESIZED_PIXELS : MAX_PIXELS })
-    .removeAlpha()
-    .toColourspace('srgb')
-  const sized = height === undefined ? image : image.resize({ height, width: width!, fit: 'fill' })
-  const fail = (error: Error): never => {
-    throw new MalformedError(`${displayName}: cannot be decoded as an image (${printable(String(error.message).split('\n')[0]!)})`, {
-      cause: error
-    })
+  try {
+    const image = sharp(file, { limitInputPixels: MAX_PIXELS, failOn: 'error' })
+    const header = readJpegHeader(file) ?? plainPngHeader(file)
+    const { orientation = 1, ...stored } = header ?? (await image.metadata())
+    const channels = format.channels ?? ((await image.metadata()).channels < 3 ? 1 : 3)
+    const [height, width] = orientation >= 5 ? [format.width, format.height] : [format.height, format.width]
+    if (height !== undefined) image.resize({ height, width, fit: 'fill' })
+    else if (stored.height * stored.width > MAX_UNRESIZED_PIXELS) throw new NeedsStreaming()
+    const { data, info } = await image.removeAlpha().toColourspace('srgb').raw({ depth: 'uchar' }).toBuffer({ resolveWithObject: true })
+    const pixels = upright(withChannels({ data, height: info.height, width: info.width, channels: info.channels }, channels), orientation)
+    return { shape: [channels, pixels.height, pixels.width], data: toPlanes(pixels, format.bgr) as Uint8Array }
+  } catch (error) {
+    throw error instanceof NeedsStreaming ? error : undecodable(error)
   }
-  const { data, info } = await sized.raw({ depth: 'uchar' }).toBuffer({ resolveWithObject: true }).catch(fail)
-  const channels = form.channels ?? ((await sharp(bytes).metadata().then(isGrey, fail)) ? 1 : 3)
-  const plane = info.height * info.width
-  const planes = new Uint8Array(channels * plane)
-  if (channels === 1) {
-    for (let i = 0, at = 0; i < plane; i++, at += info.channels)
-      planes[i] = (data[at]! * GREY_WEIGHTS[0] + data[at + 1]! * GREY_WEIGHTS[1] + data[at + 2]! * GREY_WEIGHTS[2] + 2 ** 13) >> 14
-  } else {
-    for (let c = 0; c < channels; c++) {
-      const from = bgr ? channels - 1 - c : c
-      for (let i = 0; i < plane; i++) planes[c * plane + i] = data[i * info.channels + from]!
-    }
-  }
-  return { shape: [channels, info.height, info.width], data: planes, displayName }
 }
 
-function isGrey({ channels, hasAlpha }: { channels?: number; hasAlpha?: boolean }): boolean {
-  return channels === (hasAlpha ? 2 : 1)
+function plainPngHeader(file: Buffer): { height: number; width: number; orientation: number } | undefined {
+  const png = readPng(file)
+  return png === undefined || png.special ? undefined : { ...png, orientation: 1 }
 }

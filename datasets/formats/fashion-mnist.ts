@@ -9,6 +9,8 @@ export const FASHION_MNIST_VARIABLE = 'GRADMESH_FASHION_MNIST'
 /** The folder where the Debian package installs the files. */
 export const FASHION_MNIST_DEBIAN = '/usr/share/datasets/fashion-mnist'
 
+const CLASS_NAMES = ['T-shirt/top', 'Trouser', 'Pullover', 'Dress', 'Coat', 'Sandal', 'Shirt', 'Sneaker', 'Bag', 'Ankle boot']
+
 /**
  * Opens Fashion-MNIST (Xiao 2017, arXiv:1708.07747): 60,000 training and 10,000 test images of clothing, 28×28 greyscale, in 10 classes. If
  * GRADMESH_FASHION_MNIST is set, that folder is used. Otherwise the search covers `fashion-mnist` under each data root, then the folder of
@@ -17,7 +19,7 @@ export const FASHION_MNIST_DEBIAN = '/usr/share/datasets/fashion-mnist'
  * @throws NotFoundError with the name of the package to install
  */
 export async function openFashionMnist(uri: string, options: OpenOptions): Promise<BasicDataset> {
-  return openIdxFolder(uri, await findFashionMnist(options.dataRoots), 10, options)
+  return { ...(await openIdxFolder(uri, await findFashionMnist(options.dataRoots), 10, options)), classNames: CLASS_NAMES }
 }
 
 /**

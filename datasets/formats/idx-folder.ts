@@ -4,7 +4,8 @@ import { createPace } from '../pace.ts'
 import { byteSplit, GREY_SCALING } from '../splits.ts'
 import { type Folder, openFirst, type SourceFile } from '../storage/files.ts'
 import type { BasicDataset, OpenOptions } from '../types.ts'
-import { readIdx } from './idx.ts'
+import { openFileSource } from './byte-source.ts'
+import { checkLabelCount, readIdx } from './idx.ts'
 
 interface IdxSplit {
   images: Uint8Array
@@ -52,12 +53,10 @@ async function readSplit(folder: Folder, split: 'train' | 't10k', classes: numbe
   let labelFile: SourceFile | undefined
   try {
     labelFile = await open(folder, split, 'labels', 1)
-    const images = await readIdx(imageFile, 3, hash, signal)
-    const labels = await readIdx(labelFile, 1, hash, signal)
+    const images = await readIdx(openFileSource(imageFile), 3, hash, signal)
+    const labels = await readIdx(openFileSource(labelFile), 1, hash, signal)
     const count = images.dims[0]!
-    if (labels.dims[0] !== count) {
-      throw new MalformedError(`${labelFile.displayName}: has ${labels.dims[0]} labels for the ${count} images of ${imageFile.displayName}`)
-    }
+    checkLabelCount(labels.data.length, labelFile, count, imageFile)
     await pace.rest()
     checkLabels(labels.data, classes, labelFile.displayName)
     return { images: images.data, labels: labels.data, count, size: images.dims.slice(1), displayName: imageFile.displayName }

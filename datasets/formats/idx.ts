@@ -1,8 +1,8 @@
 import type { Hash } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
-import { createGunzip } from 'node:zlib'
+import { constants, createGunzip, gunzipSync } from 'node:zlib'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
-import type { SourceFile } from '../storage/files.ts'
+import type { ByteSource } from './byte-source.ts'
 
 /** The size limit for an array that is read into memory. */
 export const MAX_ARRAY_BYTES = 2 ** 32
@@ -47,11 +47,9 @@ export function parseIdxHeader(bytes: Uint8Array, rank: number, name: string): n
  * @param hash - updated with the array's dimensions and bytes
  * @throws MalformedError with the file name and the problem
  */
-export async function readIdx(file: SourceFile, rank: number, hash: Hash, signal?: AbortSignal): Promise<IdxArray> {
-  const start = new Uint8Array(2)
-  await file.handle.read(start, 0, 2, 0)
-  const zipped = start[0] === 0x1f && start[1] === 0x8b
-  const source = file.handle.createReadStream({ start: 0, autoClose: false, highWaterMark: CHUNK })
+export async function readIdx(file: ByteSource, rank: number, hash?: Hash, signal?: AbortSignal): Promise<IdxArray> {
+  const zipped = isGzip(await file.read(0, Math.min(2, file.size)))
+  const source = chunksOf(file)
   const reader = new IdxReader(file, rank, zipped, hash)
   const consume = async (chunks: AsyncIterable<Uint8Array>): Promise<void> => {
     for await (const chunk of chunks) reader.take(chunk)
@@ -66,17 +64,55 @@ export async function readIdx(file: SourceFile, rank: number, hash: Hash, signal
   return reader.finish()
 }
 
+/**
+ * Reads only the header of an IDX file.
+ *
+ * @returns the dimensions, and the position of the values in the file unless it is compressed
+ */
+export async function readIdxLayout(file: ByteSource, rank: number): Promise<{ dims: number[]; start: number | undefined }> {
+  const first = await file.read(0, Math.min(file.size, 4096))
+  const zipped = isGzip(first)
+  let header: Uint8Array
+  try {
+    header = zipped ? gunzipSync(first, { finishFlush: constants.Z_SYNC_FLUSH }) : first
+  } catch (cause) {
+    throw new MalformedError(`${file.displayName}: its gzip data is damaged; copy it again`, { cause })
+  }
+  const dims = parseIdxHeader(header, rank, file.displayName)
+  if (dims === undefined) throw new MalformedError(`${file.displayName}: is truncated: it ends within its header; copy it again`)
+  return { dims, start: zipped ? undefined : headerBytes(rank) }
+}
+
+/** @throws MalformedError unless there is one label for each image */
+export function checkLabelCount(
+  labels: number,
+  labelFile: { displayName: string },
+  images: number,
+  imageFile: { displayName: string }
+): void {
+  if (labels !== images)
+    throw new MalformedError(`${labelFile.displayName}: has ${labels} labels for the ${images} images of ${imageFile.displayName}`)
+}
+
+function isGzip(start: Uint8Array): boolean {
+  return start[0] === 0x1f && start[1] === 0x8b
+}
+
+async function* chunksOf(file: ByteSource): AsyncGenerator<Uint8Array> {
+  for (let at = 0; at < file.size; at += CHUNK) yield await file.read(at, Math.min(CHUNK, file.size - at))
+}
+
 class IdxReader {
-  readonly #file: SourceFile
+  readonly #file: ByteSource
   readonly #rank: number
   readonly #zipped: boolean
-  readonly #hash: Hash
+  readonly #hash: Hash | undefined
   #header = new Uint8Array(0)
   #array: IdxArray | undefined
   /** The number of bytes received after the header. */
   #filled = 0
 
-  constructor(file: SourceFile, rank: number, zipped: boolean, hash: Hash) {
+  constructor(file: ByteSource, rank: number, zipped: boolean, hash: Hash | undefined) {
     this.#file = file
     this.#rank = rank
     this.#zipped = zipped
@@ -90,7 +126,7 @@ class IdxReader {
       const dims = parseIdxHeader(this.#header, this.#rank, this.#file.displayName)
       if (dims === undefined) return
       this.#array = { dims, data: this.#allocate(dims) }
-      this.#hash.update(`${dims.join('x')};`)
+      this.#hash?.update(`${dims.join('x')};`)
       chunk = chunk.subarray(missing)
     }
     const { data } = this.#array
@@ -101,7 +137,7 @@ class IdxReader {
     }
     data.set(chunk, this.#filled)
     this.#filled += chunk.length
-    this.#hash.update(chunk)
+    this.#hash?.update(chunk)
   }
 
   finish(): IdxArray {

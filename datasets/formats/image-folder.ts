@@ -1,18 +1,32 @@
 import { createHash, type Hash } from 'node:crypto'
-import { readdir, stat } from 'node:fs/promises'
-import path from 'node:path'
-import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
+import { realpath } from 'node:fs/promises'
+import { resolve } from 'node:path'
+import { InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
+import { badRecordsError } from '../bad-records.ts'
+import { checkImage, decodeImage } from '../images/decode.ts'
+import { RangeFinder } from '../images/value-range.ts'
 import { printable } from '../options.ts'
-import { sampleOrder } from '../order.ts'
 import { createPace, throwIfAborted } from '../pace.ts'
-import { type Folder, findFolder, openFirst, unreadableError } from '../storage/files.ts'
 import { imageDataset } from '../storage/image-dataset.ts'
 import type { ImageSample, SplitSource } from '../storage/image-source.ts'
+import { LocalStorage } from '../storage/local.ts'
+import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import type { BasicDataset, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
-import { DECODE_CONCURRENCY, decodeImage, type ImageFormat } from './decode-image.ts'
+import { DECODE_CONCURRENCY, decodeToPlanes, type ImageFormat, NeedsStreaming, unlessStreamed } from './decode-image.ts'
+import { foldersAbove, readImageList } from './image-list-file.ts'
+import {
+  checkTrainingClasses,
+  holdOutEveryTenth,
+  type ImageList,
+  listClassFolders,
+  listImageFolder,
+  withClassesOf
+} from './image-listing.ts'
+import { imageIds, sizeProblem } from './images.ts'
+import type { IndexContext } from './types.ts'
 
-/** The parameters of an `images:` URI. */
+/** The parameters of an `images:` URI that is decoded in advance. */
 export const IMAGE_PARAMETERS = {
   height: { min: 1, max: 4096 },
   width: { min: 1, max: 4096 },
@@ -21,272 +35,177 @@ export const IMAGE_PARAMETERS = {
   bgr: { min: 0, max: 1 }
 }
 
-/** The size limits for an image file and for a list file. */
-const MAX_IMAGE_BYTES = 64 * 1024 * 1024
-const MAX_LIST_BYTES = 256 * 1024 * 1024
-const MAX_CLASSES = 2 ** 20
-/** The number of files whose metadata is read concurrently. */
-const STAT_CONCURRENCY = 256
-/** If no test split is given, one in this many images is used for testing. */
-const TEST_EVERY = 10
-const IMAGE = /\.(jpe?g|png|webp|gif|tiff?|avif)$/i
-const LIST = /\.(txt|lst|list)$/i
-/** Matches hidden paths, including those that tools create inside class folders, such as `.ipynb_checkpoints`. */
-const HIDDEN = /(^|\/)\./
-/** Matches the names of folders that contain a split rather than a class. */
-const SPLIT_NAME = /^(train|test|val|dev|eval)/i
+/** The number of training images that are examined for values of more than 8 bits. */
+const DEPTH_PROBES = 16
 
-interface ImageList {
-  folder: Folder
-  files: { name: string; label: number }[]
-  /** The class names. A list file has only class numbers, so it leaves this undefined. */
-  classes?: string[]
-}
+type Context = Pick<IndexContext, 'storage' | 'note' | 'bad'> & OpenOptions
 
 /**
- * Opens a dataset of image files. Each image is decoded and resized once.
+ * Opens `images:DIR` or `images:TRAIN,TEST` on this machine, and decodes and resizes every image once. The samples and the digest are those
+ * of gradmesh 0.1.0.
  *
- * - `images:DIR` has one folder per class. The class folders are either directly in DIR, in which case every tenth image is used for
- *   testing, or in its subfolders `train` and one of `val`, `valid`, `validation` or `test`.
- * - `images:TRAIN,TEST` names two folders of class folders, or two list files in Caffe's ImageData format, with a path and a class number
- *   on each line. Relative paths are resolved against the list's folder and the node's data roots. If there are no data roots, the parent
- *   folders of the list are tried instead.
- *
- * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or file
+ * @returns undefined if the data needs `imagesFormat`: its images differ in size, are BMP or Netpbm files, or have values that do not fit
+ *   into bytes, or it has no test split
+ * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or of every bad file
  */
-export async function openImages(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset> {
+export async function openImages(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset | undefined> {
+  const storage = new LocalStorage(options.dataRoots)
+  try {
+    return await unlessStreamed(decodeAll(uri, storage, options))
+  } finally {
+    await storage.close()
+  }
+}
+
+async function decodeAll(uri: DatasetUri, storage: LocalStorage, options: OpenOptions): Promise<BasicDataset> {
   const { parameters } = uri
   const channels = parameters.get('channels') ?? 3
   if (channels === 2) throw new InvalidParametersError('images must have 1 or 3 channels, not 2')
   const format = { height: parameters.get('height'), width: parameters.get('width'), channels, bgr: parameters.get('bgr') === 1 }
   if ((format.height === undefined) !== (format.width === undefined))
     throw new InvalidParametersError('images: needs both ?height= and width=, or neither')
-  const [train, test] = await findSplits(uri.path!, options)
-  checkClasses(train, test)
-  const createDigest = () => createHash('sha256').update(`images 1 ${JSON.stringify(format)};`)
-  const shape = await shapeOf([train, test], format)
-  const split = (list: ImageList): SplitSource => ({
-    count: list.files.length,
-    displayName: list.folder.displayName,
-    read: hash => decode(list, format, shape, hash, options)
-  })
-  const origin = () => originOf([train, test], createDigest(), options.signal)
-  return await imageDataset(formatUri(uri), { shape, splits: [split(train), split(test)], hash: createDigest(), origin }, options)
+  const [notes, bad] = [new Set<string>(), new Set<string>()]
+  const context: Context = { ...options, storage, note: text => notes.add(text), bad: text => bad.add(text) }
+  const lists = await findSplits(uri.path!, context)
+  const reject = () => rejectBadFiles(lists, bad, context)
+  if (bad.size > 0) await reject()
+  try {
+    await checkDepth(lists[0], context)
+    const shape =
+      format.height === undefined ? (await load(lists[0].images[0]!.file, format, storage)).shape : [channels, format.height, format.width!]
+    const hash = createHash('sha256').update(`images 1 ${JSON.stringify(format)};`)
+    const split = (list: ImageList): SplitSource => ({
+      count: list.images.length,
+      displayName: list.displayName,
+      read: digest => decode(list, format, shape, digest, context)
+    })
+    const source = { shape, splits: [split(lists[0]), split(lists[1])] as [SplitSource, SplitSource], hash }
+    const dataset = await imageDataset(formatUri(uri), { ...source, origin: () => originOf(lists, format, options.signal) }, options)
+    const classNames = lists[0].classes
+    return { ...dataset, notes: [...notes], ...(classNames?.length === dataset.classes && { classNames }) }
+  } catch (error) {
+    if (error instanceof BadImage) await reject()
+    throw error
+  }
 }
 
-async function findSplits(given: string, options: OpenOptions): Promise<[ImageList, ImageList]> {
-  const { dataRoots } = options
+/** Ends decoding at the first bad file. The other bad files are then found without decoding everything. */
+class BadImage extends MalformedError {}
+
+async function findSplits(given: string, context: Context): Promise<[ImageList, ImageList]> {
+  const { storage, signal } = context
   const [first, second, more] = given.split(',')
-  if (first === '' || second === '' || more !== undefined)
+  const whole = await storage.list(given, { signal }).catch(error => {
+    if (second === undefined || !(error instanceof NotFoundError || error instanceof InvalidParametersError)) throw error
+  })
+  if (whole !== undefined) {
+    if (whole.kind !== 'folder') throw new NeedsStreaming()
+    const found = listImageFolder(whole, context)
+    checkTrainingClasses(found.train)
+    const { train, test } = found.test === undefined ? holdOutEveryTenth(found.train, context) : found
+    if (test === undefined) throw new NeedsStreaming()
+    return [train, test]
+  }
+  if (!first || !second || more !== undefined) {
     throw new InvalidParametersError(
       `'${printable(given)}' must be one path, or two paths separated by a comma: write images:DIR or images:TRAIN,TEST`
     )
-  if (second !== undefined) return [await listImages(first!, options), await listImages(second, options)]
-  if (LIST.test(given))
-    throw new InvalidParametersError(
-      `'${printable(given)}' is a single list: write images:TRAIN,TEST, with one list for training and one for testing`
-    )
-  const folder = await findFolder(given, dataRoots)
-  const names = await subfolders(folder)
-  const test = ['val', 'valid', 'validation', 'test'].find(name => names.includes(name))
-  if (names.includes('train') && test !== undefined)
-    return [await listClassFolders(inside(folder, 'train')), await listClassFolders(inside(folder, test))]
-  if (names.length > 0 && names.every(name => SPLIT_NAME.test(name))) {
-    const parts = [names.find(name => /^train/i.test(name)), names.find(name => !/^train/i.test(name))].filter(name => name !== undefined)
-    throw new InvalidParametersError(
-      `the subfolders of '${folder.displayName}' (${printable(names.join(', '))}) look like dataset splits, not classes: ` +
-        `write images:${parts.map(name => printable(path.join(given, name))).join()}`
-    )
   }
-  const all = await listClassFolders(folder)
-  // Hold out an image only if the previous one has the same class, so that every class keeps a training image.
-  const tenth = (i: number) => i % TEST_EVERY === TEST_EVERY - 1 && all.files[i - 1]!.label === all.files[i]!.label
-  const part = (taken: boolean) => ({ ...all, files: all.files.filter((_, i) => tenth(i) === taken) })
-  return [part(false), part(true)]
+  const train = await listImages(await storage.list(first, { signal }), context)
+  checkTrainingClasses(train)
+  return [train, withClassesOf(train, await listImages(await storage.list(second, { signal }), context))]
 }
 
-function inside(folder: Folder, name: string): Folder {
-  return { ...folder, path: path.join(folder.path, name), displayName: path.join(folder.displayName, name) }
+async function listImages(listing: Listing, context: Context): Promise<ImageList> {
+  if (listing.kind === 'glob') throw new NeedsStreaming()
+  if (listing.kind === 'folder') return listClassFolders(listing, context)
+  const { dataRoots } = context
+  const real = { ...listing, base: await realpath(listing.base) }
+  const bases = dataRoots === undefined ? foldersAbove(real) : [real.base, ...dataRoots.map(root => resolve(root))]
+  return await readImageList(listing.files[0]!, bases, context)
 }
 
-async function subfolders(folder: Folder): Promise<string[]> {
-  const found = await readdir(folder.path, { withFileTypes: true }).catch(error => {
-    throw unreadableError(folder.displayName, error)
-  })
-  return found
-    .filter(f => (f.isDirectory() || f.isSymbolicLink()) && !HIDDEN.test(f.name))
-    .map(f => f.name)
-    .sort()
-}
-
-async function listImages(given: string, { dataRoots, signal }: OpenOptions): Promise<ImageList> {
-  if (!LIST.test(given)) return await listClassFolders(await findFolder(given, dataRoots))
-  const name = path.basename(given)
-  return await readList(await findFolder(path.dirname(given), dataRoots, name), name, signal)
-}
-
-/** Lists the images in a folder that has one subfolder per class. Classes are numbered in the order of their names. */
-async function listClassFolders(folder: Folder): Promise<ImageList> {
-  const classes = await subfolders(folder)
-  const files: ImageList['files'] = []
-  for (const [label, name] of classes.entries()) {
-    const found = await readdir(path.join(folder.path, name), { recursive: true }).catch(error => {
-      throw unreadableError(path.join(folder.displayName, name), error)
-    })
-    for (const file of found.filter(f => IMAGE.test(f) && !HIDDEN.test(f)).sort()) files.push({ name: path.join(name, file), label })
+/** Decoding in advance keeps the high byte of 16-bit values and rounds floats, which suits only images that use that whole range. */
+async function checkDepth({ images }: ImageList, { storage, note }: Context): Promise<void> {
+  const finder = new RangeFinder()
+  let white = 65535
+  for (let i = 0; i < images.length; i += Math.ceil(images.length / DEPTH_PROBES)) {
+    const { file } = images[i]!
+    if (/\.jpe?g$/i.test(file.name)) continue
+    const image = await readWith(file, storage, bytes => decodeImage(bytes, { exif: false }))
+    if (image.wide === 'float') white = 255
+    finder.add(image)
   }
-  if (files.length === 0)
-    throw new NotFoundError(`'${folder.displayName}' has no images in subfolders; an images: folder needs one subfolder per class`)
-  return { folder, files, classes }
+  const { range } = finder
+  if (range === undefined) return
+  if (range[0] !== 0 || range[1] !== white) throw new NeedsStreaming()
+  note(`the images have more than 8 bits per value and are reduced to 8; add --data-option range=0,${white} to keep their precision`)
 }
 
-/** Checks that both splits have the same classes, and that every class has a training image. */
-function checkClasses(train: ImageList, test: ImageList): void {
-  const missing = (of: ImageList, from: ImageList) => {
-    const there = new Set(from.classes)
-    return of.classes?.find(name => !there.has(name))
-  }
-  const unmatched = missing(train, test) ?? missing(test, train)
-  if (unmatched !== undefined) {
-    throw new MalformedError(
-      `'${test.folder.displayName}' and '${train.folder.displayName}' have different classes (subfolders): ` +
-        `'${printable(unmatched)}' is in only one of them`
-    )
-  }
-  const trainLabels = new Set(train.files.map(f => f.label))
-  const empty = train.classes?.find((_, label) => !trainLabels.has(label))
-  if (empty === undefined) return
-  throw new InvalidParametersError(
-    `'${printable(path.join(train.folder.displayName, empty))}' has no image to train on (JPEG, PNG, WebP, GIF, TIFF or AVIF); ` +
-      'add some, or remove the folder'
-  )
-}
-
-/** Reads a list file, which has an image path and a class number on each line. */
-async function readList(folder: Folder, name: string, signal: AbortSignal | undefined): Promise<ImageList> {
-  const displayName = path.join(folder.displayName, name)
-  const lines = (await readWhole(folder, name, MAX_LIST_BYTES)).toString('utf8').split('\n')
-  const files: ImageList['files'] = []
-  const pace = createPace(`reading ${printable(displayName)}`, signal)
-  for (const [i, line] of lines.entries()) {
+/** @throws MalformedError that names every file that is missing or cannot be decoded, if there is one */
+async function rejectBadFiles(lists: ImageList[], bad: Set<string>, { storage, signal }: Context): Promise<void> {
+  const pace = createPace('checking images', signal)
+  for (const { file } of lists.flatMap(list => list.images)) {
+    try {
+      await readWith(file, storage, checkImage)
+    } catch (error) {
+      if (!(error instanceof BadImage)) throw error
+      bad.add(error.message)
+    }
     if (pace.due()) await pace.rest()
-    if (line.trim() === '') continue
-    // A class number has at most nine digits, so match only the end of the line. A whole line could be too long to match quickly.
-    const text = line.trimEnd()
-    const [label = ''] = /(?<=\s)\d{1,9}$/.exec(text.slice(-10)) ?? []
-    const file = text.slice(0, text.length - label.length).trimEnd()
-    if (label === '' || file === '' || file.includes('\0') || Number(label) >= MAX_CLASSES)
-      throw new MalformedError(`${printable(displayName)}:${i + 1}: expected an image path followed by a class number`)
-    files.push({ name: file, label: Number(label) })
   }
-  if (files.length === 0) throw new MalformedError(`${printable(displayName)}: is empty`)
-  return { folder: await baseOf(folder, files[0]!.name), files }
-}
-
-/** Finds the folder that the paths in a list are relative to. */
-async function baseOf(folder: Folder, first: string): Promise<Folder> {
-  if (path.isAbsolute(first)) return { ...folder, path: '/', displayName: '/' }
-  const parts = folder.path.split(path.sep)
-  const above = parts.map((_, i) => parts.slice(0, parts.length - i).join(path.sep) || path.sep)
-  const candidates = folder.roots === undefined ? above : [folder.path, ...folder.roots]
-  for (const candidate of candidates) {
-    const base = { ...folder, path: candidate, displayName: candidate }
-    const file = await openFirst(base, [first])
-    await file?.handle.close()
-    if (file !== undefined) return base
-  }
-  throw new NotFoundError(
-    `cannot find '${printable(first)}', the first image of a list in '${folder.displayName}'; use absolute paths in the list`
-  )
-}
-
-function missingFileError(folder: Folder, name: string): Error {
-  return new NotFoundError(`there is no file '${printable(path.join(folder.displayName, name))}'`)
-}
-
-async function readWhole(folder: Folder, name: string, maxBytes: number): Promise<Buffer> {
-  const file = await openFirst(folder, [name])
-  if (file === undefined) throw missingFileError(folder, name)
-  try {
-    if (file.size > maxBytes) throw new TooLargeError(`${file.displayName}: ${file.size} bytes exceed the limit of ${maxBytes}`)
-    return await file.handle.readFile()
-  } finally {
-    await file.handle.close()
-  }
+  if (bad.size > 0) throw badRecordsError([...bad])
 }
 
 /** Hashes everything that the decoded images depend on, except the contents of the files. */
-async function originOf(splits: ImageList[], hash: Hash, signal: AbortSignal | undefined): Promise<string> {
-  for (const { folder, files, classes } of splits) {
-    hash.update(JSON.stringify([folder.path, files.length, classes !== undefined]))
-    for (let start = 0; start < files.length; start += STAT_CONCURRENCY) {
-      throwIfAborted(signal, `reading ${folder.displayName}`)
-      const some = files.slice(start, start + STAT_CONCURRENCY)
-      // A file that cannot be accessed is reported as missing below.
-      const found = await Promise.all(some.map(({ name }) => stat(path.join(folder.path, name)).catch(() => undefined)))
-      for (const [i, { name, label }] of some.entries()) {
-        const file = found[i]
-        if (file === undefined) throw missingFileError(folder, name)
-        hash.update(JSON.stringify([name, label, file.size, file.mtimeMs]))
-      }
+async function originOf(lists: ImageList[], format: ImageFormat, signal: AbortSignal | undefined): Promise<string> {
+  const hash = createHash('sha256').update(`images 2 ${JSON.stringify(format)};`)
+  const pace = createPace('listing images', signal)
+  for (const { images, classes } of lists) {
+    hash.update(JSON.stringify([images.length, classes !== undefined]))
+    for (const { file, label } of images) {
+      hash.update(JSON.stringify([file.url, label, file.size, file.modified]))
+      if (pace.due()) await pace.rest()
     }
   }
   return hash.digest('hex')
 }
 
-/** Returns the shape that every image must have. */
-async function shapeOf(splits: [ImageList, ImageList], format: ImageFormat & { channels: number }): Promise<number[]> {
-  for (const { folder, files } of splits)
-    if (files.length === 0)
-      throw new InvalidParametersError(`'${folder.displayName}' has too few images to keep every tenth for testing; add some`)
-  const { height, width, channels } = format
-  if (height !== undefined) return [channels, height, width!]
-  const [train, test] = [await load(splits[0], 0, format), await load(splits[1], 0, format)]
-  checkShape(test, train.shape)
-  return train.shape
-}
-
-function checkShape({ shape, displayName }: { shape: number[]; displayName: string }, first: number[]): void {
-  if (shape.join() === first.join()) return
-  throw new MalformedError(
-    `${displayName}: is ${shape.join('×')}, but the first image is ${first.join('×')}; add ?height=H&width=W to resize all images`
-  )
-}
-
-async function* decode(
-  split: ImageList,
-  format: ImageFormat,
-  shape: number[],
-  hash: Hash,
-  options: OpenOptions
-): AsyncGenerator<ImageSample> {
-  const { folder, files, classes } = split
-  const { signal, onProgress } = options
-  // Class folders are listed one class after another. Shuffle the ids so that a partial evaluation, or the samples that ?validation= holds
-  // out, cover all classes.
-  const shuffledIds = classes && sampleOrder(files.length, 'images', 0)
-  const pace = createPace(`reading ${folder.displayName}`, signal)
+async function* decode(list: ImageList, format: ImageFormat, shape: number[], hash: Hash, context: Context): AsyncGenerator<ImageSample> {
+  const { images, displayName } = list
+  const { storage, signal, onProgress } = context
+  const ids = imageIds(list)
+  const pace = createPace(`reading ${displayName}`, signal)
   const pending: ReturnType<typeof load>[] = []
-  for (const [i, { label }] of files.entries()) {
-    throwIfAborted(signal, `reading ${folder.displayName}`)
-    while (pending.length < DECODE_CONCURRENCY && i + pending.length < files.length) {
-      const image = load(split, i + pending.length, format)
+  for (const [i, { label }] of images.entries()) {
+    throwIfAborted(signal, `reading ${displayName}`)
+    while (pending.length < DECODE_CONCURRENCY && i + pending.length < images.length) {
+      const image = load(images[i + pending.length]!.file, format, storage)
       // A failure is thrown when this image is awaited below, so that errors are reported in order.
       image.catch(() => {})
       pending.push(image)
     }
     const image = await pending.shift()!
-    checkShape(image, shape)
-    hash.update(image.file).update(`${label};`)
-    yield { id: shuffledIds?.[i] ?? i, bytes: image.data, label }
-    onProgress?.(i + 1, files.length)
+    if (image.shape.join() !== shape.join()) throw new NeedsStreaming()
+    hash.update(image.bytes).update(`${label};`)
+    yield { id: ids[i]!, bytes: image.data, label }
+    onProgress?.(i + 1, images.length)
     if (pace.due()) await pace.rest()
   }
 }
 
-/** Reads and decodes image `i` of a split. */
-async function load({ folder, files }: ImageList, i: number, format: ImageFormat) {
-  const { name } = files[i]!
-  const file = await readWhole(folder, name, MAX_IMAGE_BYTES)
-  return { file, ...(await decodeImage(file, format, printable(path.join(folder.displayName, name)))) }
+function load(file: FileEntry, format: ImageFormat, storage: Storage): Promise<{ bytes: Uint8Array; shape: number[]; data: Uint8Array }> {
+  return readWith(file, storage, async bytes => ({ bytes, ...(await decodeToPlanes(bytes, format)) }))
+}
+
+/** @throws BadImage with the file's name if `use` finds the file malformed */
+async function readWith<T>(file: FileEntry, storage: Storage, use: (bytes: Uint8Array) => Promise<T>): Promise<T> {
+  const problem = sizeProblem(file)
+  if (problem !== undefined) throw new BadImage(`${file.displayName}: ${problem}`)
+  const bytes = await storage.read(file, 0, file.size)
+  try {
+    return await use(bytes)
+  } catch (error) {
+    throw error instanceof MalformedError ? new BadImage(`${file.displayName}: it ${error.message}`, { cause: error }) : error
+  }
 }

@@ -8,8 +8,9 @@ import { type Folder, findFolder, openFirst, type SourceFile, unreadableError } 
 import { imageDataset } from '../storage/image-dataset.ts'
 import type { ImageSample, SplitSource } from '../storage/image-source.ts'
 import type { BasicDataset, OpenOptions } from '../types.ts'
+import { openFileSource } from './byte-source.ts'
 import { type Datum, readDatum } from './datum.ts'
-import { DECODE_CONCURRENCY, decodeImage } from './decode-image.ts'
+import { DECODE_CONCURRENCY, decodeToPlanes, NeedsStreaming, unlessStreamed } from './decode-image.ts'
 import { openLmdb } from './lmdb.ts'
 
 const MAX_CLASSES = 2 ** 20
@@ -23,13 +24,18 @@ interface Sample extends ImageSample {
 }
 
 /**
- * Opens a pair of Caffe LMDB databases. `path` is either a folder that contains one database for training and one for testing, as Caffe's
- * examples create them (`mnist_train_lmdb`, `mnist_test_lmdb`, `ilsvrc12_val_lmdb`), or the two database paths separated by a comma. The
- * number of classes is the largest label plus one.
+ * Opens a pair of Caffe's LMDB databases on this machine, with the samples and the digest of gradmesh 0.1.0. `path` is either a folder that
+ * contains one database for training and one for testing, such as `mnist_train_lmdb` and `mnist_test_lmdb`, or the two paths separated by a
+ * comma. The number of classes is the largest label plus one.
  *
+ * @returns undefined if the data needs `lmdbFormat`: it is not such a pair, or its samples are floats or differ in size or encoding
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or file
  */
-export async function openLmdbFolder(uri: string, path: string, options: OpenOptions): Promise<BasicDataset> {
+export function openLmdbFolder(uri: string, path: string, options: OpenOptions): Promise<BasicDataset | undefined> {
+  return unlessStreamed(decodeAll(uri, path, options))
+}
+
+async function decodeAll(uri: string, path: string, options: OpenOptions): Promise<BasicDataset> {
   const folders = await findDatabases(path, options)
   // Decoded images must be written to the cache. If either split is encoded, both are written there.
   const inPlace = !(await isEncoded(folders[0], options)) && !(await isEncoded(folders[1], options))
@@ -44,7 +50,7 @@ export async function openLmdbFolder(uri: string, path: string, options: OpenOpt
 }
 
 async function originOf(folders: Folder[]): Promise<string> {
-  const hash = createHash('sha256').update('lmdb 1;')
+  const hash = createHash('sha256').update('lmdb 2;')
   for (const folder of folders) {
     const file = join(folder.path, 'data.mdb')
     const { size, mtimeMs } = await stat(file)
@@ -56,28 +62,32 @@ async function originOf(folders: Folder[]): Promise<string> {
 /** Finds the training database and the test database. */
 async function findDatabases(path: string, { dataRoots }: OpenOptions): Promise<[Folder, Folder]> {
   const [train, test, more] = path.split(',')
-  if (train === '' || test === '' || more !== undefined)
+  const folder = await findFolder(path, dataRoots).catch(error => {
+    // The path may be two paths, or a file or a pattern that the other reader understands or reports.
+    if (!(error instanceof NotFoundError || error instanceof InvalidParametersError)) throw error
+    if (test === undefined) throw new NeedsStreaming()
+  })
+  if (folder !== undefined) return await findPair(folder)
+  if (!train || !test || more !== undefined)
     throw new InvalidParametersError(
       `'${printable(path)}' does not name two databases: write lmdb:TRAIN,TEST, or lmdb:DIR if DIR contains both`
     )
-  if (test !== undefined) return [await findFolder(train!, dataRoots), await findFolder(test, dataRoots)]
-  const folder = await findFolder(path, dataRoots)
+  return [await findFolder(train, dataRoots), await findFolder(test, dataRoots)]
+}
+
+async function findPair(folder: Folder): Promise<[Folder, Folder]> {
   const inside = await readdir(folder.path, { withFileTypes: true }).catch(error => {
     throw unreadableError(folder.displayName, error)
   })
   const names = inside.filter(f => f.isDirectory() || f.isSymbolicLink()).map(f => f.name)
-  return [findDatabase(folder, names, /train/i, 'train'), findDatabase(folder, names, /test|val/i, 'test or val')]
+  return [findDatabase(folder, names, /train/i), findDatabase(folder, names, /test|val/i)]
 }
 
 /** Returns the only subfolder whose name matches `pattern`. */
-function findDatabase(folder: Folder, names: string[], pattern: RegExp, what: string): Folder {
+function findDatabase(folder: Folder, names: string[], pattern: RegExp): Folder {
   const found = names.filter(name => pattern.test(name))
   if (found.length === 1) return { ...folder, path: join(folder.path, found[0]!), displayName: join(folder.displayName, found[0]!) }
-  const why = found.length === 0 ? `has no folder with ${what} in its name` : `has ${found.length} folders with ${what} in their names`
-  const hint = 'an lmdb: folder must contain one database for training and one for testing, such as mnist_train_lmdb and mnist_test_lmdb'
-  throw found.length === 0
-    ? new NotFoundError(`'${folder.displayName}' ${why}; ${hint}`)
-    : new InvalidParametersError(`'${folder.displayName}' ${why}; ${hint}`)
+  throw new NeedsStreaming()
 }
 
 async function open(folder: Folder): Promise<SourceFile> {
@@ -87,6 +97,7 @@ async function open(folder: Folder): Promise<SourceFile> {
 }
 
 interface StoredSample extends Datum {
+  data: Uint8Array
   id: number
   /** The name of the sample in error messages. */
   displayName: string
@@ -96,24 +107,24 @@ interface StoredSample extends Datum {
   entries: number
 }
 
-/** Yields the samples as they are stored. Each sample's bytes are valid only until the next sample is requested. */
+/** Yields the samples as they are stored. */
 async function* readSamples(folder: Folder, signal: AbortSignal | undefined): AsyncGenerator<StoredSample> {
   const file = await open(folder)
   try {
-    const { entries, values } = await openLmdb(file, signal)
-    if (entries === 0) throw new MalformedError(`${file.displayName}: is empty`)
+    const { entries, values } = await openLmdb(openFileSource(file, signal))
     let id = 0
     for await (const { bytes, at } of values()) {
       const displayName = `${file.displayName}: sample ${id}`
       const datum = readDatum(bytes, displayName)
       const { shape, data, label, encoded } = datum
+      if (!(data instanceof Uint8Array)) throw new NeedsStreaming()
       const each = encoded ? 1 : data.length
       if (id === 0 && entries * each > file.size)
         throw new MalformedError(
           `${file.displayName}: is truncated: ${entries} samples of ${shape.join('×')} do not fit in ${file.size} bytes`
         )
       if (label < 0 || label >= MAX_CLASSES) throw new MalformedError(`${displayName} has the label ${label}, which is not a valid class`)
-      yield { ...datum, id: id++, displayName, offset: at + data.byteOffset - bytes.byteOffset, entries }
+      yield { ...datum, data, id: id++, displayName, offset: at + data.byteOffset - bytes.byteOffset, entries }
     }
   } finally {
     await file.handle.close()
@@ -126,9 +137,8 @@ async function isEncoded(folder: Folder, { signal }: OpenOptions): Promise<boole
 }
 
 async function* rawSamples(samples: AsyncGenerator<StoredSample>): AsyncGenerator<Sample> {
-  for await (const { id, data, label, offset, shape, entries, encoded, displayName } of samples) {
-    if (encoded)
-      throw new MalformedError(`${displayName} is an encoded image, but the first sample is not; write all samples in the same format`)
+  for await (const { id, data, label, offset, shape, entries, encoded } of samples) {
+    if (encoded) throw new NeedsStreaming()
     yield { id, bytes: data, source: data, label, offset, shape, entries }
   }
 }
@@ -139,11 +149,13 @@ async function* rawSamples(samples: AsyncGenerator<StoredSample>): AsyncGenerato
  * @param defaultChannels - the channel count for samples that do not specify one; if undefined, each image keeps its own
  */
 async function* decodedSamples(samples: AsyncGenerator<StoredSample>, defaultChannels?: number): AsyncGenerator<Sample> {
-  const decode = async ({ id, data, label, entries, shape, encoded, displayName }: StoredSample): Promise<Sample> => {
-    const source = data.slice()
+  const decode = async ({ id, data: source, label, entries, shape, encoded, displayName }: StoredSample): Promise<Sample> => {
     if (!encoded) return { id, bytes: source, source, label, entries, shape }
     const channels = shape[0] === 1 || shape[0] === 3 ? shape[0] : defaultChannels
-    const image = await decodeImage(source, { channels, bgr: true }, displayName)
+    const image = await decodeToPlanes(source, { channels, bgr: true }).catch(error => {
+      if (!(error instanceof MalformedError)) throw error
+      throw new MalformedError(`${displayName}: ${error.message}; add --skip-bad to train without such samples`, { cause: error })
+    })
     return { id, bytes: image.data, source, label, entries, shape: image.shape }
   }
   const pending: Promise<Sample>[] = []
@@ -191,12 +203,7 @@ async function openSplit(
       // A database of colour photographs may contain some greyscale ones, which are expanded to three channels.
       for await (const sample of samples(shape[0] === 3 ? 3 : undefined)) {
         if (sample.entries !== count) throw new MalformedError(`${displayName}: changed while it was read; try again`)
-        if (sample.shape.join() !== shape.join()) {
-          throw new MalformedError(
-            `${displayName}: sample ${sample.id} is ${sample.shape.join('×')}, but the first is ${shape.join('×')}; ` +
-              'recreate the database with a single image size'
-          )
-        }
+        if (sample.shape.join() !== shape.join()) throw new NeedsStreaming()
         hash.update(sample.source).update(`${sample.label};`)
         yield sample
         if (pace.due()) {

@@ -1,5 +1,5 @@
-import { AbortedError, MalformedError } from '../../common/index.ts'
-import type { SourceFile } from '../storage/files.ts'
+import { MalformedError } from '../../common/index.ts'
+import type { ByteSource } from './byte-source.ts'
 
 /**
  * A read-only parser for LMDB files written on 64-bit little-endian machines (see mdb.c in liblmdb 0.9). A file starts with two meta pages,
@@ -11,6 +11,8 @@ const MAGIC = 0xbeefc0de
 const VERSION = 1
 /** The size of a page header in bytes. */
 const HEADER = 16
+/** The size of a node's header in bytes. */
+const NODE_HEADER = 8
 /** The number of bytes per read. Reading ahead helps because values that were written in key order are adjacent. */
 const WINDOW = 1 << 16
 const MAX_DEPTH = 32
@@ -27,8 +29,15 @@ const BIG = 0x01
 export interface Lmdb {
   /** The number of values. */
   entries: number
-  /** Yields all values in key order. Each value is valid only until the next one is requested. */
+  /** Yields all values in key order. */
   values(): AsyncGenerator<LmdbValue>
+  /** Yields the positions of all values in key order, without reading the large ones. */
+  locations(): AsyncGenerator<LmdbLocation>
+}
+
+export interface LmdbLocation {
+  at: number
+  length: number
 }
 
 export interface LmdbValue {
@@ -42,13 +51,20 @@ export interface LmdbValue {
  *
  * @throws MalformedError with the file name, either from this call or while the values are read
  */
-export async function openLmdb(file: SourceFile, signal?: AbortSignal): Promise<Lmdb> {
-  const pages = new Pages(file, signal)
+export async function openLmdb(file: ByteSource): Promise<Lmdb> {
+  const pages = new Pages(file)
   const first = await pages.meta(0)
   pages.size = first.pageSize
   const second = await pages.meta(first.pageSize)
   const { root, entries } = second.transaction > first.transaction ? second : first
-  return { entries, values: () => pages.values(root, entries) }
+  if (entries === 0) throw new MalformedError(`${file.displayName}: is empty`)
+  if (entries * NODE_HEADER > file.size) throw new MalformedError(`${file.displayName}: is truncated: it cannot hold ${entries} values`)
+  return { entries, values: () => pages.values(root, entries), locations: () => pages.nodes(root, entries) }
+}
+
+/** A value in a leaf. It has no `bytes` if it is stored in overflow pages. */
+interface LeafNode extends LmdbLocation {
+  bytes?: Uint8Array
 }
 
 interface Meta {
@@ -61,14 +77,12 @@ interface Meta {
 class Pages {
   /** The page size in bytes. */
   size = 4096
-  readonly #file: SourceFile
-  readonly #signal: AbortSignal | undefined
-  #window = new Uint8Array(0)
+  readonly #file: ByteSource
+  #window: Uint8Array = new Uint8Array(0)
   #start = 0
 
-  constructor(file: SourceFile, signal: AbortSignal | undefined) {
+  constructor(file: ByteSource) {
     this.#file = file
-    this.#signal = signal
   }
 
   async meta(at: number): Promise<Meta> {
@@ -85,6 +99,10 @@ class Pages {
   }
 
   async *values(root: number | undefined, entries: number): AsyncGenerator<LmdbValue> {
+    for await (const { at, length, bytes } of this.nodes(root, entries)) yield { at, bytes: bytes ?? (await this.#overflow(at, length)) }
+  }
+
+  async *nodes(root: number | undefined, entries: number): AsyncGenerator<LeafNode> {
     let found = 0
     // Each page has at most one parent, so visiting more pages than the file contains means that the tree has a cycle.
     let left = Math.ceil(this.#file.size / this.size)
@@ -92,10 +110,10 @@ class Pages {
     while (open.length > 0) {
       const { page, depth } = open.pop()!
       if (depth > MAX_DEPTH || left-- <= 0) this.#fail('has a cycle in its page tree')
-      const bytes = (await this.#bytes(page * this.size, this.size)).slice()
+      const bytes = await this.#bytes(page * this.size, this.size)
       const v = viewOf(bytes)
       const flags = v.getUint16(10, true)
-      const nodes = this.#nodes(v, page)
+      const nodes = this.#nodeOffsets(v, page)
       if ((flags & BRANCH) !== 0) {
         for (const at of nodes.reverse()) {
           const child = v.getUint16(at, true) + v.getUint16(at + 2, true) * 2 ** 16 + v.getUint16(at + 4, true) * 2 ** 32
@@ -106,54 +124,55 @@ class Pages {
       if ((flags & LEAF) === 0) this.#fail(`has neither a branch nor a leaf at page ${page}`)
       for (const at of nodes) {
         if (++found > entries) this.#fail(`has more than the ${entries} values that its header declares`)
-        yield await this.#value(bytes, v, at, page * this.size)
+        yield this.#leafNode(bytes, v, at, page * this.size)
       }
     }
     if (found !== entries) this.#fail(`has ${found} values, but its header declares ${entries}`)
   }
 
   /** Returns the offsets of the nodes in a page. */
-  #nodes(v: DataView, page: number): number[] {
+  #nodeOffsets(v: DataView, page: number): number[] {
     const lower = v.getUint16(12, true)
     if (lower < HEADER || lower > this.size) this.#fail(`has a damaged page ${page}`)
     const places = Array.from({ length: (lower - HEADER) >> 1 }, (_, i) => v.getUint16(HEADER + 2 * i, true))
-    if (places.some(at => at < lower || at + 8 > this.size)) this.#fail(`has a damaged page ${page}`)
+    if (places.some(at => at < lower || at + NODE_HEADER > this.size)) this.#fail(`has a damaged page ${page}`)
     return places
   }
 
   /** @param page - the position in the file of the page that contains the node */
-  async #value(bytes: Uint8Array, v: DataView, at: number, page: number): Promise<LmdbValue> {
+  #leafNode(bytes: Uint8Array, v: DataView, at: number, page: number): LeafNode {
     const length = v.getUint16(at, true) + v.getUint16(at + 2, true) * 2 ** 16
-    const start = at + 8 + v.getUint16(at + 6, true)
+    const start = at + NODE_HEADER + v.getUint16(at + 6, true)
     if ((v.getUint16(at + 4, true) & BIG) === 0) {
       if (start + length > this.size) this.#fail('has a value that extends past the end of its page')
-      return { bytes: bytes.subarray(start, start + length), at: page + start }
+      return { bytes: bytes.subarray(start, start + length), at: page + start, length }
     }
     if (start + 8 > this.size) this.#fail('has a value that extends past the end of its page')
     const place = Number(v.getBigUint64(start, true)) * this.size
     if (length > MAX_VALUE) this.#fail(`has a value of ${length} bytes; at most ${MAX_VALUE} are supported`)
-    const value = await this.#bytes(place, HEADER + length)
-    if ((viewOf(value).getUint16(10, true) & OVERFLOW) === 0)
-      this.#fail(`refers to a value at byte ${place}, but there is no overflow page there`)
-    return { bytes: value.subarray(HEADER), at: place + HEADER }
+    this.#checkRange(place, HEADER + length)
+    return { at: place + HEADER, length }
   }
 
-  /** Returns `length` bytes starting at `at`. They are valid only until the next call. */
+  async #overflow(at: number, length: number): Promise<Uint8Array> {
+    const run = await this.#bytes(at - HEADER, HEADER + length)
+    if ((viewOf(run).getUint16(10, true) & OVERFLOW) === 0)
+      this.#fail(`refers to a value at byte ${at - HEADER}, but there is no overflow page there`)
+    return run.subarray(HEADER)
+  }
+
   async #bytes(at: number, length: number): Promise<Uint8Array> {
-    const { handle, size, displayName } = this.#file
-    if (!(at >= 0 && at + length <= size)) this.#fail(`is truncated: it has ${size} bytes and refers to byte ${at + length}`)
+    this.#checkRange(at, length)
     if (at < this.#start || at + length > this.#start + this.#window.length) {
-      const window = new Uint8Array(Math.min(size - at, Math.max(length, WINDOW)))
-      for (let got = 0; got < window.length; ) {
-        if (this.#signal?.aborted) throw new AbortedError(`reading ${displayName} was aborted`, { cause: this.#signal.reason })
-        const { bytesRead } = await handle.read(window, got, window.length - got, at + got)
-        if (bytesRead === 0) this.#fail('became shorter while it was read')
-        got += bytesRead
-      }
-      this.#window = window
+      this.#window = await this.#file.read(at, Math.min(this.#file.size - at, Math.max(length, WINDOW)))
       this.#start = at
     }
     return this.#window.subarray(at - this.#start, at - this.#start + length)
+  }
+
+  #checkRange(at: number, length: number): void {
+    const { size } = this.#file
+    if (!(at >= 0 && at + length <= size)) this.#fail(`is truncated: it has ${size} bytes and refers to byte ${at + length}`)
   }
 
   #fail(why: string): never {

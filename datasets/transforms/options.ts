@@ -57,11 +57,12 @@ export function readTransformOptions(options: UriOptions): TransformRequest {
   const named = name && NORMALIZATIONS[name]
   const fractions = (option: 'mean' | 'std', min: number) =>
     (readNumbers(options, option, min, 1) ?? named?.[option])?.map(value => Number((255 * value).toPrecision(12)))
+  const bgr = options.flag('bgr')
   const [mean, std] = [fractions('mean', 0), fractions('std', 0.001)]
   return {
     ...readSizes(options, preset === 'imagenet'),
-    channels: channels ?? (mean?.length === 3 || std?.length === 3 ? 3 : undefined),
-    bgr: options.flag('bgr'),
+    channels: channels ?? (bgr || mean?.length === 3 || std?.length === 3 ? 3 : undefined),
+    bgr,
     mean,
     std,
     augment: readAugmentation(options, preset)

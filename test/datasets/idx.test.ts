@@ -5,6 +5,7 @@ import { gzipSync } from 'node:zlib'
 import fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
+import { openFileSource } from '../../datasets/formats/byte-source.ts'
 import { readIdx } from '../../datasets/formats/idx.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { idxBytes, writeIdxFolder } from './fixtures.ts'
@@ -21,7 +22,7 @@ async function read(bytes: Uint8Array, rank: number, signal?: AbortSignal) {
   await writeFile(name, bytes)
   const handle = await open(name)
   try {
-    return await readIdx({ handle, size: bytes.length, displayName: 'FILE' }, rank, createHash('sha256'), signal)
+    return await readIdx(openFileSource({ handle, size: bytes.length, displayName: 'FILE' }), rank, createHash('sha256'), signal)
   } finally {
     await handle.close()
   }
@@ -154,7 +155,7 @@ t.test('a valid file that is too large for memory is rejected', async t => {
   const size = 16 + (2 ** 24 - 1) * 784
   await truncate(name, size)
   const handle = await open(name)
-  await t.rejects(readIdx({ handle, size, displayName: 'FILE' }, 3, createHash('sha256')), TooLargeError)
+  await t.rejects(readIdx(openFileSource({ handle, size, displayName: 'FILE' }), 3, createHash('sha256')), TooLargeError)
   await handle.close()
 })
 

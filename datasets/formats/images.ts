@@ -1,0 +1,92 @@
+import { MalformedError } from '../../common/index.ts'
+import { MAX_IMAGE_BYTES } from '../images/pixels.ts'
+import { sampleOrder } from '../order.ts'
+import { isRemote } from '../storage/location.ts'
+import type { FileEntry } from '../storage/types.ts'
+import { foldersAbove, isImageList, readImageList } from './image-list-file.ts'
+import { checkTrainingClasses, holdOutEveryTenth, type ImageList, isImageName, listImageFolder } from './image-listing.ts'
+import { isAuxiliary } from './split-files.ts'
+import type { Format, IndexContext, SplitIndex } from './types.ts'
+
+/** Record i is file i of the index. */
+interface ImageDetails {
+  labels: Int32Array
+}
+
+/** Image files in one folder per class, or named with their classes in a list file. */
+export const imagesFormat: Format<ImageDetails> = {
+  name: 'images',
+  async recognizes({ kind, files }, storage) {
+    if (kind === 'file') return isImageName(files[0]!.name) || (await isImageList(files[0]!, storage))
+    // Some datasets have an annotation file for each image.
+    const images = files.filter(file => isImageName(file.name)).length
+    return images > 0 && 3 * images >= files.filter(file => !isAuxiliary(file)).length
+  },
+
+  async index(listing, context) {
+    const { options } = context
+    const [first] = listing.files
+    if (listing.kind === 'file' && first !== undefined && !isImageName(first.name)) {
+      const root = (context.split === 'test' ? options.text('test-root') : undefined) ?? options.text('root')
+      // An empty base leaves a path relative, so that the storage looks for it in the data roots or the working directory.
+      const bases = root !== undefined ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
+      const index = toIndex(await readImageList(first, bases, context), context)
+      return { train: { ...index, files: [...index.files, first] } }
+    }
+    const found = listImageFolder(listing, context)
+    if (context.split !== 'test') checkTrainingClasses(found.train)
+    const needsTest = found.test === undefined && !['test-data', 'test-fraction', 'validation'].some(name => options.has(name))
+    const { train, test } = needsTest ? holdOutEveryTenth(found.train, context) : found
+    return { train: toIndex(train, context), ...(test && { test: toIndex(test, context) }) }
+  },
+
+  open: ({ files, details }, storage) => ({
+    describe: id => files[id]!.displayName,
+    async read(ids, fields, signal) {
+      const readImage = (id: number) => storage.read(files[id]!, 0, files[id]!.size, { signal })
+      return {
+        label: Int32Array.from(ids, id => details.labels[id]!),
+        ...(fields.includes('image') && { image: await Promise.all(Array.from(ids, readImage)) })
+      }
+    }
+  })
+}
+
+/**
+ * Returns the id of each image of a list. Class folders are listed one class after another, so their ids are shuffled. A partial
+ * evaluation then covers all classes.
+ */
+export function imageIds({ images, classes }: ImageList): Uint32Array {
+  return classes === undefined ? Uint32Array.from(images.keys()) : sampleOrder(images.length, 'images', 0)
+}
+
+/** Says why a file cannot be an image, judging by its size. */
+export function sizeProblem({ size }: FileEntry): string | undefined {
+  if (size === 0) return 'it is empty or a broken link'
+  return size > MAX_IMAGE_BYTES ? `its ${size} bytes exceed the limit of ${MAX_IMAGE_BYTES}` : undefined
+}
+
+function toIndex(list: ImageList, { bad }: IndexContext): SplitIndex<ImageDetails> {
+  const images = list.images.filter(({ file }) => {
+    const problem = sizeProblem(file)
+    if (problem !== undefined) bad(`${file.displayName}: ${problem}`)
+    return problem === undefined
+  })
+  if (images.length === 0) throw new MalformedError(`none of the images of '${list.displayName}' can be read: they are empty or too large`)
+  const files = new Array<FileEntry>(images.length)
+  const labels = new Int32Array(images.length)
+  for (const [i, id] of imageIds({ ...list, images }).entries()) {
+    files[id] = images[i]!.file
+    labels[id] = images[i]!.label
+  }
+  const names = list.classes
+  return {
+    count: images.length,
+    fields: [
+      { name: 'image', type: 'image', role: 'input' },
+      { name: 'label', type: 'number', elements: 'integer', role: 'label', classes: names ? { count: names.length, names } : {} }
+    ],
+    files,
+    details: { labels }
+  }
+}
