@@ -173,13 +173,16 @@ async function divideGroup(file: ParquetFile, group: number, fields: Field[], si
       if (pageBytes > (widest?.pageBytes ?? LARGE_PAGE_BYTES) && field.type !== 'number') widest = { leaf, pageBytes }
     }
   }
-  const target = Math.max(1, Math.floor(BLOCK_BYTES / rowBytes))
+  // Each block reads the dictionaries again, so it should not be much smaller than they are.
+  const dictionaryBytes = chunks.reduce((sum, chunk) => sum + chunk.dictionaryBytes, 0)
+  const blockBytes = Math.min(3 * BLOCK_BYTES, Math.max(BLOCK_BYTES, dictionaryBytes))
+  const target = Math.max(1, Math.floor(blockBytes / rowBytes))
   const bounds = [0]
-  if (rows > 2 * target && widest) {
+  if (rows > 1.5 * target && widest) {
     for (const start of await file.pageStarts(group, widest.leaf, signal)) {
       if (start - bounds[bounds.length - 1] >= target / 2 && start < rows) bounds.push(start)
     }
-  } else if (rows > 2 * target) {
+  } else if (rows > 1.5 * target) {
     const step = target > USUAL_PAGE_ROWS / 2 ? Math.round(target / USUAL_PAGE_ROWS) * USUAL_PAGE_ROWS : target
     for (let start = step; start < rows; start += step) bounds.push(start)
   }

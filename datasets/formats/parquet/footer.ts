@@ -32,6 +32,8 @@ export interface Chunk {
   /** The number of values, including nulls. */
   values: number
   uncompressedBytes: number
+  /** The stored size of its dictionary, or 0. */
+  dictionaryBytes: number
   dataPages: number | undefined
   offsetIndex: { offset: number; length: number } | undefined
 }
@@ -107,6 +109,7 @@ function describeChunk({ meta_data: meta, offset_index_offset, offset_index_leng
     codec: meta.codec,
     values,
     uncompressedBytes: Number(meta.total_uncompressed_size),
+    dictionaryBytes: Math.max(0, Number(meta.data_page_offset) - offset),
     dataPages: meta.encoding_stats?.reduce((sum, { page_type, count }) => sum + (page_type === 'DICTIONARY_PAGE' ? 0 : count), 0),
     offsetIndex
   }

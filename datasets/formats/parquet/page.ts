@@ -1,12 +1,13 @@
 // Decodes one page of a Parquet column. Levels, dictionary indices and plain numbers are decoded here, straight into typed arrays and only
 // for the rows that are needed, which is several times faster than hyparquet's general reader. hyparquet decodes everything else.
 import zlib from 'node:zlib'
-import { type SchemaElement, snappyUncompress } from 'hyparquet'
+import type { SchemaElement } from 'hyparquet'
 import { convert, DEFAULT_PARSERS } from 'hyparquet/src/convert.js'
 import { readDataPage } from 'hyparquet/src/datapage.js'
 import type { ColumnDecoder, Encoding, PageHeader } from 'hyparquet/src/types.js'
 import type { NumberArray } from '../types.ts'
 import { check, isTemporal, type Leaf, valueType } from './footer.ts'
+import { decompressSnappy } from './snappy.ts'
 
 /** The values of a leaf that are not null. */
 export type Values = NumberArray | (string | Uint8Array)[]
@@ -27,10 +28,8 @@ async function decompress(bytes: Uint8Array, size: number, codec: string): Promi
   const options = { maxOutputLength: Math.max(size, 1), chunkSize: Math.max(size + 1, 64) }
   let output: Uint8Array
   if (codec === 'UNCOMPRESSED' || size === 0) output = bytes.subarray(0, size)
-  else if (codec === 'SNAPPY') {
-    output = new Uint8Array(size)
-    snappyUncompress(bytes, output)
-  } else if (codec === 'GZIP') output = zlib.gunzipSync(bytes, options)
+  else if (codec === 'SNAPPY') output = decompressSnappy(bytes, size)
+  else if (codec === 'GZIP') output = zlib.gunzipSync(bytes, options)
   else if (codec === 'BROTLI') output = zlib.brotliDecompressSync(bytes, options)
   // Node.js has Zstandard from version 22.15 on.
   else if (codec === 'ZSTD' && zlib.zstdDecompressSync) output = zlib.zstdDecompressSync(bytes, options)
@@ -118,8 +117,10 @@ function isOneRun(bytes: Uint8Array, count: number, value: number): boolean {
 export function decodeHybrid<T extends Uint8Array | Int32Array>(bytes: Uint8Array, width: number, skip: number, output: T): T {
   check(width <= 31, 'a page has an impossible bit width')
   const view = viewOf(bytes)
-  const mask = 2 ** width - 1
-  let [offset, filled, toSkip] = [0, 0, skip]
+  const mask = ~(-1 << width)
+  let offset = 0
+  let filled = 0
+  let toSkip = skip
   while (filled < output.length) {
     let header = 0
     for (let shift = 0, byte = 128; byte > 127; shift += 7) {
@@ -135,9 +136,7 @@ export function decodeHybrid<T extends Uint8Array | Int32Array>(bytes: Uint8Arra
     toSkip -= skipped
     if (isPacked) {
       check(offset + ((skipped + end - filled) * width) / 8 <= bytes.length, 'a page ends before its last value')
-      offset += Math.floor((skipped * width) / 8)
-      unpack(view, offset, (skipped * width) % 8, width, output, filled, end)
-      offset -= Math.floor((skipped * width) / 8)
+      unpack(view, offset * 8 + skipped * width, width, output, filled, end)
     } else {
       check(offset + size <= bytes.length, 'a page ends before its last value')
       let value = 0
@@ -150,43 +149,59 @@ export function decodeHybrid<T extends Uint8Array | Int32Array>(bytes: Uint8Arra
   return output
 }
 
-function unpack(
-  view: DataView,
-  offset: number,
-  firstBit: number,
-  width: number,
-  output: Uint8Array | Int32Array,
-  start: number,
-  end: number
-) {
-  const mask = (2 ** width - 1) | 0
-  let [i, bit] = [start, firstBit]
+/** Fills `output` from `start` up to `end` with values of `width` bits, the first of which is at bit `firstBit` of the view. */
+function unpack(view: DataView, firstBit: number, width: number, output: Uint8Array | Int32Array, start: number, end: number): void {
+  const mask = ~(-1 << width)
   // One 32-bit load holds a whole value of up to 25 bits, but it must not reach past the page.
-  const fastEnd =
-    width > 25 || (end - start) * width >= 2 ** 30
-      ? start
-      : Math.min(end, start + Math.floor(((view.byteLength - offset - 4) * 8) / (width || 1)))
-  for (; i < fastEnd; i++, bit += width) output[i] = (view.getInt32(offset + (bit >> 3), true) >>> (bit & 7)) & mask
-  for (; i < end; i++) {
+  const fastBits = width > 25 ? 0 : Math.min(2 ** 30, (view.byteLength - 4) * 8) | 0
+  let i = start
+  if (firstBit < fastBits) {
+    for (let bit = firstBit | 0; i < end && bit < fastBits; i++, bit = (bit + width) | 0) {
+      output[i] = (view.getInt32(bit >> 3, true) >> (bit & 7)) & mask
+    }
+  }
+  for (let bit = firstBit + (i - start) * width; i < end; i++) {
     let value = 0
-    for (let k = 0; k < width; k++, bit++) value |= ((view.getUint8(offset + Math.floor(bit / 8)) >> (bit % 8)) & 1) << k
+    for (let k = 0; k < width; k++, bit++) value |= ((view.getUint8(Math.floor(bit / 8)) >> (bit % 8)) & 1) << k
     output[i] = value
   }
 }
 
-/** Returns an array of the same kind as `model`. */
-export function allocateLike<T extends Values>(model: T, length: number): T {
-  return new (model.constructor as new (length: number) => T)(length)
+/** Returns a typed array of the same kind as `model`. Its contents are not initialized. */
+export function allocateLike(model: NumberArray, length: number): NumberArray {
+  const Kind = model.constructor as new (buffer: ArrayBufferLike) => NumberArray
+  return new Kind(Buffer.allocUnsafeSlow(length * model.BYTES_PER_ELEMENT).buffer)
 }
 
+/** Replaces indices by their values. Each kind of array has a loop of its own, because V8 optimizes a loop for the kinds that it has seen. */
 function lookUp(dictionary: Values, indices: Int32Array): Values {
-  const output = allocateLike(dictionary, indices.length)
   const size = dictionary.length
-  for (let i = 0; i < indices.length; i++) {
-    const index = indices[i]
-    if (index >= size) throw new Error('a value is not in its dictionary')
-    output[i] = dictionary[index]
+  const count = indices.length
+  let isValid = true
+  let output: Values
+  if (Array.isArray(dictionary)) {
+    output = new Array(count)
+    for (let i = 0; i < count && isValid; i++) {
+      isValid = indices[i] < size
+      output[i] = dictionary[indices[i]]
+    }
+  } else if (dictionary.BYTES_PER_ELEMENT === 4) {
+    // Values of four bytes overwrite their indices.
+    const words = new Int32Array(dictionary.buffer, dictionary.byteOffset, size)
+    for (let i = 0; i < count && isValid; i++) {
+      const index = indices[i]
+      isValid = index < size
+      indices[i] = words[index]
+    }
+    output = new (dictionary.constructor as Int32ArrayConstructor)(indices.buffer)
+  } else {
+    output = allocateLike(dictionary, count)
+    for (let i = 0; i < count && isValid; i++) {
+      isValid = indices[i] < size
+      output[i] = dictionary[indices[i]]
+    }
   }
+  check(isValid, 'a value is not in its dictionary')
   return output
 }
 
