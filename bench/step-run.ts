@@ -27,20 +27,23 @@ const rng = createRng(1)
 const sized = (shape: number[]) => shape.reduce((a, b) => a * b, count)
 const text = graph.inputs.labels.shape.length > 0
 const pick = () => rng.int(input.classes)
-const batch: GraphBatch = {
-  data: Float32Array.from({ length: sized(graph.inputs.data.shape) }, () => (text ? pick() : rng.float())),
-  labels: Int32Array.from({ length: sized(graph.inputs.labels.shape) }, pick),
-  ...(graph.inputs.samples === undefined ? {} : { samples: Int32Array.from({ length: count }, (_, i) => i) }),
-  count
+const { data, labels, samples } = graph.inputs
+const feeds: GraphBatch['feeds'] = {
+  [data.name]: {
+    data: Float32Array.from({ length: sized(data.shape) }, () => (text ? pick() : rng.float())),
+    shape: [count, ...data.shape]
+  },
+  [labels.name]: { data: Int32Array.from({ length: sized(labels.shape) }, pick), shape: [count, ...labels.shape] },
+  ...(samples && { [samples.name]: { data: Int32Array.from({ length: count }, (_, i) => i), shape: [count] } })
 }
 
 const times = { step: [] as number[], run: [] as number[], update: [] as number[] }
 const losses: number[] = []
 for (let i = 0; i < warmUp + steps; i++) {
-  // The engine takes over the buffer, so each step gets a copy, as it would from the loader.
-  const data = batch.data.slice()
+  // The engine takes over the buffers, so each step gets a copy, as it would from the loader.
+  const batch = { count, feeds: structuredClone(feeds) }
   const start = performance.now()
-  const outcome = await engine.forwardBackward({ ...batch, data })
+  const outcome = await engine.forwardBackward(batch)
   const end = graph.layout.total + graph.state.total
   const [lossSum, denominator] = arenas.gradients.subarray(end, end + TAIL)
   const applied = performance.now()

@@ -58,13 +58,14 @@ export type {
   Tensor,
   ValueType
 } from './graph/types.ts'
+export { dataInputs } from './join-inputs.ts'
 export { type LossName, lossNames, parseLoss } from './losses/index.ts'
 export { mergedParameters, type OpenOptions, openOnnx, packOnnx } from './onnx/file.ts'
 export { type LoadOptions, loadOnnx } from './onnx/load.ts'
 export { initialise, parameterLayout, stateLayout } from './parameters.ts'
 export type { TrainingStage } from './stages.ts'
 export { type ModelSummary, type SummaryRow, summarise } from './summary.ts'
-export type { TrainingGraph, TrainingOptions } from './training.ts'
+export type { GraphInput, TrainingGraph, TrainingOptions } from './training.ts'
 export { trainingGraph } from './training.ts'
 export type { MlpOptions, ModelName, ZooInput } from './zoo/index.ts'
 export { buildModel, describeModel, modelInput, modelNames } from './zoo/index.ts'

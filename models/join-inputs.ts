@@ -10,16 +10,25 @@ import { typeNumbers } from './onnx/constants.ts'
 const JOINED = 'inputs/joined'
 
 /**
+ * Returns the names of the inputs that take data.
+ *
+ * @param labelled - whether the model computes its own loss, so that the last of several inputs takes the labels
+ */
+export function dataInputs(graph: Graph, labelled: boolean): string[] {
+  const inputs = graph.inputs.filter(name => name !== SAMPLES)
+  return labelled && inputs.length > 1 ? inputs.slice(0, -1) : inputs
+}
+
+/**
  * Merges a model's data inputs into a single input. Each sample becomes one row that concatenates the values of all inputs, in the order of
  * the model file. A graph with one data input is returned unchanged.
  *
- * @param labelInputs - the number of trailing inputs that are not data, such as the labels of a model that computes its own loss
+ * @param labelled - see {@link dataInputs}
  * @param scaling - set if the data is scaled bytes, which an integer input cannot represent
  * @throws InvalidParametersError if the per-sample shape of an input is not fixed
  */
-export function joinInputs(original: Graph, labelInputs = 0, scaling?: Scaling): Graph {
-  const modelInputs = original.inputs.filter(name => name !== SAMPLES)
-  const data = modelInputs.slice(0, Math.max(1, modelInputs.length - labelInputs))
+export function joinInputs(original: Graph, labelled = false, scaling?: Scaling): Graph {
+  const data = dataInputs(original, labelled)
   if (data.length < 2) return original
   const graph = copyGraph(original)
   const [batch] = graph.types.get(data[0])!.shape

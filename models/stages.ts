@@ -13,8 +13,11 @@ export interface TrainingStage {
   from: number
 }
 
-/** Operators that only rearrange or rename data. A later stage repeats them, because ONNX Runtime can fuse them into their consumers. */
-const layoutOps = new Set(['Transpose', 'Reshape', 'Squeeze', 'Unsqueeze', 'Flatten', 'Identity'])
+/**
+ * Operators that only rearrange or rename data, or count. A later stage repeats them, because ONNX Runtime can fuse them into their
+ * consumers. It even removes a Range that is an output of the graph when it fuses it with a Gather.
+ */
+const layoutOps = new Set(['Transpose', 'Reshape', 'Squeeze', 'Unsqueeze', 'Flatten', 'Identity', 'Range'])
 
 /**
  * Divides the parameters into at most `count` buckets of whole tensors, minimizing the size of the largest bucket.

@@ -8,7 +8,7 @@ import type { Emitter } from './graph/emitter.ts'
 import { orderOutputs } from './graph/order.ts'
 import { prune, rename } from './graph/prune.ts'
 import { copyGraph, type DataType, type Graph, type ParameterLayout } from './graph/types.ts'
-import { joinInputs } from './join-inputs.ts'
+import { dataInputs, joinInputs } from './join-inputs.ts'
 import { type LossName, losses, parseLoss } from './losses/index.ts'
 import { withLogits } from './losses/logits.ts'
 import { modelOutputLoss } from './losses/model-output.ts'
@@ -19,6 +19,13 @@ import { encodeGraph } from './onnx/encode.ts'
 import { parameterLayout, stateLayout } from './parameters.ts'
 import { keepOnGpu } from './portable.ts'
 import { type TrainingStage, trainingStages } from './stages.ts'
+
+/** An input of a training graph. `shape` excludes the batch dimension, which may have any positive size. A size of −1 may vary too. */
+export interface GraphInput {
+  name: string
+  type: DataType
+  shape: number[]
+}
 
 /** A model that is ready for training: two ONNX models and the names of their inputs and outputs. */
 export interface TrainingGraph {
@@ -34,10 +41,12 @@ export interface TrainingGraph {
   /** The forward-only ONNX model. It has the same inputs, and the outputs `lossSum`, `denominator` and `correct`. */
   evaluate: Uint8Array
   inputs: {
-    /** `shape` excludes the batch dimension, which may have any positive size. */
-    data: { name: string; type: DataType; shape: number[] }
-    /** `shape` excludes the batch dimension, so it is [] for one label per sample. */
-    labels: { name: string; type: DataType; shape: number[] }
+    /** The first data input. It is the only one unless {@link TrainingOptions.separateInputs} is set. */
+    data: GraphInput
+    /** All data inputs. */
+    named: GraphInput[]
+    /** Its `shape` is [] for one label per sample. */
+    labels: GraphInput
     /** One hash of (seed, epoch, sample id) per sample, which seeds the random operators. It is absent if neither graph has any. */
     samples?: { name: string; type: 'int32' }
   }
@@ -76,6 +85,13 @@ export interface TrainingOptions {
   scaling?: Scaling
   /** The maximum number of stages to cut the training graph into. See {@link TrainingGraph.stages}. @default 1 */
   stages?: number
+  /**
+   * Keeps the model's data inputs as they are, including sizes that vary between batches. Otherwise all sizes must be fixed, and several
+   * inputs become one whose samples are rows with the values of all of them.
+   *
+   * @default false
+   */
+  separateInputs?: boolean
 }
 
 /** A {@link TrainingGraph} before serialization, for tests and tools that inspect the graphs. */
@@ -83,8 +99,9 @@ export interface TrainingParts {
   train: Graph
   evaluate: Graph
   outputs: TrainingGraph['outputs']
-  /** The names of the data input and the label input. */
+  /** The names of the first data input, of all data inputs and of the label input. */
   data: string
+  named: string[]
   labels: string
   layout: ParameterLayout
   state: ParameterLayout
@@ -96,18 +113,20 @@ const LABELS = 'labels'
  * Appends the loss to the emitter's graph, which must be a copy of the model.
  *
  * @param auxiliaries - whether to add the losses of the auxiliary outputs
+ * @param data - the number of data inputs
  * @returns the names of the loss outputs and of the label input
  */
 function withLoss(
   e: Emitter,
   loss: LossName | LossDefinition,
-  auxiliaries: boolean
+  auxiliaries: boolean,
+  data: number
 ): { outputs: LossOutputs & { correct: string; counts: boolean }; labels: string } {
   const copy = e.graph
   const lossOutput = typeof loss === 'string' && loss.startsWith('output:') ? loss.slice('output:'.length) : undefined
   const appended = typeof loss === 'string' ? losses[loss as keyof typeof losses] : loss
   // A model that computes its own loss may already have a label input.
-  const extra = copy.inputs.filter((name, i) => i > 0 && name !== SAMPLES)
+  const extra = copy.inputs.filter((name, i) => i >= data && name !== SAMPLES)
   const labels = extra[0] ?? LABELS
   if (extra.length === 0) {
     if (copy.types.has(LABELS)) throw new InvalidParametersError(`the model has a value called '${LABELS}'; give it another name`)
@@ -165,21 +184,22 @@ function evaluationGraph(graph: Graph, { evaluation, freeze }: TrainingOptions):
 /** Builds the forward pass, the loss and the backward pass as in-memory graphs. */
 export function trainingParts(whole: Graph, options: TrainingOptions = {}): TrainingParts {
   const loss = lossOf(options.loss)
-  const labelled = typeof loss === 'string' && loss.startsWith('output:') ? 1 : 0
+  const labelled = typeof loss === 'string' && loss.startsWith('output:')
   const frozen = options.freeze === undefined ? whole : freezeParameters(whole, options.freeze)
-  const graph = withByteInput(joinInputs(frozen, labelled, options.scaling), options.scaling)
+  const graph = withByteInput(options.separateInputs ? frozen : joinInputs(frozen, labelled, options.scaling), options.scaling)
+  const named = dataInputs(graph, labelled)
   const layout = parameterLayout(graph)
   const names = layout.parameters.map(p => p.name)
   const evaluationLoss = lossOf(options.evaluation?.loss ?? loss)
   const evaluator = lower(withLogits(evaluationGraph(graph, options), evaluationLoss), 'g/', { table: evaluationLowerings }).e
   const evaluate = evaluator.graph
-  const { counts } = withLoss(evaluator, evaluationLoss, false).outputs
+  const { counts } = withLoss(evaluator, evaluationLoss, false, named.length).outputs
   prune(evaluate)
   fitToProvider(evaluate, options)
 
   const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable })
   const train = e.graph
-  const { outputs, labels } = withLoss(e, loss, true)
+  const { outputs, labels } = withLoss(e, loss, true, named.length)
   // As in Caffe, no gradient is computed for a parameter whose learning rate multiplier is 0, so it costs no time and adds to no norm.
   const trainable = layout.parameters.filter(p => p.lrMult !== 0).map(p => p.name)
   const found = backward(e, outputs.lossSum, trainable)
@@ -216,7 +236,8 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
     train,
     evaluate,
     outputs: { ...outputs, counts, gradients: names.map(n => gradients.get(n)!), states },
-    data: graph.inputs[0],
+    data: named[0],
+    named,
     labels,
     layout,
     state
@@ -231,12 +252,12 @@ function fitToProvider(graph: Graph, { block = 1, portable = false }: TrainingOp
 /**
  * Describes the input `name`, without its batch dimension.
  *
- * @throws InvalidParametersError if its other dimensions are not fixed
+ * @throws InvalidParametersError if its other dimensions are not fixed and `varying` is false
  */
-function inputSpec(graph: Graph, name: string): { name: string; type: DataType; shape: number[] } {
+function inputSpec(graph: Graph, name: string, varying = false): GraphInput {
   const { type, shape } = graph.types.get(name)!
   const sampleShape = shape.slice(1)
-  if (isStatic(sampleShape)) return { name, type, shape: sampleShape }
+  if (varying || isStatic(sampleShape)) return { name, type, shape: sampleShape.map(size => (typeof size === 'number' ? size : -1)) }
   throw new InvalidParametersError(`input '${name}' has the shape [${shape.join(', ')}]; all dimensions except the batch must be fixed`)
 }
 
@@ -249,16 +270,17 @@ function inputSpec(graph: Graph, name: string): { name: string; type: DataType; 
  * @throws InvalidParametersError with the node's name if an operator on a gradient's path has no gradient rule
  */
 export function trainingGraph(graph: Graph, options: TrainingOptions = {}): TrainingGraph {
-  const { train, evaluate, outputs, data, labels, layout, state } = trainingParts(graph, options)
-  const { stages: count = 1 } = options
+  const { train, evaluate, outputs, data, named, labels, layout, state } = trainingParts(graph, options)
+  const { stages: count = 1, separateInputs } = options
   const first = [outputs.lossSum, outputs.denominator, outputs.correct, ...outputs.states]
   return {
     train: encodeGraph(train),
     ...(count > 1 ? { stages: trainingStages(train, { layout, gradients: outputs.gradients, first, count }) } : {}),
     evaluate: encodeGraph(evaluate),
     inputs: {
-      data: inputSpec(train, data),
-      labels: inputSpec(train, labels),
+      data: inputSpec(train, data, separateInputs),
+      named: named.map(name => inputSpec(train, name, separateInputs)),
+      labels: inputSpec(train, labels, separateInputs),
       ...([train, evaluate].some(g => g.inputs.includes(SAMPLES)) ? { samples: { name: SAMPLES, type: 'int32' as const } } : {})
     },
     outputs,

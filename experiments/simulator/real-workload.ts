@@ -1,15 +1,15 @@
-import type { EngineDefinition } from '../../actors/training/engines/engine.ts'
+import type { Batch, EngineDefinition } from '../../actors/training/engines/engine.ts'
 import { onnxEngine } from '../../actors/training/engines/onnx.ts'
+import { builtFor } from '../../actors/training/model/inputs.ts'
 import type { OptimizerSpec, Schedule } from '../../actors/training/optimizers/index.ts'
 import { type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
 import { initializeParameters, TAIL } from '../../actors/training/trainer/arenas.ts'
-import { BatchReader } from '../../actors/training/trainer/batch-reader.ts'
 import { evaluateModel } from '../../actors/training/trainer/evaluator.ts'
 import { OptimizerStep } from '../../actors/training/trainer/optimizer-step.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { type Dataset, openDataset } from '../../datasets/index.ts'
+import { type Dataset, openDataset, sampleOrder } from '../../datasets/index.ts'
 import { buildNamedModel } from '../../models/index.ts'
-import type { TrainerWork, Workload } from './workload.ts'
+import type { SampleSlice, TrainerWork, Workload } from './workload.ts'
 
 /** The batch size for evaluation. */
 const EVALUATION_BATCH = 256
@@ -45,7 +45,11 @@ export interface RealWorkloadInit {
  * @throws InvalidParametersError, MalformedError
  */
 export function simulatedModel(model: string, dataset: Dataset): void {
-  buildNamedModel(model, dataset)
+  buildNamedModel(model, builtFor(dataset))
+  if (dataset.targets || dataset.test.count === 0) {
+    const problem = dataset.targets ? 'has regression targets' : 'has no test split'
+    throw new InvalidParametersError(`${dataset.uri} ${problem}, but simulated runs measure a test accuracy; choose other data`)
+  }
   const size = dataset.positions ?? 1
   if (size > 1) {
     throw new InvalidParametersError(
@@ -69,7 +73,12 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
   const size = engine.layout.total + engine.statistics.total
   const step = new OptimizerStep(engine, init)
   const samples = Math.min(init.samples ?? dataset.train.count, dataset.train.count)
-  const batches = new BatchReader(dataset, { count: samples, seed, epochs: 1 })
+  let order: { epoch: number; ids: Uint32Array } | undefined
+  const read = async ({ epoch, start, end }: SampleSlice): Promise<Batch> => {
+    const whole = samples === dataset.train.count
+    if (order?.epoch !== epoch) order = { epoch, ids: whole ? dataset.train.order(seed, epoch) : sampleOrder(samples, seed, epoch) }
+    return { ...(await dataset.train.load(order.ids.subarray(start, end), { training: { seed, epoch }, signal })), epoch }
+  }
   const first = new Float32Array(size)
   initializeParameters(engine, seed, first)
   const allocate = (): Arenas => ({
@@ -100,7 +109,7 @@ export async function realWorkload(init: RealWorkloadInit): Promise<Workload> {
         },
         async gradients(slice, ownRules) {
           if (slice.start === slice.end) return void arenas.gradients.fill(0)
-          const batch = await batches.read(slice)
+          const batch = await read(slice)
           shared.parameters.set(arenas.parameters)
           const { denominator, computeMs } = await engine.forwardBackward(batch)
           workload.engineMs += computeMs

@@ -8,6 +8,8 @@ const MAX_FLOATS = 2 ** 27
  * generating or decoding them would take longer than training on them.
  */
 export function rememberSamples(dataset: Dataset): Dataset {
+  // Any other dataset may have several inputs, varying shapes or random transforms.
+  if (!dataset.portable || dataset.positions !== undefined) return dataset
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   return fromBasic({ ...dataset, train: remember(dataset.train, size), test: remember(dataset.test, size) }, dataset.format)
 }

@@ -12,6 +12,8 @@ export interface ModelInput {
   shape?: number[]
   /** The number of outputs of layers that specify `outputs: classes`. */
   classes?: number
+  /** The size of the vocabulary of layers that specify `vocabulary: tokens`. @default classes */
+  vocabulary?: number
 }
 
 const INPUT = 'data'
@@ -20,13 +22,13 @@ const INPUT = 'data'
 export class Compiler {
   readonly #e: Emitter
   readonly #values = new Map<string, string>()
-  readonly #classes: number | undefined
+  readonly #sizes: Omit<ModelInput, 'shape'>
   #last: string
   #count = 0
 
   /** @throws InvalidParametersError if the sample shape is missing or invalid */
-  constructor(name: string, shape: number[] | undefined, options: { input?: string; classes?: number } = {}) {
-    const { input = INPUT, classes } = options
+  constructor(name: string, shape: number[] | undefined, options: { input?: string } & Omit<ModelInput, 'shape'> = {}) {
+    const { input = INPUT, ...sizes } = options
     if (shape === undefined) {
       throw new InvalidParametersError(`model '${name}' does not specify its input shape; add an input, or give it data to train on`)
     }
@@ -39,7 +41,7 @@ export class Compiler {
     this.#e = new Emitter(graph)
     this.#last = input
     this.#values.set(input, input)
-    this.#classes = classes
+    this.#sizes = sizes
   }
 
   /** The layer or input that the next layer reads by default. */
@@ -73,7 +75,7 @@ export class Compiler {
       inputs: given.map(input => this.value(input, name)),
       ...(own.activation === undefined ? {} : { activation: own.activation }),
       rates: own,
-      ...(this.#classes === undefined ? {} : { classes: this.#classes })
+      ...this.#sizes
     })
     try {
       const result = (kinds[layer.type] as unknown as Kind).build(context, layer)
@@ -146,7 +148,8 @@ export function buildDescription(model: Model, input: ModelInput = {}, where?: (
   }
   const compiler = new Compiler(model.name ?? 'model', shape ?? input.shape, {
     input: inputName(model),
-    ...(input.classes === undefined ? {} : { classes: input.classes })
+    classes: input.classes,
+    vocabulary: input.vocabulary
   })
   resolvedLayers(model).forEach((layer, i) => {
     try {

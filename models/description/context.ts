@@ -18,6 +18,7 @@ export class LayerContext {
   readonly #multipliers: { lrMult?: number; decayMult?: number }
   /** The number of classes in the dataset, or undefined if the model is built without one. */
   readonly #classes: number | undefined
+  readonly #vocabulary: number | undefined
 
   constructor(init: {
     e: Emitter
@@ -26,6 +27,7 @@ export class LayerContext {
     activation?: Activation
     rates?: { lrMult?: number; decayMult?: number }
     classes?: number
+    vocabulary?: number
   }) {
     this.e = init.e
     this.name = init.name
@@ -33,6 +35,7 @@ export class LayerContext {
     this.#activation = init.activation ?? 'identity'
     this.#multipliers = init.rates ?? {}
     this.#classes = init.classes
+    this.#vocabulary = init.vocabulary
   }
 
   /** The layer's only input. */
@@ -93,6 +96,11 @@ export class LayerContext {
   /** Adds a state: a tensor that training updates without a gradient. */
   state(suffix: string, shape: number[], value: number): string {
     return this.#addTensor(this.e.graph.states, suffix, { shape, lrMult: 1, decayMult: 1, filler: { type: 'constant', value } })
+  }
+
+  /** Resolves the size of a vocabulary. Both placeholders mean the dataset's vocabulary, which is its classes if it names none. */
+  vocabulary(given: number | 'tokens' | 'classes'): number {
+    return typeof given === 'number' ? given : (this.#vocabulary ?? this.outputs('classes'))
   }
 
   /** Resolves an output size, which is either a number or the number of classes in the dataset. */

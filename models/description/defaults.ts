@@ -45,11 +45,11 @@ export function inputShape({ input }: Pick<Model, 'input'>): number[] | undefine
 export function settled(model: Model, { shape, classes }: { shape?: number[]; classes?: number }): Model {
   const layers = model.layers.map(layer => {
     const open = layer as { outputs?: unknown; vocabulary?: unknown }
-    if (classes === undefined || (open.outputs !== 'classes' && open.vocabulary !== 'classes')) return layer
+    if (classes === undefined || (open.outputs !== 'classes' && typeof open.vocabulary !== 'string')) return layer
     return {
       ...layer,
       ...(open.outputs === 'classes' ? { outputs: classes } : {}),
-      ...(open.vocabulary === 'classes' ? { vocabulary: classes } : {})
+      ...(typeof open.vocabulary === 'string' ? { vocabulary: classes } : {})
     } as Layer
   })
   return { ...model, ...(model.input === undefined && shape !== undefined ? { input: shape } : {}), layers }

@@ -19,15 +19,15 @@ const MAX_CLASSES = 2 ** 24
  * Returns the class axis of the scores. It is the second axis of [N, C] and of images [N, C, H, W, …], and the last axis of [N, T, C], as
  * in language models.
  *
- * @throws InvalidParametersError if the shape has no class axis, or if a dimension other than the batch is unknown
+ * @throws InvalidParametersError if the shape has no class axis, or if a dimension other than the batch or the positions is unknown
  */
 export function classAxis(shape: Dim[], name: string): number {
   const axis = shape.length === 3 ? 2 : 1
   const classes = Number(shape[axis] ?? 0)
-  if (shape.length >= 2 && isStatic(shape.slice(1)) && classes >= 1 && classes <= MAX_CLASSES) return axis
+  if (shape.length >= 2 && isStatic(shape.slice(axis)) && classes >= 1 && classes <= MAX_CLASSES) return axis
   throw new InvalidParametersError(
     `the model's output '${name}' is [${shape.join(', ')}]; softmax cross-entropy needs [batch, classes], [batch, positions, ` +
-      'classes] or [batch, classes, height, width], with fixed sizes except for the batch'
+      'classes] or [batch, classes, height, width], with fixed sizes except for the batch and the positions'
   )
 }
 
@@ -95,6 +95,7 @@ function isInTopK(e: Emitter, scores: string, score: string, axis: number, topK 
 export function softCrossEntropy(e: Emitter, scores: string, targets: string): LossOutputs {
   const shape = e.shape(scores)
   const axis = classAxis(shape, scores)
+  if (!isStatic(shape.slice(1))) throw new InvalidParametersError(`loss soft-ce needs an output of known size, not [${shape.join(', ')}]`)
   const terms = e.op('Mul', [targets, e.op('LogSoftmax', [scores], { axis })])
   const lossSum = e.op('Neg', [e.op('ReduceSum', [terms], { keepdims: 0 })])
   const samples = e.op('Cast', [e.op('Squeeze', [e.op('Shape', [scores], { start: 0, end: 1 }), e.ints([0])])], { to: 1 })

@@ -5,6 +5,7 @@ import type { Emitter } from '../graph/emitter.ts'
 import { int64s } from '../graph/tensors.ts'
 import type { GraphNode } from '../graph/types.ts'
 import { typeNumbers } from '../onnx/constants.ts'
+import type { BatchAxis } from './batch-axes.ts'
 import { type Lowered, type Lowering, SAMPLES } from './types.ts'
 
 /** The largest prime below 2²⁶. The product of two residues is exact in both int64 and float64. */
@@ -27,7 +28,6 @@ export function randomLike({ e, getBatchAxes }: Lowered, node: GraphNode, x: str
   }
   const before = shape.slice(0, place?.axis ?? shape.length)
   const after = place === undefined ? [] : shape.slice(place.axis + 1)
-  if (!isStatic(before) || !isStatic(after)) return refuse('has a size that is not fixed, which a random operator needs')
   if (place !== undefined && place.inner === undefined)
     return refuse(
       'holds samples in an order that cannot be inferred from the graph; move the node before the operator that mixes the samples'
@@ -36,6 +36,8 @@ export function randomLike({ e, getBatchAxes }: Lowered, node: GraphNode, x: str
     graph.inputs.push(SAMPLES)
     graph.types.set(SAMPLES, { type: 'int32', shape: [e.shape(graph.inputs[0])[0] ?? 'N'] })
   }
+  if (graph.inputs.some(name => !isStatic(e.shape(name).slice(1)))) return residuesOfVaryingShape(e, x, place, key)
+  if (!isStatic(before) || !isStatic(after)) return refuse('has a size that is not fixed, which a random operator needs')
   const count = (sizes: number[], more = 1) => sizes.reduce((a, b) => a * b, more)
   const outer = count(before, place === undefined ? 1 : place.perSample / place.inner!)
   const perSample = count(after, outer * (place?.inner ?? 1))
@@ -48,22 +50,59 @@ export function randomLike({ e, getBatchAxes }: Lowered, node: GraphNode, x: str
   return e.op('Reshape', [arranged, e.ints(place === undefined ? before : [...before, -1, ...after])])
 }
 
-/** Emits hashes of shape [samples, n] by repeatedly squaring and adding modulo a prime. */
+/** Emits one round of the hash, which squares and adds modulo a prime. */
+function round(e: Emitter, value: string, add: string): string {
+  return mod(e, e.op('Add', [e.op('Mul', [value, value]), add]))
+}
+
+function mod(e: Emitter, value: string, divisor = e.int(PRIME)): string {
+  return e.op('Mod', [value, divisor])
+}
+
+/** Emits a hash of each int64 seed in `sample` and of `key`. */
+function hashSamples(e: Emitter, sample: string, key: number): string {
+  const start = mod(e, e.op('Add', [e.op('Mul', [sample, e.int(48271)]), e.int(hash32(`dropout ${key}`) % PRIME)]))
+  return round(e, round(e, start, e.int(12345)), sample)
+}
+
+/** Emits a hash of each pair of a sample's hash and an element's key. The two are broadcast together. */
+function mix(e: Emitter, sampleHash: string, elementKeys: string): string {
+  const mixed = round(e, mod(e, e.op('Mul', [sampleHash, elementKeys])), elementKeys)
+  return round(e, round(e, mixed, sampleHash), elementKeys)
+}
+
+/** Emits hashes of shape [samples, n]. */
 function residues(e: Emitter, samples: string, n: number, key: number): string {
-  const modulo = e.int(PRIME)
-  const mod = (v: string) => e.op('Mod', [v, modulo])
-  const round = (v: string, add: string) => mod(e.op('Add', [e.op('Mul', [v, v]), add]))
-  const sample = e.op('Reshape', [e.op('Cast', [samples], { to: 7 }), e.ints([-1, 1])])
-  const start = mod(e.op('Add', [e.op('Mul', [sample, e.int(48271)]), e.int(hash32(`dropout ${key}`) % PRIME)]))
-  const sampleHash = round(round(start, e.int(12345)), sample)
-  const elementKeys = e.constant(
-    int64s(
-      Array.from({ length: n }, (_, i) => (hash32(`${i}`, key) & 0x1ffffff) + 1),
-      [1, n]
-    )
-  )
-  const mixed = round(mod(e.op('Mul', [sampleHash, elementKeys])), elementKeys)
-  return round(round(mixed, sampleHash), elementKeys)
+  const sampleHash = hashSamples(e, e.op('Reshape', [e.op('Cast', [samples], { to: 7 }), e.ints([-1, 1])]), key)
+  const elementKeys = Array.from({ length: n }, (_, i) => (hash32(`${i}`, key) & 0x1ffffff) + 1)
+  return mix(e, sampleHash, e.constant(int64s(elementKeys, [1, n])))
+}
+
+/**
+ * Emits hashes with the shape of `x`, for a graph whose inputs vary in size. An element's key is computed from its coordinates and not from
+ * its flat index, so that a sample gets the same numbers however far its batch is padded.
+ */
+function residuesOfVaryingShape(e: Emitter, x: string, place: BatchAxis | undefined, key: number): string {
+  const rank = e.shape(x).length
+  const sizeOf = (value: string, axis: number) => e.op('Gather', [e.op('Shape', [value]), e.int(axis)])
+  let sample = e.int(0)
+  let sum = e.int(0)
+  for (let axis = 0; axis < rank; axis++) {
+    const indices = e.op('Range', [e.int(0), sizeOf(x, axis), e.int(1)])
+    let coordinate = e.op('Reshape', [indices, e.ints(Array.from({ length: rank }, (_, i) => (i === axis ? -1 : 1)))])
+    if (axis === place?.axis) {
+      // This axis holds the samples, possibly merged with another axis such as the attention heads. See BatchAxis.
+      const [inner, batch] = [e.int(place.inner ?? 1), sizeOf(SAMPLES, 0)]
+      const group = e.op('Div', [coordinate, inner])
+      sample = mod(e, group, batch)
+      coordinate = e.op('Add', [e.op('Mul', [e.op('Div', [group, batch]), inner]), mod(e, coordinate, inner)])
+    }
+    sum = e.op('Add', [sum, e.op('Mul', [coordinate, e.int(hash32(`axis ${axis}`, key) % PRIME)])])
+  }
+  const offset = (i: number) => e.int(hash32(`offset ${i}`, key) % PRIME)
+  const elementKeys = round(e, round(e, mod(e, sum), offset(0)), offset(1))
+  const seeds = e.op('Gather', [e.op('Cast', [SAMPLES], { to: 7 }), sample])
+  return mix(e, hashSamples(e, seeds, key), elementKeys)
 }
 
 /**

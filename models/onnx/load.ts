@@ -33,6 +33,8 @@ export interface LoadOptions {
   external?: ExternalData
   /** The shape of one sample. It fills in the dynamic dimensions of a single data input, or one dynamic dimension that several share. */
   sample?: number[]
+  /** The sample shapes of inputs by name, which take the place of `sample` for them. A size of −1 leaves a dimension dynamic. */
+  inputs?: ReadonlyMap<string, number[]>
   /** Whether the last of several inputs receives the labels. */
   labelled?: boolean
 }
@@ -75,7 +77,7 @@ export function parse(bytes: Uint8Array): ModelProto {
   }
 }
 
-function build(model: ModelProto, { external = refuseExternal, sample, labelled = false }: LoadOptions): Graph {
+function build(model: ModelProto, { external = refuseExternal, sample, inputs, labelled = false }: LoadOptions): Graph {
   if (model.graph === undefined || model.graph.node.length === 0) throw new MalformedError('it contains no graph')
   if (model.graph.sparseInitializer.length > 0)
     throw new InvalidParametersError('sparse initializers are not supported; export the model with dense initializers')
@@ -101,7 +103,7 @@ function build(model: ModelProto, { external = refuseExternal, sample, labelled 
   const singleInput = dataInputs.length === 1 || (dataInputs.length === 2 && labelled)
   // Record resolved symbols, because the labels may share a dimension with the data.
   const sizes = new Map<Dim, Dim>()
-  if (!singleInput && sample !== undefined) {
+  if (!singleInput && sample !== undefined && inputs === undefined) {
     const data = dataInputs.slice(0, labelled ? -1 : undefined).map(input => decodeValue(input, 'input').shape.slice(1))
     const [symbol, size] = sharedSize(data, sizeOf(sample)) ?? []
     if (size !== undefined) sizes.set(symbol!, size)
@@ -110,9 +112,10 @@ function build(model: ModelProto, { external = refuseExternal, sample, labelled 
     if (input.name === '' || graph.types.has(input.name)) throw new MalformedError(`input '${input.name}' is declared twice or has no name`)
     graph.inputs.push(input.name)
     const given = decodeValue(input, 'input')
-    const opened = withDynamicBatch(given, first ?? given, first === undefined && singleInput ? sample : undefined)
+    const known = inputs?.get(input.name) ?? (first === undefined && singleInput ? sample : undefined)
+    const opened = withDynamicBatch(given, first ?? given, known)
     const [batch, ...sampleShape] = opened.shape
-    if (first === undefined && singleInput) for (const [i, d] of sampleShape.entries()) sizes.set(given.shape[i + 1], d)
+    if (known !== undefined) for (const [i, d] of sampleShape.entries()) sizes.set(given.shape[i + 1], d)
     first ??= given
     graph.types.set(
       input.name,
@@ -145,7 +148,7 @@ function withDynamicBatch(given: ValueType, first: ValueType, sample?: number[])
   const [leading] = first.shape
   // Exporters use a different batch symbol for each input, or the fixed size of their example if no dynamic axis was requested.
   if (batch === undefined || leading === undefined || (typeof batch === 'number' && batch !== leading)) return given
-  const known = sample?.length === rest.length ? rest.map((d, i) => (typeof d === 'string' ? sample[i] : d)) : rest
+  const known = sample?.length === rest.length ? rest.map((d, i) => (typeof d === 'string' && sample[i] !== -1 ? sample[i] : d)) : rest
   return { ...given, shape: [typeof leading === 'number' ? 'N' : leading, ...known] }
 }
 

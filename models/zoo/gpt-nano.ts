@@ -9,7 +9,7 @@ const SIZE = 48
  * The smallest model of minGPT (github.com/karpathy/minGPT), based on Radford 2019: three blocks with three heads, a width of 48 and no
  * dropout. It has 84,912 parameters, plus 96 per character in the vocabulary and 48 per position.
  */
-export function gptNano({ shape, classes }: ZooInput): Model {
+export function gptNano({ shape, classes, vocabulary = classes, labelPerSample }: ZooInput): Model {
   const std = 0.02
   const weight = { filler: { type: 'gaussian', std } as const }
   // The projections into the residual stream start smaller the more residual additions there are.
@@ -17,7 +17,7 @@ export function gptNano({ shape, classes }: ZooInput): Model {
   const bias = { decayMult: 0 }
   const fixed = { decayMult: 0 }
   const b = layers('gpt-nano', shape)
-    .layer('embedding', 'tokens', { vocabulary: classes, size: SIZE, weight, ...fixed })
+    .layer('embedding', 'tokens', { vocabulary, size: SIZE, weight, ...fixed })
     .layer('positionalEmbedding', 'positions', { weight, ...fixed })
   for (let i = 1; i <= LAYERS; i++) {
     const name = `block${i}`
@@ -30,5 +30,7 @@ export function gptNano({ shape, classes }: ZooInput): Model {
       .innerProduct(`${name}.narrow`, { outputs: SIZE, axis: 2, weight: last, bias })
       .add(`${name}.sum2`, { inputs: [`${name}.sum1`, `${name}.narrow`] })
   }
-  return b.layerNorm('norm', fixed).innerProduct('head', { outputs: classes, axis: 2, weight, bias: false }).describe()
+  b.layerNorm('norm', fixed)
+  if (labelPerSample) b.layer('transpose', 'channels', { order: [2, 1] }).layer('globalAveragePool', 'pool', {})
+  return b.innerProduct('head', { outputs: classes, axis: labelPerSample ? 1 : 2, weight, bias: false }).describe()
 }

@@ -64,7 +64,8 @@ export function modelInput(name: ModelName | (string & {})): ZooInput {
 export function describeModel(name: ModelName | (string & {}), input: ZooInput, options?: MlpOptions): Model {
   const { describe } = entryOf(name)
   const { shape, classes } = input
-  if (!Number.isInteger(classes) || classes < 2) throw new InvalidParametersError(`a classifier needs 2 classes or more, not ${classes}`)
+  if (!Number.isInteger(classes) || classes < (input.targets ? 1 : 2))
+    throw new InvalidParametersError(`a classifier needs 2 classes or more, not ${classes}`)
   try {
     return describe(input, options)
   } catch (error) {

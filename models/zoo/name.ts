@@ -1,13 +1,13 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Graph } from '../graph/types.ts'
-import { buildModel, type MlpOptions, modelNames } from './index.ts'
+import { buildModel, type MlpOptions, modelNames, type ZooInput } from './index.ts'
 
 /**
  * Builds a zoo model from its name. Any options follow a question mark, as in `mlp?hidden=64,64&activation=tanh`.
  *
  * @throws InvalidParametersError that lists the valid names or options
  */
-export function buildNamedModel(text: string, input: { shape: number[]; classes: number }): Graph {
+export function buildNamedModel(text: string, input: ZooInput): Graph {
   const { name, options } = parseModelName(text)
   return buildModel(name, input, options)
 }

@@ -4,4 +4,10 @@ export interface ZooInput {
   shape: number[]
   /** The number of classes, or the vocabulary size for text. */
   classes: number
+  /** Whether `classes` counts regression targets, of which there may be just one. */
+  targets?: boolean
+  /** The number of distinct tokens, if it differs from `classes`. */
+  vocabulary?: number
+  /** Whether a text model predicts one label for a whole sample, and not the next token at each position. */
+  labelPerSample?: boolean
 }

@@ -1,3 +1,4 @@
+import type { Tensor } from '../../../datasets/index.ts'
 import { add } from '../../../native/index.ts'
 import type { Batch, Engine, Outcome } from './engine.ts'
 
@@ -50,5 +51,7 @@ export function pickSamples(batch: Batch, count: number, start = 0): Batch {
     for (let at = 0; at < into.length; at += source.length) into.set(source.subarray(0, into.length - at), at)
     return into
   }
-  return { ...batch, count, ids: pick(batch.ids), data: pick(batch.data), labels: pick(batch.labels) }
+  const tensor = ({ data, shape }: Tensor): Tensor => ({ data: pick(data), shape: [count, ...shape.slice(1)] })
+  const inputs = Object.fromEntries(Object.entries(batch.inputs).map(([name, input]) => [name, tensor(input)]))
+  return { count, epoch: batch.epoch, ids: pick(batch.ids), inputs, labels: tensor(batch.labels) }
 }

@@ -1,18 +1,13 @@
 /** The interface between a trainer and the code that runs its model. See docs/engines.md. */
+import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 
-/** A batch of samples. An engine may transfer the buffers of `data` and `labels` to another thread, so a batch is used only once. */
-export interface Batch {
-  count: number
-  /** The ids of the samples in their split. Random operations such as dropout must depend only on the seed, `epoch` and these. */
-  ids: Uint32Array
-  /** The epoch in which the samples are trained. It is absent during evaluation. */
+/** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
+export interface Batch extends DataBatch {
+  /** The training epoch, which is absent during evaluation. Dropout and the like must depend only on this, `ids` and the job's seed. */
   epoch?: number
-  /** The samples and their labels, as `Split.read` writes them. */
-  data: Float32Array<ArrayBuffer>
-  labels: Int32Array<ArrayBuffer>
 }
 
 /** The result of running the model on a batch. */
@@ -49,7 +44,7 @@ export interface EngineArenas {
  * One job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the
  * job. Any other error restarts the trainer. A call of `forward` may overlap another computation.
  */
-export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore'> {
+export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'notes'> {
   /** The trainable parameters. Every trainer of a job must arrive at the same layout. */
   readonly layout: TensorLayout
   /** The running statistics, which are updated without a gradient. Their offsets count from the end of the parameters. */
@@ -81,13 +76,14 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore'> {
    * those arenas on the host. The engine must bring the arena up to date, and copy it back to the device before it next uses it there.
    */
   toHost?(arena: 'parameters' | 'optimizer'): void
-  /** Writes the trained model into an existing folder and returns the names of its files. */
+  /** Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names. */
   export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
   close(): void | Promise<void>
 }
 
 /** The job, the data and the device that an engine is opened for. */
-export interface EngineContext extends Pick<ModelContext, 'data'> {
+export interface EngineContext {
+  data: ModelContext['data'] & Pick<DatasetInfo, 'inputs' | 'labels'>
   spec: ModelContext['spec'] & Pick<JobSpec, 'optimizer'> & { seed: number | string }
   /** The folder with the files that {@link EngineDefinition.collect} returned. */
   folder: string

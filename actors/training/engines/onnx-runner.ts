@@ -1,4 +1,5 @@
 import pLimit from 'p-limit'
+import type { Tensor } from '../../../datasets/index.ts'
 import type { DataType, TrainingGraph } from '../../../models/index.ts'
 import * as ort from '../onnx-runtime.ts'
 import { type PlacedTensor, tensorsOf } from '../trainer/arenas.ts'
@@ -6,13 +7,10 @@ import type { Outcome } from './engine.ts'
 import { openSession, type Session, type Tensors } from './session.ts'
 import { StagedSession } from './staged-session.ts'
 
-/** A batch with its labels in the form that the training graph takes. */
+/** A batch with the names and shapes of the training graph's inputs. The runner converts the element types. */
 export interface GraphBatch {
-  data: Float32Array<ArrayBuffer>
-  labels: Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
-  /** One random seed per sample, for graphs with random operations such as dropout. */
-  samples?: Int32Array
   count: number
+  feeds: Record<string, Tensor>
 }
 
 /** Runs a training graph on a pair of arenas, one batch at a time. The methods have the contracts of those of `Engine`. */
@@ -59,11 +57,9 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
     const [lossSum, denominator, correct] = scalars.map(({ value }) => value[0]!) as [number, number, number]
     return { lossSum, denominator, correct, computeMs: performance.now() - start }
   }
-  const inputsOf = ({ data, labels, samples, count }: GraphBatch): Tensors => ({
-    [inputs.data.name]: inputTensor(inputs.data.type, data, [count, ...inputs.data.shape]),
-    [inputs.labels.name]: inputTensor(inputs.labels.type, labels, [count, ...inputs.labels.shape]),
-    ...(inputs.samples && samples && { [inputs.samples.name]: inputTensor('int32', samples, [count]) })
-  })
+  const types = new Map([...inputs.named, inputs.labels].map(({ name, type }) => [name, type]))
+  const inputsOf = ({ feeds }: GraphBatch): Tensors =>
+    Object.fromEntries(Object.entries(feeds).map(([name, tensor]) => [name, inputTensor(types.get(name) ?? 'int32', tensor)]))
 
   const train = await StagedSession.create(stages, init)
   let evaluate: Session | undefined
@@ -75,7 +71,10 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
         const { values, feeds } = live ?? copyOf(init.parameters)
         const start = performance.now()
         let end = total
-        await train.run({ ...feeds, ...inputsOf(batch) }, fetches, batch.count, from => {
+        const shapes = Object.values(batch.feeds)
+          .map(({ shape }) => shape.join('x'))
+          .join()
+        await train.run({ ...feeds, ...inputsOf(batch) }, fetches, shapes, from => {
           if (end === total) {
             // The first stage also yields the loss and the new running statistics, which the arena holds as weighted changes.
             const { lossSum, denominator, correct } = outcome(start)
@@ -100,10 +99,10 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
   }
 }
 
-const ARRAYS = { float32: Float32Array, float64: Float64Array, int32: Int32Array, uint8: Uint8Array }
+const ARRAYS = { float32: Float32Array, float64: Float64Array, int32: Int32Array, uint8: Uint8Array, bool: Uint8Array }
 
 /** Converts values to a tensor of the type that the graph expects. */
-function inputTensor(type: DataType, values: Float32Array | Int32Array, shape: number[]): ort.Tensor {
+function inputTensor(type: DataType, { data: values, shape }: Tensor): ort.Tensor {
   if (type === 'int64')
     return new ort.Tensor(
       type,

@@ -53,7 +53,8 @@ export async function startThread(init: RunnerInit): Promise<GraphRunner> {
     const waiting = Promise.withResolvers<Outcome>()
     const described = `${parameters ? 'an evaluation' : 'a training'} batch of ${batch.count} sample${batch.count === 1 ? '' : 's'}`
     pending.set(++sequence, { ...waiting, batch: described, onReady })
-    worker.postMessage({ id: sequence, batch, parameters } satisfies ThreadRequest, [batch.data.buffer])
+    const buffers = Object.values(batch.feeds).map(({ data }) => data.buffer)
+    worker.postMessage({ id: sequence, batch, parameters } satisfies ThreadRequest, buffers)
     return waiting.promise
   }
   return {

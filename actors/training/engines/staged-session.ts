@@ -4,7 +4,7 @@ import { openSession, type Session, type Tensors } from './session.ts'
 
 /**
  * Runs the stages of a training graph in order, one session per gradient bucket. Intermediate values that pass between stages use
- * buffers that are reused across steps. Their shapes depend only on the batch size, and are recorded from the first batch of each size.
+ * buffers that are reused across steps. Their shapes depend only on the shapes of the batch, and are recorded when those are first seen.
  */
 export class StagedSession {
   readonly #stages: { session: Session; from: number }[]
@@ -23,18 +23,18 @@ export class StagedSession {
 
   /**
    * @param fetches - the tensors to write the training graph's outputs to
-   * @param count - the batch size
+   * @param key - identifies the shapes of the batch's tensors
    * @param onStage - called after each stage, when the gradients are final from index `from` to the end
    */
-  async run(feeds: Tensors, fetches: Tensors, count: number, onStage: (from: number) => void): Promise<void> {
+  async run(feeds: Tensors, fetches: Tensors, key: string, onStage: (from: number) => void): Promise<void> {
     const values = { ...feeds }
     for (const { session, from } of this.#stages) {
-      const wanted = session.outputNames.map(name => [name, fetches[name] ?? this.#cachedOutput(name, count)] as const)
+      const wanted = session.outputNames.map(name => [name, fetches[name] ?? this.#cachedOutput(name, key)] as const)
       const given = Object.fromEntries(session.inputNames.map(name => [name, values[name]!]))
       const results = await session.run(given, Object.fromEntries(wanted))
       for (const [name, place] of wanted) {
         values[name] = place ?? results[name]!
-        if (place === null) this.#cacheOutput(name, count, results[name]!)
+        if (place === null) this.#cacheOutput(name, key, results[name]!)
       }
       onStage(from)
     }
@@ -44,16 +44,16 @@ export class StagedSession {
     for (const { session } of this.#stages) await session.release?.()
   }
 
-  #cachedOutput(name: string, count: number): ort.Tensor | null {
-    const dims = this.#shapes.get(`${count} ${name}`)
+  #cachedOutput(name: string, key: string): ort.Tensor | null {
+    const dims = this.#shapes.get(`${key} ${name}`)
     const memory = this.#memory.get(name)
     if (dims === undefined || memory === undefined) return null
     const size = dims.reduce((a, b) => a * b, 1)
     return new ort.Tensor(memory.type, (memory.data as Float32Array).subarray(0, size), dims)
   }
 
-  #cacheOutput(name: string, count: number, { type, data, dims }: ort.Tensor): void {
-    this.#shapes.set(`${count} ${name}`, dims)
+  #cacheOutput(name: string, key: string, { type, data, dims }: ort.Tensor): void {
+    this.#shapes.set(`${key} ${name}`, dims)
     if ((this.#memory.get(name)?.data.length ?? -1) >= data.length) return
     // Copy the result, because ONNX Runtime owns the memory that the session returned.
     this.#memory.set(name, { type, data: (data as Float32Array).slice() })

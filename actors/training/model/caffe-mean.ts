@@ -3,7 +3,8 @@ import { dirname, join, resolve } from 'node:path'
 import { caffeData, readMean } from '../../../models/index.ts'
 import { type CaffeFiles, find, isRunCopy, readBytes } from './caffe-files.ts'
 import { modelFileName } from './file-name.ts'
-import type { ModelContext, ModelFile } from './source.ts'
+import { inputsOf } from './inputs.ts'
+import type { ModelData, ModelFile } from './source.ts'
 
 /** The size limit for a mean file. */
 const MAX_MEAN_BYTES = 256 * 1024 * 1024
@@ -52,17 +53,16 @@ export async function storedMeans(files: CaffeFiles, path: string, signal?: Abor
 const MEAN_BATCH_SIZE = 64
 
 /** Computes the per-element mean of the training samples in unscaled byte values. It returns zeros if only the data's shape is known. */
-export async function meanOf({ shape, train, scaling, positions = 1 }: ModelContext['data'], signal?: AbortSignal): Promise<Float32Array> {
+export async function meanOf(data: ModelData, signal?: AbortSignal): Promise<Float32Array> {
+  const { shape, train, scaling } = data
   const size = shape.reduce((a, b) => a * b, 1)
   const sums = new Float64Array(size)
   if (train === undefined) return new Float32Array(size)
-  const into = new Float32Array(MEAN_BATCH_SIZE * size)
-  const labels = new Int32Array(MEAN_BATCH_SIZE * positions)
   for (let start = 0; start < train.count; start += MEAN_BATCH_SIZE) {
     signal?.throwIfAborted()
     const ids = Array.from({ length: Math.min(MEAN_BATCH_SIZE, train.count - start) }, (_, i) => start + i)
-    train.read(ids, into, labels)
-    for (let i = 0; i < ids.length; i++) for (let k = 0; k < size; k++) sums[k]! += into[i * size + k]!
+    const { data: values } = (await train.load(ids, { signal })).inputs[inputsOf(data)[0]!.name]!
+    for (let i = 0; i < ids.length; i++) for (let k = 0; k < size; k++) sums[k]! += values[i * size + k]!
     // Yield to the event loop, because this thread also serves network requests.
     await new Promise(resolve => setImmediate(resolve))
   }

@@ -16,6 +16,7 @@ import { collectMeans, meanFiles, meanOf, storedMeans } from './caffe-mean.ts'
 import { restore, snapshot } from './caffe-snapshot.ts'
 import { jobOf } from './caffe-solver.ts'
 import { netDataset } from './caffe-sources.ts'
+import { inputsOf } from './inputs.ts'
 import { labelsFor } from './labels.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
 
@@ -108,11 +109,16 @@ async function openCaffe(
   checkClasses(model, net, data.classes)
   if (weights !== undefined) loadWeights(model.train, [model.train.graph, model.graph], readWeights(weights, WEIGHTS), spec.weights!)
   const opened = trainable(model, context)
-  labelsFor(opened.training.inputs.labels, data)
-  return { ...opened, snapshot: state => snapshot(model, files, state), restore: (path, options) => restore(model, path, options) }
+  return {
+    ...opened,
+    sources: inputsOf(data),
+    encodeLabels: labelsFor(opened.training.inputs.labels, data),
+    snapshot: state => snapshot(model, files, state),
+    restore: (path, options) => restore(model, path, options)
+  }
 }
 
-function trainable(model: CaffeModel, { spec: { loss, freeze = [] }, block = 1, portable = false, stages = 1 }: ModelContext): OpenedModel {
+function trainable(model: CaffeModel, { spec: { loss, freeze = [] }, block = 1, portable = false, stages = 1 }: ModelContext) {
   const frozen = freeze.length === 0 ? {} : { freeze }
   const graph = freeze.length === 0 ? model.graph : freezeParameters(model.graph, freeze)
   const named = loss === undefined ? undefined : parseLoss(loss)

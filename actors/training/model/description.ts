@@ -3,6 +3,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { type Description, openDescription } from '../../../models/index.ts'
 import { createOptimizer, defaultOptimizer, type OptimizerSpec, parseOptimizer } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
+import { builtFor } from './inputs.ts'
 import type { ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
 
@@ -65,8 +66,7 @@ function source(ending: string): ModelSource {
     },
     async open(path, context, options) {
       const { build, training } = await openDescription(path, options)
-      const { shape, classes } = context.data
-      const opened = trainable(build({ shape, classes }), context, basename(path))
+      const opened = trainable(build(builtFor(context.data)), context, basename(path))
       checkUpdaters(training, opened, basename(path))
       return opened
     }

@@ -10,6 +10,7 @@
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
 export { type CheckpointRequest, checkShapes } from './check-checkpoint.ts'
 export { modelFileName } from './file-name.ts'
+export { describeData } from './inputs.ts'
 export { type LabelEncoder, labelsFor } from './labels.ts'
 export { openModel, sourceOf } from './open.ts'
 export { type PrepareOptions, prepareModel } from './prepare.ts'

@@ -1,9 +1,22 @@
 import { InvalidParametersError } from '../../../common/index.ts'
+import type { Tensor } from '../../../datasets/index.ts'
 import type { TrainingGraph } from '../../../models/index.ts'
-import type { ModelContext } from './source.ts'
+import type { ModelData } from './source.ts'
 
 /** Converts the labels of a batch from the dataset's representation to the one that a training graph takes. */
-export type LabelEncoder = (labels: Int32Array<ArrayBuffer>) => Int32Array<ArrayBuffer> | Float32Array<ArrayBuffer>
+export type LabelEncoder = (labels: Tensor) => Tensor
+
+/**
+ * Returns the data as a loss sees it. With a loss that takes numbers, several integers per sample are targets and not classes, as one-hot
+ * rows are for `soft-ce` and multi-hot rows for `bce`.
+ */
+export function dataForLoss(data: ModelData, loss: string | undefined): ModelData {
+  const { positions, targets, classes, labels } = data
+  const numbers = ['mse', 'l1', 'huber'].includes(loss ?? '') || (['soft-ce', 'bce'].includes(loss ?? '') && classes <= 2)
+  return numbers && !targets && positions !== undefined && !labels?.shape.includes(-1)
+    ? { ...data, targets: true, classes: positions }
+    : data
+}
 
 /**
  * Returns the label conversion for a loss. Integer labels get the class index. Float labels get a one-hot vector, or the class index if
@@ -11,28 +24,33 @@ export type LabelEncoder = (labels: Int32Array<ArrayBuffer>) => Int32Array<Array
  *
  * @throws InvalidParametersError if the loss needs any other kind of label
  */
-export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: ModelContext['data']): LabelEncoder {
-  const size = labels.shape.reduce((a, b) => a * b, 1)
-  const { positions = 1, targets = false } = data
+export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: ModelData): LabelEncoder {
+  const { positions = 1, targets = false, classes } = data
+  const size = labels.shape.includes(-1) ? undefined : labels.shape.reduce((a, b) => a * b, 1)
+  const described = `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}]`
   if (targets) {
-    if (labels.type !== 'float32' || size !== positions) {
-      throw new InvalidParametersError(
-        `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], but the data has ${positions} regression targets per sample; choose a loss with float targets (mse, l1, huber, bce, soft-ce) and a model with that many outputs`
-      )
-    }
-    return from => new Float32Array(from.buffer, from.byteOffset, from.length)
+    if (labels.type === 'float32' && size === positions) return given => given
+    throw new InvalidParametersError(
+      `${described}, but the data has ${positions} regression target${positions === 1 ? '' : 's'} per sample; choose a loss with float ` +
+        'targets (mse, l1, huber, bce, soft-ce) and a model with that many outputs'
+    )
   }
   if (labels.type === 'float32' && positions === 1) {
-    if (size === 1) return from => new Float32Array(from)
-    if (size === data.classes) return from => oneHot(from, size)
-  } else if ((labels.type === 'int32' || labels.type === 'int64') && size === positions) return from => from
+    if (size === 1) return given => given
+    if (size === classes) return given => oneHot(given, size)
+  } else if (labels.type === 'int32' || labels.type === 'int64') {
+    // Labels of varying length are padded to the length of a model that has a fixed one.
+    const varies = data.labels?.shape.includes(-1) === true
+    if (size === positions || (varies && (size === undefined || size > positions))) return given => given
+  }
+  const each = positions === 1 ? '' : `, ${positions} labels per sample`
   throw new InvalidParametersError(
-    `the model's labels are ${labels.type} [${['N', ...labels.shape].join(', ')}], which does not match the data (${data.classes} classes${positions === 1 ? '' : `, ${positions} labels per sample`}); choose another loss or other data`
+    `${described}, which does not match the data (${classes} classes${each}); choose another loss or other data`
   )
 }
 
-function oneHot(labels: Int32Array, classes: number): Float32Array<ArrayBuffer> {
-  const into = new Float32Array(labels.length * classes)
-  for (const [i, label] of labels.entries()) if (label >= 0 && label < classes) into[i * classes + label] = 1
-  return into
+function oneHot({ data: labels }: Tensor, classes: number): Tensor {
+  const data = new Float32Array(labels.length * classes)
+  for (const [i, label] of labels.entries()) if (label >= 0 && label < classes) data[i * classes + label] = 1
+  return { data, shape: [labels.length, classes] }
 }

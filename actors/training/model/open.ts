@@ -4,6 +4,8 @@ import { buildNamedModel } from '../../../models/index.ts'
 import { caffeSource } from './caffe.ts'
 import { descriptionSources } from './description.ts'
 import { modelFileName } from './file-name.ts'
+import { builtFor, inputsOf } from './inputs.ts'
+import { dataForLoss } from './labels.ts'
 import { onnxSource } from './onnx.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
@@ -24,12 +26,20 @@ export function sourceOf(model: string): ModelSource | undefined {
  * @throws InvalidParametersError, MalformedError naming the problem
  */
 export async function openModel(context: ModelContext, folder: string, options: { signal?: AbortSignal } = {}): Promise<OpenedModel> {
-  const { spec, data } = context
+  const { spec } = context
   const source = sourceOf(spec.model)
+  const inputs = inputsOf(context.data)
+  // Only an ONNX file names its inputs. Any other model takes the first one.
+  const data = { ...dataForLoss(context.data, spec.loss), inputs: source === onnxSource ? inputs : inputs.slice(0, 1) }
   // An ONNX file declares its own input layout, which is channels-last in models from TensorFlow.
   if (source !== onnxSource) checkChannels(data.shape)
-  if (source === undefined) return trainable(buildNamedModel(spec.model, data), context, spec.model)
-  return await source.open(join(folder, modelFileName(spec.model)), context, options)
+  const opened =
+    source === undefined
+      ? trainable(buildNamedModel(spec.model, builtFor(data)), { ...context, data }, spec.model)
+      : await source.open(join(folder, modelFileName(spec.model)), { ...context, data }, options)
+  const unused = inputs.map(input => input.name).filter(name => !opened.sources.some(input => input.name === name))
+  if (unused.length === 0) return opened
+  return { ...opened, notes: [...(opened.notes ?? []), `the model has no input for ${unused.join(', ')} of the data, which is not used`] }
 }
 
 /** Rejects channels-last images. Layers treat the first dimension as the channels, so such data would train poorly without an error. */

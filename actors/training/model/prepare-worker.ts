@@ -2,7 +2,7 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../common/index.ts'
-import type { Engine } from '../engines/engine.ts'
+import type { Engine, EngineContext } from '../engines/engine.ts'
 import { engineNamed } from '../engines/registry.ts'
 import { checkCheckpoint } from './check-checkpoint.ts'
 import { modelFileName } from './file-name.ts'
@@ -21,10 +21,16 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
   if (files.length > 0) await mkdir(folder, { recursive: true })
   for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
   try {
-    const opened = await definition.open({ ...context, folder, mode: 'check', provider: 'cpu', threads: 1 })
+    const opened = await definition.open({
+      ...(context as Pick<EngineContext, 'spec' | 'data'>),
+      folder,
+      mode: 'check',
+      provider: 'cpu',
+      threads: 1
+    })
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
-    await send({ names: files.map(file => file.name) })
+    await send({ names: files.map(file => file.name), notes: opened.notes ?? [] })
     return opened
   } catch (error) {
     // The user knows the file by the path that was given.

@@ -18,19 +18,21 @@ export interface PrepareOptions {
   trial?: Trial
   /** The URLs of the node's engine modules. */
   engines?: string[]
+  /** Receives the engine's notes on how the data reaches the model. */
+  onNote?(note: string): void
   signal?: AbortSignal
 }
 
 /** The request to the process that reads a model. */
-export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
+export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote'> {
   /** `context.spec.model` is a local path or a zoo name. */
-  context: Pick<EngineContext, 'spec' | 'data'>
+  context: Pick<EngineContext, 'spec'> & { data: Omit<EngineContext['data'], 'inputs' | 'labels'> }
   /** The folder to write the job's model files to. */
   folder: string
 }
 
 /** The process sends the names of the files when they are written, and then either `done` or an error. */
-export type PrepareReply = { names: string[] } | { done: true } | { error: WireError }
+export type PrepareReply = { names: string[]; notes: string[] } | { done: true } | { error: WireError }
 
 /**
  * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
@@ -55,8 +57,10 @@ export async function prepareModel(context: PrepareData['context'], folder: stri
   let names: string[] | undefined
   child.on('message', (reply: PrepareReply) => {
     if ('error' in reply) done.reject(fromWireError(reply.error))
-    else if ('names' in reply) names = reply.names
-    else done.resolve(names!)
+    else if ('names' in reply) {
+      names = reply.names
+      for (const note of reply.notes) options.onNote?.(note)
+    } else done.resolve(names!)
   })
   child.on('error', error => done.reject(new CrashedError(`the process that reads the model failed: ${error.message}`)))
   child.on('close', (code, killedBy) => {

@@ -1,17 +1,21 @@
-import type { Fingerprint, Scaling, Split } from '../../../datasets/index.ts'
+import type { DatasetInfo, Fingerprint, Scaling, Split, Tensor, TensorSpec } from '../../../datasets/index.ts'
 import type { Graph, TrainingGraph } from '../../../models/index.ts'
 import type { JobSpec } from '../service-types.ts'
+
+/** The dataset that a model is trained on. Without `inputs`, it has one float32 input of the shape `shape`. */
+export interface ModelData
+  extends Pick<Fingerprint, 'shape' | 'classes' | 'positions' | 'targets'>,
+    Partial<Pick<DatasetInfo, 'inputs' | 'labels'>> {
+  /** How the first input's values were derived from bytes. */
+  scaling?: Scaling
+  /** The training split, if the dataset is open. */
+  train?: Pick<Split, 'count' | 'load'>
+}
 
 /** The job settings, dataset and hardware that a model is opened for. */
 export interface ModelContext {
   spec: Pick<JobSpec, 'model' | 'loss' | 'freeze' | 'weights'> & { engine?: string }
-  /** The dataset that the model is trained on. */
-  data: Pick<Fingerprint, 'shape' | 'classes' | 'positions' | 'targets'> & {
-    /** How the dataset's values were derived from bytes. */
-    scaling?: Scaling
-    /** The training split, if the dataset is open. */
-    train?: Split
-  }
+  data: ModelData
   /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number
   /** Whether the graph will run on an execution provider other than the CPU. @default false */
@@ -33,6 +37,12 @@ export interface OpenedModel {
   /** The graph that is exported to `model.onnx` at the end of the run. */
   graph: Graph
   training: TrainingGraph
+  /** The dataset's tensor for each of `training.inputs.named`. */
+  sources: TensorSpec[]
+  /** Converts the labels of a batch to those of the training graph. */
+  encodeLabels(labels: Tensor): Tensor
+  /** What the user should know about how the data reaches the model, one sentence each. They are shown when the job is submitted. */
+  notes?: string[]
 }
 
 /** The current state of a run, for {@link OpenedModel.snapshot}. */

@@ -1,18 +1,22 @@
 import { GradmeshError, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import type { TensorSpec } from '../../../datasets/index.ts'
 import {
   type DataType,
+  dataInputs,
   freezeParameters,
   type Graph,
+  type GraphInput,
   parseLoss,
   type TrainingGraph,
   type TrainingOptions,
   trainingGraph
 } from '../../../models/index.ts'
+import { inputsOf, isJoinedRow, limitOf, matchInputs } from './inputs.ts'
 import { labelsFor } from './labels.ts'
-import type { ModelContext, OpenedModel } from './source.ts'
+import type { ModelContext, ModelData, OpenedModel } from './source.ts'
 
 /** The input types that dataset values can be converted to. */
-const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64', 'uint8']
+const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64', 'uint8', 'bool']
 
 /**
  * Builds the training graph with the job's loss and frozen parameters, and checks it against the job's dataset.
@@ -23,21 +27,11 @@ const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64'
 export function trainable(whole: Graph, { spec, data, block = 1, portable = false, stages = 1 }: ModelContext, name: string): OpenedModel {
   const graph = spec.freeze === undefined || spec.freeze.length === 0 ? whole : freezeParameters(whole, spec.freeze)
   if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
-  const loss = parseLoss(spec.loss ?? 'softmax-ce')
-  const scaled = data.scaling === undefined ? {} : { scaling: data.scaling }
-  const training = differentiated(graph, { loss, block, portable, stages, ...scaled }, name)
-  const { data: input } = training.inputs
-  if (!INPUT_TYPES.includes(input.type)) {
-    throw new InvalidParametersError(`${name} takes samples of type ${input.type}; the supported types are ${INPUT_TYPES.join(', ')}`)
-  }
-  if (!sameSamples(input.shape, data.shape)) {
-    const hint = graph.inputs.includes(input.name)
-      ? ''
-      : ` (the concatenation of its inputs ${graph.inputs.join(', ')}; if the last one is for labels, pass --loss output:NAME)`
-    throw new InvalidParametersError(
-      `${name} takes samples of [${input.shape.join(', ')}]${hint} and the data has [${data.shape.join(', ')}]; choose other data, or export the model for this shape`
-    )
-  }
+  const loss = parseLoss(spec.loss ?? (data.targets ? 'mse' : 'softmax-ce'))
+  const sources = matchInputs(dataInputs(graph, loss.startsWith('output:')), data, name)
+  const scaling = sources[0]!.name === inputsOf(data)[0]!.name ? data.scaling : undefined
+  const training = differentiated(graph, { loss, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) }, name)
+  for (const [i, input] of training.inputs.named.entries()) checkInput(input, sources[i]!, data, graph, name)
   const scores = graph.outputs[0]!
   const shape = graph.types.get(scores)!.shape
   if (!loss.startsWith('output:') && typeof shape[0] === 'number') {
@@ -53,8 +47,24 @@ export function trainable(whole: Graph, { spec, data, block = 1, portable = fals
       )
     }
   }
-  labelsFor(training.inputs.labels, data)
-  return { graph, training }
+  return { graph, training, sources, encodeLabels: labelsFor(training.inputs.labels, data) }
+}
+
+function checkInput(input: GraphInput, source: TensorSpec, data: ModelData, graph: Graph, name: string): void {
+  if (!INPUT_TYPES.includes(input.type)) {
+    throw new InvalidParametersError(`${name} takes samples of type ${input.type}; the supported types are ${INPUT_TYPES.join(', ')}`)
+  }
+  const limit = limitOf(source, data)
+  const fits = (size: number, axis: number) => (source.shape[axis] === -1 ? size === -1 || size >= limit[axis]! : size === limit[axis])
+  if (source.shape.includes(-1) ? input.shape.length === limit.length && input.shape.every(fits) : sameSamples(input.shape, limit)) return
+  const joined =
+    ` (the concatenation of its inputs ${graph.inputs.join(', ')}; to feed them separately, pass --input NAME=COLUMN for each; ` +
+    'if the last one is for labels, pass --loss output:NAME)'
+  const hint = !graph.inputs.includes(input.name) ? joined : graph.inputs.length > 1 ? ` in '${input.name}'` : ''
+  const given = `${source.shape.includes(-1) ? 'up to ' : ''}[${limit.join(', ')}]`
+  throw new InvalidParametersError(
+    `${name} takes samples of [${input.shape.join(', ')}]${hint} and the data has ${given}; choose other data, or export the model for this shape`
+  )
 }
 
 function differentiated(graph: Graph, options: TrainingOptions, name: string): TrainingGraph {

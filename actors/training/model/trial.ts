@@ -4,7 +4,6 @@ import { pickSamples } from '../engines/accumulate.ts'
 import type { Batch, Engine } from '../engines/engine.ts'
 import type { JobSpec } from '../service-types.ts'
 import { createArenas, initializeParameters, sharedCopy } from '../trainer/arenas.ts'
-import { readBatch } from '../trainer/batch-reader.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
@@ -27,23 +26,16 @@ export interface Trial {
 }
 
 /** Plans one batch of each size that the job will use: the full batch, the short last batch and the evaluation batches. */
-export function planTrial(spec: JobSpec, dataset: Dataset, trainers: number): Trial {
+export async function planTrial(spec: JobSpec, dataset: Dataset, trainers: number): Promise<Trial> {
   const size = dataset.shape.reduce((a, b) => a * b, 1)
-  const take = (split: Split, batchSizes: number[]): TrialSplit => {
+  const take = async (split: Split, batchSizes: number[]): Promise<TrialSplit> => {
     const count = Math.min(split.count, MAX_SAMPLES, Math.ceil(MAX_NUMBERS / size), Math.max(0, ...batchSizes))
-    return {
-      batch: readBatch(
-        dataset,
-        split,
-        new Uint32Array(count).map((_, id) => id)
-      ),
-      batchSizes
-    }
+    return { batch: await split.load(Array.from({ length: count }, (_, id) => id)), batchSizes }
   }
   return {
     seed: spec.seed,
-    train: take(dataset.train, trainingBatchSizes(spec, trainers, dataset.train.count)),
-    test: take(dataset.test, evaluationBatchSizes(spec, dataset.test.count))
+    train: await take(dataset.train, trainingBatchSizes(spec, trainers, dataset.train.count)),
+    test: await take(dataset.test, evaluationBatchSizes(spec, dataset.test.count))
   }
 }
 

@@ -1,59 +1,46 @@
-import { type Dataset, EpochOrders, type Split } from '../../../datasets/index.ts'
+import type { BatchRange, Loader } from '../../../datasets/index.ts'
 import type { Batch } from '../engines/engine.ts'
 
-/** The positions [start, end) in an epoch's shuffled order. */
-export interface EpochSlice {
-  epoch: number
-  start: number
-  end: number
-}
+/** A trainer names at most this many skipped samples, so that a damaged dataset does not flood the job's log. */
+const MAX_NAMED_SKIPS = 20
 
-/** Reads samples of a split. `epoch` is the epoch in which they are trained, and is omitted for evaluation. */
-export function readBatch({ shape, positions = 1 }: Dataset, split: Split, ids: Uint32Array, epoch?: number): Batch {
-  const count = ids.length
-  const batch = {
-    count,
-    ids,
-    epoch,
-    data: new Float32Array(shape.reduce((a, b) => a * b, count)),
-    labels: new Int32Array(count * positions)
-  }
-  split.read(ids, batch.data, batch.labels)
-  return batch
-}
-
-const keyOf = ({ epoch, start, end }: EpochSlice): string => `${epoch} ${start} ${end}`
-
-/** Reads the training batches of a job in the order of its seed. */
+/** Reads a job's training batches from the loader, and accounts for the waiting time and for samples that could not be decoded. */
 export class BatchReader {
   /** The total time that `read` has waited for data. */
   waitMs = 0
-  readonly #dataset: Dataset
-  readonly #orders: EpochOrders
-  #ahead: { key: string; batch: Promise<Batch> } | undefined
+  /** Receives the warnings about skipped samples. */
+  onWarning: ((message: string) => void) | undefined
+  readonly #loader: Loader
+  #skipped = 0
 
-  /** @param options.count - the number of samples per epoch */
-  constructor(dataset: Dataset, options: { count: number; seed: number | string; epochs: number }) {
-    this.#dataset = dataset
-    this.#orders = new EpochOrders(options)
+  constructor(loader: Loader) {
+    this.#loader = loader
   }
 
-  async read(slice: EpochSlice): Promise<Batch> {
-    const ahead = this.#ahead
-    this.#ahead = undefined
-    return ahead?.key === keyOf(slice) ? await ahead.batch : this.#load(slice)
+  /** The number of batches that {@link BatchReader.prefetch} can make use of. */
+  get depth(): number {
+    return this.#loader.depth
   }
 
-  /** Announces the slices that will probably be read next, the nearest first. */
-  prefetch([next]: EpochSlice[]): void {
-    if (next === undefined) return
-    // Waiting for one turn of the event loop lets the current computation start first.
-    this.#ahead = { key: keyOf(next), batch: new Promise(setImmediate).then(() => this.#load(next)) }
-    // `read` reports the error if the batch turns out to be needed.
-    this.#ahead.batch.catch(() => {})
+  async read({ epoch, start, end }: BatchRange): Promise<Batch> {
+    const began = performance.now()
+    const batch = await this.#loader.batch({ epoch, start, end })
+    this.waitMs += performance.now() - began
+    for (const reason of batch.skipped ?? []) {
+      this.#skipped++
+      // After the first few, a warning follows each time the count doubles.
+      if (this.#skipped > MAX_NAMED_SKIPS && !Number.isInteger(Math.log2(this.#skipped))) continue
+      this.onWarning?.(`a sample was skipped (${this.#skipped} so far on this trainer): ${reason}`)
+    }
+    return { ...batch, epoch }
   }
 
-  #load({ epoch, start, end }: EpochSlice): Batch {
-    return readBatch(this.#dataset, this.#dataset.train, this.#orders.get(epoch).slice(start, end), epoch)
+  /** Announces the batches that will probably be read next, the nearest first. A wrong guess costs only time. */
+  prefetch(ranges: BatchRange[]): void {
+    this.#loader.prefetch(ranges.map(({ epoch, start, end }) => ({ epoch, start, end })))
+  }
+
+  close(): Promise<void> {
+    return this.#loader.close()
   }
 }

@@ -8,7 +8,6 @@ import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
 import { checkShapes } from '../model/index.ts'
 import { sharedCopy, tensorsOf } from './arenas.ts'
-import { readBatch } from './batch-reader.ts'
 import type { TrainingRun } from './run.ts'
 
 /**
@@ -58,7 +57,7 @@ export async function writeCheckpoint(
 async function probeLoss({ probe, initialLoss, engine, dataset, divergence }: TrainingRun, step: number, parameters: Float32Array) {
   if (probe === undefined || initialLoss === undefined) return
   try {
-    const { lossSum, denominator } = await engine.forward(readBatch(dataset, dataset.train, probe), parameters)
+    const { lossSum, denominator } = await engine.forward(await dataset.train.load(probe), parameters)
     if (denominator !== 0) divergence.checkProbe(step, lossSum / denominator, initialLoss, engine.statistics.total > 0)
   } catch (error) {
     // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.

@@ -1,12 +1,15 @@
 import { mkdir } from 'node:fs/promises'
-import type { Dataset } from '../../../datasets/index.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
+import type { DataBatch, Dataset } from '../../../datasets/index.ts'
 import { actor, type Handlers } from '../../runtime/index.ts'
 import type { Engine } from '../engines/engine.ts'
 import { sharedCopy } from './arenas.ts'
-import { readBatch } from './batch-reader.ts'
 import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
 import type { TrainingRun } from './run.ts'
+
+/** The number of test batches that are loaded while one is evaluated. */
+const BATCHES_AHEAD = 2
 
 export type EvaluatorCalls = {
   /** See {@link evaluateRun}. */
@@ -23,10 +26,24 @@ export async function evaluateModel(
 ): Promise<Evaluation & { lossSum: number }> {
   const count = Math.min(dataset.test.count, samples)
   const sums = { lossSum: 0, denominator: 0, correct: 0 }
-  for (let start = 0; start < count; start += batchSize) {
+  const loading: Promise<DataBatch>[] = []
+  let next = 0
+  const loadUpTo = (batches: number) => {
+    for (; next < count && loading.length < batches; next += batchSize) {
+      const batch = dataset.test.load(
+        Uint32Array.from({ length: Math.min(batchSize, count - next) }, (_, i) => next + i),
+        { signal }
+      )
+      // The error is thrown below when this batch's turn comes, unless an earlier error has ended the evaluation.
+      batch.catch(() => {})
+      loading.push(batch)
+    }
+  }
+  for (loadUpTo(1); loading.length > 0; ) {
     signal?.throwIfAborted()
-    const ids = Uint32Array.from({ length: Math.min(batchSize, count - start) }, (_, i) => start + i)
-    const outcome = await engine.forward(readBatch(dataset, dataset.test, ids), parameters)
+    const running = engine.forward(await loading.shift()!, parameters)
+    loadUpTo(BATCHES_AHEAD)
+    const outcome = await running
     for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]
   }
   const { lossSum, denominator, correct } = sums
@@ -57,7 +74,9 @@ export async function exportRun(run: TrainingRun, parameters: Float32Array, { ac
   run.divergence.checkState(progress.step, { parameters })
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
   await mkdir(folder, { recursive: true })
-  return await run.engine.export(folder, parameters, { job: job.job, step: String(progress.step), ...score, data: job.spec.data })
+  const names = await run.engine.export(folder, parameters, { job: job.job, step: String(progress.step), ...score, data: job.spec.data })
+  if (names.some(name => /^model\.\w+$/.test(name))) return names
+  throw new InvalidParametersError(`the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`)
 }
 
 /**

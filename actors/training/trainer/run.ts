@@ -1,8 +1,9 @@
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { MalformedError } from '../../../common/index.ts'
-import { type DataFolders, type Dataset, openDataset } from '../../../datasets/index.ts'
+import { type DataFolders, type Dataset, type Loader, openLoader } from '../../../datasets/index.ts'
 import { type Progress, samplesOf } from '../../jobs/records.ts'
+import { startOf } from '../../runtime/index.ts'
 import { accumulate } from '../engines/accumulate.ts'
 import type { Batch, Engine, EngineArenas, Outcome } from '../engines/engine.ts'
 import { engineNamed } from '../engines/registry.ts'
@@ -56,12 +57,12 @@ export class TrainingRun {
   /** Computations are serialized, because one that an ended generation started still writes to the same arena. */
   readonly #inTurn = pLimit(1)
 
-  private constructor({ job, folder }: RunInit, dataset: Dataset, engine: Engine) {
+  private constructor({ job, folder }: RunInit, loader: Loader, engine: Engine) {
     const { spec } = job
     this.job = job
     this.folder = folder
-    this.dataset = dataset
-    this.batches = new BatchReader(dataset, { count: dataset.train.count, seed: spec.seed, epochs: spec.epochs })
+    this.dataset = loader.dataset
+    this.batches = new BatchReader(loader)
     this.engine = engine
     this.step = new OptimizerStep(engine, spec)
     const host = createArenas({
@@ -83,20 +84,29 @@ export class TrainingRun {
    */
   static async open(init: RunInit): Promise<TrainingRun> {
     const { spec, fingerprint } = init.job
-    const dataset = await openDataset(spec.data, { dataRoots: init.dataRoots, cache: init.cache, signal: init.signal })
-    if (dataset.fingerprint.digest !== fingerprint.digest) {
+    const { dataRoots, cache, signal } = init
+    const loader = await openLoader(spec.data, { dataRoots, cache, signal, locate: startOf, jobSeed: spec.seed, epochs: spec.epochs })
+    try {
+      if (await loader.dataset.matches(fingerprint.digest)) return await TrainingRun.#start(init, loader)
       throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)
+    } catch (error) {
+      await loader.close()
+      throw error
     }
+  }
+
+  static async #start(init: RunInit, loader: Loader): Promise<TrainingRun> {
+    const { spec } = init.job
     const strategy = strategyNamed(spec.strategy)
     const state = strategy.create(spec.strategyOptions ?? {})
     const definition = await engineNamed((spec as { engine?: string }).engine, init.engines)
     const engine = await definition.open({
-      ...{ spec, data: dataset, folder: join(init.folder, 'model'), mode: 'train' },
+      ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train' },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0
     })
-    const run = new TrainingRun(init, dataset, engine)
+    const run = new TrainingRun(init, loader, engine)
     await engine.start(run.#host)
     // A joining trainer may receive only the weights from the others, so it needs initial running statistics.
     engine.initialize('statistics', spec.seed, run.arenas.parameters.subarray(engine.layout.total))
@@ -209,6 +219,6 @@ export class TrainingRun {
   }
 
   async close(): Promise<void> {
-    await this.engine.close()
+    await Promise.all([this.engine.close(), this.batches.close()])
   }
 }

@@ -17,12 +17,12 @@ const embedding = kind(
   z.strictObject({
     type: z.literal('embedding'),
     ...trained,
-    vocabulary: z.union([count, z.literal('classes')]),
+    vocabulary: z.union([count, z.literal('tokens'), z.literal('classes')]),
     size: count,
     weight: parameter.optional()
   }),
   (c, layer) => {
-    const table = c.parameter('weight', [c.outputs(layer.vocabulary), layer.size], { type: 'gaussian', std: 0.02 }, layer.weight)
+    const table = c.parameter('weight', [c.vocabulary(layer.vocabulary), layer.size], { type: 'gaussian', std: 0.02 }, layer.weight)
     return c.result('Gather', [table, tokens(c)])
   }
 )
@@ -35,9 +35,13 @@ const positionalEmbedding = kind(
 
 /** Maps [length] to a one-hot encoding of shape [length, vocabulary]. */
 const oneHot = kind(
-  z.strictObject({ type: z.literal('oneHot'), ...common, vocabulary: z.union([count.max(MAX_SIDE), z.literal('classes')]) }),
+  z.strictObject({
+    type: z.literal('oneHot'),
+    ...common,
+    vocabulary: z.union([count.max(MAX_SIDE), z.literal('tokens'), z.literal('classes')])
+  }),
   (c, layer) => {
-    const n = c.outputs(layer.vocabulary)
+    const n = c.vocabulary(layer.vocabulary)
     if (n > MAX_SIDE) c.refuse(`has a vocabulary of ${n} tokens, but at most ${MAX_SIDE} are supported; use an embedding`)
     const identity = new Float32Array(n * n)
     for (let i = 0; i < n; i++) identity[i * (n + 1)] = 1

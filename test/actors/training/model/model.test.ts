@@ -134,11 +134,12 @@ t.test('a model that ends in its own loss gets the length of the data, and its l
 
 t.test('classes become the labels that a loss asks for', async t => {
   const labels = Int32Array.of(2, 0)
-  const write = (type: 'int32' | 'int64' | 'float32', shape: number[]) => labelsFor({ name: 'labels', type, shape }, data)(labels)
+  const write = (type: 'int32' | 'int64' | 'float32', shape: number[]) =>
+    labelsFor({ name: 'labels', type, shape }, data)({ data: labels, shape: [2] }).data
   t.same(write('int32', []), labels)
   t.same(write('int64', [1]), labels)
   t.same(write('float32', [4]), Float32Array.of(0, 0, 1, 0, 1, 0, 0, 0))
-  t.same(write('float32', [1]), Float32Array.of(2, 0))
+  t.same(write('float32', [1]), labels)
   t.throws(() => write('int32', [5]), wrong)
 })
 

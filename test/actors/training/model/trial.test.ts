@@ -1,7 +1,7 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import { planTrial, prepareModel } from '../../../../actors/training/model/index.ts'
+import { describeData, planTrial, prepareModel } from '../../../../actors/training/model/index.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'
@@ -10,7 +10,7 @@ import { fixedBatchModel, lineData, tableModel, tokenData } from './faulty.ts'
 async function submit(folder: string, change: Partial<JobSpec>): Promise<string[]> {
   const spec: JobSpec = { ...jobOf().spec, strategy: 'allreduce', batch: 8, ...change }
   const dataset = await openDataset(spec.data)
-  return await prepareModel({ spec, data: dataset.fingerprint }, join(folder, 'model'), { trial: planTrial(spec, dataset, 1) })
+  return await prepareModel({ spec, data: describeData(dataset) }, join(folder, 'model'), { trial: await planTrial(spec, dataset, 1) })
 }
 
 t.test('a token beyond the table is refused at submission', async t => {

@@ -11,9 +11,11 @@ const model = buildModel('lenet', { shape: [1, 28, 28], classes: 4 })
 const graph = trainingGraph(model)
 const { total } = graph.layout
 const batch = (count = 10) => ({
-  data: Float32Array.from({ length: 784 * count }, (_, i) => Math.sin(i)),
-  labels: Int32Array.from({ length: count }, (_, i) => i % 4),
-  count
+  count,
+  feeds: {
+    data: { data: Float32Array.from({ length: 784 * count }, (_, i) => Math.sin(i)), shape: [count, 1, 28, 28] },
+    labels: { data: Int32Array.from({ length: count }, (_, i) => i % 4), shape: [count] }
+  }
 })
 
 interface Memory {

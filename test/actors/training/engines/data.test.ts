@@ -1,0 +1,105 @@
+// How the ONNX engine fits zoo models and descriptions to tables, tokens and the various kinds of labels.
+import t, { type Test } from 'tap'
+import type { Batch, EngineContext } from '../../../../actors/training/engines/engine.ts'
+import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
+import { matchInputs } from '../../../../actors/training/model/inputs.ts'
+import { createArenas, initializeParameters } from '../../../../actors/training/trainer/arenas.ts'
+import { BatchReader } from '../../../../actors/training/trainer/batch-reader.ts'
+import { evaluateModel } from '../../../../actors/training/trainer/evaluator.ts'
+import { type Loader, openDataset, type Tensor, type TensorSpec } from '../../../../datasets/index.ts'
+
+const ints = (shape: number[], ...values: number[]): Tensor => ({ data: Int32Array.from(values), shape })
+const floats = (shape: number[], ...values: number[]): Tensor => ({ data: Float32Array.from(values), shape })
+const batchOf = (inputs: Batch['inputs'], labels: Tensor): Batch => ({ count: 2, ids: Uint32Array.of(0, 1), epoch: 0, inputs, labels })
+
+async function start(t: Test, spec: { model: string; loss?: string }, data: EngineContext['data'], folder = '') {
+  const job = { ...spec, seed: 1, optimizer: { name: 'sgd' as const } }
+  const engine = await onnxEngine.open({ spec: job, data, folder, mode: 'simulate', provider: 'cpu', threads: 1 })
+  t.teardown(() => engine.close())
+  const arenas = createArenas({ parameters: engine.layout.total, statistics: 0, optimizer: 0 })
+  initializeParameters(engine, 1, arenas.parameters)
+  await engine.start(arenas)
+  return { engine, arenas, outputs: engine.layout.parameters.at(-1)!.shape[0] }
+}
+
+const table = { shape: [3], inputs: [{ name: 'data', type: 'float32', shape: [3] } satisfies TensorSpec] }
+const rows = () => ({ data: floats([2, 3], 1, 2, 3, -1, 0, 1) })
+
+t.test('one regression target gets one output and the mse loss', async t => {
+  const labels: TensorSpec = { name: 'labels', type: 'float32', shape: [] }
+  const { engine, arenas, outputs } = await start(t, { model: 'mlp?hidden=4' }, { ...table, classes: 1, targets: true, labels })
+  arenas.parameters.fill(0)
+  const { lossSum } = await engine.forwardBackward(batchOf(rows(), floats([2], 1.5, -2)))
+  t.same([outputs, lossSum, engine.classifies], [1, 1.5 ** 2 + 2 ** 2, false])
+})
+
+t.test('one-hot integers and soft labels give soft-ce one output per column', async t => {
+  const oneHot = { ...table, classes: 2, positions: 3, labels: { name: 'labels', type: 'int32', shape: [3] } satisfies TensorSpec }
+  const soft = { ...oneHot, classes: 3, targets: true }
+  const classes = { ...table, classes: 3, labels: { ...oneHot.labels, shape: [] } }
+  const lossOf = async (loss: string, data: EngineContext['data'], labels: Tensor) => {
+    const { engine, outputs } = await start(t, { model: 'mlp?hidden=4', loss }, data)
+    t.equal(outputs, 3)
+    return (await engine.forwardBackward(batchOf(rows(), labels))).lossSum.toFixed(5)
+  }
+  const expected = await lossOf('softmax-ce', classes, ints([2], 2, 0))
+  t.equal(await lossOf('soft-ce', oneHot, ints([2, 3], 0, 0, 1, 1, 0, 0)), expected)
+  t.equal(await lossOf('soft-ce', soft, floats([2, 3], 0, 0, 1, 1, 0, 0)), expected)
+})
+
+const tokens = (name: string): TensorSpec => ({ name, type: 'int32', shape: [-1], vocabulary: 50, padding: 7 })
+const text = { shape: [4], inputs: [tokens('input_ids'), tokens('attention_mask')] }
+
+t.test('zoo models and descriptions classify sentences, which are padded to the limit with the padding token', async t => {
+  const layers = '[{type: embedding, vocabulary: tokens, size: 4}, {type: innerProduct, outputs: classes}]'
+  const folder = t.testdir({ 'net.yaml': `layers: ${layers}` })
+  for (const model of ['net.yaml', 'gpt-nano', 'char-lstm']) {
+    const data = { ...text, classes: 2, labels: { name: 'labels', type: 'int32', shape: [] } satisfies TensorSpec }
+    const { engine, outputs } = await start(t, { model }, data, folder)
+    const lossOf = async (ids: Tensor) => (await engine.forwardBackward(batchOf({ input_ids: ids }, ints([2], 0, 1)))).lossSum
+    t.equal(outputs, 2)
+    t.match(engine.notes, [/no input for attention_mask/])
+    t.equal(await lossOf(ints([2, 2], 49, 3, 4, 7)), await lossOf(ints([2, 4], 49, 3, 7, 7, 4, 7, 7, 7)), model)
+    await t.rejects(lossOf(ints([2, 5], ...new Array(10).fill(1))), { exitCode: 2, message: /samples of \[4\], but a batch has \[5\]/ })
+  }
+})
+
+t.test('labels per position are padded with a label that is ignored', async t => {
+  const { engine } = await start(t, { model: 'gpt-nano' }, { ...text, classes: 5, positions: 4, labels: tokens('labels') })
+  const outcome = await engine.forwardBackward(batchOf({ input_ids: ints([2, 2], 49, 3, 4, 7) }, ints([2, 2], 1, 4, 0, -1)))
+  t.equal(outcome.denominator, 3)
+})
+
+t.test('inputs are matched by name, unless each side has just one', async t => {
+  const match = (model: string[], data: string[]) =>
+    matchInputs(model, { shape: [4], classes: 2, inputs: data.map(tokens) }, 'net.onnx').map(input => input.name)
+  t.same(match(['x'], ['ids']), ['ids'])
+  t.same(match(['mask', 'ids'], ['ids', 'other', 'mask']), ['mask', 'ids'])
+  t.same(match(['data'], ['ids', 'mask']), ['ids'], "gradmesh's own models take the first input")
+  t.throws(() => match(['ids', 'mask'], ['ids']), { exitCode: 2, message: /net\.onnx needs the input mask, .* --input NAME=COLUMN/ })
+  t.throws(() => match(['x'], ['ids', 'mask']), { exitCode: 2, message: /the data has ids, mask; .*--input x=COLUMN/ })
+})
+
+t.test('evaluation loads the next batches while one is computed, and uses each sample once', async t => {
+  const dataset = await openDataset('digits?train=10&test=10')
+  const { engine, arenas } = await start(t, { model: 'mlp?hidden=4' }, dataset)
+  const log: string[] = []
+  const { load } = dataset.test
+  dataset.test.load = ids => {
+    log.push(`load ${Array.from(ids)}`)
+    return load(ids)
+  }
+  const forward: typeof engine.forward = (...args) => engine.forward(...args).finally(() => log.push('done'))
+  await evaluateModel({ engine: { ...engine, forward }, dataset }, arenas.parameters, { batchSize: 2, samples: 7 })
+  t.same(log, ['load 0,1', 'load 2,3', 'load 4,5', 'done', 'load 6', 'done', 'done', 'done'])
+})
+
+t.test('skipped samples are reported with a count, without flooding the log', async t => {
+  const skipping = { ...batchOf(rows(), ints([2], -1, -1)), skipped: ['a.jpg is truncated', 'b.jpg is truncated'] }
+  const reader = new BatchReader({ batch: async () => skipping } as unknown as Loader)
+  const warnings: string[] = []
+  reader.onWarning = message => warnings.push(message)
+  for (let i = 0; i < 40; i++) await reader.read({ epoch: 0, start: 0, end: 2 })
+  t.equal(warnings.length, 22)
+  t.match(warnings.at(-1), /64 so far.*b\.jpg is truncated/)
+})
