@@ -119,7 +119,7 @@ export async function openBasic(uri: UriParts, options: OpenOptions): Promise<Da
   if (basic === undefined) return undefined
   const dataset = fromBasic(rule === undefined ? basic : withHoldOut(basic, rule), prefix ?? location)
   try {
-    const transformed = withTransforms(dataset, given)
+    const transformed = prefix === undefined ? withTransforms(dataset, given) : dataset
     given.checkAllRead()
     const others = uri.options.filter(([name]) => !values.has(name))
     return { ...transformed, uri: withOptions(basic.uri, others), portable: hasOnlyParameters(kind, uri.options) }

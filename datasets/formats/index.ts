@@ -1,7 +1,11 @@
+import { cifarFormat } from './cifar-batches.ts'
 import { csvFormat } from './csv.ts'
+import { idxFormat } from './idx-files.ts'
+import { imagesFormat } from './images.ts'
 import { jsonFormat } from './json.ts'
+import { lmdbFormat } from './lmdb-records.ts'
 import { parquetFormat } from './parquet.ts'
 import type { Format } from './types.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
-export const formats: readonly Format[] = [parquetFormat, csvFormat, jsonFormat]
+export const formats: readonly Format[] = [cifarFormat, idxFormat, lmdbFormat, parquetFormat, csvFormat, imagesFormat, jsonFormat]
