@@ -6,7 +6,7 @@ import { printable } from '../options.ts'
 import { createPace, throwIfAborted } from '../pace.ts'
 import { byName, Glob, isHidden, isPattern } from './glob.ts'
 import { toPath } from './location.ts'
-import { changedError, checkRange } from './ranges.ts'
+import { brokenLinkError, changedError, checkRange } from './ranges.ts'
 import { DataRoots, unreadableError } from './roots.ts'
 import type { DataStorage, FileEntry, Listing, ReadOptions } from './types.ts'
 
@@ -32,9 +32,12 @@ export class LocalStorage implements DataStorage {
   private readonly roots: DataRoots
   /** Open files by path, with the least recently used one first. */
   private readonly openFiles = new Map<string, OpenFile>()
+  private readonly maxSynchronousBytes: number
 
-  constructor(dataRoots?: string[]) {
+  /** @param mayBlock - false on a thread that must not wait for a disk */
+  constructor(dataRoots?: string[], mayBlock = true) {
     this.roots = new DataRoots(dataRoots)
+    this.maxSynchronousBytes = mayBlock ? MAX_SYNCHRONOUS_BYTES : 0
   }
 
   async list(location: string, { signal }: ReadOptions = {}): Promise<Listing> {
@@ -69,7 +72,7 @@ export class LocalStorage implements DataStorage {
         if (options?.signal?.aborted) throwIfAborted(options.signal, `reading ${file.displayName}`)
         const wanted = Math.min(length - done, MAX_READ_BYTES)
         const count =
-          length <= MAX_SYNCHRONOUS_BYTES
+          length <= this.maxSynchronousBytes
             ? readSync(open.descriptor, bytes, done, wanted, offset + done)
             : (await readAsync(open.descriptor, bytes, done, wanted, offset + done)).bytesRead
         if (count === 0) throw changedError(file)
@@ -177,15 +180,16 @@ export class LocalStorage implements DataStorage {
   }
 
   private openUncached(file: FileEntry): OpenFile {
-    const missing = (): Error => new NotFoundError(`'${file.displayName}' is a broken link or has been deleted; restore or remove it`)
     const real = this.roots.confined ? this.roots.realPath(file.url, file.displayName) : file.url
-    if (real === undefined) throw missing()
+    if (real === undefined) throw brokenLinkError(file)
     let descriptor: number
     try {
       // Do not follow a symbolic link that was created after the check above, and do not block on a named pipe.
       descriptor = openSync(real, constants.O_RDONLY | constants.O_NONBLOCK | (this.roots.confined ? constants.O_NOFOLLOW : 0))
     } catch (error) {
-      throw ['ENOENT', 'ELOOP'].includes((error as NodeJS.ErrnoException).code ?? '') ? missing() : unreadableError(file.displayName, error)
+      throw ['ENOENT', 'ELOOP'].includes((error as NodeJS.ErrnoException).code ?? '')
+        ? brokenLinkError(file)
+        : unreadableError(file.displayName, error)
     }
     const info = fstatSync(descriptor)
     const open = { descriptor, size: info.size, modified: info.mtimeMs, users: 1 }

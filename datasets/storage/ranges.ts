@@ -1,4 +1,4 @@
-import { MalformedError } from '../../common/index.ts'
+import { MalformedError, NotFoundError } from '../../common/index.ts'
 import type { FileEntry } from './types.ts'
 
 /** @throws MalformedError if the range is not inside the file. Offsets usually come from the file itself, which is then damaged. */
@@ -11,4 +11,8 @@ export function checkRange(file: FileEntry, offset: number, length: number): voi
 
 export function changedError(file: FileEntry): Error {
   return new MalformedError(`${file.displayName}: has changed since it was listed; do not modify data while a job reads it`)
+}
+
+export function brokenLinkError(file: FileEntry): Error {
+  return new NotFoundError(`'${file.displayName}' is a broken link or has been deleted; restore or remove it`)
 }

@@ -1,18 +1,19 @@
+import { randomUUID } from 'node:crypto'
 import { setMaxListeners } from 'node:events'
 import { type FileHandle, open, stat } from 'node:fs/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, invariant, orAborted } from '../../../common/index.ts'
 import { printable } from '../../options.ts'
-import { BlockCache, cacheSizeOf } from '../block-cache.ts'
+import { BlockCache, cacheKey, cacheSizeOf } from '../block-cache.ts'
 import { refuseCredentials } from '../credentials.ts'
 import { schemeOf } from '../location.ts'
+import { PARALLEL_REQUESTS, RangeReader } from '../range-reader.ts'
 import { changedError, checkRange } from '../ranges.ts'
 import { DataRoots } from '../roots.ts'
 import type { DataStorage, FileEntry, Listing, ReadOptions, StorageOptions } from '../types.ts'
 import { TemporaryCache, WholeFiles } from '../whole-files.ts'
 import { HttpStore } from './http.ts'
 import { listRemote, statRemote } from './listing.ts'
-import { PARALLEL_REQUESTS, RangeReader } from './reader.ts'
 import { LOOKUP_ATTEMPTS, TRANSFER_ATTEMPTS, withRetries } from './retry.ts'
 import { createS3Store } from './s3.ts'
 import { type Call, chunksOf, type ObjectStore } from './store.ts'
@@ -53,6 +54,8 @@ export class RemoteStorage implements DataStorage {
   private readonly wholeFiles: WholeFiles
   /** The URLs whose servers ignore ranges. These files are downloaded whole and read from the cache. */
   private readonly withoutRanges = new Set<string>()
+  /** Keeps a file whose server reports no version from being found in the cache by a later run. */
+  private readonly session = randomUUID()
 
   constructor(options: RemoteOptions = {}) {
     const cacheSize = cacheSizeOf(options)
@@ -60,7 +63,10 @@ export class RemoteStorage implements DataStorage {
     this.attempts = options.attempts
     this.folder = new TemporaryCache(options.cache)
     const cache = new BlockCache(this.folder.path, cacheSize)
-    this.reader = new RangeReader(cache, (file, offset, length) => this.fetch(file, offset, length))
+    this.reader = new RangeReader(cache, {
+      keyOf: file => this.keyOf(file),
+      fetch: (file, offset, length) => this.fetch(file, offset, length)
+    })
     this.wholeFiles = new WholeFiles(cache, this.closing.signal)
     setMaxListeners(0, this.closing.signal)
   }
@@ -82,7 +88,7 @@ export class RemoteStorage implements DataStorage {
 
   async localPath(file: FileEntry, { signal }: ReadOptions = {}): Promise<string> {
     this.checkAllowed(file.url)
-    const downloading = this.wholeFiles.path(file, this.reader.keyOf(file), path => this.download(file, path))
+    const downloading = this.wholeFiles.path(file, this.keyOf(file), path => this.download(file, path))
     return await orAborted(downloading, `downloading ${file.displayName}`, signal)
   }
 
@@ -126,6 +132,10 @@ export class RemoteStorage implements DataStorage {
     await this.wholeFiles.close()
     for (const store of await Promise.allSettled(this.stores.values())) if (store.status === 'fulfilled') store.value.close?.()
     await this.folder.remove()
+  }
+
+  private keyOf(file: FileEntry): string {
+    return cacheKey(file.url, file.size, file.etag ?? file.modified ?? this.session)
   }
 
   private checkAllowed(url: string): void {

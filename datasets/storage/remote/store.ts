@@ -33,7 +33,7 @@ export interface ObjectStore {
    * @throws MalformedError if the file has changed
    */
   get(file: FileEntry, offset: number, length: number, signal: AbortSignal): Promise<Readable | undefined>
-  /** Stores a local file of `size` bytes. Readers see either the earlier file or all of the new one. */
+  /** Stores the first `size` bytes of a local file. Readers see either the earlier file or all of the new one. */
   put?(url: string, path: string, size: number, call: Call): Promise<void>
   close?(): void
 }

@@ -81,7 +81,12 @@ export class WebHdfsStore implements ObjectStore {
       const dataNode = redirectOf(first, create)
       if (dataNode === undefined) throw await this.errorOf(first, url)
       const headers = { 'content-type': 'application/octet-stream', 'content-length': `${size}` }
-      const created = await send(dataNode, { method: 'PUT', headers, body: createReadStream(file), signal })
+      const created = await send(dataNode, {
+        method: 'PUT',
+        headers,
+        body: size === 0 ? undefined : createReadStream(file, { end: size - 1 }),
+        signal
+      })
       if (created.statusCode !== 201) throw await this.errorOf(created, url)
       created.resume()
       const rename = async (): Promise<boolean> =>

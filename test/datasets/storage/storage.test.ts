@@ -4,7 +4,7 @@ import { pathToFileURL } from 'node:url'
 import t, { type Test } from 'tap'
 import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.ts'
 import { createStorage, joinLocation, parseSize, refuseCredentials } from '../../../datasets/storage/index.ts'
-import { RangeReader } from '../../../datasets/storage/remote/reader.ts'
+import { RangeReader } from '../../../datasets/storage/range-reader.ts'
 import { type RemoteOptions, RemoteStorage } from '../../../datasets/storage/remote/storage.ts'
 import { LARGE, noise, storageContract, writeFiles } from './contract.ts'
 import { serve, serveFolder, serveWebHdfs } from './servers.ts'
@@ -170,12 +170,13 @@ t.test('reads are merged, fetched ahead and kept within the size of the cache', 
   const folder = t.testdir()
   const run = async (cacheSize: number, batches: number[][], length: number) => {
     const seen = { requests: 0, bytes: 0, running: 0, parallel: 0 }
-    const reader = new RangeReader(new BlockCache(join(folder, `${cacheSize}`), cacheSize), async (_, offset, length) => {
+    const fetch = async (_: unknown, offset: number, length: number) => {
       Object.assign(seen, { requests: seen.requests + 1, bytes: seen.bytes + length, parallel: Math.max(seen.parallel, ++seen.running) })
       await new Promise(setImmediate)
       seen.running--
       return content.subarray(offset, offset + length)
-    })
+    }
+    const reader = new RangeReader(new BlockCache(join(folder, `${cacheSize}`), cacheSize), { keyOf: () => 'test-key', fetch })
     let correct = true
     for (const offsets of batches) {
       const parts = await Promise.all(offsets.map(offset => reader.read(file, offset, length)))

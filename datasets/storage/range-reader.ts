@@ -1,9 +1,8 @@
-import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
-import { BLOCK_BYTES, type BlockCache, cacheKey, readBlocks } from '../block-cache.ts'
-import { tryHostLock } from '../host-lock.ts'
-import type { FileEntry } from '../types.ts'
+import { BLOCK_BYTES, type BlockCache, readBlocks } from './block-cache.ts'
+import { tryHostLock } from './host-lock.ts'
+import type { FileEntry } from './types.ts'
 
 /** Adjacent blocks are merged into requests of up to 2 MiB. Larger reads become several requests that run in parallel. */
 const MAX_RUN_BLOCKS = 8
@@ -21,6 +20,14 @@ const PARALLEL_LARGE_REQUESTS = 16
 const OTHER_PROCESS_TIMEOUT_MS = 10_000
 const POLL_INTERVAL_MS = 5
 const MAX_TRACKED_FILES = 4096
+
+export interface RangeSource {
+  /** Returns the key that identifies the content of a file. Block N of the file is cached under `KEY-N`. */
+  keyOf(file: FileEntry): string
+  fetch(file: FileEntry, offset: number, length: number): Promise<Uint8Array>
+  /** Whether the source transfers only whole blocks and stores them in the cache itself. */
+  cachesBlocks?: boolean
+}
 
 interface TrackedFile {
   file: FileEntry
@@ -49,7 +56,7 @@ interface Wanted extends PromiseWithResolvers<Uint8Array> {
  */
 export class RangeReader {
   private readonly cache: BlockCache
-  private readonly fetch: (file: FileEntry, offset: number, length: number) => Promise<Uint8Array>
+  private readonly source: RangeSource
   private readonly tracked = new Map<string, TrackedFile>()
   /** The keys and the total size of the files that were read, until that exceeds the cache. */
   private readonly counted = new Set<string>()
@@ -60,16 +67,10 @@ export class RangeReader {
   private readonly running = new Set<Promise<void>>()
   private readonly limitSmall = pLimit(PARALLEL_REQUESTS)
   private readonly limitLarge = pLimit(PARALLEL_LARGE_REQUESTS)
-  /** Keeps a file whose server reports no version from being found in the cache by a later run. */
-  private readonly session = randomUUID()
 
-  constructor(cache: BlockCache, fetch: (file: FileEntry, offset: number, length: number) => Promise<Uint8Array>) {
+  constructor(cache: BlockCache, source: RangeSource) {
     this.cache = cache
-    this.fetch = fetch
-  }
-
-  keyOf(file: FileEntry): string {
-    return cacheKey(file.url, file.size, file.etag ?? file.modified ?? this.session)
+    this.source = source
   }
 
   async read(file: FileEntry, offset: number, length: number): Promise<Uint8Array> {
@@ -80,7 +81,8 @@ export class RangeReader {
     if (!sequential) tracked.aheadUntil = 0
     // Sorted random reads are often close to each other, so only a longer sequence counts as a scan.
     const isScan = tracked.sequentialBytes >= BLOCK_BYTES / 4 && tracked.sequentialBytes >= 4 * length
-    const bypass = this.countedBytes > this.cache.limit && length < BLOCK_BYTES / 2 && !isScan && file.size > BLOCK_BYTES
+    const bypass =
+      !this.source.cachesBlocks && this.countedBytes > this.cache.limit && length < BLOCK_BYTES / 2 && !isScan && file.size > BLOCK_BYTES
     const reading = readBlocks(offset, length, (block, start, into) => {
       const key = `${tracked.key}-${block}`
       const held = this.memory.get(key)
@@ -104,7 +106,7 @@ export class RangeReader {
     const known = this.tracked.get(file.url)
     if (known?.file.size === file.size && known.file.etag === file.etag && known.file.modified === file.modified) return known
     if (this.tracked.size >= MAX_TRACKED_FILES) this.tracked.clear()
-    const tracked = { file, key: this.keyOf(file), position: 0, sequentialBytes: 0, aheadUntil: 0 }
+    const tracked = { file, key: this.source.keyOf(file), position: 0, sequentialBytes: 0, aheadUntil: 0 }
     this.tracked.set(file.url, tracked)
     if (file.size > BLOCK_BYTES && this.countedBytes <= this.cache.limit && !this.counted.has(tracked.key)) {
       this.counted.add(tracked.key)
@@ -160,11 +162,11 @@ export class RangeReader {
     let unlock: (() => void) | undefined
     try {
       const first = parts[0]?.key
-      if (first !== undefined && this.cache.limit > 0) {
+      if (first !== undefined && this.cache.limit > 0 && !this.source.cachesBlocks) {
         unlock = await lockBlock(first)
         if (this.resolveFromCache(parts)) return
       }
-      const bytes = await this.fetch(file, offset, length)
+      const bytes = await this.source.fetch(file, offset, length)
       const writes: Promise<void>[] = []
       for (const part of parts) {
         const slice = bytes.subarray(part.offset - offset, part.offset - offset + part.length)
@@ -172,7 +174,7 @@ export class RangeReader {
         if (part.key === undefined) continue
         this.memory.set(part.key, slice)
         if (this.memory.size > MEMORY_BLOCKS) this.memory.delete(this.memory.keys().next().value as string)
-        writes.push(this.cache.put(part.key, slice))
+        if (!this.source.cachesBlocks) writes.push(this.cache.put(part.key, slice))
       }
       await Promise.all(writes)
     } catch (error) {

@@ -1,0 +1,186 @@
+import { createReadStream, existsSync } from 'node:fs'
+import { mkdir, rename, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { invariant, MalformedError, NotFoundError } from '../../../common/index.ts'
+import { BLOCK_BYTES, BlockCache, cacheKey, cacheSizeOf } from '../../../datasets/storage/block-cache.ts'
+import { LocalStorage } from '../../../datasets/storage/local.ts'
+import { servedFileAt, sharedKey } from '../../../datasets/storage/shared/manifest.ts'
+import { type SharedDataProvider, type SharedJob, serveTrainers } from '../../../datasets/storage/shared/socket.ts'
+import type { FileEntry, StorageOptions } from '../../../datasets/storage/types.ts'
+import type { AgentContext, LocalJob } from '../../jobs/agent/local-job.ts'
+import { nodesSupporting } from '../../jobs/compatibility.ts'
+import { decodeOrUndefined } from '../../jobs/records.ts'
+import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
+
+/** The manifest that a submission on this node wrote. No peer can create it, so it proves that this node's user asked to share. */
+const OWN_MANIFEST = 'shared-data.jsonl'
+const FETCHED_MANIFEST = 'shared-data-copy.jsonl'
+/** The value of `line` that requests the manifest itself. No file's line starts there. */
+const MANIFEST_LINE = 0
+
+type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed'>
+
+/**
+ * Provides the data of jobs that were submitted with `shareData`.
+ *
+ * The submitter writes a manifest of the dataset's files while it checks the job. A trainer on another node asks that node for the manifest
+ * and for blocks. The node gets them from peers that have them or else from the submitter, verifies the submitter's signature on each, and
+ * caches them for its trainers and its peers. Every request names a job and a line of its manifest, and is refused once the job has ended.
+ */
+export class SharedData implements SharedDataProvider {
+  readonly #options: StorageOptions
+  readonly #cache: BlockCache
+  readonly #local: LocalStorage
+  /** The blocks and manifests that are being fetched, by key and by job. */
+  readonly #blocks = new Map<string, Promise<Uint8Array>>()
+  readonly #manifests = new Map<string, Promise<void>>()
+  #started: { node: Node; fetcher: BlockFetcher } | undefined
+  #server: ReturnType<typeof serveTrainers> | undefined
+
+  /** @throws InvalidParametersError if the size of the cache is invalid */
+  constructor(options: StorageOptions & { cache: string }) {
+    this.#options = options
+    this.#cache = new BlockCache(options.cache, cacheSizeOf(options))
+    this.#local = new LocalStorage(options.dataRoots, false)
+  }
+
+  /** Registers the protocols. They are served until the node closes. */
+  start(node: Node): void {
+    const { mesh, logger, closed } = node
+    this.#started = { node, fetcher: new BlockFetcher(mesh, logger, closed) }
+    const handlers = [
+      mesh.handleStream(BLOCK_PROTOCOL, request => this.#serve(parseRequest(request))),
+      mesh.handle(HAVE_PROTOCOL, async request => Uint8Array.of(Number(await this.#has(parseRequest(request)))))
+    ]
+    closed.addEventListener('abort', () => {
+      for (const remove of handlers) remove()
+      this.#server?.close()
+      void this.#local.close()
+    })
+  }
+
+  /** Returns the options with which a submission opens its dataset. @param folder - the job's folder */
+  forSubmission(spec: { shareData?: boolean }, folder: string): StorageOptions {
+    return spec.shareData ? { ...this.#options, manifest: join(folder, OWN_MANIFEST) } : this.#options
+  }
+
+  /** Returns the options with which a job's trainers on this node open its dataset. */
+  forTrainer({ job, spec }: { job: string; spec: { shareData?: boolean } }): StorageOptions {
+    if (!spec.shareData) return this.#options
+    this.#server ??= serveTrainers(this, this.#running.node.logger)
+    return { ...this.#options, shared: { socket: this.#server.socket, job } }
+  }
+
+  async job(id: string): Promise<SharedJob> {
+    const job = this.#liveJob(id)
+    const manifest = this.#manifestOf(job)
+    const local = this.#isOwn(job)
+    if (!local && !existsSync(manifest)) await once(this.#manifests, id, () => this.#fetchManifest(job, manifest))
+    return { manifest, submitter: job.record.submitter, local }
+  }
+
+  async block(id: string, line: number, block: number): Promise<Uint8Array> {
+    const request = { job: id, line, block }
+    const { job, key, file } = await this.#resolve(request)
+    const { node, fetcher } = this.#running
+    const allPeers = (): string[] => nodesSupporting(node.mesh, job.record.requires)
+    const signed = await once(this.#blocks, key, async () => {
+      const cached = await this.#cache.get(key)
+      if (cached !== undefined) return cached
+      const fetched = await fetcher.fetch({
+        request,
+        key,
+        size: Math.min(BLOCK_BYTES, (file?.size ?? Number.POSITIVE_INFINITY) - block * BLOCK_BYTES),
+        displayName: file?.displayName ?? `the data of job ${id}`,
+        submitter: job.record.submitter,
+        likelyPeers: () => [...new Set(job.group?.members.map(member => member.node) ?? allPeers())],
+        allPeers,
+        checkNeeded: () => this.#liveJob(id)
+      })
+      await this.#cache.put(key, fetched)
+      return fetched
+    })
+    return dataOf(signed)
+  }
+
+  get #running(): { node: Node; fetcher: BlockFetcher } {
+    invariant(this.#started !== undefined, 'shared data is started before a job runs')
+    return this.#started
+  }
+
+  async *#serve(request: BlockRequest): AsyncGenerator<Uint8Array> {
+    const { job, key, file } = await this.#resolve(request)
+    const { node, fetcher } = this.#running
+    if (this.#isOwn(job)) {
+      const offset = request.block * BLOCK_BYTES
+      if (offset > (file?.size ?? offset) || !existsSync(this.#manifestOf(job)))
+        throw new NotFoundError(`this node shares no block ${request.block} for job ${request.job}`)
+      const data = await (file === undefined
+        ? buffer(createReadStream(this.#manifestOf(job), { start: offset, end: offset + BLOCK_BYTES - 1 }))
+        : this.#local.read(file, offset, Math.min(BLOCK_BYTES, file.size - offset)))
+      yield signBlock(node.mesh, key, data)
+      return
+    }
+    const signed = await ((fetcher.fromSubmitter.has(key) ? this.#blocks.get(key) : undefined) ?? this.#cache.get(key))
+    if (signed === undefined) throw new NotFoundError(`this node does not have that block of job ${request.job}`)
+    yield signed
+  }
+
+  async #has(request: BlockRequest): Promise<boolean> {
+    const { key } = await this.#resolve(request)
+    return this.#running.fetcher.fromSubmitter.has(key) || this.#cache.has(key)
+  }
+
+  /** Finds the file that a request names. `file` is undefined for the manifest. @throws NotFoundError if the job does not share it */
+  async #resolve({ job: id, line, block }: BlockRequest): Promise<{ job: LocalJob; key: string; file?: FileEntry }> {
+    const job = this.#liveJob(id)
+    if (line === MANIFEST_LINE) return { job, key: `${cacheKey('manifest', job.record.submitter, id)}-${block}` }
+    const manifest = this.#manifestOf(job)
+    if (!existsSync(manifest)) throw new NotFoundError(`this node has no data of job ${id}`)
+    const file = await servedFileAt(manifest, line)
+    return { job, key: `${sharedKey(job.record.submitter, file)}-${block}`, file }
+  }
+
+  #liveJob(id: string): LocalJob {
+    const job = this.#running.node.jobs.get(id)
+    if (job !== undefined && job.result === undefined && (job.record.spec as { shareData?: boolean }).shareData) return job
+    throw new NotFoundError(`job ${id} has ended or shares no data`)
+  }
+
+  #isOwn(job: LocalJob): boolean {
+    return job.record.submitter === this.#running.node.mesh.peer
+  }
+
+  #manifestOf(job: LocalJob): string {
+    return join(job.folder, this.#isOwn(job) ? OWN_MANIFEST : FETCHED_MANIFEST)
+  }
+
+  async #fetchManifest(job: LocalJob, path: string): Promise<void> {
+    const fetch = (block: number): Promise<Uint8Array> => this.block(job.record.job, MANIFEST_LINE, block)
+    // The first block that is not full is the last one. It may be empty.
+    async function* blocks(): AsyncGenerator<Uint8Array> {
+      for (let block = 0, size = BLOCK_BYTES; size === BLOCK_BYTES; block++) {
+        const data = await fetch(block)
+        size = data.length
+        yield data
+      }
+    }
+    await mkdir(job.folder, { recursive: true })
+    await writeFile(`${path}.part`, blocks(), { mode: 0o600, flush: true })
+    await rename(`${path}.part`, path)
+  }
+}
+
+function parseRequest(bytes: Uint8Array): BlockRequest {
+  const request = requestSchema.safeParse(decodeOrUndefined(bytes))
+  if (!request.success) throw new MalformedError('a request for shared data needs job, line and block')
+  return request.data
+}
+
+/** Lets concurrent callers with the same key share one call of `create`. */
+function once<T>(running: Map<string, Promise<T>>, key: string, create: () => Promise<T>): Promise<T> {
+  const promise = running.get(key) ?? create().finally(() => running.delete(key))
+  running.set(key, promise)
+  return promise
+}
