@@ -1,5 +1,6 @@
 import { createHash } from 'node:crypto'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
+import { badRecordsError, listProblems } from '../bad-records.ts'
 import { encodings } from '../encodings/index.ts'
 import type { LabelSettings } from '../encodings/labels.ts'
 import type { Field, SplitIndex } from '../formats/types.ts'
@@ -22,8 +23,6 @@ import { SelectedRecords } from './selected-records.ts'
 const CHECKED_BYTES = 128 * 2 ** 20
 /** The check is left out if it would need more requests to a server than this. */
 const CHECKED_REMOTE_FILES = 1000
-/** The number of bad records that an error names. */
-const NAMED_BAD_RECORDS = 100
 
 export interface SplitPlan extends IndexedSplit {
   selection: Selection
@@ -79,7 +78,7 @@ export async function planDataset(
 
   const found = await indexSources(sources, context)
   const { count, fields } = found.train.index
-  if (count === 0) throw badRecordsError(bad) ?? new MalformedError(`${name} contains no samples`)
+  if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
   const chosen = chooseFields(fields, name, context)
   const unlabelled = chosen.labels.some(label => found.test?.index.fields.every(field => field.name !== label.name))
@@ -122,8 +121,9 @@ export async function planDataset(
   } finally {
     await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))
   }
-  if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError(bad, train.selection.count === 0)
-  if (bad.size > 0) notes.add(`skipped ${bad.size} that cannot be read: ${listed([...bad], 3)}`)
+  if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
+  if (bad.size > 0)
+    notes.add(`skipped ${bad.size === 1 ? '1 sample' : `${bad.size} samples`} that cannot be read: ${listProblems([...bad], 3)}`)
 
   const hash = createHash('sha256').update(`index 1 ${JSON.stringify(preprocessing)}`)
   for (const { format, index, selection } of [train, test]) {
@@ -211,16 +211,6 @@ function mergeClasses(field: Field, test: SplitPlan): Field {
   const indexOf = new Map(names.map((name, i) => [name, i]))
   test.classMap = others.names.map(name => indexOf.get(name)!)
   return { ...field, classes: { names } }
-}
-
-function badRecordsError(bad: Set<string>, all = true): Error | undefined {
-  if (bad.size === 0) return undefined
-  const found = bad.size === 1 ? [...bad][0] : `${bad.size} samples or files cannot be read: ${listed([...bad], NAMED_BAD_RECORDS)}`
-  return new MalformedError(all ? found! : `${found}; correct the data, or add --skip-bad to train on the rest`)
-}
-
-function listed(messages: string[], limit: number): string {
-  return messages.slice(0, limit).join('; ') + (messages.length > limit ? `; and ${messages.length - limit} more` : '')
 }
 
 function namesOf(fields: Field[]): string[] {

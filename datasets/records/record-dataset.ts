@@ -1,4 +1,4 @@
-import { MalformedError } from '../../common/index.ts'
+import { badRecordsError } from '../bad-records.ts'
 import { validationDigest } from '../basic-dataset.ts'
 import { IGNORED_LABEL } from '../encodings/labels.ts'
 import { selectedBefore, sourceId } from '../selection.ts'
@@ -48,8 +48,8 @@ export class RecordSplit {
 
     const skipped = [...new Map(bad.map(({ index, reason }) => [index, `${this.#source.describe(sourceIds[index]!)}: ${reason}`])).values()]
     // A regression target cannot be marked as ignored.
-    if (labels.data instanceof Float32Array) throw new MalformedError(`${skipped.join('; ')}; correct or remove it`)
-    if (!plan.skipBad) throw new MalformedError(`${skipped.join('; ')}; correct the data, or add --skip-bad to train on the rest`)
+    const skippable = labels.data instanceof Int32Array
+    if (!skippable || !plan.skipBad) throw badRecordsError(skipped, skippable)
     const size = labels.data.length / ids.length
     for (const { index } of bad) labels.data.fill(IGNORED_LABEL, index * size, (index + 1) * size)
     return { ...batch, skipped }
