@@ -35,10 +35,12 @@ interface Summary extends Size {
 export async function planImages(field: Field, records: TrainingRecords, context: IndexContext): Promise<ImageSettings> {
   const { options, note } = context
   const request = readTransformOptions(options)
-  const source: ImageSource =
-    field.type === 'image'
-      ? { field: field.name, exif: options.flag('exif') ?? true }
-      : { field: field.name, exif: false, array: { axes: axesOf(field, options), bgr: field.bgr ?? false } }
+  const files = field.type === 'image'
+  const source: ImageSource = {
+    field: field.name,
+    exif: files && (options.flag('exif') ?? true),
+    ...((!files || field.pixels !== undefined) && { array: { axes: axesOf(field, options), bgr: field.bgr ?? false } })
+  }
   const givenRange = options.parse('range', 'BLACK,WHITE, such as 0,4095', parseRange)
   const { summaries, foundRange } = await summarize(source, records, context)
   const range = givenRange ?? foundRange
@@ -66,7 +68,7 @@ export async function planImages(field: Field, records: TrainingRecords, context
   if (request.resize === undefined && request.crop === undefined) {
     const sampled = `the ${summaries.length} images that were sampled`
     const why = uniform ? `are ${height}×${width}` : 'differ in size'
-    const mayDiffer = field.type === 'image' || field.shape === undefined || field.shape.includes(-1)
+    const mayDiffer = files || field.shape === undefined || field.shape.includes(-1)
     if (!keepsSize) note(`${sampled} ${why}, so every image is resized and cropped to ${side}×${side}; size=N changes that`)
     else if (mayDiffer && records.count > SAMPLE_IMAGES)
       note(`${sampled} are ${channels}×${height}×${width}; an image of any other shape is converted to that`)

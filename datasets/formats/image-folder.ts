@@ -132,9 +132,14 @@ async function checkDepth({ images }: ImageList, { storage, note }: Context): Pr
   for (let i = 0; i < images.length; i += Math.ceil(images.length / DEPTH_PROBES)) {
     const { file } = images[i]!
     if (/\.jpe?g$/i.test(file.name)) continue
-    const image = await readWith(file, storage, bytes => decodeImage(bytes, { exif: false }))
-    if (image.wide === 'float') white = 255
-    finder.add(image)
+    try {
+      const image = await readWith(file, storage, bytes => decodeImage(bytes, { exif: false }))
+      if (image.wide === 'float') white = 255
+      finder.add(image)
+    } catch (error) {
+      // Bad files are reported when all images are decoded.
+      if (!(error instanceof BadImage)) throw error
+    }
   }
   const { range } = finder
   if (range === undefined) return

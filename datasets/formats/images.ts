@@ -29,7 +29,7 @@ export const imagesFormat: Format<ImageDetails> = {
     if (listing.kind === 'file' && first !== undefined && !isImageName(first.name)) {
       const root = (context.split === 'test' ? options.text('test-root') : undefined) ?? options.text('root')
       // An empty base leaves a path relative, so that the storage looks for it in the data roots or the working directory.
-      const bases = root !== undefined ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
+      const bases = root ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
       const index = toIndex(await readImageList(first, bases, context), context)
       return { train: { ...index, files: [...index.files, first] } }
     }

@@ -88,7 +88,7 @@ function inputField(datums: Datum[], file: FileEntry): Field {
   const floats = datums.filter(({ data }) => data instanceof Float32Array).length
   if (floats > 0 && floats < datums.length) throw new MalformedError(`${file.displayName}: mixes samples of floats with images`)
   const common = { name: 'data', role: 'input' } as const
-  if (datums.some(({ encoded }) => encoded)) return { ...common, type: 'image', bgr: true }
+  if (datums.some(({ encoded }) => encoded)) return { ...common, type: 'image', pixels: 'chw', bgr: true }
   const shape = datums[0]!.shape.map((size, axis) => (datums.every(datum => datum.shape[axis] === size) ? size : -1))
   if (floats > 0) return { ...common, type: 'array', elements: 'float', shape }
   return { ...common, type: 'array', elements: 'uint8', shape, pixels: 'chw', bgr: true }

@@ -5,6 +5,7 @@ import t from 'tap'
 import { AbortedError, MalformedError } from '../../common/index.ts'
 import { COLOUR_SCALE, openDataset } from '../../datasets/index.ts'
 import { writeCifarFolder } from './fixtures.ts'
+import { pickledBatch } from './image-fixtures.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
 t.comment('seed', seed)
@@ -85,4 +86,46 @@ t.test('reading can be aborted', async t => {
   const folder = await writeCifarFolder(path.join(t.testdir(), 'set'))
   const abort = new AbortController()
   await t.rejects(openDataset(`cifar:${folder}`, { signal: abort.signal, onProgress: () => abort.abort() }), AbortedError)
+})
+
+t.test('the binary and the Python version of CIFAR-10 are recognized, and give the same samples', async t => {
+  const root = t.testdir({ python: { 'cifar-10-batches-py': {} } })
+  const binary = await writeCifarFolder(path.join(root, 'binary'), 3)
+  const names = 'abcdefghij'.split('')
+  await writeFile(path.join(binary, 'batches.meta.txt'), `${names.join('\n')}\n\n`)
+  for (const name of [1, 2, 3, 4, 5].map(i => `data_batch_${i}`).concat('test_batch')) {
+    const bytes = await readFile(path.join(binary, `${name}.bin`))
+    const batch = pickledBatch(
+      bytes.filter((_, i) => i % 3073 > 0),
+      [...bytes.filter((_, i) => i % 3073 === 0)]
+    )
+    await writeFile(path.join(root, 'python', 'cifar-10-batches-py', name), batch)
+  }
+  const released = await openDataset(`cifar:${binary}`)
+  t.strictSame(released.classNames, names)
+  const ids = [14, 0, 7]
+  const wanted = await released.train.load(ids)
+  for (const uri of [binary, `cifar:${root}/python`, `${root}/python/cifar-10-batches-py`]) {
+    const data = await openDataset(uri)
+    const { inputs, labels } = await data.train.load(ids)
+    t.strictSame([data.shape, data.classes, data.train.count, data.test.count, labels], [[3, 32, 32], 10, 15, 3, wanted.labels])
+    t.ok(inputs['data']!.data.every((value, i) => Math.abs(value - wanted.inputs['data']!.data[i]!) < 1e-3))
+    await data.close()
+  }
+  await truncate(path.join(root, 'python', 'cifar-10-batches-py', 'test_batch'), 500)
+  await t.rejects(openDataset(`${root}/python`), { exitCode: 2, message: /test_batch: cannot be read as a Python pickle: it is truncated/ })
+})
+
+t.test('the binary version of CIFAR-100 has fine and coarse labels', async t => {
+  const record = (coarse: number, fine: number) => Buffer.concat([Buffer.of(coarse, fine), Buffer.alloc(3072, fine)])
+  const folder = t.testdir({ 'train.bin': Buffer.concat([record(19, 99), record(1, 2)]), 'test.bin': record(3, 4) })
+  for (const [option, classes, labels] of [
+    ['', 100, [99, 2]],
+    ['&label=coarse_label', 20, [19, 1]]
+  ] as const) {
+    const data = await openDataset(`${folder}?normalize=none${option}`)
+    const batch = await data.train.load([0, 1])
+    t.strictSame([data.classes, [...batch.labels.data], [...new Set(batch.inputs['data']!.data)]], [classes, labels, [99, 2]])
+    await data.close()
+  }
 })

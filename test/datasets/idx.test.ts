@@ -230,3 +230,21 @@ t.test('inconsistent files in a folder are rejected', async t => {
     message: /t10k-images-idx3-ubyte: its images are 27 × 28, but those of .* are 28 × 28/
   })
 })
+
+t.test('a bare folder of IDX files gives the samples of idx:, plain or compressed', async t => {
+  const root = t.testdir()
+  // The plain training file has two blocks, and the last sample is in the second.
+  for (const fixture of [
+    { train: 9, test: 1, size: [720, 730] as [number, number] },
+    { train: 9, gzip: true, separator: '.' as const }
+  ]) {
+    const folder = await writeIdxFolder(path.join(root, fixture.gzip ? 'gzip' : 'plain'), fixture)
+    const [released, streamed] = [await openDataset(`idx:${folder}`), await openDataset(folder)]
+    const [wanted, found] = [await released.train.load([8, 0]), await streamed.train.load([8, 0])]
+    t.strictSame([found.labels, streamed.shape, streamed.test.count], [wanted.labels, released.shape, released.test.count])
+    t.ok(Buffer.from(found.inputs['data']!.data.buffer).equals(Buffer.from(wanted.inputs['data']!.data.buffer)))
+    await streamed.close()
+  }
+  await truncate(path.join(root, 'plain', 'train-images-idx3-ubyte'), 100)
+  await t.rejects(openDataset(path.join(root, 'plain')), { exitCode: 2, message: /has 100 bytes, but its header declares/ })
+})

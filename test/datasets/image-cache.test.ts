@@ -1,4 +1,4 @@
-import { readdirSync, readFileSync, statSync, truncateSync, utimesSync, writeFileSync } from 'node:fs'
+import { existsSync, readdirSync, readFileSync, statSync, truncateSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { gunzipSync } from 'node:zlib'
 import sharp from 'sharp'
@@ -42,7 +42,7 @@ async function sources(t: Test) {
 /** Opens a dataset for the duration of a test, and forces it to be read from disk. */
 async function stored(t: Test, uri: string, cache: string, options: OpenOptions = {}): Promise<Dataset> {
   const dataset = await openDataset(uri, { cache, storedFrom: 0, ...options })
-  t.teardown(() => dataset.close?.())
+  t.teardown(() => dataset.close())
   return dataset
 }
 
@@ -51,11 +51,11 @@ t.test('images read from disk equal those kept in memory', async t => {
   for (const uri of [images, `${images}&validation=3`, databases, `${databases}?validation=3`]) {
     const memory = await openDataset(uri)
     const disk = await stored(t, uri, cache)
-    t.ok(disk.close, 'it is read from files')
     t.strictSame(disk.fingerprint, memory.fingerprint)
     t.strictSame(disk.scaling, memory.scaling)
     t.strictSame(samples(disk), samples(memory))
-    t.equal((await openDataset(uri, { cache })).close, undefined, 'a small dataset stays in memory')
+    await openDataset(uri, { cache: `${cache}-unused` })
+    t.notOk(existsSync(`${cache}-unused`), 'a small dataset stays in memory')
   }
   t.equal(readdirSync(cache).length, 2, 'one for the images, one for the databases')
 })
@@ -71,7 +71,7 @@ t.test('images are decoded once for all readers, until their files change', asyn
   utimesSync(image, WRITTEN, WRITTEN)
   t.strictSame((await stored(t, images, cache)).fingerprint, one!.fingerprint, 'later readers decode no image')
   utimesSync(image, WRITTEN, new Date(0))
-  await t.rejects(stored(t, images, cache), { message: /1\.png: cannot be decoded as an image/ })
+  await t.rejects(stored(t, images, cache), { message: /1\.png: it cannot be decoded as an image/ })
   t.equal(readdirSync(cache).length, 1, 'a failed attempt leaves no file')
 })
 

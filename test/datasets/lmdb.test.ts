@@ -81,14 +81,10 @@ t.test('a damaged database is reported by name and never hangs', async t => {
   }
 })
 
-t.test('a folder with a missing split, and samples that are not bytes, are rejected with a clear message', async t => {
-  const made = await folder(t, await database('grey'), await database('grey'))
-  await rm(join(made, 'x_test_lmdb'), { recursive: true })
-  await t.rejects(openDataset(`lmdb:${made}`), { exitCode: 2, message: /no folder with test or val in its name; .*mnist_train_lmdb/ })
+t.test('a Datum is parsed, or rejected with a clear message', async t => {
   const datum = (...bytes: number[]) => readDatum(Uint8Array.from([8, 1, 16, 1, 24, 2, 34, 2, 7, 9, ...bytes]), 'it')
   t.match(datum(40, 5), { shape: [1, 1, 2], data: Uint8Array.of(7, 9), label: 5, encoded: false })
   t.match(datum(56, 1), { encoded: true })
-  t.throws(() => datum(53, 0, 0, 0, 0), { message: /contains float data/ })
   t.throws(() => datum(16, 3), { message: /2 bytes, which does not match its shape 1×3×2/ })
   t.throws(() => datum(42, 200), { message: /truncated/ })
 })
@@ -137,7 +133,6 @@ t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', 
   const cache = join(made, 'cache')
   const onDisk = await openDataset(`lmdb:${made}`, { cache, storedFrom: 0 })
   t.strictSame(onDisk.fingerprint, inMemory.fingerprint)
-  t.ok(onDisk.close, 'it is read from the disk')
   for (const data of [inMemory, onDisk]) {
     t.strictSame([data.shape, data.train.count, data.classes], [[3, 1, 2], 2, 2])
     const [into, labels] = [new Float32Array(12), new Int32Array(2)]
@@ -178,4 +173,37 @@ t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', 
     name: 'MalformedError',
     message: /x_train_lmdb.data\.mdb: sample 0: cannot be decoded as an image/
   })
+})
+
+/** Opens a dataset and returns all of its training samples. */
+async function loadAll(uri: string) {
+  const data = await openDataset(uri)
+  const { inputs, labels } = await data.train.load(Array.from({ length: data.train.count }, (_, i) => i))
+  await data.close()
+  return { data, values: [...inputs['data']!.data], labels: [...labels.data] }
+}
+
+t.test('the streaming reader gives the same samples, also from a single database', async t => {
+  const mixed = leaf([await encoded([1, 2, 3, 4, 5, 6], 3, 1), Uint8Array.of(8, 3, 16, 1, 24, 2, 34, 6, 1, 2, 3, 4, 5, 6, 40, 0)])
+  for (const bytes of [await database('grey'), await database('colour'), mixed]) {
+    const made = await folder(t, bytes, bytes)
+    const [released, streamed] = [await loadAll(`lmdb:${made}`), await loadAll(made)]
+    t.strictSame(
+      [streamed.data.shape, streamed.labels, streamed.data.test.count],
+      [released.data.shape, released.labels, released.labels.length]
+    )
+    t.ok(streamed.values.every((value, i) => Math.abs(value - released.values[i]!) < 1e-3))
+    const single = await loadAll(`lmdb:${made}/x_train_lmdb`)
+    t.strictSame([single.labels, single.data.test.count], [released.labels, 0])
+  }
+})
+
+t.test('float_data is read unscaled, whether it is packed or not', async t => {
+  const float = (value: number) => [...new Uint8Array(Float32Array.of(value).buffer)]
+  const shape = [8, 2, 16, 1, 24, 1]
+  const repeated = Uint8Array.from([...shape, 40, 1, 53, ...float(-1.5), 53, ...float(300)])
+  const packed = Uint8Array.from([...shape, 50, 8, ...float(0.25), ...float(7)])
+  const made = await folder(t, leaf([repeated, packed]), leaf([packed]))
+  const { data, values, labels } = await loadAll(`lmdb:${made}/x_train_lmdb,${made}/x_test_lmdb`)
+  t.strictSame([data.shape, values, labels, data.test.count], [[2, 1, 1], [-1.5, 300, 0.25, 7], [1, 0], 1])
 })

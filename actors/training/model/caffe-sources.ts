@@ -1,3 +1,5 @@
+import { existsSync } from 'node:fs'
+import { dirname, normalize, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import { type CaffeData, caffeData } from '../../../models/index.ts'
 import { type CaffeFiles, find } from './caffe-files.ts'
@@ -25,6 +27,7 @@ export async function netDataset({ solver, net, testNet }: CaffeFiles, path: str
   const { images } = phases.TRAIN
   if (phases.TRAIN.source === undefined && phases.TEST.source === undefined) return undefined
   const found: string[] = []
+  const roots: (string | undefined)[] = []
   for (const [phase, { source, images }] of Object.entries(phases)) {
     if (source === undefined) throw new NotFoundError(`${path}: no data layer has a source in phase ${phase}; pass --data instead`)
     // CaffeOnSpark writes file:/data/mnist_train_lmdb.
@@ -35,15 +38,30 @@ export async function netDataset({ solver, net, testNet }: CaffeFiles, path: str
     }
     if (/[,?]/.test(at)) throw new InvalidParametersError(`${at}: the path of a dataset cannot contain a comma or question mark`)
     found.push(at)
+    roots.push(images?.root ? findRoot(images.root, source, at, path) : undefined)
   }
-  if (JSON.stringify(images) !== JSON.stringify(phases.TEST.images))
+  const [train, test] = [images, phases.TEST.images].map(settings => JSON.stringify(settings && { ...settings, root: '' }))
+  if (train !== test)
     throw new InvalidParametersError(`${path}: the TRAIN and TEST data layers have different types or image settings; pass --data instead`)
-  return images === undefined ? `lmdb:${found.join(',')}` : listOf(images, found, path)
+  if (images === undefined) return `lmdb:${found.join(',')}`
+  // An empty value stands for a layer without a root_folder.
+  const [root = '', testRoot = ''] = roots.map(folder => folder?.replace(/[%&]/g, encodeURIComponent))
+  return listOf(images, found) + (root + testRoot === '' ? '' : `&root=${root}&test-root=${testRoot}`)
 }
 
-function listOf({ height, width, colour, root }: NonNullable<CaffeData['images']>, lists: string[], path: string): string {
-  if (root !== '')
-    throw new InvalidParametersError(`${path}: root_folder '${root}' has no effect here; remove it and use full paths in the lists`)
+function listOf({ height, width, colour }: NonNullable<CaffeData['images']>, lists: string[]): string {
   const size = height > 0 && width > 0 ? `height=${height}&width=${width}&` : ''
   return `images:${lists.join(',')}?${size}${colour ? 'bgr=1' : 'channels=1'}`
+}
+
+/**
+ * Resolves a root_folder. Caffe resolves it against the same working directory as the source, so that folder is tried first.
+ *
+ * @param list - where the source was found
+ */
+function findRoot(root: string, source: string, list: string, path: string): string {
+  const start = list.endsWith(normalize(source)) ? list.slice(0, -normalize(source).length) : ''
+  const found = [start, '', dirname(path)].map(base => resolve(base, root)).find(existsSync)
+  if (found === undefined) throw new NotFoundError(`${path}: the root_folder '${root}' was not found; correct it, or pass --data instead`)
+  return found
 }

@@ -14,10 +14,11 @@ import {
 } from '../../../../actors/training/model/index.ts'
 import { writeRestored } from '../../../../actors/training/model/restore.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import type { Split } from '../../../../datasets/index.ts'
+import { type BasicSplit, fromBasic } from '../../../../datasets/index.ts'
 import { message } from '../../../../models/caffe/message.ts'
 import { encodeMessage } from '../../../../models/caffe/wire.ts'
 import { initialise, readSolverState } from '../../../../models/index.ts'
+import { openEngine } from './open.ts'
 
 const data = { shape: [1, 6, 6], classes: 3, scaling: { mean: [0], scale: 1 / 256 } }
 
@@ -92,12 +93,16 @@ t.test('a solver and its net travel together and open on any node', async t => {
 
 t.test('a mean file that is not there is the mean of the data', async t => {
   const path = await folder(t, { 'net.prototxt': net('mean_file: "mean.binaryproto"') })
-  const train: Split = {
+  const split: BasicSplit = {
     count: 3,
     read(ids, into) {
       for (let i = 0; i < ids.length; i++) for (let k = 0; k < 36; k++) into[36 * i + k] = (k + 10 * ids[i]!) / 256
     }
   }
+  const { train } = fromBasic(
+    { ...data, uri: '', fingerprint: { ...data, count: 3, testCount: 3, digest: '' }, train: split, test: split },
+    ''
+  )
   const { graph } = await openModel({ spec: { model: 'net.prototxt' }, data: { ...data, train } }, path)
   const shift = [...graph.constants.values()].find(c => c.shape.join() === '1,1,6,6')!
   t.same(
@@ -171,7 +176,10 @@ t.test('lists of images that a net names are its data', async t => {
   await writeFile(list, 'a.png 0')
   t.equal(await modelData(join(path, 'net.prototxt')), `images:${list},${list}?height=6&width=7&bgr=1`)
   t.equal(await modelData(join(path, 'grey.prototxt')), `images:${list},${list}?height=6&width=7&channels=1`)
-  await t.rejects(modelData(join(path, 'root.prototxt')), { exitCode: 2, message: /root_folder 'x\/' has no effect/ })
+  await t.rejects(modelData(join(path, 'root.prototxt')), { exitCode: 2, message: /root_folder 'x\/' was not found/ })
+  const root = join(path, 'x')
+  await mkdir(root)
+  t.equal(await modelData(join(path, 'root.prototxt')), `images:${list},${list}?height=6&width=7&bgr=1&root=${root}&test-root=${root}`)
 })
 
 t.test('labels from a source of their own are refused, unless --data takes its place', async t => {
@@ -276,7 +284,7 @@ t.test('a snapshot of Caffe becomes a checkpoint, and one of another optimizer i
   for (const { name, parts } of snapshot!({ step: 25, value, optimizer: [name => value(name).map(v => v / 2)] })) {
     await writeFile(join(path, name), Buffer.concat(parts))
   }
-  const opened = await openModel({ spec: { model: 'net.prototxt' }, data }, path)
+  const opened = await openEngine({ spec: { model: 'net.prototxt' }, data }, path)
   const request = { path: join(path, 'net_iter_25.solverstate'), folder: join(path, 'made'), seed: 1, samples: 32, count: 100 }
   await writeRestored({ ...request, optimizer: { name: 'sgd', form: 'caffe', momentum: 0.9 } }, opened)
   const { tensors } = await readSafetensors(join(path, 'made', 'state.safetensors'))
