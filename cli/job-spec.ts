@@ -1,11 +1,11 @@
-import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
+import { type DataFlags, dataUri } from './data-options.ts'
 import { optimizerOf, scheduleOf, type UpdateFlags } from './optimizer-options.ts'
 
 /** The flags of `mesh train` that describe the job. */
-export interface JobFlags extends UpdateFlags {
+export interface JobFlags extends UpdateFlags, DataFlags {
   model?: string
   /** A Caffe solver, given instead of a model. */
   solver?: string
@@ -73,7 +73,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     throw new InvalidParametersError('--solver already names a net: omit --model, or pass only the net with --model')
   }
   const model = flags.solver ?? flags.model ?? earlier?.model
-  const data = flags.data === undefined ? earlier?.data : absoluteData(flags.data, cwd)
+  const data = flags.data ?? earlier?.data
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
   const spec: JobSpec = {
@@ -104,7 +104,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
       weights: flags.weights === undefined ? undefined : resolve(cwd, flags.weights)
     }),
     model,
-    data,
+    data: dataUri(data, flags, cwd),
     optimizer: optimizerOf(flags, earlier?.optimizer),
     schedule: scheduleOf(flags, earlier?.schedule)
   }
@@ -140,20 +140,6 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     )
   }
   return spec
-}
-
-/**
- * Makes the path in a dataset URI (or each of its comma-separated paths) absolute, because the node that opens it has another working
- * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
- */
-function absoluteData(data: string, cwd: string): string {
-  const [, name, path, query = ''] = /^(\w+):([^?]+)(\?.*)?$/s.exec(data) ?? []
-  if (path === undefined || path.includes('\0')) return data
-  for (const paths of [[path], path.split(',')]) {
-    const absolute = paths.map(p => resolve(cwd, p))
-    if (absolute.every(p => existsSync(p))) return `${name}:${absolute.join(',')}${query}`
-  }
-  return data
 }
 
 function defined<T extends object>(values: T): { [K in keyof T]?: Exclude<T[K], undefined> } {

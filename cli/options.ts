@@ -1,5 +1,7 @@
+import { resolve } from 'node:path'
 import { Command, Option } from 'commander'
 import { quote } from '../common/text/index.ts'
+import { isRemote } from '../datasets/storage/location.ts'
 import type { Parser } from './parse.ts'
 
 /** Creates a flag whose parser receives the flag's name, for use in error messages, and the value so far if the flag is repeated. */
@@ -17,6 +19,11 @@ export function list(flags: string, description: string, parser: Parser<string>)
 
 /** Accepts any string. */
 export const text: Parser<string> = (_, value) => value
+
+/** Resolves the values of `--data-root`, which are folders or URLs. */
+export function dataRoots(roots: string[] | undefined, cwd: string): string[] | undefined {
+  return roots?.map(root => (isRemote(root) ? root : resolve(cwd, root)))
+}
 
 /** Creates a subcommand with the `--json` flag. */
 export function subcommand(name: string, description: string): Command {

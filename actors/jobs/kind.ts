@@ -42,6 +42,10 @@ export interface Submission {
   readonly workers: number
   /** One-line warnings for the user. The kind may add to them. */
   readonly warnings: string[]
+  /** The features that the job needs. The kind may add those that depend on the job's inputs. */
+  readonly requires: string[]
+  /** Further fields of the submission's result. The kind may add plain data to it. */
+  readonly details: Record<string, unknown>
   readonly signal?: AbortSignal
   /** Registers files in {@link folder} as inputs of the job, and returns their descriptions for the record. */
   addInputs(names: string[]): Promise<Block[]>

@@ -3,6 +3,7 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
+import type { DataSummary } from '../../datasets/index.ts'
 import type { JobKind } from '../jobs/kind.ts'
 import type { AnyJobStatus, CallOptions, CommonSpec, EventLoopDelay, JobEvent, JobFile, JobRecovery, TrainerStatus } from '../jobs/types.ts'
 import type {
@@ -164,11 +165,11 @@ export interface NodeService {
   /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
   withHostNames?(message: string): string
   /**
-   * Submits a job to the mesh. It resolves once the job is queued, with the job's id and warnings for the user.
+   * Submits a job to the mesh. It resolves once the job is queued, with the job's id, warnings for the user, and a summary of its data.
    *
    * @throws InvalidParametersError if the specification is invalid, or if the mesh has too few devices and `wait` is false
    */
-  submit(spec: JobSpec | OtherJobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
+  submit(spec: JobSpec | OtherJobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[]; data?: DataSummary }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
   /** Returns the status of one job. @throws NotFoundError */

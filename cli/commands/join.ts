@@ -8,7 +8,7 @@ import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
-import { flag, list, subcommand, text } from '../options.ts'
+import { dataRoots, flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
@@ -142,7 +142,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     listen: flags.listen,
     announce: flags.announce,
     labels: flags.label,
-    dataRoots: flags.dataRoot?.map(path),
+    dataRoots: dataRoots(flags.dataRoot, context.cwd),
     bulkPorts: flags.bulkPorts,
     fabrics: flags.fabric,
     mdns: flags.mdns,

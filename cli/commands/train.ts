@@ -1,5 +1,5 @@
 import { existsSync } from 'node:fs'
-import { basename, join, resolve } from 'node:path'
+import { basename, join, parse, resolve } from 'node:path'
 import type { Command } from 'commander'
 import pLimit from 'p-limit'
 import { version } from '../../actors/jobs/version.ts'
@@ -14,18 +14,21 @@ import {
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
+import { parseUri } from '../../datasets/uri.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { serveEmbedded } from '../control/embedded.ts'
 import type { ControlServer } from '../control/server.ts'
+import { addDataOptions, DATA_HELP } from '../data-options.ts'
 import { type JobSource, showJob } from '../follow.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { type JobFlags, jobSpec } from '../job-spec.ts'
 import { updateOptions } from '../optimizer-options.ts'
-import { atNode, flag, list, nodeCommand, text } from '../options.ts'
+import { atNode, dataRoots, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
+import { dataLines } from '../terminal/data-summary.ts'
 import type { JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
@@ -61,13 +64,8 @@ export function trainCommand(context: Context): Command {
       flag('--solver <file>', 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/caffe.md)', text)
     )
     .addOption(flag('--weights <file>', 'initial weights for a Caffe net, as a .caffemodel file', text))
-    .addOption(
-      flag(
-        '--data <uri>',
-        "the dataset: digits, shapes32, fables, text:FILE, fashion-mnist, idx:DIR, cifar:DIR, images:DIR, npy:DIR or lmdb:DIR (default for a Caffe net: the net's data source)",
-        text
-      )
-    )
+    .addOption(flag('--data <uri>', `${DATA_HELP}; a Caffe net's default is its own data source`, text))
+  addDataOptions(command)
     .addOption(
       flag(
         '--loss <name>',
@@ -202,10 +200,11 @@ async function train(context: Context, flags: TrainFlags): Promise<void> {
       async signal => {
         const target = await chooseTarget(context, flags, spec, signal)
         try {
-          const { job, warnings } = await target.service.submit(spec, { signal })
+          const { job, warnings, data } = await target.service.submit(spec, { signal })
           begun = true
+          if (data !== undefined) for (const line of dataLines(data)) context.output.line(line)
           for (const warning of warnings) context.output.warn(warning)
-          context.output.record({ type: 'submitted', job, out: folder?.path ?? null })
+          context.output.record({ type: 'submitted', job, out: folder?.path ?? null, data })
           if (resumed !== undefined) context.output.line(`resuming from checkpoint ${resumed}`)
           if (folder === undefined) {
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
@@ -318,7 +317,8 @@ function copyOfWeights(run: string): string | undefined {
 
 /** Returns a path such as `runs/lenet-digits-20260131-235959`. */
 function defaultOut(spec: JobSpec, date: Date): string {
-  const data = spec.data.replace(/[^A-Za-z0-9-].*$/s, '')
+  const { prefix, location } = parseUri(spec.data)
+  const data = prefix ?? parse(location).name.replace(/[^A-Za-z0-9-]/g, '')
   const time = date
     .toISOString()
     .replace(/[-:]|\..*$/g, '')
@@ -327,7 +327,7 @@ function defaultOut(spec: JobSpec, date: Date): string {
     'runs',
     `${basename(spec.model)
       .replace(/[^\w.-]/g, '_')
-      .slice(0, 64)}-${data}-${time}`
+      .slice(0, 64)}-${data.slice(0, 64) || 'data'}-${time}`
   )
 }
 
@@ -343,8 +343,12 @@ async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, 
   }
   const { trainers } = spec
   checkLocalTrainers(trainers)
-  const dataRoots = flags.dataRoot?.map(root => resolve(context.cwd, root))
-  const node = await context.startEmbedded({ trainers, dataRoots, logger: nodeLogger(context.output, 'warn'), signal })
+  const node = await context.startEmbedded({
+    trainers,
+    dataRoots: dataRoots(flags.dataRoot, context.cwd),
+    logger: nodeLogger(context.output, 'warn'),
+    signal
+  })
   for (const warning of node.warnings) context.output.warn(warning)
   // Training does not need the control socket, which fails if the home folder is read-only or its path is too long.
   const control = await serveEmbedded(context.stateBase, node).catch(error => {

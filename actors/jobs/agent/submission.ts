@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed } from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { serves } from '../queue/plan-core.ts'
@@ -22,27 +22,26 @@ const STORE_TIMEOUT_MS = 10_000
  * @throws AbortedError if `signal` was aborted; a job that was already published is then stopped, because the caller never learns its id
  */
 export async function submitJob(node: AgentComponents, input: unknown, signal?: AbortSignal): Promise<{ job: string; warnings: string[] }> {
-  const { mesh, runtime, files, queue } = node
+  const { mesh, runtime, files } = node
   const { kind: name, ...fields } = (input ?? {}) as { kind?: unknown }
   const kind = kindNamed(node.kinds, name)
   const spec = kind.parseSpec(fields)
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
-  const { slots, all } = queue.forecast(spec, requires)
-  const outdated = describeOutdated(mesh, requires)
-  if (!spec.wait) checkEnoughDevices(spec, all, mesh.alive().length)
-  if (!spec.wait && outdated !== undefined) checkEnoughUpToDate(spec, all, requires, outdated)
+  const workers = Math.max(trainersOf(spec).min, place(node, spec, requires).length)
 
   const job = randomBytes(5).toString('hex')
-  const warnings = outdated === undefined ? [] : [outdated]
+  const warnings: string[] = []
+  const details = {}
   let bytes: Uint8Array
   try {
-    const workers = Math.max(trainersOf(spec).min, slots.length)
     const addInputs = (names: string[]) => files.adopt(job, names)
-    const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, signal, addInputs })
+    const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, requires, details, signal, addInputs })
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
-    // The nodes that will probably host the first workers vote on the first generation. Preparing may have taken long, so it looks again.
-    const hosts = queue.forecast(spec, requires).slots
+    // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
+    const hosts = place(node, spec, requires)
+    const outdated = describeOutdated(mesh, requires)
+    if (outdated !== undefined) warnings.unshift(outdated)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, voters }
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
@@ -64,7 +63,8 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   } catch (error) {
     warnings.unshift(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
   }
-  if (signal?.aborted !== true) return { job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
+  if (signal?.aborted !== true)
+    return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job)
   throw new AbortedError(`the submission of job ${job} was cancelled`)
 }
@@ -94,13 +94,23 @@ export function checkEnoughDevices(spec: CommonSpec, slots: readonly QueueSlot[]
   )
 }
 
-/** Rejects a job that would have enough devices if all nodes were up to date. @throws InvalidParametersError that names those nodes */
-function checkEnoughUpToDate(spec: CommonSpec, slots: readonly QueueSlot[], requires: string[], outdated: string): void {
+/**
+ * Returns the slots that the plan would give to a job now.
+ *
+ * @throws InvalidParametersError if too few devices can run the job, unless it was submitted with `wait`
+ */
+function place({ mesh, queue }: AgentComponents, spec: CommonSpec, requires: string[]): QueueSlot[] {
+  const { slots, all } = queue.forecast(spec, requires)
+  if (spec.wait) return slots
+  checkEnoughDevices(spec, all, mesh.alive().length)
   const { min } = trainersOf(spec)
-  const usable = slots.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } })).length
-  if (usable >= min) return
+  const usable = all.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } })).length
+  const outdated = describeOutdated(mesh, requires)
+  if (usable >= min || outdated === undefined) return slots
+  const sameRelease = mesh.alive().every(peer => releaseOf(mesh, peer) === version)
+  const remedy = sameRelease ? 'restart those nodes with the same modules as this one' : `upgrade those nodes to ${version}`
   throw new InvalidParametersError(
-    `${outdated}. That leaves ${usable} of the ${min} devices that it needs; upgrade those nodes to ${version}, ask for fewer trainers, or pass --wait`
+    `${outdated}. That leaves ${usable} of the ${min} devices that it needs; ${remedy}, ask for fewer trainers, or pass --wait`
   )
 }
 

@@ -45,9 +45,13 @@ function beyondBaseline(features: readonly string[]): string[] {
   return [...new Set(features)].filter(feature => !BASELINE.has(feature)).sort()
 }
 
+/** The feature of a job whose data release 0.1.0 cannot read, or would read differently. */
+export const NEW_DATA_FEATURE = 'data:2'
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([
+    NEW_DATA_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),

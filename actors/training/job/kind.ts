@@ -34,7 +34,7 @@ export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bu
       checkStrategy(spec)
       return spec
     },
-    prepare: (spec, submission) => prepareJob(spec, submission, node.data),
+    prepare: (spec, submission) => prepareJob(spec, submission, node),
     describe: ({ spec, fingerprint, model = [], resume = [] }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume],

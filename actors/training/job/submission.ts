@@ -1,44 +1,70 @@
 import { copyFile, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { type DataFolders, openDataset } from '../../../datasets/index.ts'
+import { type DataFolders, openInBackground, parseUri, summarize } from '../../../datasets/index.ts'
+import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
+import { startOf } from '../../runtime/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
-import { isSnapshot, modelFileName, planTrial, prepareModel, type Trial } from '../model/index.ts'
+import { isSnapshot, modelFileName, planTrial, prepareModel, sourceOf } from '../model/index.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
+import type { TrainerInit } from '../trainer/definition.ts'
+import { NEW_DATA_FEATURE } from './features.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
 
 type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume'>
 
-/** Checks the data, the model and the starting checkpoint against each other, and copies the files of the latter two into the job's folder. */
-export async function prepareJob(given: JobSpec, submission: Submission, folders: DataFolders): Promise<Prepared> {
-  const { folder, workers, signal } = submission
-  const checkpoint = given.resume === undefined || isSnapshot(given.resume) ? undefined : await latestCheckpoint(given.resume)
-  const dataset = await openDataset(given.data, { ...folders, signal })
-  // The record names the loss, so that nodes of every release use the same one.
-  if (dataset.fingerprint.targets && given.engine === undefined && !given.model.endsWith('.prototxt'))
-    given = { ...given, loss: given.loss ?? 'mse' }
-  let trial: Trial
+/**
+ * Opens the job's data, reports what it contains, and takes the samples for the model's trial.
+ *
+ * @param resumedDigest - the digest of the data in the checkpoint that the job resumes from
+ * @returns the specification with the settings that follow from the data, so that all nodes use the same ones
+ */
+async function inspectData(given: JobSpec, submission: Submission, folders: DataFolders, resumedDigest?: string) {
+  const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
+  const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
+  const dataset = await openInBackground(given.data, { ...folders, signal: submission.signal, model, locate: startOf })
   try {
-    trial = await planTrial(given, dataset, workers)
+    const spec = { ...given }
+    const { prefix, location, options } = parseUri(given.data)
+    const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
+    if (!builtIn && parseUri(dataset.uri).options.length > options.length) spec.data = dataset.uri
+    if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt')) spec.loss ??= 'mse'
+    submission.details.data = summarize(dataset)
+    submission.warnings.push(...(dataset.notes ?? []), ...(dataset.test.count === 0 ? [NO_TEST_SPLIT] : []))
+    if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
+    // An earlier release may have computed another digest for the same data.
+    const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
+    const fingerprint = isSameData ? { ...dataset.fingerprint, digest: resumedDigest } : dataset.fingerprint
+    const data = { ...fingerprint, ...(dataset.scaling !== undefined && { scaling: dataset.scaling }) }
+    return { spec, fingerprint, data, trial: await planTrial(spec, dataset, submission.workers) }
   } finally {
     // Only trainers read more samples.
-    await dataset.close?.()
+    await dataset.close()
   }
-  const { fingerprint, scaling } = dataset
-  const { count } = dataset.train
+}
+
+/** Checks the data, the model and the starting checkpoint against each other, and copies the files of the latter two into the job's folder. */
+export async function prepareJob(
+  submitted: JobSpec,
+  submission: Submission,
+  node: Pick<TrainerInit, 'data' | 'engines'>
+): Promise<Prepared> {
+  const { folder, workers, signal } = submission
+  const checkpoint = submitted.resume === undefined || isSnapshot(submitted.resume) ? undefined : await latestCheckpoint(submitted.resume)
+  const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
+  const { spec: given, fingerprint, data, trial } = await inspectData(submitted, submission, node.data, from?.data)
+  const { count } = fingerprint
   checkBatch(given, workers, count)
   const samples = given.globalBatch ?? samplesPerStep(given)! * workers
-  const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
   const warning = zeroLrWarning(given, samples, count, from)
   if (warning !== undefined) submission.warnings.push(warning)
-  if (fingerprint.testCount === 0) submission.warnings.push(NO_TEST_SPLIT)
   const spec = withEpochs(given, samples, count, from)
 
   // A snapshot of another framework is converted into a checkpoint while the model is prepared.
@@ -48,7 +74,7 @@ export async function prepareJob(given: JobSpec, submission: Submission, folders
     spec.resume !== undefined && isSnapshot(spec.resume)
       ? { path: spec.resume, folder: converted, optimizer, seed, samples, count }
       : undefined
-  const names = await prepareModel({ spec, data: { ...fingerprint, ...(scaling !== undefined && { scaling }) } }, join(folder, 'model'), {
+  const names = await prepareModel({ spec, data }, join(folder, 'model'), {
     signal,
     trial,
     snapshot,

@@ -1,1 +1,0 @@
-export * from '../../jobs/coordinator/group.ts'
