@@ -17,9 +17,11 @@
 
 export { version } from '../jobs/version.ts'
 export { readSafetensors, writeSafetensors } from './checkpoint/safetensors.ts'
+export type * from './engines/engine.ts'
 export { tryProvider } from './engines/probe.ts'
 export { checkSpec } from './job/records.ts'
 export { checkModel, modelData, modelFileName, modelNotes, modelSettings, sourceOf } from './model/index.ts'
 export { startEmbedded, startNode } from './node/start.ts'
+export type { Optimizer } from './optimizers/index.ts'
 export * from './service-types.ts'
 export { type ExchangeStrategy, strategies, strategyNamed } from './strategies/index.ts'

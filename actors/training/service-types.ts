@@ -246,6 +246,8 @@ export interface StartNodeOptions extends CallOptions {
   bulkPorts?: [number, number]
   /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
   fabrics?: FabricChoice[]
+  /** Paths or file URLs of modules whose default export is an `EngineDefinition`. */
+  engines?: (string | URL)[]
   /** The kinds of jobs that this node runs in addition to training. */
   kinds?: JobKind[]
   /** Whether to discover peers on the local network. @default true */
@@ -254,7 +256,7 @@ export interface StartNodeOptions extends CallOptions {
 }
 
 /** The options of `startEmbedded`, which starts a mesh of one node on the loopback interface in this process. */
-export interface StartEmbeddedOptions extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'fabrics' | 'kinds' | 'logger'> {
+export interface StartEmbeddedOptions extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'fabrics' | 'engines' | 'kinds' | 'logger'> {
   /** The number of trainers, as in {@link JobSpec}. With `all` there is one per GPU, or one per core if there is no GPU. */
   trainers: JobSpec['trainers']
   /** The kind of device for the trainers. @default GPUs if there are enough, otherwise CPU slots */

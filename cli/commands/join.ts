@@ -29,6 +29,7 @@ interface JoinFlags {
   announce?: string[]
   label?: Record<string, string>
   dataRoot?: string[]
+  engineModule?: string[]
   stateDir?: string
   bulkPorts?: [number, number]
   fabric?: FabricChoice[]
@@ -52,6 +53,7 @@ export function joinCommand(context: Context): Command {
     .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
     .addOption(flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label))
     .addOption(list('--data-root <dir>', 'allow jobs to read data only from this folder; may be repeated (default: any folder)', text))
+    .addOption(list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/engines.md); may be repeated', text))
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))
     .addOption(
@@ -143,6 +145,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     announce: flags.announce,
     labels: flags.label,
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
+    engines: flags.engineModule?.map(path),
     bulkPorts: flags.bulkPorts,
     fabrics: flags.fabric,
     mdns: flags.mdns,

@@ -39,6 +39,7 @@ interface TrainFlags extends JobFlags {
   detach?: boolean
   embedded?: boolean
   dataRoot?: string[]
+  engineModule?: string[]
   minAccuracy?: number
   node?: string
 }
@@ -63,6 +64,8 @@ export function trainCommand(context: Context): Command {
     .addOption(
       flag('--solver <file>', 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/caffe.md)', text)
     )
+    .addOption(flag('--engine <name>', 'run the model with an engine that the nodes loaded with --engine-module (docs/engines.md)', text))
+    .addOption(list('--engine-module <file>', 'with local trainers, load an engine from this module; may be repeated', text))
     .addOption(flag('--weights <file>', 'initial weights for a Caffe net, as a .caffemodel file', text))
     .addOption(flag('--data <uri>', `${DATA_HELP}; a Caffe net's default is its own data source`, text))
   addDataOptions(command)
@@ -249,7 +252,9 @@ async function prepare(context: Context, flags: TrainFlags): Promise<{ spec: Job
     const spec = await checked(context, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
     return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
   }
-  const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, flags.solver ?? flags.model, flags.data))
+  // Another engine has its own model formats.
+  const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
+  const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, file, flags.data))
   const spec = await checked(context, flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) })
   return { spec, folder: newFolder(context, flags, spec) }
 }
@@ -297,7 +302,9 @@ async function settingsFromFile(context: Context, file: string | undefined, data
 /** Validates the job's model, and returns the job with an absolute path to its model file. */
 async function checked(context: Context, spec: JobSpec): Promise<JobSpec> {
   const { checkModel, sourceOf } = await import('../../actors/training/index.ts')
-  const model = sourceOf(spec.model) === undefined ? spec.model : resolve(context.cwd, spec.model)
+  const path = resolve(context.cwd, spec.model)
+  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(path)
+  const model = isFile ? path : spec.model
   await checkModel({ ...spec, model })
   return { ...spec, model }
 }
@@ -336,6 +343,8 @@ async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, 
     const found = await findNode({ base: context.stateBase, node: flags.node, embedded: flags.node !== undefined, signal })
     if (found !== undefined) {
       context.output.line(`submitting the job to node ${found.name}`)
+      if (flags.engineModule !== undefined)
+        context.output.warn(`--engine-module applies only to local trainers; pass it to ${context.mesh} join`)
       return { service: found.client }
     }
     if (flags.detach)
@@ -343,7 +352,9 @@ async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, 
   }
   const { trainers } = spec
   checkLocalTrainers(trainers)
+  const engines = flags.engineModule?.map(file => resolve(context.cwd, file))
   const node = await context.startEmbedded({
+    engines,
     trainers,
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     logger: nodeLogger(context.output, 'warn'),
@@ -444,9 +455,10 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
 }
 
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
-function resumeCommand({ mesh }: Context, { embedded, dataRoot = [], node }: TrainFlags, out: string): string {
+function resumeCommand({ mesh }: Context, { embedded, dataRoot = [], engineModule = [], node }: TrainFlags, out: string): string {
   const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
-  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${roots}${atNode(node)}`
+  const engines = engineModule.map(file => ` --engine-module ${quote(file)}`).join('')
+  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${roots}${engines}${atNode(node)}`
 }
 
 /** Handles Ctrl-C if the job runs on another node, where it continues. */

@@ -1,5 +1,5 @@
 import { join } from 'node:path'
-import type { DataFolders } from '../../../datasets/index.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
@@ -10,8 +10,16 @@ import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
 import { checkStrategy, prepareJob } from './submission.ts'
 
-/** Returns the kind of job that trains a model. The argument holds the node's settings for its trainers. */
-export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bulkPorts' | 'fabrics'>): JobKind<JobRecord> {
+/**
+ * Returns the kind of job that trains a model.
+ *
+ * @param node - the node's settings for its trainers
+ * @param engineNames - the names of the engines in the modules `node.engines`
+ */
+export function trainingKind(
+  node: Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'>,
+  engineNames: string[] = []
+): JobKind<JobRecord> {
   return {
     name: 'training',
     records: jobRecord,
@@ -20,7 +28,7 @@ export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bu
     resultFiles: /^model\.\w[\w.-]{0,99}$/,
     otherFiles:
       /^(model\/\w[\w.-]{0,99}|resume\/(state\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
-    features: supportedFeatures(),
+    features: [...supportedFeatures(), ...engineNames.map(name => `engine:${name}`)],
     requiredFeatures,
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),
@@ -32,7 +40,9 @@ export function trainingKind(node: { data: DataFolders } & Pick<TrainerInit, 'bu
     parseSpec(input) {
       const spec = checkSpec(input)
       checkStrategy(spec)
-      return spec
+      if (spec.engine === undefined || engineNames.includes(spec.engine)) return spec
+      const loaded = engineNames.length === 0 ? '' : ` (it has ${engineNames.join(', ')})`
+      throw new InvalidParametersError(`this node has no engine '${spec.engine}'${loaded}; start the nodes with --engine-module FILE`)
     },
     prepare: (spec, submission) => prepareJob(spec, submission, node),
     describe: ({ spec, fingerprint, model = [], resume = [] }) => ({

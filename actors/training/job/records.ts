@@ -26,7 +26,11 @@ function parsed<T>(parse: (value: unknown) => T) {
 /** Validates a job specification. Limits that depend on the model or the dataset are checked when those are opened. */
 export const jobSpecSchema = z.strictObject({
   model: z.string().min(1).max(4096),
-  engine: z.string().min(1).max(64).optional(),
+  engine: z
+    .string()
+    .min(1)
+    .max(64 - 'engine:'.length)
+    .optional(),
   loss: name.optional(),
   weights: z.string().max(4096).optional(),
   freeze: z.array(z.string().min(1).max(1024)).max(64).optional(),

@@ -8,7 +8,7 @@ import { decodeLedger } from '../../jobs/ledger/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
-import { isSnapshot, modelFileName, planTrial, prepareModel, sourceOf } from '../model/index.ts'
+import { describeData, isSnapshot, modelFileName, planTrial, prepareModel, sourceOf } from '../model/index.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
@@ -42,8 +42,7 @@ async function inspectData(given: JobSpec, submission: Submission, folders: Data
     // An earlier release may have computed another digest for the same data.
     const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
     const fingerprint = isSameData ? { ...dataset.fingerprint, digest: resumedDigest } : dataset.fingerprint
-    const data = { ...fingerprint, ...(dataset.scaling !== undefined && { scaling: dataset.scaling }) }
-    return { spec, fingerprint, data, trial: await planTrial(spec, dataset, submission.workers) }
+    return { spec, fingerprint, data: describeData(dataset), trial: await planTrial(spec, dataset, submission.workers) }
   } finally {
     // Only trainers read more samples.
     await dataset.close()
@@ -76,6 +75,8 @@ export async function prepareJob(
       : undefined
   const names = await prepareModel({ spec, data }, join(folder, 'model'), {
     signal,
+    engines: node.engines,
+    onNote: note => submission.warnings.push(note),
     trial,
     snapshot,
     checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer }

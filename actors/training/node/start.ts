@@ -34,6 +34,7 @@ import {
   type SpawnOptions
 } from '../../runtime/index.ts'
 import { workingProviders } from '../engines/probe.ts'
+import { checkEngineModules } from '../engines/registry.ts'
 import { trainingKind } from '../job/kind.ts'
 import { RecentDelay } from '../recent-delay.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
@@ -139,9 +140,13 @@ function alone(state: State): FirstFree {
 async function run({ state, taken, foreign }: FirstFree, devices: Device[], options: StartNodeOptions): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
+  const engines = await checkEngineModules(options.engines ?? [])
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots }
-  const kinds = [trainingKind({ data, bulkPorts, fabrics: options.fabrics }), ...(options.kinds ?? [])]
+  const kinds = [
+    trainingKind({ data, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
+    ...(options.kinds ?? [])
+  ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
   let prepared: { runtime: Runtime; agent: NodeAgent; actors: Actors } | undefined
   const mesh = await startMesh(
