@@ -21,6 +21,7 @@ export interface Pixels {
 
 interface ImagePart {
   resample(source: Uint8Array, width: number, channels: number, into: Uint8Array, ...filters: (Uint32Array | Uint16Array)[]): void
+  lookUp(source: Uint8Array, first: number, step: number, table: Float32Array, into: Float32Array): void
 }
 
 let part: Part<ImagePart> | undefined
@@ -33,6 +34,13 @@ export function resample(image: Pixels, rows: Filter, columns: Filter): Pixels {
   const into = new Uint8Array(rows.starts.length * columns.starts.length * channels)
   part.module.resample(data, width, channels, into, rows.starts, rows.counts, rows.weights, columns.starts, columns.counts, columns.weights)
   return { data: into, height: rows.starts.length, width: columns.starts.length, channels }
+}
+
+/** Converts one channel of interleaved bytes to floats, by looking each byte up in a table of 256 values. It fills `into`. */
+export function lookUpChannel(bytes: Uint8Array, channel: number, channels: number, table: Float32Array, into: Float32Array): void {
+  part ??= loadPart<ImagePart>('image')
+  if (part.module !== undefined) part.module.lookUp(bytes, channel, channels, table, into)
+  else for (let i = 0, at = channel; i < into.length; i++, at += channels) into[i] = table[bytes[at]!]!
 }
 
 /** The TypeScript implementation of {@link resample}. Bytes are rounded to 1/256 after the vertical pass, and floats are not rounded. */

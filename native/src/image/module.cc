@@ -1,4 +1,4 @@
-// Resamples 8-bit images with separable filters. native/image.ts documents the arithmetic and has a fallback that gives the same bytes.
+// Resamples 8-bit images and converts them to floats. native/image.ts documents both and has fallbacks that give the same results.
 #include <napi.h>
 
 #include <algorithm>
@@ -25,7 +25,7 @@ struct Filter {
 template <typename T>
 Napi::TypedArrayOf<T> typedArray(Napi::Value value, napi_typedarray_type type) {
   if (!value.IsTypedArray() || value.As<Napi::TypedArray>().TypedArrayType() != type)
-    throw Napi::TypeError::New(value.Env(), "resample received an array of the wrong type");
+    throw Napi::TypeError::New(value.Env(), "an image kernel received an array of the wrong type");
   return value.As<Napi::TypedArrayOf<T>>();
 }
 
@@ -98,8 +98,26 @@ void resample(const Napi::CallbackInfo& info) {
   }
 }
 
+/** lookUp(source, first, step, table, into) sets into[i] to table[source[first + i * step]]. */
+void lookUp(const Napi::CallbackInfo& info) {
+  const auto source = typedArray<uint8_t>(info[0], napi_uint8_array);
+  const size_t first = info[1].As<Napi::Number>().Uint32Value();
+  const size_t step = info[2].As<Napi::Number>().Uint32Value();
+  const auto table = typedArray<float>(info[3], napi_float32_array);
+  auto into = typedArray<float>(info[4], napi_float32_array);
+  const size_t count = into.ElementLength();
+  if (first >= step || count > source.ElementLength() / step || table.ElementLength() != 256)
+    throw Napi::RangeError::New(info.Env(), "lookUp reaches outside its arrays");
+  const uint8_t* const from = source.Data() + first;
+  const float* const values = table.Data();
+  float* const out = into.Data();
+#pragma GCC unroll 8
+  for (size_t i = 0; i < count; i++) out[i] = values[from[i * step]];
+}
+
 Napi::Object init(Napi::Env env, Napi::Object exports) {
   exports.Set("resample", Napi::Function::New(env, resample));
+  exports.Set("lookUp", Napi::Function::New(env, lookUp));
   return exports;
 }
 
