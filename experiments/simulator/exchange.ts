@@ -119,10 +119,7 @@ export class SimulatedExchange {
     switch (effect.type) {
       case 'receive': {
         const sender = this.#ports.trainer(effect.from)
-        if (sender === undefined || !sender.alive) {
-          this.#later(trainer, time, () => this.deliver(trainer, { type: 'failed', id: effect.id }))
-          return
-        }
+        if (!sender?.alive) return this.#failAt(time, trainer, effect.id)
         trainer.receives.set(effect.id, {
           from: effect.from,
           into: effect.into,
@@ -134,10 +131,7 @@ export class SimulatedExchange {
       }
       case 'send': {
         const receiver = this.#ports.trainer(effect.to)
-        if (receiver === undefined || !receiver.alive) {
-          this.#later(trainer, time, () => this.deliver(trainer, { type: 'failed', id: effect.id }))
-          return
-        }
+        if (!receiver?.alive) return this.#failAt(time, trainer, effect.id)
         const transfer: Transfer = { id: effect.id, from: trainer, to: effect.to, range: effect.range, ready: time, matched: false }
         trainer.sends.set(effect.id, transfer)
         if (receiver.receives.get(effect.id)?.from === trainer.name) this.#match(transfer, receiver)
@@ -175,10 +169,10 @@ export class SimulatedExchange {
     }
   }
 
-  /** Runs `run` at `time`, unless the trainer has died or cancelled its pending work by then. */
-  #later(trainer: SimulatedTrainer, time: number, run: () => void | Promise<void>): void {
+  /** Reports a failed transfer at `time`, unless the trainer has died or cancelled its pending work by then. */
+  #failAt(time: number, trainer: SimulatedTrainer, id: string): void {
     const { era } = trainer
-    this.#ports.timeline.at(time, () => (trainer.era === era && trainer.alive ? run() : undefined))
+    this.#ports.timeline.at(time, () => (trainer.era === era ? this.deliver(trainer, { type: 'failed', id }) : undefined))
   }
 
   #apply(trainer: SimulatedTrainer, { step, scale = 1, from, ranks }: Extract<StrategyEffect, { type: 'apply' }>, time: number) {

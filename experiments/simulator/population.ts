@@ -126,12 +126,10 @@ export class Population {
     const members = names.map(name => ({ trainer: name }))
     trainer.grouped = true
     trainer.generation = this.generation
-    trainer.work.resize(init.strategy.arenas(trainer.state, { size, tail, optimizer, members, statistics, matrices }))
+    const layout = { members, size, tail, optimizer, statistics, matrices }
+    const group = { job: 'simulation', generation: this.generation, self: trainer.name, rank: names.indexOf(trainer.name), ...layout }
+    trainer.work.resize(init.strategy.arenas(trainer.state, group))
     if (init.strategy.rounds === true) trainer.commit()
-    const rank = names.indexOf(trainer.name)
-    const { generation } = this
-    const sizes = { size, tail, optimizer, statistics, matrices }
-    const group = { job: 'simulation', generation, self: trainer.name, members, rank, ...sizes }
     const { era } = trainer
     timeline.at(timeline.now, () => (trainer.era === era ? exchange.deliver(trainer, { type: 'group', group, step }) : undefined))
   }

@@ -39,5 +39,3 @@ export interface Evaluation {
   /** The mean over the test samples. */
   loss: number
 }
-
-export type { FrozenState, WorkerState as TrainerState } from '../../jobs/worker.ts'

@@ -101,7 +101,7 @@ export class Reporter {
       channels: this.#peers.transportCounts(),
       computeMs: w.computeMs / w.steps,
       exchangeMs: w.exchangeMs / w.steps,
-      ...{ dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps },
+      dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps,
       ...(w.updateMs > 0 ? { updateMs: w.updateMs / w.steps } : {}),
       ...(w.aheadMs > 0 ? { aheadMs: w.aheadMs / w.steps } : {}),
       time: Date.now()
@@ -163,7 +163,7 @@ export class Reporter {
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { step } = this.#run.progress
-    await this.#node.notify({ type: 'finished', ...evaluation, samples, step, ...{ dataWaitMs: this.#run.batches.waitMs } })
+    await this.#node.notify({ type: 'finished', ...evaluation, samples, step, dataWaitMs: this.#run.batches.waitMs })
   }
 
   /** Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. */

@@ -1,9 +1,8 @@
-import { type Env, MAX_TRAINERS } from '../../../../common/index.ts'
+import { type Env, invariant } from '../../../../common/index.ts'
+import { otherTrainers } from '../members.ts'
 import { checkOptionNames, choiceOption, integerOption } from '../options.ts'
-import type { ExchangeStrategy, StrategyEffect, StrategyEvent } from '../strategy.ts'
-import { type AdPsgdState, askNext, average, compute, giveUp, handleMessage, release, unlock } from './ad-psgd-average.ts'
-import { decodeLockMessage } from './ad-psgd-lock.ts'
-import { graphNames, neighboursOf } from './topology.ts'
+import type { ExchangeStrategy, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { type GraphName, graphNames, neighboursOf } from './topology.ts'
 
 /**
  * AD-PSGD. A trainer computes a gradient on its own, possibly stale copy, averages with one random neighbour, and then applies the
@@ -83,10 +82,204 @@ function handleEvent(state: AdPsgdState, event: StrategyEvent, env: Env, effects
 }
 
 function peers(state: AdPsgdState, alive: string[], env: Env, effects: StrategyEffect[]): void {
-  const others = alive.filter(name => name !== state.self)
-  state.neighbours = others.sort().slice(0, MAX_TRAINERS)
+  state.neighbours = otherTrainers(alive, state.self)
   if (state.phase !== 'training' && state.phase !== 'joining') return
   state.candidates = state.candidates?.filter(name => state.neighbours.includes(name))
   const gone = state.lock !== undefined && !state.neighbours.includes(state.lock.peer)
   if (gone || (state.phase === 'joining' && state.lock === undefined)) giveUp(state, env, effects)
+}
+
+// --- Averaging with one neighbour ---
+
+export interface AdPsgdState {
+  graph: GraphName
+  patience: number
+  self: string
+  job: string
+  size: number
+  generation: number
+  phase: 'new' | 'joining' | 'training' | 'left' | 'frozen'
+  step: number
+  neighbours: string[]
+  /** The exchange that currently locks this trainer. */
+  lock?: Lock
+  /** The number of this trainer's last request. */
+  asked: number
+  /** While gradients wait for their average: the neighbours that have not been asked yet. */
+  candidates?: string[]
+  /**
+   * The number of averages that peers have requested since the parameters were read for the current gradients. It is undefined while idle.
+   */
+  staleness?: number | undefined
+}
+
+/** Transfers may take this many times `patience`. The limit can be generous, because a peer that has given up refuses a late grant. */
+const TRANSFER_TIMEOUT_FACTOR = 60
+
+/** Asks a random remaining neighbour. If none is left, the gradient is applied without an average. */
+function askNext(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
+  const joining = state.phase === 'joining'
+  const candidates = joining ? [...state.neighbours] : state.candidates
+  if (candidates === undefined) return
+  const peer = candidates.length > 0 ? candidates.splice(env.random.int(candidates.length), 1)[0]! : undefined
+  if (peer === undefined) {
+    // A joining trainer without neighbours tries again on the next `peers` event.
+    if (!joining) finish(state, effects)
+    return
+  }
+  state.asked = (state.asked + 1) >>> 0
+  state.lock = { peer, id: state.asked, active: true, granted: false, broken: false }
+  sendLockMessage(peer, { type: joining ? 'join' : 'ask', id: state.asked }, effects)
+  effects.push({ type: 'setTimer', id: 'ask', delay: state.patience })
+}
+
+function handleMessage(state: AdPsgdState, from: string, { type, id }: LockMessage, env: Env, effects: StrategyEffect[]): void {
+  const { lock, self } = state
+  const mine = lock?.active === true && lock.peer === from && !lock.granted
+  const granted = lock?.granted === true && lock.peer === from && lock.id === id
+  if (type === 'ask' || type === 'join') {
+    // If two trainers ask each other, both follow the request of the one whose name sorts first.
+    const crossed = mine && type === 'ask' && state.phase === 'training'
+    if (crossed && self < from) return
+    if ((lock !== undefined && !crossed) || state.phase !== 'training') {
+      sendLockMessage(from, { type: 'refuse', id }, effects)
+      return
+    }
+    state.lock = { peer: from, id, active: crossed, granted: true, broken: false }
+    sendLockMessage(from, { type: 'grant', id }, effects)
+    exchange(state, type === 'ask', true, from, effects)
+  } else if (mine && lock.id === id) {
+    if (type === 'grant') {
+      lock.granted = true
+      exchange(state, true, state.phase === 'training', self, effects)
+    } else {
+      state.lock = undefined
+      effects.push(state.phase === 'joining' ? { type: 'setTimer', id: 'ask', delay: 50 } : { type: 'cancelTimer', id: 'ask' })
+      if (state.phase === 'training') askNext(state, env, effects)
+    }
+  } else if (type === 'grant' && !granted) {
+    // The grant came too late. Refuse it, or the peer would wait for a copy.
+    sendLockMessage(from, { type: 'refuse', id }, effects)
+  } else if (type === 'refuse' && granted) {
+    giveUp(state, env, effects)
+  }
+}
+
+/** Starts the transfers of an exchange. `asker` is the trainer that numbered it. */
+function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: string, effects: StrategyEffect[]): void {
+  const { lock } = state
+  invariant(lock, 'a trainer is locked before it exchanges parameters')
+  const idOf = (from: string) => `v${lock.id}.${asker}.${from === asker ? 'a' : 'b'}`
+  if (sends) {
+    lock.sending = idOf(state.self)
+    const range: Range = { arena: 'outgoing', offset: 0, length: state.size }
+    effects.push({ type: 'copy', into: range, from: parameters(state) }, { type: 'send', id: lock.sending, to: lock.peer, range })
+  }
+  if (receives) {
+    lock.receiving = idOf(lock.peer)
+    effects.push({ type: 'receive', id: lock.receiving, from: lock.peer, into: landing(state) })
+  }
+  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.patience })
+}
+
+/** Releases the lock once no transfer is pending, and continues with whatever was waiting for it. */
+function release(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
+  const { lock } = state
+  if (lock === undefined || lock.sending !== undefined || lock.receiving !== undefined) return
+  state.lock = undefined
+  effects.push({ type: 'cancelTimer', id: 'ask' })
+  if (state.phase === 'joining') {
+    if (lock.broken) askNext(state, env, effects)
+    else {
+      state.phase = 'training'
+      compute(state, effects)
+    }
+  } else if (lock.active) finish(state, effects)
+  else askNext(state, env, effects)
+}
+
+/** Abandons the current request or exchange and asks the next neighbour. */
+function giveUp(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void {
+  unlock(state, effects)
+  askNext(state, env, effects)
+}
+
+/** Aborts the exchange that locks this trainer. */
+function unlock(state: AdPsgdState, effects: StrategyEffect[]): void {
+  const { lock } = state
+  if (lock !== undefined) {
+    for (const id of [lock.sending, lock.receiving]) if (id !== undefined) effects.push({ type: 'cancel', id })
+    state.lock = undefined
+  }
+  effects.push({ type: 'cancelTimer', id: 'ask' })
+}
+
+function finish(state: AdPsgdState, effects: StrategyEffect[]): void {
+  if (state.candidates === undefined) return
+  state.candidates = undefined
+  if (state.staleness !== undefined) effects.push({ type: 'report', name: 'staleness', value: state.staleness })
+  effects.push({ type: 'apply', step: ++state.step })
+  compute(state, effects)
+}
+
+function compute(state: AdPsgdState, effects: StrategyEffect[]): void {
+  state.staleness = 0
+  effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
+}
+
+/** Averages with the peer's copy, which has just arrived. A joining trainer adopts the copy instead. */
+function average(state: AdPsgdState, lock: Lock, env: Env, effects: StrategyEffect[]): void {
+  const [into, from] = [parameters(state), landing(state)]
+  effects.push(state.phase === 'joining' ? { type: 'copy', into, from } : { type: 'blend', into, from, factor: 0.5 })
+  lock.receiving = undefined
+  if (!lock.active && state.staleness !== undefined) state.staleness++
+  release(state, env, effects)
+}
+
+const parameters = ({ size }: AdPsgdState): Range => ({ arena: 'parameters', offset: 0, length: size })
+const landing = ({ size }: AdPsgdState): Range => ({ arena: 'landing', offset: 0, length: size })
+
+// --- Locks and their messages ---
+
+/** An exchange that locks its two trainers. */
+export interface Lock {
+  peer: string
+  /** The number that the requesting trainer gave the exchange. */
+  id: number
+  /** Whether this trainer's own gradients are waiting for this average. */
+  active: boolean
+  granted: boolean
+  /** Whether the transfer of the peer's copy failed. */
+  broken: boolean
+  /** The ids of the pending transfers. */
+  sending?: string | undefined
+  receiving?: string | undefined
+}
+
+/**
+ * The control messages of AD-PSGD.
+ *
+ * - `ask` requests an average, and `join` requests a copy of the parameters.
+ * - `grant`: the sender is now locked and its copy follows. `refuse`: it is locked in another exchange.
+ */
+export interface LockMessage {
+  type: 'ask' | 'join' | 'grant' | 'refuse'
+  id: number
+}
+
+const kinds = ['ask', 'join', 'grant', 'refuse'] as const
+
+/** The encoding is one byte for the type, followed by the id as a little-endian u32. */
+function sendLockMessage(to: string, { type, id }: LockMessage, effects: StrategyEffect[]): void {
+  const body = new Uint8Array(5)
+  body[0] = kinds.indexOf(type)
+  new DataView(body.buffer).setUint32(1, id, true)
+  effects.push({ type: 'message', to, body })
+}
+
+/** @returns undefined if the message is malformed */
+function decodeLockMessage(body: Uint8Array): LockMessage | undefined {
+  const type = kinds[body[0] ?? 255]
+  if (type === undefined || body.length !== 5) return undefined
+  return { type, id: new DataView(body.buffer, body.byteOffset).getUint32(1, true) }
 }

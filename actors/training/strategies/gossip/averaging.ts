@@ -1,20 +1,87 @@
 import { type Env, invariant, MAX_TRAINERS } from '../../../../common/index.ts'
+import { otherTrainers } from '../members.ts'
 import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, Range, StrategyEffect } from '../strategy.ts'
-import { addParticipant, announceHello, onParametersReceived, onWelcome, requestParameters, sendParameters } from './averaging-joins.ts'
-import { decodeAveragingMessage, sendAveragingMessage } from './averaging-messages.ts'
-import type { AveragingState, AveragingVariant } from './averaging-state.ts'
-import {
-  abortExchange,
-  advanceExchange,
-  dropPeers,
-  isPartner,
-  onCopyReceived,
-  onTimeout,
-  onTransferEnded,
-  remindPeers,
-  startExchange
-} from './averaging-transfers.ts'
+import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import { type AveragingMessage, decodeAveragingMessage, sendAveragingMessage } from './averaging-messages.ts'
+
+/** Defines a neighbour-averaging strategy: its options, its partners in each round, and what it does with the mean. */
+export interface AveragingVariant<O> {
+  name: string
+  /** The option names other than `patience` and `slots`. */
+  known: readonly string[]
+  options(options: StrategyOptions): O
+  /** Whether the exchange runs while the gradients are computed and ends before they are applied. Otherwise it follows the local steps. */
+  overlap: boolean
+  /** The number of local steps per round. */
+  h(options: O): number
+  /** A trainer that is this many rounds behind a peer that is waiting for it skips to that peer's round. */
+  lead: number
+  /** The number of model-sized arrays in arena `state`. */
+  kept: number
+  /** The partners of `self` in `round`, with their weights. `self` gets the remainder of 1. `names` is sorted and includes `self`. */
+  weights(options: O, names: readonly string[], self: string, round: number, key: string): Map<string, number>
+  /** Initializes arena `state` before the first step. */
+  begin?(size: number): StrategyEffect[]
+  /**
+   * Uses the weighted mean, which by default replaces the parameters. The last `statistics` of the `size` floats are running statistics.
+   */
+  update?(options: O, mean: Range, size: number, statistics: number): StrategyEffect[]
+}
+
+/** One trainer in an exchange. */
+export interface ExchangeMember {
+  name: string
+  weight: number
+  /** `named`: a receive is posted in `slot`. `landed`: its copy is there. `done`: its copy has been added or will not arrive. */
+  at: 'waiting' | 'named' | 'landed' | 'done'
+  slot: number
+}
+
+/** The exchange of parameter copies in one averaging round. */
+export interface Exchange {
+  round: number
+  /** All members, including this trainer, sorted by name. Their copies are added in this order. */
+  members: ExchangeMember[]
+  /** The peers that are still reading this trainer's copy. */
+  sending: Set<string>
+  free: number[]
+  /** The total weight of the members whose copy did not arrive. */
+  missingWeight: number
+  /** The current delay between reminders, in ms. */
+  reminderDelayMs: number
+  /** The latest round that an absent member has reported. */
+  ahead: number
+  /** The members that have confirmed this round since the last timeout. Their copies are waited for, however slow. */
+  here: Set<string>
+}
+
+export interface AveragingState<O = unknown> {
+  options: O
+  variant: AveragingVariant<O>
+  patience: number
+  slots: number
+  self: string
+  job: string
+  size: number
+  statistics: number
+  generation: number
+  phase: 'new' | 'joining' | 'training' | 'left' | 'frozen'
+  /** The number of local steps applied. */
+  step: number
+  /** The number of the current or next round. */
+  round: number
+  /** The other live trainers, sorted, and the trainers that are known to participate. */
+  neighbours: string[]
+  participants: Set<string>
+  exchange?: Exchange
+  /** The result of the last `compute`, while it waits for an exchange to finish. */
+  ready?: 'gradients' | 'idle'
+  /** Whether training is over, so that no new round starts. */
+  over: boolean
+  /** A pending copy of the parameters, either to a joining trainer or to this one while it joins. */
+  donation?: { id: string; peer: string }
+  attempts: number
+}
 
 /** A trainer with nothing to train enters the next round after this delay. */
 const IDLE_DELAY_MS = 20
@@ -218,10 +285,7 @@ function timer(state: AveragingState, id: string, env: Env, effects: StrategyEff
 
 function peers(state: AveragingState, alive: string[], env: Env, effects: StrategyEffect[]): void {
   const before = state.neighbours.length
-  state.neighbours = alive
-    .filter(name => name !== state.self)
-    .sort()
-    .slice(0, MAX_TRAINERS)
+  state.neighbours = otherTrainers(alive, state.self)
   for (const name of state.participants) if (name !== state.self && !state.neighbours.includes(name)) state.participants.delete(name)
   if (state.exchange !== undefined) dropPeers(state, effects, name => !state.neighbours.includes(name))
   const lost = state.donation !== undefined && !state.neighbours.includes(state.donation.peer)
@@ -239,4 +303,225 @@ function over(state: AveragingState, leaves: boolean, effects: StrategyEffect[])
   effects.push({ type: 'cancelTimer', id: 'idle' })
   state.over = true
   if (leaves) state.phase = 'left'
+}
+
+// --- The exchange of one round ---
+
+/**
+ * A missing peer is reminded after the first delay, which then doubles up to the second. The delay never exceeds a third of `patience`, so
+ * a live peer has several chances to answer before the timeout.
+ */
+const FIRST_REMINDER_MS = 20
+const MAX_REMINDER_MS = 320
+
+const copyOf = (size: number): Range => ({ arena: 'outgoing', offset: 0, length: size })
+const meanOf = (size: number): Range => ({ arena: 'outgoing', offset: size, length: size })
+const slotOf = (size: number, slot: number): Range => ({ arena: 'landing', offset: slot * size, length: size })
+const idOf = (round: number, from: string, to: string) => `m${round}.${from}>${to}`
+
+/** Starts the current round's exchange with a snapshot of the parameters. */
+function startExchange(state: AveragingState, effects: StrategyEffect[]): void {
+  const { size, self, round, options, variant, job } = state
+  const names = [...state.neighbours.filter(name => state.participants.has(name)), self].sort()
+  const weights = variant.weights(options, names, self, round, job)
+  const exchange: Exchange = {
+    round,
+    members: [],
+    sending: new Set(weights.keys()),
+    free: Array.from({ length: state.slots }, (_, i) => i),
+    missingWeight: 0,
+    reminderDelayMs: FIRST_REMINDER_MS,
+    ahead: 0,
+    here: new Set()
+  }
+  let own = 1
+  for (const weight of weights.values()) own -= weight
+  for (const name of [...weights.keys(), self].sort()) {
+    exchange.members.push({ name, weight: weights.get(name) ?? own, at: name === self ? 'landed' : 'waiting', slot: -1 })
+  }
+  state.exchange = exchange
+  effects.push({ type: 'copy', into: copyOf(size), from: { arena: 'parameters', offset: 0, length: size } })
+  effects.push({ type: 'fill', into: meanOf(size), value: 0 })
+  for (const to of exchange.sending) effects.push({ type: 'send', id: idOf(round, self, to), to, range: copyOf(size) })
+  if (exchange.sending.size > 0) {
+    effects.push(
+      { type: 'setTimer', id: 'patience', delay: state.patience },
+      { type: 'setTimer', id: 'nudge', delay: Math.min(FIRST_REMINDER_MS, state.patience / 3) }
+    )
+  }
+  advanceExchange(state, effects)
+}
+
+/** Posts receives for free slots and adds the received copies in name order. @returns whether the exchange is complete */
+function advanceExchange(state: AveragingState, effects: StrategyEffect[]): boolean {
+  const { size, self } = state
+  const { members, free, round, sending } = state.exchange!
+  for (const member of members) {
+    if (member.at === 'waiting' && free.length > 0) {
+      member.slot = free.shift()!
+      member.at = 'named'
+      effects.push({ type: 'receive', id: idOf(round, member.name, self), from: member.name, into: slotOf(size, member.slot) })
+    }
+  }
+  for (const member of members) {
+    if (member.at === 'done') continue
+    if (member.at !== 'landed') break
+    const from = member.name === self ? copyOf(size) : slotOf(size, member.slot)
+    effects.push({ type: 'combine', into: meanOf(size), from, alpha: 1, beta: member.weight })
+    member.at = 'done'
+    if (member.slot >= 0) free.push(member.slot)
+    if (members.some(g => g.at === 'waiting')) return advanceExchange(state, effects)
+  }
+  return sending.size === 0 && members.every(g => g.at === 'done')
+}
+
+function onCopyReceived(state: AveragingState, id: string): boolean {
+  const { exchange, self } = state
+  const member = exchange?.members.find(g => g.at === 'named' && idOf(exchange.round, g.name, self) === id)
+  if (member === undefined) return false
+  member.at = 'landed'
+  return true
+}
+
+/** Handles a transfer that was delivered or has failed. The exchange continues without a failed copy. */
+function onTransferEnded(state: AveragingState, id: string, sent: boolean, effects: StrategyEffect[]): void {
+  const { exchange, self, donation } = state
+  if (donation?.id === id && (sent || state.phase !== 'joining')) state.donation = undefined
+  else if (donation?.id === id) {
+    state.donation = undefined
+    effects.push({ type: 'setTimer', id: 'join', delay: MAX_REMINDER_MS })
+  }
+  if (exchange === undefined) return
+  for (const name of exchange.sending) if (idOf(exchange.round, self, name) === id) exchange.sending.delete(name)
+  if (sent) return
+  for (const member of exchange.members) if (member.at === 'named' && idOf(exchange.round, member.name, self) === id) miss(exchange, member)
+}
+
+function miss(exchange: Exchange, member: ExchangeMember): void {
+  if (member.slot >= 0) exchange.free.push(member.slot)
+  member.at = 'done'
+  exchange.missingWeight += member.weight
+}
+
+/** Continues the exchange without the peers that `absent` selects. */
+function dropPeers(state: AveragingState, effects: StrategyEffect[], absent: (name: string) => boolean = () => true): void {
+  const { exchange, self } = state
+  if (exchange === undefined) return
+  for (const member of exchange.members) {
+    if (member.name === self || !absent(member.name) || (member.at !== 'waiting' && member.at !== 'named')) continue
+    if (member.at === 'named') effects.push({ type: 'cancel', id: idOf(exchange.round, member.name, self) })
+    miss(exchange, member)
+  }
+  for (const name of exchange.sending) {
+    if (!absent(name)) continue
+    effects.push({ type: 'cancel', id: idOf(exchange.round, self, name) })
+    exchange.sending.delete(name)
+  }
+}
+
+/** Drops the peers that have not answered since the previous timeout. */
+function onTimeout(state: AveragingState, effects: StrategyEffect[]): void {
+  const { exchange, patience } = state
+  if (exchange === undefined) return
+  const { here } = exchange
+  exchange.here = new Set()
+  dropPeers(state, effects, name => !here.has(name))
+  effects.push({ type: 'setTimer', id: 'patience', delay: patience })
+}
+
+/** Whether `name` is a member of the current exchange. */
+function isPartner({ exchange }: AveragingState, name: string): boolean {
+  return exchange?.members.some(g => g.name === name) ?? false
+}
+
+/** Reminds the missing peers of the round in which this trainer is waiting for them. */
+function remindPeers(state: AveragingState, effects: StrategyEffect[]): void {
+  const { exchange, round } = state
+  if (exchange === undefined) return
+  for (const { name, at } of exchange.members)
+    if (at === 'waiting' || at === 'named') sendAveragingMessage(name, { type: 'at', round }, effects)
+  exchange.reminderDelayMs = Math.min(2 * exchange.reminderDelayMs, MAX_REMINDER_MS, state.patience / 3)
+  effects.push({ type: 'setTimer', id: 'nudge', delay: exchange.reminderDelayMs })
+}
+
+/** Abandons the current exchange without using any of it. */
+function abortExchange(state: AveragingState, effects: StrategyEffect[]): void {
+  if (state.exchange === undefined) return
+  dropPeers(state, effects)
+  state.exchange = undefined
+  effects.push({ type: 'cancelTimer', id: 'patience' }, { type: 'cancelTimer', id: 'nudge' })
+}
+
+// --- Joining ---
+
+/** How long a joining trainer waits before it asks another peer. The first one may be joining too. */
+const JOIN_RETRY_MS = 200
+/** How often an unanswered `hello` is repeated. */
+const HELLO_INTERVAL_MS = 500
+
+const transferId = (attempt: number, donor: string, joiner: string) => `d${attempt}.${donor}>${joiner}`
+
+/** Asks a random neighbour for its parameters. */
+function requestParameters(state: AveragingState, env: Env, effects: StrategyEffect[]): void {
+  const { neighbours, donation } = state
+  if (donation !== undefined) effects.push({ type: 'cancel', id: donation.id })
+  state.donation = undefined
+  if (neighbours.length > 0) sendAveragingMessage(neighbours[env.random.int(neighbours.length)]!, { type: 'join', round: 0 }, effects)
+  effects.push({ type: 'setTimer', id: 'join', delay: JOIN_RETRY_MS })
+}
+
+/** Sends a copy of the parameters to a joining trainer. Only one is served at a time, and the others ask again. */
+function sendParameters(state: AveragingState, to: string, effects: StrategyEffect[]): void {
+  const { donation, self, size, round } = state
+  if (donation !== undefined && donation.peer !== to) return
+  if (donation !== undefined) effects.push({ type: 'cancel', id: donation.id })
+  const attempt = ++state.attempts
+  const id = transferId(attempt, self, to)
+  const copy = { arena: 'outgoing', offset: 2 * size, length: size } as const
+  effects.push({ type: 'copy', into: copy, from: { arena: 'parameters', offset: 0, length: size } }, { type: 'send', id, to, range: copy })
+  state.donation = { id, peer: to }
+  sendAveragingMessage(to, { type: 'welcome', round, attempt }, effects)
+}
+
+function onWelcome(state: AveragingState, from: string, message: AveragingMessage, effects: StrategyEffect[]): void {
+  const { donation } = state
+  if (state.phase !== 'joining' || (donation !== undefined && donation.peer !== from)) return
+  // If it was asked twice before its first answer arrived, the donor has restarted the transfer.
+  if (donation !== undefined) effects.push({ type: 'cancel', id: donation.id })
+  const id = transferId(message.attempt!, from, state.self)
+  state.round = message.round
+  state.donation = { id, peer: from }
+  effects.push({ type: 'receive', id, from, into: { arena: 'parameters', offset: 0, length: state.size } })
+  // A slow transfer is no reason to ask another peer.
+  effects.push({ type: 'cancelTimer', id: 'join' })
+}
+
+/** Handles a completed transfer. @returns whether it delivered this joining trainer's parameters */
+function onParametersReceived(state: AveragingState, id: string, effects: StrategyEffect[]): boolean {
+  if (state.phase !== 'joining' || state.donation?.id !== id) return false
+  state.donation = undefined
+  state.phase = 'training'
+  effects.push({ type: 'cancelTimer', id: 'join' }, ...(state.variant.begin?.(state.size) ?? []))
+  announceHello(state, effects)
+  return true
+}
+
+/** Sends `hello` to every neighbour that is not known to participate, and repeats it until they answer. */
+function announceHello(state: AveragingState, effects: StrategyEffect[]): void {
+  if (state.phase !== 'training' || state.over) return
+  const unheard = state.neighbours.filter(name => !state.participants.has(name))
+  for (const name of unheard) sendAveragingMessage(name, { type: 'hello', round: state.round }, effects)
+  if (unheard.length > 0) effects.push({ type: 'setTimer', id: 'greet', delay: HELLO_INTERVAL_MS })
+}
+
+/** Records that a peer participates, which also means that it no longer needs a copy of the parameters. */
+function addParticipant(state: AveragingState, from: string, { type, round }: AveragingMessage, effects: StrategyEffect[]): void {
+  if (state.participants.size < MAX_TRAINERS) state.participants.add(from)
+  const { donation } = state
+  if (state.phase !== 'training') return
+  if (donation?.peer === from) {
+    effects.push({ type: 'cancel', id: donation.id })
+    state.donation = undefined
+  }
+  if (type === 'hello') sendAveragingMessage(from, { type: 'taking', round }, effects)
 }

@@ -8,6 +8,7 @@ import {
   reductionOptionNames,
   sendsToAll
 } from '../../collectives/reduction.ts'
+import { rankedTrainers } from '../members.ts'
 import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect } from '../strategy.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
@@ -15,8 +16,6 @@ import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.t
 export interface AllreduceState {
   reduction: ReductionOptions
   generation: number
-  /** The number of steps applied on this rank. */
-  step: number
   /** Reduces the gradients of the current step. It is absent before the first group and after a freeze. */
   reducer?: Reducer | undefined
   /** The {@link interruptedRound} at the last freeze. */
@@ -68,7 +67,7 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
     if (backups > 0 && other !== undefined) {
       throw new InvalidParametersError(`option 'backup-workers' cannot be combined with '${other}'; choose one`)
     }
-    return { reduction, generation: -1, step: 0, interruptedRound: 0, applied: false, stages, backups }
+    return { reduction, generation: -1, interruptedRound: 0, applied: false, stages, backups }
   },
 
   stages: ({ stages }) => stages,
@@ -85,10 +84,8 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
     const effects: StrategyEffect[] = []
     const { reducer } = state
     if (state.backups > 0) {
-      if (event.type === 'group') {
-        checkRank(event.group)
-        state.backupRounds = backupRounds(state.backups, event.group, event.step, effects)
-      } else if (event.type === 'freeze') state.backupRounds = undefined
+      if (event.type === 'group') state.backupRounds = backupRounds(state.backups, event.group, event.step, effects)
+      else if (event.type === 'freeze') state.backupRounds = undefined
       else state.backupRounds?.step(event, effects)
       return effects
     }
@@ -97,13 +94,11 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
         begin(state, event.group, event.step, effects)
         break
       case 'gradients':
-        if (reducer === undefined || event.generation !== state.generation || event.step !== reducer.round() || reducer.ready()) break
-        reducer.contribute(effects, event.samples)
-        progress(state, reducer, effects)
-        break
       case 'ready':
         if (reducer === undefined || event.generation !== state.generation || event.step !== reducer.round() || reducer.ready()) break
-        reducer.contributeFrom?.(event.from, effects)
+        if (event.type === 'ready') reducer.contributeFrom?.(event.from, effects)
+        else reducer.contribute(effects, event.samples)
+        progress(state, reducer, effects)
         break
       case 'landed':
         if (reducer?.landed(event.id, effects)) progress(state, reducer, effects)
@@ -125,18 +120,9 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   restore: options => allreduce.create(options)
 }
 
-function checkRank({ self, rank, generation, members }: Group): void {
-  if (members[rank]?.trainer === self) return
-  throw new InvalidParametersError(
-    `trainer ${self} is not rank ${rank} of generation ${generation}; every trainer of a synchronous job must have a rank`
-  )
-}
-
 function begin(state: AllreduceState, group: Group, step: number, effects: StrategyEffect[]): void {
-  checkRank(group)
-  const trainers = group.members.map(m => m.trainer)
+  const trainers = rankedTrainers(group)
   state.generation = group.generation
-  state.step = step
   state.applied = false
   const init = { ...layoutOf(group), key: `a${group.generation}`, trainers, rank: group.rank, interruptedRound: state.interruptedRound }
   const inTail = { samples: (group.statistics ?? 0) + 1, counts: Math.max(0, group.tail - SAMPLE_COUNT) }
@@ -152,8 +138,7 @@ function layoutOf({ size, tail, statistics = 0, matrices = [] }: GroupLayout): R
 function progress(state: AllreduceState, reducer: Reducer, effects: StrategyEffect[]): void {
   if (!state.applied && reducer.hasResult()) {
     state.applied = true
-    state.step = reducer.round()
-    effects.push({ type: 'apply', step: state.step })
+    effects.push({ type: 'apply', step: reducer.round() })
   }
   // Peers may still be reading the gradients until they have acknowledged them.
   if (!reducer.over()) return

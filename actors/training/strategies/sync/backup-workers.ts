@@ -1,5 +1,6 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
+import { rankedTrainers } from '../members.ts'
 import type { ArenaSizes, Group, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
 import { decodeBackup, sendBackupMessage } from './backup-messages.ts'
 
@@ -39,7 +40,7 @@ export interface BackupRounds {
  */
 export function backupRounds(backups: number, group: Group, applied: number, effects: StrategyEffect[]): BackupRounds {
   const { rank, generation, size, tail } = group
-  const trainers = group.members.map(m => m.trainer)
+  const trainers = rankedTrainers(group)
   const world = trainers.length
   const length = size + tail
   if (length < world)

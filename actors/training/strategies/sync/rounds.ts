@@ -1,6 +1,7 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { interruptedRound, type Reducer, type ReducerLayout, type ReductionOptions } from '../../collectives/reducer.ts'
 import { createReducer, parseReductionOptions, reducerAllreduces, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
+import { rankedTrainers } from '../members.ts'
 import { checkOptionNames, integerOption } from '../options.ts'
 import type { ExchangeStrategy, Group, GroupLayout, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
 
@@ -85,17 +86,9 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
   const roundAfter = (state: RoundsState<O>, step: number) => Math.floor(step / state.h) + 1
 
   function begin(state: RoundsState<O>, group: Group, step: number, effects: StrategyEffect[]): void {
-    const trainers = group.members.map(m => m.trainer)
-    if (trainers[group.rank] !== group.self) {
-      throw new InvalidParametersError(`trainer ${group.self} is not rank ${group.rank} of generation ${group.generation}`)
-    }
-    Object.assign(state, {
-      generation: group.generation,
-      size: group.size,
-      optimizer: group.optimizer,
-      statistics: group.statistics ?? 0,
-      ranks: trainers.length
-    })
+    const trainers = rankedTrainers(group)
+    const { generation, size, optimizer, statistics = 0 } = group
+    Object.assign(state, { generation, size, optimizer, statistics, ranks: trainers.length })
     Object.assign(state, { step, committed: step, samples: 0, counts: group.counts ? [] : undefined, last: false })
     effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) })
     const layout = layoutOf(state, group)

@@ -1,12 +1,12 @@
 import t from 'tap'
 import { defaultSegmentSize } from '../../../../actors/training/collectives/channels.ts'
 import { algorithmNamed } from '../../../../actors/training/collectives/schedules.ts'
-import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
+import { strategies, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
 import { World } from './harness.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
-const allreduce = strategyNamed('allreduce')
+const allreduce = strategies.get('allreduce')!
 
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 

@@ -1,5 +1,5 @@
 import t from 'tap'
-import type { GossipState } from '../../../../actors/training/strategies/gossip/push-sum-state.ts'
+import type { GossipState } from '../../../../actors/training/strategies/gossip/push-sum.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
 import { type TestTrainer, World } from './harness.ts'

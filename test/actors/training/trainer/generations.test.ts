@@ -1,0 +1,59 @@
+// Single cases of the generation logic. The scenario `trainers-come-and-go` in test/simulation runs it under random faults.
+import t from 'tap'
+import type { GroupRecord } from '../../../../actors/jobs/records.ts'
+import { Generation, Generations } from '../../../../actors/training/trainer/generations-core.ts'
+
+function recordOf(generation: number, trainers = ['a', 'b']): GroupRecord {
+  return {
+    ...{ job: 'j', generation, algorithm: 'allreduce', founders: 2, voters: ['n'], forced: false, reason: '' },
+    members: trainers.map(trainer => ({ trainer, node: 'n', slot: trainer, endpoints: [] })),
+    resume: { step: 7, epoch: 0, position: 70, hash: 'agreed', from: ['a'] }
+  }
+}
+const replicaAt = (step: number) => ({ initialised: true, progress: { step, epoch: 0, position: 10 * step } })
+
+t.test('a trainer never enters a generation below its fence, even one that it had accepted before', async t => {
+  const generations = new Generations('b')
+  generations.accept(recordOf(1))
+  generations.freeze(3)
+  generations.accept(recordOf(2))
+  t.same([generations.enter(), generations.latest?.generation], [false, 1])
+  generations.accept(recordOf(3))
+  t.same([generations.enter(), generations.enter(), generations.freeze(3)], [true, false, false])
+  const third = generations.current!
+  generations.accept(recordOf(4, ['a']))
+  t.same([generations.enter(), third.signal.aborted, generations.current], [true, true, undefined])
+})
+
+t.test('a copy that is interrupted or has the wrong hash is not reported as a state', async t => {
+  for (const outcome of ['frozen', 'other', 'agreed']) {
+    const generation = new Generation(recordOf(2), 'b')
+    const replica = replicaAt(6)
+    const tasks = generation.acquireState(replica)
+    t.same(tasks.next().value, { type: 'fetch', donor: 'a' })
+    if (outcome === 'frozen') {
+      generation.end()
+      t.throws(() => tasks.next(), { name: 'AbortedError' })
+    } else {
+      t.same(tasks.next().value, { type: 'hash' })
+      if (outcome === 'other') t.throws(() => tasks.next(outcome), /has hash other, but the group agreed on agreed/)
+      else t.same([tasks.next(outcome).done, replica], [true, replicaAt(7)])
+    }
+    t.equal(replica.initialised, outcome === 'agreed', outcome)
+  }
+})
+
+t.test('a trainer whose node did not vote keeps its state if the hash matches', async t => {
+  const tasks = new Generation(recordOf(2), 'b').acquireState(replicaAt(7))
+  t.same([tasks.next().value, tasks.next('agreed').done], [{ type: 'hash' }, true])
+})
+
+t.test('the starting state is sent once to each member that asks, as soon as it is there', async t => {
+  const generation = new Generation(recordOf(2, ['a', 'b', 'c', 'd']), 'a')
+  const sent: string[] = []
+  generation.stateRequested('b', 2)
+  generation.shareState(to => sent.push(to))
+  for (const from of ['b', 'c', 'c', 'stranger']) generation.stateRequested(from, 2)
+  generation.stateRequested('d', 3)
+  t.same(sent, ['b', 'c'])
+})
