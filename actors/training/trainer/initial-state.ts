@@ -33,7 +33,8 @@ export class InitialState {
       const { saved } = this
       if (saved === undefined) return await run.fromSeed()
       // The divergence limit derives from the first loss, which resuming on the same data must not raise.
-      if (saved.data === run.job.fingerprint.digest) run.initialLoss = saved.initialLoss ?? run.initialLoss
+      const sameData = saved.data === run.job.fingerprint.digest || (saved.data !== undefined && (await run.dataset.matches(saved.data)))
+      if (sameData) run.initialLoss = saved.initialLoss ?? run.initialLoss
       const sameStrategy = saved.strategy.name === run.job.spec.strategy
       await restoreCheckpoint(run, saved.state, saved.progress, sameStrategy, signal).catch(error => this.failJobIfInvalid(error))
     } finally {

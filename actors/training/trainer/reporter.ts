@@ -69,6 +69,7 @@ export class Reporter {
     this.#logger = logger
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
+    run.batches.onWarning = message => this.warn(message)
   }
 
   /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */

@@ -12,7 +12,7 @@ import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
-import { PREFETCHED_BATCHES, type SessionInit } from './session.ts'
+import type { SessionInit } from './session.ts'
 import { BoundaryTasks, type Due } from './step-boundaries.ts'
 import { StrategyExecutor, type TrainingLoop } from './strategy-executor.ts'
 
@@ -334,9 +334,10 @@ export class AsynchronousSession implements TrainingLoop {
 
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
-    const { spec } = this.#init.run.job
+    const { job, batches } = this.#init.run
+    const { spec } = job
     const size = samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
-    const starts = Array.from({ length: 1 + PREFETCHED_BATCHES }, (_, i) => next + i * size)
+    const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }
 

@@ -16,6 +16,3 @@ export interface SessionInit {
   random: Rng
   logger: Logger
 }
-
-/** A loop asks the data loader to prefetch this many batches. */
-export const PREFETCHED_BATCHES = 4

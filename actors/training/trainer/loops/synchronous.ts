@@ -12,7 +12,7 @@ import { CommittedState } from './committed-state.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { RoundCountsProbe } from './round-counts.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
-import { PREFETCHED_BATCHES, type SessionInit } from './session.ts'
+import type { SessionInit } from './session.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { dueAt, evaluatedEpoch } from './step-boundaries.ts'
 import { StepTimes } from './step-times.ts'
@@ -145,7 +145,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
       const computing = run.compute(batch, from => executor.event({ type: 'ready', ...step, from }), signal)
-      run.batches.prefetch(this.#slices.following(progress, PREFETCHED_BATCHES).filter(({ epoch }) => epoch < run.job.spec.epochs))
+      run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
       const { denominator, computeMs } = await computing
       this.#times.computeFinished()
       this.#computed = { trained: count, computeMs }
