@@ -15,6 +15,18 @@
  * console.log(await mesh.at(Counter, 'a').call('add', 2))
  * await mesh.close()
  */
+
+export type {
+  AnyJobRecord,
+  CommonSpec,
+  JobKind,
+  JobOutline,
+  Submission,
+  WorkerCalls,
+  WorkerInit,
+  WorkerNotice
+} from './actors/jobs/index.ts'
+export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './actors/jobs/index.ts'
 export {
   type ActorContext,
   type ActorType,
@@ -50,9 +62,10 @@ export type {
   EngineArenas,
   EngineContext,
   EngineDefinition,
+  Optimizer,
   Outcome,
   TensorLayout
-} from './actors/training/engines/engine.ts'
+} from './actors/training/index.ts'
 export {
   type EmbeddedNode,
   type JobEvent,
@@ -69,7 +82,6 @@ export {
   strategies,
   version
 } from './actors/training/index.ts'
-export type { Optimizer } from './actors/training/optimizers/index.ts'
 export * from './common/errors.ts'
 export type { Logger } from './common/index.ts'
 export {
