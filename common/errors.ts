@@ -10,6 +10,8 @@ export interface GradmeshErrorOptions extends ErrorOptions {
 export class GradmeshError extends Error {
   static override name = 'GradmeshError'
   override name = 'GradmeshError'
+  /** The default of `retryable` for errors of this class. */
+  protected static retryable = false
   /** The same call may succeed later. */
   readonly retryable: boolean
   /** The receiver refused because it is full. */
@@ -19,7 +21,7 @@ export class GradmeshError extends Error {
 
   constructor(message: string, options: GradmeshErrorOptions = {}) {
     super(message, options)
-    this.retryable = options.retryable ?? false
+    this.retryable = options.retryable ?? new.target.retryable
   }
 }
 
@@ -41,18 +43,14 @@ export class MalformedError extends GradmeshError {
 export class UnreachableError extends GradmeshError {
   static override name = 'UnreachableError'
   override name = 'UnreachableError'
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /** The request did not reach its receiver. Nothing was executed. */
 export class NotDeliveredError extends GradmeshError {
   static override name = 'NotDeliveredError'
   override name = 'NotDeliveredError'
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /** The request was sent and no reply came: it may or may not have been executed. */
@@ -66,9 +64,7 @@ export class OverloadedError extends GradmeshError {
   static override name = 'OverloadedError'
   override name = 'OverloadedError'
   override readonly overloaded = true
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /** The sender belongs to an older generation or epoch. It must stop and learn the current one. */
@@ -108,18 +104,14 @@ export class TooLargeError extends GradmeshError {
 export class DeadlineError extends GradmeshError {
   static override name = 'DeadlineError'
   override name = 'DeadlineError'
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /** A majority of a group's voters did not respond. Nothing was decided. */
 export class NoQuorumError extends GradmeshError {
   static override name = 'NoQuorumError'
   override name = 'NoQuorumError'
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /** The caller's signal was aborted. */
@@ -132,9 +124,7 @@ export class AbortedError extends GradmeshError {
 export class CrashedError extends GradmeshError {
   static override name = 'CrashedError'
   override name = 'CrashedError'
-  constructor(message: string, options: GradmeshErrorOptions = {}) {
-    super(message, { retryable: true, ...options })
-  }
+  protected static override retryable = true
 }
 
 /**

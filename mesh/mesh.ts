@@ -167,7 +167,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         send: (peer, bytes) => blackHoles.allows(peer) && send(MEMBERSHIP_PROTOCOL)(peer, bytes),
         reconnect: (peer, addresses) => connections.offer(peer, addresses),
         sign: bytes => identity.sign(bytes),
-        verify: (peer, bytes, signature) => verifySignature(peer, bytes, signature)
+        verify: verifySignature
       }
     })
     let ownAddresses = new Set(announced(host))

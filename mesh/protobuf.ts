@@ -1,10 +1,11 @@
 import { type DecodeOptions, decodeMessage, encodeMessage, message, type Reader, type Writer } from 'protons-runtime'
+import type { Uint8ArrayList } from 'uint8arraylist'
 
 /** The codec of one Protocol Buffers message. */
 export interface ProtobufMessage<T> {
   encode(value: Partial<T>): Uint8Array<ArrayBuffer>
   /** @throws if the bytes are malformed, or a repeated field exceeds its limit in `options` */
-  decode(bytes: Uint8Array, options?: DecodeOptions<T>): T
+  decode(bytes: Uint8Array | Uint8ArrayList, options?: DecodeOptions<T>): T
   /** Writes the message, with its length, as a field of another message. */
   write(value: Partial<T>, writer: Writer): void
   /** Reads the message as a field of `length` bytes of another message. */

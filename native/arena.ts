@@ -44,14 +44,13 @@ export interface Arena {
 export const arenasAvailable: boolean = coreModule !== undefined
 
 /**
- * Allocates at least `bytes` of shared memory.
+ * Allocates at least `bytes` of shared memory. It uses reserved huge pages if there are enough, and requests transparent ones otherwise.
  *
- * @param options.hugePages - use reserved huge pages if there are enough. Transparent huge pages are always requested. @default true
  * @throws InvalidParametersError if the size is invalid
  * @throws TooLargeError if there is not enough memory
  * @throws GradmeshError if the addon is unavailable
  */
-export function createArena(bytes: number, options: { hugePages?: boolean } = {}): Arena {
+export function createArena(bytes: number): Arena {
   if (!(Number.isSafeInteger(bytes) && bytes >= 1 && bytes <= MAX_BYTES)) {
     throw new InvalidParametersError(`an arena must have 1 to ${MAX_BYTES} bytes, not ${bytes}`)
   }
@@ -64,10 +63,7 @@ export function createArena(bytes: number, options: { hugePages?: boolean } = {}
     )
   }
   const id = randomBytes(16).toString('hex')
-  return wrap(
-    id,
-    mapped(GradmeshError, core => core.createArena(bytes, id, options.hugePages ?? true))
-  )
+  return mapArena(id, GradmeshError, core => core.createArena(bytes, id, true))
 }
 
 /**
@@ -89,10 +85,7 @@ export function openArena(shared: SharedArena): Arena {
     throw new InvalidParametersError('arenas of other processes can be opened on Linux only')
   }
   const path = `/proc/${pid === process.pid ? 'self' : pid}/fd/${descriptor}`
-  return wrap(
-    id,
-    mapped(NotFoundError, core => core.openArena(path, bytes, id))
-  )
+  return mapArena(id, NotFoundError, core => core.openArena(path, bytes, id))
 }
 
 const known = new WeakMap<ArrayBufferLike, Arena>()
@@ -107,10 +100,10 @@ export function liveMappings(): number {
   return coreModule?.liveMappings() ?? 0
 }
 
-function mapped(Refusal: typeof GradmeshError, map: (core: NonNullable<typeof coreModule>) => MappedArena): MappedArena {
+function mapArena(id: string, Refusal: typeof GradmeshError, map: (core: NonNullable<typeof coreModule>) => MappedArena): Arena {
   if (coreModule === undefined) throw new GradmeshError(`arenas require the native addon: ${nativeReport().problem}`)
   try {
-    return map(coreModule)
+    return wrap(id, map(coreModule))
   } catch (error) {
     throw new Refusal((error as Error).message)
   }

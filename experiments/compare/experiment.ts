@@ -7,35 +7,6 @@ import { checkBackupWorkers, parseDelay, parseNetwork, strategyNamed } from '../
 import { presets } from './presets.ts'
 import type { Churn, Experiment, ExperimentSettings, Target, Variant } from './types.ts'
 
-/** The keys of an experiment file. {@link Experiment} and docs/compare.md describe them. */
-const experimentKeys: readonly (keyof Experiment)[] = [
-  'name',
-  'title',
-  'question',
-  'mode',
-  'model',
-  'data',
-  'trainers',
-  'batch',
-  'samples',
-  'strategies',
-  'delays',
-  'seeds',
-  'lr',
-  'optimizer',
-  'tune',
-  'grid',
-  'tuneSeeds',
-  'network',
-  'links',
-  'computeMs',
-  'arithmetic',
-  'churn',
-  'target',
-  'evaluations',
-  'testSamples'
-]
-
 const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'lr', 'optimizer']
 
 /** The value of each setting that neither the file nor a flag specifies. */
@@ -62,6 +33,9 @@ const experimentDefaults = {
   target: { accuracy: 0.8 },
   evaluations: 30
 } as const
+
+/** The keys of an experiment file. {@link Experiment} and docs/compare.md describe them. */
+const experimentKeys = ['strategies', ...Object.keys(experimentDefaults), 'links', 'arithmetic', 'churn', 'testSamples']
 
 /**
  * Reads an experiment from a YAML file or a preset, applies the overrides, and fills in the defaults.

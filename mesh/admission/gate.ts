@@ -1,5 +1,5 @@
 import type { Connection, ConnectionGater, Libp2p, MultiaddrConnection, StreamMiddleware } from '@libp2p/interface'
-import { AdmissionError, type Logger, UnreachableError } from '../../common/index.ts'
+import { AdmissionError, type Logger, orAborted, UnreachableError } from '../../common/index.ts'
 import type { Authority } from './authority.ts'
 import type { CertificateChain } from './certificate.ts'
 import { ADMISSION_PROTOCOL, type Admitted, answerAdmission, requestAdmission } from './exchange.ts'
@@ -102,7 +102,7 @@ export class AdmissionGate {
       }
       const peer = connection.remotePeer.toString()
       await this.#run(connection, state, async signal => {
-        await raceSignal(this.#hold, signal)
+        if (this.#hold !== undefined) await orAborted(this.#hold, 'waiting for this node to start', signal)
         return await answerAdmission(stream, peer, this.#authority, chain => this.#accept(connection, state, chain), signal)
       })
     }
@@ -215,12 +215,4 @@ export class AdmissionGate {
       await connection.close().catch(() => connection.abort(refusal))
     }
   }
-}
-
-/** Waits for `promise`, at most until `signal` is aborted. */
-async function raceSignal(promise: Promise<unknown> | undefined, signal: AbortSignal): Promise<void> {
-  if (promise === undefined) return
-  const { promise: aborted, reject } = Promise.withResolvers<never>()
-  signal.addEventListener('abort', () => reject(signal.reason), { once: true })
-  await Promise.race([promise, aborted])
 }

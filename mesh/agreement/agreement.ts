@@ -7,6 +7,7 @@ import {
   type Logger,
   NoQuorumError,
   OverloadedError,
+  oneAtATime,
   silentLogger,
   Timers,
   TooLargeError
@@ -26,7 +27,7 @@ interface Call {
   reject(error: unknown): void
 }
 
-/** Decides one value per key by running the Paxos state machine and executing its effects. index.ts explains the protocol. */
+/** Decides one value per key by running the Paxos state machine and executing its effects. docs/consensus.md explains the protocol. */
 export class Agreement {
   readonly self: string
   readonly #ports: AgreementPorts
@@ -41,8 +42,6 @@ export class Agreement {
   /** Keys whose last write failed. */
   readonly #unwritten = new Set<string>()
   readonly #calls = new Map<string, Call>()
-  /** The event in progress, followed by those that arrived in the meantime. */
-  readonly #events: AgreementEvent[] = []
   #nextCall = 1
   #stopped = false
 
@@ -176,63 +175,39 @@ export class Agreement {
     await Promise.allSettled(this.#writes.values())
   }
 
-  #call(
+  async #call(
     key: string,
     signal: AbortSignal | undefined,
     options: ProposeOptions | undefined,
     event: (id: string) => AgreementEvent
   ): Promise<Outcome> {
     const aborted = () => new AbortedError(`register '${key}': the caller's signal was aborted`)
-    if (this.#stopped || signal?.aborted === true) return Promise.reject(aborted())
+    if (this.#stopped || signal?.aborted === true) throw aborted()
     if (this.#calls.size >= MAX_PROPOSALS) {
-      return Promise.reject(
-        new OverloadedError(`register '${key}': ${MAX_PROPOSALS} proposals and queries are already running; try again later`)
-      )
+      throw new OverloadedError(`register '${key}': ${MAX_PROPOSALS} proposals and queries are already running; try again later`)
     }
     const id = `call-${this.#nextCall++}`
-    return new Promise<Outcome>((resolve, reject) => {
-      const onAbort = () => this.#abandon(id, aborted())
-      const ended = () => signal?.removeEventListener('abort', onAbort)
-      signal?.addEventListener('abort', onAbort, { once: true })
-      this.#calls.set(id, {
-        key,
-        ...(options === undefined ? {} : { options }),
-        resolve: outcome => {
-          ended()
-          resolve(outcome)
-        },
-        reject: error => {
-          ended()
-          reject(error)
-        }
-      })
-      this.#step(event(id))
-    })
+    const { promise, resolve, reject } = Promise.withResolvers<Outcome>()
+    const onAbort = () => this.#abandon(id, aborted())
+    signal?.addEventListener('abort', onAbort, { once: true })
+    this.#calls.set(id, { key, options, resolve, reject })
+    this.#step(event(id))
+    return await promise.finally(() => signal?.removeEventListener('abort', onAbort))
   }
 
   #abandon(id: string, error: unknown): void {
-    const call = this.#calls.get(id)
+    const call = this.#take(id)
     if (call === undefined) return
-    this.#calls.delete(id)
     this.#step({ type: 'abort', id })
     call.reject(error)
   }
 
   /** Runs an event. If a listener calls back into this object, the new event is queued until the current one has finished. */
-  #step(event: AgreementEvent): void {
+  readonly #step = oneAtATime<AgreementEvent>(event => {
     if (this.#stopped) return
-    this.#events.push(event)
-    if (this.#events.length > 1) return
     const { clock, random } = this.#ports
-    try {
-      for (let next = this.#events[0]; next !== undefined; next = this.#events[0]) {
-        for (const effect of agreementStep(this.#state, next, { now: clock.now(), random })) this.#execute(effect)
-        this.#events.shift()
-      }
-    } finally {
-      this.#events.length = 0
-    }
-  }
+    for (const effect of agreementStep(this.#state, event, { now: clock.now(), random })) this.#execute(effect)
+  })
 
   #execute(effect: AgreementEffect): void {
     switch (effect.type) {

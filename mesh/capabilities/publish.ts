@@ -14,7 +14,6 @@ const REFRESH_INTERVAL_MS = 40_000
 /** The capabilities of all members, including this node. */
 export interface CapabilityBoard {
   get(peer: string): Capabilities | undefined
-  all(): Capabilities[]
   /** Updates the capabilities that this node publishes. */
   publish(update: Partial<Omit<Capabilities, 'peer'>>): void
   /** @returns a function that unsubscribes */
@@ -62,7 +61,6 @@ export function createCapabilityBoard(init: { records: Records; own: Capabilitie
       const record = records.get(CAPABILITIES, peer)
       return record === undefined ? undefined : read(record)
     },
-    all: () => records.list(CAPABILITIES).flatMap(record => read(record) ?? []),
     publish(update) {
       own = { ...own, ...update, peer: own.peer }
       publish()

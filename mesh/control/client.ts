@@ -2,7 +2,8 @@ import type { Stream } from '@libp2p/interface'
 import { AbortedError, DeadlineError, deadlines, NotDeliveredError, OutcomeUnknownError, OverloadedError } from '../../common/index.ts'
 import { Channel } from './channel.ts'
 import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES } from './limits.ts'
-import { cancelFrame, decodeFrame, errorOf, requestFrame } from './messages.ts'
+import { cancelFrame, errorOf, requestFrame } from './messages.ts'
+import { Frame } from './pb/control.ts'
 import type { RequestOptions } from './types.ts'
 
 interface Pending {
@@ -96,7 +97,7 @@ export class RequestLink {
   }
 
   #receive(bytes: Uint8Array): void {
-    const { id, reply, failure } = decodeFrame(bytes)
+    const { id, reply, failure } = Frame.decode(bytes)
     // A reply to a cancelled request is ignored.
     if (reply !== undefined) this.#take(id)?.resolve(reply)
     else if (failure !== undefined) this.#take(id)?.reject(errorOf(failure))

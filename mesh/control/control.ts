@@ -9,7 +9,6 @@ import {
   silentLogger,
   UnreachableError
 } from '../../common/index.ts'
-import type { Role } from '../admission/index.ts'
 import type { Host, Remote } from '../host.ts'
 import { RequestLink } from './client.ts'
 import { DEFAULT_DEADLINE_MS, MAX_STREAMS_PER_PROTOCOL } from './limits.ts'
@@ -27,8 +26,6 @@ export interface ControlInit {
   host: Host
   /** Returns the addresses at which to dial a member. Without it, requests can only go to connected peers. */
   addresses?: (peer: string) => string[]
-  /** The roles that may send requests. @default ['node'] */
-  roles?: Role[]
   logger?: Logger
 }
 
@@ -58,7 +55,6 @@ async function settled<T>(promise: Promise<T>, what: string, deadline: number, s
 export async function createControl(init: ControlInit): Promise<Control> {
   const { host } = init
   const log = (init.logger ?? silentLogger).child('control')
-  const roles = init.roles ?? ['node']
   const requests = new Registry<RequestHandler>()
   const streams = new Registry<StreamHandler>()
   const notices = new Registry<NotifyHandler>()
@@ -69,7 +65,7 @@ export async function createControl(init: ControlInit): Promise<Control> {
   const stopping = new AbortController()
 
   const isAllowed = (stream: { abort(error: Error): void }, remote: Remote): boolean => {
-    if (roles.includes(remote.certificate.leaf.role)) return true
+    if (remote.certificate.leaf.role === 'node') return true
     stream.abort(new AdmissionError(`a ${remote.certificate.leaf.role} may not send requests to this process`))
     return false
   }

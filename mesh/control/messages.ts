@@ -31,11 +31,6 @@ export function failureFrame(id: number, error: unknown): Uint8Array {
   return Frame.encode({ id, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
 }
 
-/** @throws if the bytes are not a valid frame */
-export function decodeFrame(bytes: Uint8Array): Frame {
-  return Frame.decode(bytes)
-}
-
 /** The error that a peer reported. */
 export function errorOf(failure: Failure): GradmeshError {
   return fromWireError({ name: failure.name, message: failure.message.slice(0, MAX_ERROR_LENGTH), retryable: failure.retryable })

@@ -2,8 +2,8 @@ import type { Stream } from '@libp2p/interface'
 import { type Logger, MAX_CONTROL_MESSAGE, MalformedError, OverloadedError, TooLargeError, UnreachableError } from '../../common/index.ts'
 import { Channel } from './channel.ts'
 import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES, MAX_UNREAD_REPLY_BYTES } from './limits.ts'
-import { decodeFrame, failureFrame, replyFrame } from './messages.ts'
-import type { Request } from './pb/control.ts'
+import { failureFrame, replyFrame } from './messages.ts'
+import { Frame, type Request } from './pb/control.ts'
 import type { Registry } from './registry.ts'
 import type { RequestContext, RequestHandler } from './types.ts'
 
@@ -42,7 +42,7 @@ export function serveRequests(stream: Stream, from: string, handlers: Registry<R
     maxFrame: MAX_FRAME_BYTES,
     maxQueue: MAX_UNREAD_REPLY_BYTES,
     onFrame(frame) {
-      const { id, request, cancel } = decodeFrame(frame)
+      const { id, request, cancel } = Frame.decode(frame)
       if (request !== undefined) accept(id, request)
       else if (cancel !== undefined) running.get(id)?.abort()
       else throw new MalformedError(`${from} sent a frame that is not a request`)

@@ -10,7 +10,8 @@ import {
 } from '../../common/index.ts'
 import { Channel } from './channel.ts'
 import { MAX_FRAME_BYTES, MAX_STREAMS_PER_PROTOCOL, STREAM_BUFFER_BYTES } from './limits.ts'
-import { decodeFrame, endFrame, errorOf, failureFrame, itemFrame, requestFrame } from './messages.ts'
+import { endFrame, errorOf, failureFrame, itemFrame, requestFrame } from './messages.ts'
+import { Frame } from './pb/control.ts'
 import type { Registry } from './registry.ts'
 import { checkSize } from './server.ts'
 import type { RequestContext, StreamHandler } from './types.ts'
@@ -38,7 +39,7 @@ export async function* readStream(
     // The only message that this side sends is the request.
     maxQueue: MAX_FRAME_BYTES,
     onFrame(frame) {
-      const { item, end, failure: failed } = decodeFrame(frame)
+      const { item, end, failure: failed } = Frame.decode(frame)
       if (item !== undefined) {
         items.push(item)
         waiting += item.byteLength + 1
@@ -104,7 +105,7 @@ export function serveStream(
     maxFrame: MAX_FRAME_BYTES,
     maxQueue: 2 * MAX_FRAME_BYTES,
     onFrame(frame) {
-      const { request } = decodeFrame(frame)
+      const { request } = Frame.decode(frame)
       if (request === undefined || asked) throw new MalformedError(`${from} sent an unexpected frame instead of a single request`)
       asked = true
       void run(request.protocol, request.payload, request.deadline || Number.POSITIVE_INFINITY)

@@ -1,4 +1,4 @@
-import { type Clock, InvalidParametersError, type Logger, type Rng, silentLogger } from '../../common/index.ts'
+import { type Clock, InvalidParametersError, type Logger, oneAtATime, type Rng, silentLogger } from '../../common/index.ts'
 import { decodeMembership, encodeMembership } from './codec.ts'
 import { membershipStep } from './core.ts'
 import { MAX_ADDRESS_BYTES, MAX_ADDRESSES, type MemberRecord, type MemberState } from './record.ts'
@@ -69,8 +69,8 @@ export class Membership {
   readonly #listeners = new Set<(change: MemberChange) => void>()
   #cancelWake: () => void = () => {}
   #verifying = 0
-  /** The event in progress, followed by those that arrived in the meantime. */
-  readonly #events: MembershipEvent[] = []
+  /** Runs an event. If a listener calls back into this object, the new event is queued until the current one has finished. */
+  readonly #step = oneAtATime<MembershipEvent>(event => this.#execute(event))
 
   constructor(options: MembershipOptions) {
     this.self = options.self
@@ -172,20 +172,6 @@ export class Membership {
   onChange(listener: (change: MemberChange) => void): () => void {
     this.#listeners.add(listener)
     return () => this.#listeners.delete(listener)
-  }
-
-  /** Runs an event. If a listener calls back into this object, the new event is queued until the current one has finished. */
-  #step(event: MembershipEvent): void {
-    this.#events.push(event)
-    if (this.#events.length > 1) return
-    try {
-      for (let next = this.#events[0]; next !== undefined; next = this.#events[0]) {
-        this.#execute(next)
-        this.#events.shift()
-      }
-    } finally {
-      this.#events.length = 0
-    }
   }
 
   #execute(event: MembershipEvent): void {

@@ -62,17 +62,8 @@ export function verifyRecord(wire: Wire, authority: Authority, now: number, know
   }
   const { kind, key, author, sequence, expiry } = wire
   // A view would keep the whole received frame in memory.
-  const own = (bytes: Uint8Array) => bytes.slice()
-  return {
-    kind,
-    key,
-    author,
-    sequence,
-    expiry,
-    payload: own(wire.payload),
-    signature: own(wire.signature),
-    certificate: own(wire.certificate)
-  }
+  const [payload, signature, certificate] = [wire.payload, wire.signature, wire.certificate].map(bytes => bytes.slice())
+  return { kind, key, author, sequence, expiry, payload, signature, certificate }
 }
 
 /** Returns the message in which a record is sent and stored. */

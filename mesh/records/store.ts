@@ -34,8 +34,8 @@ export class RecordStore {
 
   define(kind: string, rule: KindRule): void {
     this.#rules.set(kind, rule)
-    for (const [id, record] of this.#records) {
-      if (record.kind === kind && rule.owner === 'self' && record.author !== record.key) this.#remove(id, record)
+    for (const record of this.#records.values()) {
+      if (record.kind === kind && rule.owner === 'self' && record.author !== record.key) this.remove(record)
     }
   }
 
@@ -102,12 +102,13 @@ export class RecordStore {
   /** Removes and returns the records that expired at least `after` ms ago. */
   forget(now: number, after = EXPIRED_RETENTION_MS): SignedRecord[] {
     const old = Array.from(this.#records.values()).filter(record => record.expiry + after <= now)
-    for (const record of old) this.#remove(idOf(record.kind, record.key), record)
+    for (const record of old) this.remove(record)
     return old
   }
 
   remove(record: SignedRecord): void {
-    this.#remove(idOf(record.kind, record.key), record)
+    this.#records.delete(idOf(record.kind, record.key))
+    this.#bytes -= sizeOf(record)
   }
 
   /** Removes and returns the records of `author`. */
@@ -135,11 +136,6 @@ export class RecordStore {
 
   #isFull(added: boolean, size: number, room: number): boolean {
     return (added && this.#records.size >= room * this.#most) || this.#bytes + size > room * MAX_TOTAL_BYTES
-  }
-
-  #remove(id: string, record: SignedRecord): void {
-    this.#records.delete(id)
-    this.#bytes -= sizeOf(record)
   }
 }
 

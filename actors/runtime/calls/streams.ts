@@ -1,3 +1,4 @@
+import { setTimeout as delay } from 'node:timers/promises'
 import {
   AbortedError,
   abortable,
@@ -266,13 +267,6 @@ async function* decoded(items: AsyncIterable<Uint8Array>, what: string): AsyncGe
 
 /** Resolves after `ms`, or as soon as `signal` is aborted. */
 async function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  await new Promise<void>(resolve => {
-    const timer = setTimeout(done, ms)
-    function done() {
-      clearTimeout(timer)
-      signal.removeEventListener('abort', done)
-      resolve()
-    }
-    signal.addEventListener('abort', done, { once: true })
-  })
+  // The only error is the abort, which the callers check for themselves.
+  await delay(ms, undefined, { signal }).catch(() => {})
 }

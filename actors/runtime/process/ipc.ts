@@ -97,38 +97,31 @@ export class IpcPeer {
     else if (message.type === 'failed') this.#take(message.id)?.reject(fromWireError(message.error))
   }
 
-  call(to: CallTarget, method: string, argument: unknown, from: string, options: CallOptions = {}, origin?: Origin): Promise<any> {
-    if (this.#closed !== undefined) return Promise.reject(this.#closed)
+  async call(to: CallTarget, method: string, argument: unknown, from: string, options: CallOptions = {}, origin?: Origin): Promise<any> {
+    if (this.#closed !== undefined) throw this.#closed
     const id = ++this.#sequence
     const deadline = options.deadline ?? DEFAULT_DEADLINE
-    return new Promise((resolve, reject) => {
-      const giveUp = (error: Error) => {
-        if (this.#take(id) === undefined) return
-        this.send({ type: 'cancel', id })
-        finish()
-        reject(error)
-      }
-      const abort = () => giveUp(new AbortedError(`the call of ${method} was aborted`))
-      const late = () => giveUp(new DeadlineError(`${to.actor}/${to.key}.${method} did not answer within ${deadline} ms`))
-      const timer = Number.isFinite(deadline) ? setTimeout(late, deadline) : undefined
-      const finish = () => {
-        clearTimeout(timer)
-        options.signal?.removeEventListener('abort', abort)
-      }
-      this.#pending.set(id, {
-        resolve: value => {
-          finish()
-          resolve(value)
-        },
-        reject: error => {
-          finish()
-          reject(error)
-        }
-      })
-      if (options.signal?.aborted) return abort()
-      options.signal?.addEventListener('abort', abort, { once: true })
-      this.send({ type: 'call', id, to, method, argument, from, deadline, ...(origin === undefined ? {} : { origin }) })
-    })
+    const { signal } = options
+    const { promise, resolve, reject } = Promise.withResolvers<unknown>()
+    const giveUp = (error: Error) => {
+      if (this.#take(id) === undefined) return
+      this.send({ type: 'cancel', id })
+      reject(error)
+    }
+    const abort = () => giveUp(new AbortedError(`the call of ${method} was aborted`))
+    const late = () => giveUp(new DeadlineError(`${to.actor}/${to.key}.${method} did not answer within ${deadline} ms`))
+    const timer = Number.isFinite(deadline) ? setTimeout(late, deadline) : undefined
+    this.#pending.set(id, { resolve, reject })
+    signal?.addEventListener('abort', abort, { once: true })
+    try {
+      if (signal?.aborted) abort()
+      else this.send({ type: 'call', id, to, method, argument, from, deadline, ...(origin === undefined ? {} : { origin }) })
+      return await promise
+    } finally {
+      this.#pending.delete(id)
+      clearTimeout(timer)
+      signal?.removeEventListener('abort', abort)
+    }
   }
 
   /** Call this when the other process has exited. Calls in flight fail with OutcomeUnknownError, because they may have been executed. */

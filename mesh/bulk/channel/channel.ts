@@ -10,7 +10,6 @@ export interface BulkStatistics {
   transfersSent: number
   /** Transfers that were received completely. */
   transfersReceived: number
-  messagesSent: number
   messagesReceived: number
   /** Bytes of transfers that have been received, including those of incomplete transfers. */
   payloadBytesReceived: number

@@ -157,6 +157,15 @@ export class FrameParser {
 
   /** @throws MalformedError if the bytes are not valid frames, and anything that the sink throws */
   push(piece: Uint8Array): void {
+    try {
+      this.#parse(piece)
+    } catch (error) {
+      this.stop()
+      throw error
+    }
+  }
+
+  #parse(piece: Uint8Array): void {
     let at = 0
     while (at < piece.length && !this.#stopped) {
       if (this.#headerBytes < HEADER_BYTES) {
@@ -164,25 +173,16 @@ export class FrameParser {
         this.#header.set(piece.subarray(at, at + taken), this.#headerBytes)
         this.#headerBytes += taken
         at += taken
-        if (this.#headerBytes === HEADER_BYTES) this.#guard(() => this.#begin())
+        if (this.#headerBytes === HEADER_BYTES) this.#begin()
       } else {
         const taken = Math.min(this.#remaining, piece.length - at)
         const part = piece.subarray(at, at + taken)
         at += taken
-        if (this.#isChunk) this.#guard(() => this.#sink.chunkBytes(part))
+        if (this.#isChunk) this.#sink.chunkBytes(part)
         else this.#body.set(part, this.#body.length - this.#remaining)
         this.#remaining -= taken
-        if (this.#remaining === 0 && !this.#stopped) this.#guard(() => this.#end())
+        if (this.#remaining === 0 && !this.#stopped) this.#end()
       }
-    }
-  }
-
-  #guard(action: () => void): void {
-    try {
-      action()
-    } catch (error) {
-      this.stop()
-      throw error
     }
   }
 

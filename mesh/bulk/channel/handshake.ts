@@ -16,17 +16,12 @@ export function handshakeSink(peer: string, events: HandshakeEvents): WireSink {
   let handshakeSeen = false
   return {
     frame(type, handle, value) {
-      const event =
-        type === FrameType.hello && events.hello
-          ? () => events.hello?.(value)
-          : type === FrameType.accept && events.accept
-            ? () => events.accept?.(value)
-            : type === FrameType.refuse && events.refuse
-              ? () => events.refuse?.(handle)
-              : undefined
-      if (!event || handshakeSeen) throw unexpected()
+      if (handshakeSeen) throw unexpected()
       handshakeSeen = true
-      event()
+      if (type === FrameType.hello && events.hello) events.hello(value)
+      else if (type === FrameType.accept && events.accept) events.accept(value)
+      else if (type === FrameType.refuse && events.refuse) events.refuse(handle)
+      else throw unexpected()
     },
     chunkStart() {
       throw unexpected()

@@ -30,7 +30,6 @@ export interface Dialer {
 }
 
 interface Dial {
-  readonly attempt: number
   readonly controller: AbortController
   readonly waiters: Set<{ resolve(channel: BulkChannel): void; reject(error: Error): void }>
   /** Whether this dial has given way to the peer's dial, which this side now waits for. */
@@ -73,27 +72,17 @@ export class Link {
   connect(candidates: string[], signal?: AbortSignal): Promise<BulkChannel> {
     if (this.channel) return Promise.resolve(this.channel)
     const dial = this.#dial ?? this.#startDial(candidates)
-    return new Promise((resolve, reject) => {
-      const onAbort = () => {
-        dial.waiters.delete(waiter)
-        reject(new AbortedError(`bulk: connecting to ${this.peer} was aborted by the caller`, { cause: signal?.reason }))
-        if (dial.waiters.size === 0)
-          this.#dialFailed(dial, new AbortedError(`bulk: all callers have stopped waiting for a channel to ${this.peer}`))
-      }
-      const waiter = {
-        resolve: (channel: BulkChannel) => {
-          signal?.removeEventListener('abort', onAbort)
-          resolve(channel)
-        },
-        reject: (error: Error) => {
-          signal?.removeEventListener('abort', onAbort)
-          reject(error)
-        }
-      }
-      dial.waiters.add(waiter)
-      if (signal?.aborted) onAbort()
-      else signal?.addEventListener('abort', onAbort, { once: true })
-    })
+    const waiter = Promise.withResolvers<BulkChannel>()
+    const onAbort = () => {
+      dial.waiters.delete(waiter)
+      waiter.reject(new AbortedError(`bulk: connecting to ${this.peer} was aborted by the caller`, { cause: signal?.reason }))
+      if (dial.waiters.size === 0)
+        this.#dialFailed(dial, new AbortedError(`bulk: all callers have stopped waiting for a channel to ${this.peer}`))
+    }
+    dial.waiters.add(waiter)
+    if (signal?.aborted) onAbort()
+    else signal?.addEventListener('abort', onAbort, { once: true })
+    return waiter.promise.finally(() => signal?.removeEventListener('abort', onAbort))
   }
 
   /** Handles the handshake of an inbound stream. */
@@ -155,7 +144,7 @@ export class Link {
   #startDial(candidates: string[]): Dial {
     const attempt = this.#context.nextAttempt()
     this.#latestAttempt = attempt
-    const dial: Dial = { attempt, controller: new AbortController(), waiters: new Set(), yielded: false }
+    const dial: Dial = { controller: new AbortController(), waiters: new Set(), yielded: false }
     this.#dial = dial
     const timeoutMs = this.#context.connectTimeout
     const timer = setTimeout(() => {

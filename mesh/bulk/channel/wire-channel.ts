@@ -19,7 +19,6 @@ export class WireChannel implements BulkChannel, WireSink {
   #early: Uint8Array[] = []
   #earlyBytes = 0
   #paused = false
-  #messagesSent = 0
   #messagesReceived = 0
   #ended: GradmeshError | undefined
 
@@ -39,7 +38,6 @@ export class WireChannel implements BulkChannel, WireSink {
       bytesReceived: this.#wire.bytesReceived,
       transfersSent: this.#outbound.transfersSent,
       transfersReceived: this.#inbound.transfersReceived,
-      messagesSent: this.#messagesSent,
       messagesReceived: this.#messagesReceived,
       payloadBytesReceived: this.#inbound.payloadBytesReceived,
       bytesDropped: this.#inbound.bytesDropped
@@ -74,7 +72,6 @@ export class WireChannel implements BulkChannel, WireSink {
       throw new TooLargeError(`bulk: a message can have at most ${MAX_MESSAGE_BYTES} bytes, not ${body.length}; send it as a transfer`)
     }
     this.#wire.message(encodeFrame(FrameType.message, 0, 0, body))
-    this.#messagesSent++
   }
 
   onMessage(callback: (body: Uint8Array) => void): () => void {

@@ -8,9 +8,9 @@ export interface Frame {
   request?: Request
   reply?: Uint8Array<ArrayBuffer>
   failure?: Failure
-  cancel?: Cancel
+  cancel?: Empty
   item?: Uint8Array<ArrayBuffer>
-  end?: End
+  end?: Empty
 }
 
 export const Frame = protobufMessage<Frame>((obj, w) => {
@@ -36,7 +36,7 @@ export const Frame = protobufMessage<Frame>((obj, w) => {
 
   if (obj.cancel != null) {
     w.uint32(42)
-    Cancel.write(obj.cancel, w)
+    Empty.write(obj.cancel, w)
   }
 
   if (obj.item != null) {
@@ -46,7 +46,7 @@ export const Frame = protobufMessage<Frame>((obj, w) => {
 
   if (obj.end != null) {
     w.uint32(58)
-    End.write(obj.end, w)
+    Empty.write(obj.end, w)
   }
 }, (reader, end, opts) => {
   const obj: any = {
@@ -78,7 +78,7 @@ export const Frame = protobufMessage<Frame>((obj, w) => {
         break
       }
       case 5: {
-        obj.cancel = Cancel.read(reader, reader.uint32(), {
+        obj.cancel = Empty.read(reader, reader.uint32(), {
           limits: opts.limits?.cancel
         })
         break
@@ -88,7 +88,7 @@ export const Frame = protobufMessage<Frame>((obj, w) => {
         break
       }
       case 7: {
-        obj.end = End.read(reader, reader.uint32(), {
+        obj.end = Empty.read(reader, reader.uint32(), {
           limits: opts.limits?.end
         })
         break
@@ -211,30 +211,9 @@ export const Failure = protobufMessage<Failure>((obj, w) => {
   return obj
 })
 
-export interface Cancel {}
+export interface Empty {}
 
-export const Cancel = protobufMessage<Cancel>((obj, w) => {
-
-}, (reader, end, opts) => {
-  const obj: any = {}
-
-  while (reader.pos < end) {
-    const tag = reader.uint32()
-
-    switch (tag >>> 3) {
-      default: {
-        reader.skipType(tag & 7)
-        break
-      }
-    }
-  }
-
-  return obj
-})
-
-export interface End {}
-
-export const End = protobufMessage<End>((obj, w) => {
+export const Empty = protobufMessage<Empty>((obj, w) => {
 
 }, (reader, end, opts) => {
   const obj: any = {}
