@@ -39,3 +39,10 @@ export async function orAborted<T>(promise: Promise<T>, what: string, signal?: A
     signal.removeEventListener('abort', onAbort)
   }
 }
+
+/** Awaits `promise` for at most `timeoutMs`, and then returns or throws what `late` does. The operation is not cancelled. */
+export async function orTimeout<T>(promise: Promise<T>, timeoutMs: number, late: () => T): Promise<T> {
+  const { promise: expired, resolve } = Promise.withResolvers<void>()
+  const timer = Number.isFinite(timeoutMs) ? setTimeout(resolve, timeoutMs) : undefined
+  return await Promise.race([promise, expired.then(late)]).finally(() => clearTimeout(timer))
+}

@@ -1,3 +1,5 @@
+import type { CancelTimer, SetTimer } from './core.ts'
+
 /** The source of time and timers for the executors of protocol cores. The simulation provides a virtual one. */
 export interface Clock {
   /** Monotonic milliseconds. */
@@ -25,6 +27,12 @@ export class Timers {
   constructor(clock: Clock, fired: (id: string) => void) {
     this.#clock = clock
     this.#fired = fired
+  }
+
+  /** Executes a core's timer effect. */
+  apply(effect: SetTimer | CancelTimer): void {
+    if (effect.type === 'setTimer') this.set(effect.id, effect.delay)
+    else this.cancel(effect.id)
   }
 
   set(id: string, delay: number): void {

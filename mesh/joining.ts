@@ -1,4 +1,4 @@
-import { AbortedError, AdmissionError, GradmeshError, UnreachableError } from '../common/index.ts'
+import { AbortedError, AdmissionError, GradmeshError, orAborted, orTimeout, UnreachableError } from '../common/index.ts'
 import { ClockSkewError, otherMesh } from './admission/index.ts'
 import { peerOf } from './connections.ts'
 import type { Credentials } from './credentials.ts'
@@ -95,13 +95,8 @@ async function tryExpiredInvite(host: Host, known: string[], signal?: AbortSigna
 export async function waitForFirstContact(host: Host, named: string[], remembers: boolean, signal?: AbortSignal): Promise<void> {
   if (host.peers().length > 0 || (named.every(address => peerOf(address) === host.peer) && !remembers)) return
   const { promise, resolve } = Promise.withResolvers<void>()
-  const timer = setTimeout(resolve, FIRST_CONTACT_TIMEOUT_MS)
   const unsubscribe = host.onPeer(() => resolve())
-  signal?.addEventListener('abort', () => resolve(), { once: true })
-  await promise
-  clearTimeout(timer)
-  unsubscribe()
-  if (signal?.aborted) throw new AbortedError('starting the node was aborted')
+  await orTimeout(orAborted(promise, 'starting the node', signal), FIRST_CONTACT_TIMEOUT_MS, () => {}).finally(unsubscribe)
 }
 
 /** Returns the multiaddrs to announce, with loopback addresses last. */

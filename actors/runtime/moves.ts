@@ -65,7 +65,7 @@ export class Moves {
   readonly #recalls = new Map<string, Recall>()
   /** Each member's last known actor types and draining label, to detect changes that affect placement. */
   readonly #capabilities = new Map<string, string>()
-  readonly #unregister: unknown[]
+  readonly #unregister: (() => void)[]
   #cancelRebalance: (() => void) | undefined
   /** The live members as of the last membership change. */
   #alive = ''
@@ -102,7 +102,7 @@ export class Moves {
     this.#closed = true
     this.#cancelRebalance?.()
     for (const recall of [...this.#recalls.values()]) recall.end(undefined)
-    for (const off of this.#unregister) if (typeof off === 'function') off()
+    for (const off of this.#unregister) off()
   }
 
   #scheduleRebalance(delay = REBALANCE_DELAY_MS): void {

@@ -10,22 +10,12 @@ import { flag, list, subcommand, text } from '../options.ts'
 import { integer, number } from '../parse.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
-interface CompareFlags {
+interface CompareFlags extends Partial<ExperimentSettings> {
   preset?: string
   strategy?: string[]
   delay?: string[]
-  seeds?: number
-  model?: string
-  data?: string
-  trainers?: number
-  batch?: number
-  samples?: number
-  lr?: number
-  network?: string
-  computeMs?: number
   targetLoss?: number
   targetAccuracy?: number
-  tune?: boolean
   real?: boolean
   besideReal?: boolean
   out?: string

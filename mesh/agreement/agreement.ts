@@ -215,10 +215,8 @@ export class Agreement {
         this.#ports.send(effect.to, encodeAgreement(effect.message))
         break
       case 'setTimer':
-        this.#timers.set(effect.id, effect.delay)
-        break
       case 'cancelTimer':
-        this.#timers.cancel(effect.id)
+        this.#timers.apply(effect)
         break
       case 'persist': {
         const bytes = encodeRegister(effect.value)

@@ -147,9 +147,7 @@ export class Router implements Callable {
       input = this.#streams.offer(to, options.input)
       const request = encodeCall({ ...remoteCall(to, method, encoded, options, scope, input), pinned: true })
       const { signal } = options
-      const reply = decodeReply(
-        await mesh.request(node, ACTOR_PROTOCOL, request, signal === undefined ? { deadline } : { deadline, signal })
-      )
+      const reply = decodeReply(await mesh.request(node, ACTOR_PROTOCOL, request, { deadline, signal }))
       if (reply.type === 'value') return decodeValue(reply.value, `result of ${to.actor}.${method}`)
       if (reply.type === 'failed') throw reply.error
       if (reply.type === 'refused') throw new OverloadedError(reply.reason)
@@ -176,40 +174,20 @@ export class Router implements Callable {
     if (this.#closed) throw new UnreachableError('this node is stopping')
     const encoded = encodeValue(argument, `argument of ${to.actor}.${method}`)
     const input = this.#streams.offer(to, options.input)
-    return await new Promise((resolve, reject) => {
-      const id = ++this.#sequence
-      const deadlineAt = performance.now() + deadline
-      const call: Outgoing = {
-        id,
-        to,
-        method,
-        argument: encoded,
-        options,
-        scope,
-        input,
-        deadlineAt,
-        deadline,
-        resolve,
-        reject,
-        reason: ''
-      }
-      const { signal } = options
-      if (signal !== undefined) {
-        const onAbort = () => this.#end(call, new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
-        signal.addEventListener('abort', onAbort, { once: true })
-        call.resolve = value => {
-          signal.removeEventListener('abort', onAbort)
-          resolve(value)
-        }
-        call.reject = error => {
-          signal.removeEventListener('abort', onAbort)
-          reject(error)
-        }
-      }
-      this.#calls.set(id, call)
-      if (this.#calls.size === 1) deadlines.watch(this)
-      this.#step({ type: 'call', id, session, idempotent: options.idempotent ?? false, deadline })
-    })
+    const { promise, resolve, reject } = Promise.withResolvers<unknown>()
+    const id = ++this.#sequence
+    const deadlineAt = performance.now() + deadline
+    const call: Outgoing = { id, to, method, argument: encoded, options, scope, input, deadlineAt, deadline, resolve, reject, reason: '' }
+    const onAbort = () => this.#end(call, new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
+    options.signal?.addEventListener('abort', onAbort, { once: true })
+    this.#calls.set(id, call)
+    if (this.#calls.size === 1) deadlines.watch(this)
+    this.#step({ type: 'call', id, session, idempotent: options.idempotent ?? false, deadline })
+    try {
+      return await promise
+    } finally {
+      options.signal?.removeEventListener('abort', onAbort)
+    }
   }
 
   /** Removes a pending call. @returns whether it was still pending, in which case the caller must settle it */
@@ -230,12 +208,8 @@ export class Router implements Callable {
   }
 
   #applyEffect(effect: CallerEffect): void {
-    if (effect.type === 'setTimer') {
-      this.#timers.set(effect.id, effect.delay)
-      return
-    }
-    if (effect.type === 'cancelTimer') {
-      this.#timers.cancel(effect.id)
+    if (effect.type === 'setTimer' || effect.type === 'cancelTimer') {
+      this.#timers.apply(effect)
       return
     }
     const call = this.#calls.get(effect.id)
@@ -277,9 +251,7 @@ export class Router implements Callable {
         activation,
         choice
       })
-      const reply = decodeReply(
-        await mesh.request(node, ACTOR_PROTOCOL, request, signal === undefined ? { deadline } : { deadline, signal })
-      )
+      const reply = decodeReply(await mesh.request(node, ACTOR_PROTOCOL, request, { deadline, signal }))
       if (reply.type === 'value') {
         const value = decodeValue(reply.value, `result of ${to.actor}.${method}`)
         this.#answered(call, { node, activation: reply.activation }, () => call.resolve(value))
@@ -288,13 +260,13 @@ export class Router implements Callable {
         const location = reply.activation === '' ? undefined : { node, activation: reply.activation }
         this.#answered(call, location, () => call.reject(reply.error))
       } else if (reply.type === 'elsewhere') {
-        this.#step(reply.node === undefined ? { type: 'redirected', id: call.id } : { type: 'redirected', id: call.id, node: reply.node })
+        this.#step({ type: 'redirected', id: call.id, node: reply.node })
       } else {
         call.reason = reply.reason
         this.#step({ type: 'refused', id: call.id })
       }
     } catch (error) {
-      const found = placed || error instanceof Elsewhere || error instanceof Moved || error instanceof Refused
+      const found = placed || error instanceof Moved || error instanceof Refused
       if (found || !again || options.idempotent === true) return this.#failed(call, error, node === mesh.peer)
       // The node that received the first attempt is gone and no other can host the actor, so the outcome remains unknown.
       const why = `${formatAddress(to)} may have executed ${method} before its node was lost: ${(error as Error).message}`
@@ -304,7 +276,7 @@ export class Router implements Callable {
 
   #answered(call: Outgoing, location: { node: string; activation: string } | undefined, settle: () => void): void {
     if (this.#take(call)) settle()
-    this.#step(location === undefined ? { type: 'answered', id: call.id } : { type: 'answered', id: call.id, location })
+    this.#step({ type: 'answered', id: call.id, location })
   }
 
   /** @param answered - whether the error came from the actor's node, rather than from the transport */
@@ -312,7 +284,7 @@ export class Router implements Callable {
     if (!this.#calls.has(call.id)) return
     const { id } = call
     if (error instanceof Elsewhere) {
-      this.#step(error.node === undefined ? { type: 'redirected', id } : { type: 'redirected', id, node: error.node })
+      this.#step({ type: 'redirected', id, node: error.node })
       return
     }
     if (error instanceof Moved) {
@@ -338,7 +310,7 @@ export class Router implements Callable {
     }
     // The call fails when its own deadline passes.
     if (!answered && error instanceof DeadlineError) return
-    this.#answered(call, undefined, () => call.reject(error instanceof GradmeshError ? error : toError(error)))
+    this.#answered(call, undefined, () => call.reject(error instanceof Error ? error : new GradmeshError(String(error))))
   }
 }
 
@@ -359,8 +331,4 @@ function failure({ to, method, deadline, reason }: Outgoing, why: Extract<Caller
 /** Whether to retry: an idempotent call is retried if its outcome is unknown, or if its actor crashed and will be restarted. */
 function shouldRetry(error: unknown, { idempotent }: CallOptions): boolean {
   return idempotent === true && (error instanceof OutcomeUnknownError || (error instanceof CrashedError && error.retryable))
-}
-
-function toError(error: unknown): Error {
-  return error instanceof Error ? error : new GradmeshError(String(error))
 }

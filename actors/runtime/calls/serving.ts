@@ -33,7 +33,7 @@ export function serveCalls(init: ServingInit): (() => void)[] {
       )
     ),
     mesh.handleStream(INPUT_PROTOCOL, (request, { from }) => router.input(new TextDecoder().decode(request.subarray(0, 200)), from))
-  ].map(unregisterOrNoop)
+  ]
 }
 
 async function answer({ router, check, callLocal, activationIdOf }: ServingInit, received: ReceivedCall): Promise<Uint8Array> {
@@ -72,8 +72,4 @@ async function* stream({ router, check, callLocal, subscribe }: ServingInit, rec
   }
   yield valueReply(new Uint8Array(0), '')
   yield* items
-}
-
-function unregisterOrNoop(off: unknown): () => void {
-  return typeof off === 'function' ? (off as () => void) : () => {}
 }

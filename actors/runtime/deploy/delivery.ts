@@ -100,8 +100,7 @@ export class Delivery {
         continue
       }
       try {
-        const more = signal === undefined ? {} : { signal }
-        await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_TIMEOUT_MS, ...more })
+        await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_TIMEOUT_MS, signal })
         holders.push(peer)
       } catch (error) {
         this.#logger.warn(`${this.#mesh.hostName(peer)} failed to store bundle ${version}: ${(error as Error).message}`)

@@ -104,8 +104,7 @@ export class Fenced {
       compare: peer => mesh.records.compare(peer),
       deliver: (from, message) => this.#accept(from, message)
     })
-    const off: unknown = mesh.onNotify(REPLICA_PROTOCOL, (from, bytes) => this.#receive(from, bytes))
-    this.#off = typeof off === 'function' ? (off as () => void) : () => {}
+    this.#off = mesh.onNotify(REPLICA_PROTOCOL, (from, bytes) => this.#receive(from, bytes))
     this.#renewed = this.#swept = init.clock.now()
     // The first tick is delayed because it may wake actors, and the runtime is still being constructed.
     this.#cancel = init.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())

@@ -144,10 +144,8 @@ export class Owner implements Durable {
         break
       }
       case 'setTimer':
-        this.#timers.set(effect.id, effect.delay)
-        break
       case 'cancelTimer':
-        this.#timers.cancel(effect.id)
+        this.#timers.apply(effect)
         break
     }
   }

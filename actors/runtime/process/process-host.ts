@@ -1,6 +1,6 @@
 import type { ChildProcess } from 'node:child_process'
 import { stripVTControlCharacters } from 'node:util'
-import { type Clock, CrashedError, createRng, DeadlineError, type Logger, Timers } from '../../../common/index.ts'
+import { type Clock, CrashedError, createRng, DeadlineError, type Logger, orTimeout, Timers } from '../../../common/index.ts'
 import {
   createSupervision,
   defaultRestart,
@@ -89,23 +89,12 @@ export class ProcessHost {
     if (this.#supervision.phase === 'failed' || this.#supervision.phase === 'stopped') {
       throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} has ended and will not be restarted`)
     }
-    await this.#whenReady(options.deadline ?? DEFAULT_DEADLINE)
+    const { deadline = DEFAULT_DEADLINE } = options
+    await orTimeout(this.#ready.promise, deadline, () => {
+      throw new DeadlineError(`the process of ${this.#init.actor}/${this.#init.key} did not start within ${deadline} ms`)
+    })
     if (this.#peer === undefined) throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} is down`)
     return this.#peer.call({ actor: '', key: this.#init.key }, method, argument, from, options, origin)
-  }
-
-  async #whenReady(deadline: number): Promise<void> {
-    let timer: NodeJS.Timeout | undefined
-    const late = new Promise<never>((_, reject) => {
-      const { actor, key } = this.#init
-      if (!Number.isFinite(deadline)) return
-      timer = setTimeout(() => reject(new DeadlineError(`the process of ${actor}/${key} did not start within ${deadline} ms`)), deadline)
-    })
-    try {
-      await Promise.race([this.#ready.promise, late])
-    } finally {
-      clearTimeout(timer)
-    }
   }
 
   /** Kills the process permanently. Resolves once it has exited. */
@@ -201,10 +190,8 @@ export class ProcessHost {
         this.#init.logger.error(effect.reason)
         break
       case 'setTimer':
-        this.#timers.set(effect.id, effect.delay)
-        break
       case 'cancelTimer':
-        this.#timers.cancel(effect.id)
+        this.#timers.apply(effect)
         break
     }
   }

@@ -20,10 +20,6 @@ export class PassivationStore {
     this.#logger = logger
   }
 
-  get size(): number {
-    return this.#states.size
-  }
-
   has(name: string): boolean {
     return this.#states.has(name)
   }
