@@ -35,7 +35,7 @@ const experimentDefaults = {
 } as const
 
 /** The keys of an experiment file. {@link Experiment} and docs/compare.md describe them. */
-const experimentKeys = ['strategies', ...Object.keys(experimentDefaults), 'links', 'arithmetic', 'churn', 'testSamples']
+const experimentKeys = [...Object.keys(experimentDefaults), 'strategies', 'links', 'arithmetic', 'churn', 'testSamples']
 
 /**
  * Reads an experiment from a YAML file or a preset, applies the overrides, and fills in the defaults.

@@ -1,8 +1,8 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import t from 'tap'
 import { describeSharedMemory } from '../../actors/training/collectives/native/shared-memory.ts'
-import { algorithmNamed } from '../../actors/training/collectives/schedules.ts'
-import { planSharedMemorySums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
+import { algorithmNamed, hierarchical } from '../../actors/training/collectives/schedules.ts'
+import { sharedMemorySums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
 import {
   ADD,
@@ -65,13 +65,8 @@ t.test('sums have the bits of the order that the slices name, of every algorithm
 
 t.test('what a node ends with is spread over its ranks', { skip }, async t => {
   const { arrays, sums } = group(3, 40_000)
-  const { before, after } = planSharedMemorySums({
-    algorithm: algorithmNamed('hierarchical', { nodes: ['a', 'a', 'a', 'b'], length: 40_000 }),
-    rank: 0,
-    trainers: ['0', '1', '2', '3'],
-    length: 40_000,
-    shared: [0, 1, 2]
-  })
+  const before = sharedMemorySums(hierarchical(['a', 'a', 'a']), 3, 40_000, [0])
+  const after = { slices: [{ owner: 0, start: 0, end: 40_000, order: [0] }] }
   for (const [rank, array] of arrays.entries()) array.fill(2 ** rank)
   await Promise.all(sums.map(sum => run(sum, before![0].slices)))
   t.ok(arrays.every(array => array.every(x => x === 7)))

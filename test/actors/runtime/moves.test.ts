@@ -28,8 +28,8 @@ t.test('actors follow their placement when other members are alive, and the node
   const mesh = {
     peer: 'a',
     alive: () => alive,
-    handle: () => {},
-    handleStream: () => {},
+    handle: () => () => {},
+    handleStream: () => () => {},
     onMembers: (callback: typeof members) => {
       members = callback
     },
