@@ -32,8 +32,9 @@ t.test('actors follow their placement when other members are alive, and the node
     handleStream: () => () => {},
     onMembers: (callback: typeof members) => {
       members = callback
+      return () => {}
     },
-    onCapabilities: () => {}
+    onCapabilities: () => () => {}
   }
   let actors: object[] = []
   const moves = new Moves({

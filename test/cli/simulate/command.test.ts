@@ -100,7 +100,7 @@ t.test('mesh compare refuses in one line what it cannot run', async t => {
     [['no-such.yaml'], /no-such\.yaml cannot be read/],
     [['x.yaml', '--preset', 'straggler'], /not both/],
     [['--strategy', 'gossip', '--model', 'lenett'], /there is no model 'lenett'; choose one of lenet/],
-    [['--strategy', 'gossip', '--data', 'digit'], /unknown dataset 'digit'; choose one of digits/],
+    [['--strategy', 'gossip', '--data', 'digit'], /unknown dataset 'digit'.*did you mean 'digits'/],
     [
       ['--strategy', 'gossip', '--model', 'gpt-nano', '--data', 'fables'],
       /fables.* has \d+ labels a sample, which simulated trainers do not/
