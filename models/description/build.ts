@@ -14,6 +14,8 @@ export interface ModelInput {
   classes?: number
   /** The size of the vocabulary of layers that specify `vocabulary: tokens`. @default classes */
   vocabulary?: number
+  /** Whether samples of tokens have one label each. Their classes are then not the vocabulary. */
+  labelPerSample?: boolean
 }
 
 const INPUT = 'data'
@@ -149,7 +151,8 @@ export function buildDescription(model: Model, input: ModelInput = {}, where?: (
   const compiler = new Compiler(model.name ?? 'model', shape ?? input.shape, {
     input: inputName(model),
     classes: input.classes,
-    vocabulary: input.vocabulary
+    vocabulary: input.vocabulary,
+    labelPerSample: input.labelPerSample
   })
   resolvedLayers(model).forEach((layer, i) => {
     try {

@@ -28,6 +28,7 @@ export class LayerContext {
     rates?: { lrMult?: number; decayMult?: number }
     classes?: number
     vocabulary?: number
+    labelPerSample?: boolean
   }) {
     this.e = init.e
     this.name = init.name
@@ -35,7 +36,7 @@ export class LayerContext {
     this.#activation = init.activation ?? 'identity'
     this.#multipliers = init.rates ?? {}
     this.#classes = init.classes
-    this.#vocabulary = init.vocabulary
+    this.#vocabulary = init.vocabulary ?? (init.labelPerSample ? undefined : init.classes)
   }
 
   /** The layer's only input. */
@@ -98,9 +99,10 @@ export class LayerContext {
     return this.#addTensor(this.e.graph.states, suffix, { shape, lrMult: 1, decayMult: 1, filler: { type: 'constant', value } })
   }
 
-  /** Resolves the size of a vocabulary. Both placeholders mean the dataset's vocabulary, which is its classes if it names none. */
+  /** Resolves the size of a vocabulary. Both placeholders mean that of the dataset. */
   vocabulary(given: number | 'tokens' | 'classes'): number {
-    return typeof given === 'number' ? given : (this.#vocabulary ?? this.outputs('classes'))
+    if (typeof given === 'number') return given
+    return this.#vocabulary ?? this.refuse("needs the size of the vocabulary; give it a number, or add vocabulary=N to the data's options")
   }
 
   /** Resolves an output size, which is either a number or the number of classes in the dataset. */

@@ -66,6 +66,9 @@ export function describeModel(name: ModelName | (string & {}), input: ZooInput, 
   const { shape, classes } = input
   if (!Number.isInteger(classes) || classes < (input.targets ? 1 : 2))
     throw new InvalidParametersError(`a classifier needs 2 classes or more, not ${classes}`)
+  if (entryOf(name).input === text && input.labelPerSample && input.vocabulary === undefined) {
+    throw new InvalidParametersError(`model ${name} needs the size of the vocabulary; add vocabulary=N to the data's options`)
+  }
   try {
     return describe(input, options)
   } catch (error) {

@@ -30,7 +30,7 @@ function fitted(tensor: Tensor, input: GraphInput, padding: number): Tensor {
   if (shape.length !== tensor.shape.length || tensor.shape.some((size, axis) => size > shape[axis]!)) {
     throw new InvalidParametersError(
       `input '${input.name}' of the model takes samples of [${input.shape.join(', ')}], but a batch has [${given.join(', ')}]; ` +
-        'shorten the samples, or export the model with a dynamic axis'
+        `add max-length=${input.shape[0]} to the data's options to cut longer samples, or use a model with a dynamic axis`
     )
   }
   const data = (tensor.data instanceof Int32Array ? new Int32Array(sizeOf(shape)) : new Float32Array(sizeOf(shape))).fill(padding)

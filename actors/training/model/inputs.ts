@@ -48,6 +48,6 @@ export function limitOf(input: TensorSpec, data: ModelData): number[] {
 /** Returns the data as a model sees it whose layers are built for the first input. */
 export function builtFor(data: ModelData) {
   const { shape, classes, targets, positions } = data
-  const { vocabulary } = inputsOf(data)[0]!
-  return { shape, classes, targets, vocabulary, labelPerSample: vocabulary !== undefined && (positions === undefined || targets === true) }
+  const { type, vocabulary } = inputsOf(data)[0]!
+  return { shape, classes, targets, vocabulary, labelPerSample: type === 'int32' && (positions === undefined || targets === true) }
 }

@@ -61,9 +61,11 @@ function checkInput(input: GraphInput, source: TensorSpec, data: ModelData, grap
     ` (the concatenation of its inputs ${graph.inputs.join(', ')}; to feed them separately, pass --input NAME=COLUMN for each; ` +
     'if the last one is for labels, pass --loss output:NAME)'
   const hint = !graph.inputs.includes(input.name) ? joined : graph.inputs.length > 1 ? ` in '${input.name}'` : ''
-  const given = `${source.shape.includes(-1) ? 'up to ' : ''}[${limit.join(', ')}]`
+  const [given, advice] = source.shape.includes(-1)
+    ? [`up to [${limit.join(', ')}]`, "set the data's option max-length"]
+    : [`[${limit.join(', ')}]`, 'choose other data']
   throw new InvalidParametersError(
-    `${name} takes samples of [${input.shape.join(', ')}]${hint} and the data has ${given}; choose other data, or export the model for this shape`
+    `${name} takes samples of [${input.shape.join(', ')}]${hint} and the data has ${given}; ${advice}, or export the model for this shape`
   )
 }
 

@@ -84,8 +84,17 @@ export class TrainingRun {
    */
   static async open(init: RunInit): Promise<TrainingRun> {
     const { spec, fingerprint } = init.job
-    const { dataRoots, cache, signal } = init
-    const loader = await openLoader(spec.data, { dataRoots, cache, signal, locate: startOf, jobSeed: spec.seed, epochs: spec.epochs })
+    const { dataRoots, cache, cacheSize, shared, signal } = init
+    const loader = await openLoader(spec.data, {
+      dataRoots,
+      cache,
+      cacheSize,
+      shared,
+      signal,
+      locate: startOf,
+      jobSeed: spec.seed,
+      epochs: spec.epochs
+    })
     try {
       if (await loader.dataset.matches(fingerprint.digest)) return await TrainingRun.#start(init, loader)
       throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)

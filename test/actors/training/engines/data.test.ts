@@ -61,6 +61,8 @@ t.test('zoo models and descriptions classify sentences, which are padded to the 
     t.match(engine.notes, [/no input for attention_mask/])
     t.equal(await lossOf(ints([2, 2], 49, 3, 4, 7)), await lossOf(ints([2, 4], 49, 3, 7, 7, 4, 7, 7, 7)), model)
     await t.rejects(lossOf(ints([2, 5], ...new Array(10).fill(1))), { exitCode: 2, message: /samples of \[4\], but a batch has \[5\]/ })
+    const unknown = { ...data, inputs: [{ ...tokens('input_ids'), vocabulary: undefined }] }
+    await t.rejects(start(t, { model }, unknown, folder), { exitCode: 2, message: /add vocabulary=N/ })
   }
 })
 
