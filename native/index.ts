@@ -85,4 +85,4 @@ export const {
   unpackHalf,
   unpackInt8
 } = checked(active)
-export { FILTER_UNIT, type Filter, type Pixels, resample } from './image.ts'
+export { FILTER_UNIT, type Filter, lookUpChannel, type Pixels, resample } from './image.ts'
