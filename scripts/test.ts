@@ -4,7 +4,7 @@ import { relative, resolve } from 'node:path'
 import { parseArgs } from 'node:util'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { biome, root, step, tsc } from './steps.ts'
-import { startsProcesses } from './test-files.ts'
+import { isUnitTest } from './test-files.ts'
 import { runTests } from './test-runner.ts'
 
 const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX …]
@@ -16,7 +16,7 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX
 /** Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
   default: { jobs: 5, includes: file => !/^test\/(faults|interop)\//.test(file) },
-  unit: { jobs: 6, includes: file => !startsProcesses(file) },
+  unit: { jobs: 6, includes: isUnitTest },
   faults: { jobs: 5, includes: file => file.startsWith('test/faults/') },
   interop: { jobs: 2, includes: file => file.startsWith('test/interop/') }
 }

@@ -29,7 +29,7 @@ t.test('actors move with the mesh and are found in one place, whatever fails', a
 
 t.test('processes are started again as their policy says', async t => void passes(t, processesThatEnd(), 20))
 
-t.test('trainers of a job enrol, are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 4))
+t.test('trainers of a job enrol, are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
 
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 3))
 

@@ -190,7 +190,8 @@ def main(folder):
                 p.add_(0.05 * torch.randn_like(p))
         # Exporting runs the model once, which moves running statistics and nothing else.
         export(model, data, f"{folder}/{name}.onnx")
-        if HAS_NEWER:
+        # The newer exporter of PyTorch 2.10 fails on a GRU whose batch size is dynamic.
+        if HAS_NEWER and name != "gru":
             export_newer(model, data, f"{folder}/{name}-newer.onnx")
         scores = model(data)
         if scores.dim() == 3:
