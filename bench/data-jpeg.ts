@@ -8,7 +8,7 @@ import sharp from 'sharp'
 import { createRng } from '../common/index.ts'
 import { openDataset, sampleOrder } from '../datasets/index.ts'
 
-const [IMAGES, BATCH, EPOCHS] = [192, 64, 5]
+const [IMAGES, BATCH, EPOCHS] = [192, 64, 4]
 /** The most common size of ImageNet's photographs. With the detail and the quality below, a file has about 110 KB, which is their average. */
 const [HEIGHT, WIDTH] = [375, 500]
 

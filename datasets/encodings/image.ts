@@ -1,6 +1,6 @@
 import { MalformedError } from '../../common/index.ts'
 import type { Value } from '../formats/types.ts'
-import { checkImage } from '../images/decode.ts'
+import { checkImage, type DecodeOptions } from '../images/decode.ts'
 import { withChannels } from '../images/pixels.ts'
 import { toByteScale } from '../images/value-range.ts'
 import { createPace } from '../pace.ts'
@@ -34,8 +34,8 @@ export const imageEncoding: Encoding<ImageSettings> = {
 function createImageEncoder(settings: ImageSettings): Encoder {
   const { field, channels, height, width, range } = settings
   const write = createImageWriter(settings)
-  const read = async (value: Value) => {
-    const image = toByteScale(await readImage(value, settings), range)
+  const read = async (value: Value, source: ImageSettings & DecodeOptions = settings) => {
+    const image = toByteScale(await readImage(value, source), range)
     if (image.channels !== channels && channels !== 1 && channels !== 3)
       throw new MalformedError(`has ${image.channels} channels, but the other images have ${channels}`)
     return image.channels > channels ? withChannels(image, channels) : image
@@ -44,8 +44,9 @@ function createImageEncoder(settings: ImageSettings): Encoder {
     async encode(columns, ids, training) {
       const size = channels * height * width
       const data = new Float32Array(ids.length * size)
+      const source = { ...settings, scratch: {} }
       const bad = await collectBad(columns[field]!, ids.length, async (value, i) =>
-        write(await read(value), data, i * size, ids[i]!, training)
+        write(await read(value, source), data, i * size, ids[i]!, training)
       )
       return { tensors: [{ data, shape: [ids.length, channels, height, width] }], bad }
     },

@@ -1,3 +1,4 @@
+import { posix } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
 import { MAX_IMAGE_BYTES } from '../images/pixels.ts'
 import { sampleOrder } from '../order.ts'
@@ -18,9 +19,11 @@ export const imagesFormat: Format<ImageDetails> = {
   name: 'images',
   async recognizes({ kind, files }, storage) {
     if (kind === 'file') return isImageName(files[0]!.name) || (await isImageList(files[0]!, storage))
-    // Some datasets have an annotation file for each image.
-    const images = files.filter(file => isImageName(file.name)).length
-    return images > 0 && 3 * images >= files.filter(file => !isAuxiliary(file)).length
+    const images = files.filter(file => isImageName(file.name))
+    const others = files.filter(file => !isImageName(file.name) && !isAuxiliary(file)).length
+    const folders = new Set(images.map(file => posix.dirname(file.name))).size
+    // Class folders may have an annotation file for each image, whereas a table may come with a few plots.
+    return folders > 1 ? 3 * images.length > 2 * others : images.length > 10 * others
   },
 
   async index(listing, context) {

@@ -12,6 +12,8 @@ export interface DecodeOptions {
   exif: boolean
   /** Avoids the optional JPEG decoder, whose values differ slightly, so that every machine gets the same result. */
   portable?: boolean
+  /** Memory that the decoder reuses, which saves the page faults of a new buffer. An image is valid only until its next use. */
+  scratch?: { buffer?: Buffer }
 }
 
 type JpegTurbo = typeof import('@julusian/jpeg-turbo')
@@ -59,14 +61,17 @@ export async function checkImage(bytes: Uint8Array): Promise<void> {
 }
 
 /** Returns undefined for a file that needs sharp, such as one in CMYK or one that makes libjpeg-turbo print a warning. */
-async function decodeJpeg(file: Buffer, header: JpegHeader, { exif }: DecodeOptions): Promise<Pixels | undefined> {
+async function decodeJpeg(file: Buffer, header: JpegHeader, { exif, scratch = {} }: DecodeOptions): Promise<Pixels | undefined> {
   const { components: channels, orientation } = header
   const turbo = await loadJpegTurbo()
   if (turbo === undefined || (channels !== 1 && channels !== 3)) return undefined
   checkSize(header.width, header.height)
+  const size = header.height * header.width * channels
+  if (scratch.buffer === undefined || scratch.buffer.length < size) scratch.buffer = Buffer.allocUnsafe(size)
   try {
-    const into = Buffer.allocUnsafe(header.height * header.width * channels)
-    const { data, height, width } = turbo.decompressSync(file, into, { format: channels === 1 ? turbo.FORMAT_GRAY : turbo.FORMAT_RGB })
+    const { data, height, width } = turbo.decompressSync(file, scratch.buffer, {
+      format: channels === 1 ? turbo.FORMAT_GRAY : turbo.FORMAT_RGB
+    })
     return upright({ data: new Uint8Array(data.buffer, data.byteOffset, data.length), height, width, channels }, exif ? orientation : 1)
   } catch {
     // sharp either reads the file or says what is wrong with it.

@@ -1,5 +1,5 @@
 import { createRng } from '../../common/index.ts'
-import type { Pixels } from '../../native/index.ts'
+import { lookUpChannel, type Pixels } from '../../native/index.ts'
 import { withChannels } from '../images/pixels.ts'
 import type { Scaling, TrainingPass } from '../types.ts'
 import { applyGeometry } from './geometry.ts'
@@ -15,6 +15,7 @@ export type ImageWriter = (image: Pixels, into: Float32Array, offset: number, id
 
 export function createImageWriter(transform: ImageTransform): ImageWriter {
   const { channels, bgr, mean, std, augment } = transform
+  const size = transform.height * transform.width
   const random = Object.keys(augment).length > 0
   const tables = mean.map((shift, c) => Float32Array.from({ length: 256 }, (_, byte) => (byte - shift) / std[c]!))
   return (image, into, offset, id, training) => {
@@ -23,15 +24,11 @@ export function createImageWriter(transform: ImageTransform): ImageWriter {
     const { data } = rng && augment.jitter ? jitterColours(shaped, augment.jitter, rng) : shaped
     for (let c = 0; c < channels; c++) {
       const first = bgr ? channels - 1 - c : c
-      const start = offset + (c * data.length) / channels
-      if (data instanceof Uint8Array) lookUpPlane(data, first, channels, tables[c]!, into, start)
-      else for (let at = first, out = start; at < data.length; at += channels) into[out++] = (data[at]! - mean[c]!) / std[c]!
+      const plane = into.subarray(offset + c * size, offset + (c + 1) * size)
+      if (data instanceof Uint8Array) lookUpChannel(data, first, channels, tables[c]!, plane)
+      else for (let i = 0; i < size; i++) plane[i] = (data[first + i * channels]! - mean[c]!) / std[c]!
     }
   }
-}
-
-function lookUpPlane(data: Uint8Array, first: number, step: number, table: Float32Array, into: Float32Array, start: number): void {
-  for (let at = first, out = start | 0; at < data.length; at += step) into[out++] = table[data[at]!]!
 }
 
 /** Expresses a transform's normalization as a `Scaling`. That is possible only if all channels have the same standard deviation. */
