@@ -1,19 +1,23 @@
 // starts processes
-import { readFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
+import { gunzipSync } from 'node:zlib'
 import t from 'tap'
 import { decodeImage } from '../../datasets/images/decode.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { adjustColours } from '../../datasets/transforms/jitter.ts'
 import type { Jitter } from '../../datasets/transforms/types.ts'
-import { planEncoding } from '../datasets/image-fixtures.ts'
-import { findPython, runPython } from './programs.ts'
+import { writeCifarFolder, writeIdxFolder } from '../datasets/fixtures.ts'
+import { drawImage, planEncoding } from '../datasets/image-fixtures.ts'
+import { startMinio } from './minio.ts'
+import { findMinio, findPython, runPython } from './programs.ts'
 
 interface Expected {
   shape: number[]
   data: number[]
 }
 
+const minio = findMinio()
 const python = findPython('torchvision', 'PIL')
 
 const differences = (found: ArrayLike<number>, { data }: Expected) => data.map((value, i) => Math.abs(value - found[i]!))
@@ -74,4 +78,39 @@ t.test('images and pickles that Python wrote', { skip: python.skip }, async t =>
     t.strictSame([[...(await coarse.train.load([0, 1, 2])).labels.data], coarse.classes], [[19, 1, 2], 20])
     await coarse.close()
   })
+})
+
+t.test('every image format gives the same samples from S3 as from a local folder', { skip: minio.skip }, async t => {
+  const folder = t.testdir()
+  const write = (name: string, content: Uint8Array | string) => {
+    mkdirSync(dirname(join(folder, name)), { recursive: true })
+    writeFileSync(join(folder, name), content)
+  }
+  const photo = (i: number) => `photos/${i % 2 === 0 ? 'cat' : 'big dog'}/${i % 12}.jpg`
+  for (let i = 0; i < 12; i++)
+    write(
+      photo(i),
+      await drawImage(16, 16 + i, 3, k => k * i)
+        .jpeg()
+        .toBuffer()
+    )
+  // A long list is resolved by listing its folder, and a short one file by file.
+  for (const length of [5, 1200]) write(`lists/${length}.txt`, Array.from({ length }, (_, i) => `${photo(i)} ${i % 2}\n`).join(''))
+  write('db/data.mdb', gunzipSync(readFileSync(new URL('../datasets/lmdb/colour.mdb.gz', import.meta.url))))
+  await writeCifarFolder(join(folder, 'cifar'), 2)
+  await writeIdxFolder(join(folder, 'idx'), { gzip: true })
+
+  const server = await startMinio(minio.path)
+  t.teardown(() => server.close())
+  Object.assign(process.env, server.env)
+  for (const name of readdirSync(folder, { recursive: true, encoding: 'utf8' }))
+    if (statSync(join(folder, name)).isFile()) await server.put(`data/${name}`, readFileSync(join(folder, name)))
+  const summarize = async (uri: string) => {
+    const data = await openDataset(uri)
+    const { inputs, labels } = await data.train.load([4, 0, 3], { training: { seed: 1, epoch: 2 } })
+    await data.close()
+    return [data.format, data.train.count, data.test.count, data.classNames, labels.data.join(), inputs['data']!.data.join()]
+  }
+  for (const name of ['photos', 'lists/5.txt', 'lists/1200.txt', 'db', 'cifar', 'idx'])
+    t.strictSame(await summarize(`s3://data/${name}?augment=cifar`), await summarize(`${folder}/${name}?augment=cifar`), name)
 })
