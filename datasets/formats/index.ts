@@ -8,4 +8,4 @@ import { parquetFormat } from './parquet.ts'
 import type { Format } from './types.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
-export const formats: readonly Format[] = [cifarFormat, idxFormat, lmdbFormat, parquetFormat, csvFormat, imagesFormat, jsonFormat]
+export const formats: readonly Format[] = [cifarFormat, idxFormat, lmdbFormat, parquetFormat, imagesFormat, csvFormat, jsonFormat]
