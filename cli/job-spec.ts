@@ -14,6 +14,7 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   freeze?: string[]
   weights?: string
   data?: string
+  shareData?: boolean
   strategy?: string
   strategyOption?: Record<string, string | number | boolean>
   codec?: string
@@ -125,6 +126,9 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   }) as Record<string, string | number>
   if (Object.keys(named).length > 0) spec.strategyOptions = { ...spec.strategyOptions, ...named }
   delete spec.resume
+  // Files are shared only if this command asks for it, never because a run folder says so.
+  if (flags.shareData) spec.shareData = true
+  else delete spec.shareData
   // The dependencies of a run have already finished when it is resumed.
   if (flags.after === undefined) delete spec.after
   if (flags.batch !== undefined) {

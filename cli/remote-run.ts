@@ -30,12 +30,6 @@ export interface FileFlags {
   detach?: boolean
 }
 
-/** Returns the absolute form of a `--data-root`, which is a folder or a URL prefix. */
-export function dataRootOf(cwd: string, root: string): string {
-  refuseCredentials(root)
-  return isRemote(root) ? root : resolve(cwd, toPath(root))
-}
-
 /**
  * Runs a command with local copies of the URLs among its flags.
  *

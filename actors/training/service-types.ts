@@ -146,6 +146,8 @@ export interface JobSpec extends CommonSpec {
   evaluateFirst?: boolean
   /** Limits each evaluation to this many samples from the start of the test set. @default all */
   evaluateSamples?: number
+  /** Whether the submitting node serves the local files of `data` to trainers on other nodes while the job runs. @default false */
+  shareData?: boolean
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
   resume?: string
 }
@@ -240,8 +242,10 @@ export interface StartNodeOptions extends CallOptions {
   announce?: string[]
   /** Labels that jobs can select with `where`. */
   labels?: Record<string, string>
-  /** The folders that a job's `data` may refer to. @default any folder */
+  /** The folders and URL prefixes that a job's `data` may refer to. @default any location */
   dataRoots?: string[]
+  /** The most disk space for cached blocks of remote and shared data, in bytes. @default GRADMESH_CACHE_SIZE, or 10 GB */
+  cacheSize?: number
   /** The first and last TCP port for gradient traffic. Each trainer needs two ports. */
   bulkPorts?: [number, number]
   /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
@@ -256,7 +260,8 @@ export interface StartNodeOptions extends CallOptions {
 }
 
 /** The options of `startEmbedded`, which starts a mesh of one node on the loopback interface in this process. */
-export interface StartEmbeddedOptions extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'fabrics' | 'engines' | 'kinds' | 'logger'> {
+export interface StartEmbeddedOptions
+  extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'cacheSize' | 'fabrics' | 'engines' | 'kinds' | 'logger'> {
   /** The number of trainers, as in {@link JobSpec}. With `all` there is one per GPU, or one per core if there is no GPU. */
   trainers: JobSpec['trainers']
   /** The kind of device for the trainers. @default GPUs if there are enough, otherwise CPU slots */

@@ -52,7 +52,9 @@ export function joinCommand(context: Context): Command {
     .addOption(list('--listen <multiaddr>', 'an address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
     .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
     .addOption(flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label))
-    .addOption(list('--data-root <dir>', 'allow jobs to read data only from this folder; may be repeated (default: any folder)', text))
+    .addOption(
+      list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated (default: anywhere)', text)
+    )
     .addOption(list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/engines.md); may be repeated', text))
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))

@@ -27,6 +27,7 @@ import { updateOptions } from '../optimizer-options.ts'
 import { atNode, dataRoots, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
+import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import type { JobView } from '../terminal/job-view.ts'
@@ -163,24 +164,27 @@ export function trainCommand(context: Context): Command {
     .addOption(flag('--evaluate-every <steps>', 'evaluate on the test set at this interval (default: after each epoch)', integer(1)))
     .addOption(flag('--log-every <steps>', 'report metrics at this interval (default: 10)', integer(1, 1_000_000)))
     .addOption(flag('--name <text>', 'a display name for the job', text))
-    .option('--out <dir>', 'the run folder, for metrics, checkpoints and the model (default: runs/MODEL-DATA-TIME)')
+    .option('--out <dir>', 'the run folder or URL, for metrics, checkpoints and the model (default: runs/MODEL-DATA-TIME)')
     .option(
       '--resume <dir>',
       'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override its settings'
     )
     .option('--snapshot <file>', 'resume from a Caffe .solverstate file and the weights that it refers to')
+    .option('--share-data', 'serve the files of --data from this node to trainers on other nodes (docs/storage.md)')
     .option('--detach', 'submit the job and exit (requires a running node)')
     .option('--embedded', 'use local trainers even if a node runs on this machine')
-    .addOption(list('--data-root <dir>', 'with local trainers, allow --data to read only from this folder; may be repeated', text))
+    .addOption(
+      list('--data-root <dir>', 'with local trainers, allow --data to read only from this folder or URL prefix; may be repeated', text)
+    )
     .addOption(
       flag('--min-accuracy <a>', 'exit with 1 if the final test accuracy is below this value, from 0 to 1', number({ from: 0, to: 1 }))
     )
-    .action(flags => train(context, flags))
+    .action((flags: TrainFlags) => withRemoteFiles(context, flags, (local, remote) => train(context, local, remote)))
   for (const option of updateOptions()) command.addOption(option)
   return command
 }
 
-async function train(context: Context, flags: TrainFlags): Promise<void> {
+async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Promise<void> {
   if (flags.detach && flags.out !== undefined) {
     throw new InvalidParametersError(
       '--out cannot be combined with --detach; omit --detach, or download the results later with mesh fetch JOB --out DIR'
@@ -207,21 +211,29 @@ async function train(context: Context, flags: TrainFlags): Promise<void> {
           begun = true
           if (data !== undefined) for (const line of dataLines(data)) context.output.line(line)
           for (const warning of warnings) context.output.warn(warning)
-          context.output.record({ type: 'submitted', job, out: folder?.path ?? null, data })
-          if (resumed !== undefined) context.output.line(`resuming from checkpoint ${resumed}`)
+          context.output.record({ type: 'submitted', job, out: folder === undefined ? null : remote.show(folder.path), data })
+          if (resumed !== undefined) context.output.line(`resuming from checkpoint ${remote.show(resumed)}`)
           if (folder === undefined) {
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
             return
           }
-          folder.writeConfig({ job, spec, version, node: process.version, started: context.date().toISOString(), resumed: resumed ?? null })
-          context.output.line(`job ${job}, results in ${folder.path}`)
+          folder.writeConfig({
+            job,
+            spec,
+            version,
+            node: process.version,
+            started: context.date().toISOString(),
+            resumed: resumed === undefined ? null : remote.show(resumed)
+          })
+          context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
           onFirst = () => {
             if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, following)
             else stopJob(context, target, job, following)
           }
           const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]))
-          conclude(context, flags, spec, view, folder)
+          await remote.finish()
+          conclude(context, flags, spec, view, folder, remote)
         } finally {
           await closeTarget(target)
         }
@@ -428,11 +440,12 @@ async function followInto(context: Context, target: Target, job: string, folder:
   return view
 }
 
-function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobView, folder: RunFolder): void {
+function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobView, folder: RunFolder, remote: RemoteRun): void {
   const { output } = context
   const { job, state, step, message } = view
-  const { path: out, checkpoint } = folder
-  const model = state === 'done' ? folder.model : null
+  const { checkpoint } = folder
+  const out = remote.show(folder.path)
+  const model = state === 'done' ? folder.model && remote.show(folder.model) : null
   output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model, dataWaitMs: view.dataWaitMs })
   const resume = resumeCommand(context, flags, out)
   if (state === 'failed') {
@@ -455,10 +468,14 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
 }
 
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
-function resumeCommand({ mesh }: Context, { embedded, dataRoot = [], engineModule = [], node }: TrainFlags, out: string): string {
+function resumeCommand(
+  { mesh }: Context,
+  { embedded, dataRoot = [], engineModule = [], node, shareData }: TrainFlags,
+  out: string
+): string {
   const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
   const engines = engineModule.map(file => ` --engine-module ${quote(file)}`).join('')
-  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${roots}${engines}${atNode(node)}`
+  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${atNode(node)}`
 }
 
 /** Handles Ctrl-C if the job runs on another node, where it continues. */

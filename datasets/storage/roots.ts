@@ -2,6 +2,7 @@ import { realpathSync } from 'node:fs'
 import path from 'node:path'
 import { contains, InvalidParametersError } from '../../common/index.ts'
 import { printable } from '../options.ts'
+import { refuseCredentials } from './credentials.ts'
 import { decodePart, isHttp, isRemote, splitUrl } from './location.ts'
 
 /** Confines paths and URLs to a node's data roots. Without roots, every location is allowed. */
@@ -11,6 +12,7 @@ export class DataRoots {
   private readonly urlPrefixes: string[]
 
   constructor(dataRoots: string[] | undefined) {
+    dataRoots?.forEach(refuseCredentials)
     this.roots = dataRoots?.filter(root => !isRemote(root)).map(root => path.resolve(root))
     this.urlPrefixes = dataRoots?.filter(isRemote).flatMap(root => comparableUrl(root) ?? []) ?? []
   }

@@ -4,6 +4,7 @@ import type { JobKind } from '../../jobs/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
+import type { SharedData } from '../node/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { Trainer, type TrainerInit } from '../trainer/definition.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
@@ -17,7 +18,7 @@ import { checkStrategy, prepareJob } from './submission.ts'
  * @param engineNames - the names of the engines in the modules `node.engines`
  */
 export function trainingKind(
-  node: Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'>,
+  node: Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'> & { shared?: SharedData },
   engineNames: string[] = []
 ): JobKind<JobRecord> {
   return {
@@ -44,7 +45,8 @@ export function trainingKind(
       const loaded = engineNames.length === 0 ? '' : ` (it has ${engineNames.join(', ')})`
       throw new InvalidParametersError(`this node has no engine '${spec.engine}'${loaded}; start the nodes with --engine-module FILE`)
     },
-    prepare: (spec, submission) => prepareJob(spec, submission, node),
+    prepare: (spec, submission) =>
+      prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission.folder) ?? node.data }),
     describe: ({ spec, fingerprint, model = [], resume = [] }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume],
@@ -55,7 +57,14 @@ export function trainingKind(
     launch(record, device, folder) {
       const provider = device.kind === 'cpu' ? 'cpu' : (device.providers.find(p => p !== 'cpu') ?? 'cpu')
       const resume = record.resume && { state: join(folder, 'resume/state.safetensors'), manifest: join(folder, 'resume/manifest.json') }
-      const argument: Partial<TrainerInit> = { ...node, provider, gpu: device.kind === 'gpu' ? device.uuid : undefined, resume }
+      const { shared, ...settings } = node
+      const argument: Partial<TrainerInit> = {
+        ...settings,
+        data: shared?.forTrainer(record) ?? node.data,
+        provider,
+        gpu: device.kind === 'gpu' ? device.uuid : undefined,
+        resume
+      }
       return { argument, env: pinnedTo(device) }
     }
   }

@@ -59,6 +59,7 @@ export const jobSpecSchema = z.strictObject({
   evaluateEvery: positive.optional(),
   evaluateFirst: z.boolean().optional(),
   evaluateSamples: positive.optional(),
+  shareData: z.boolean().optional(),
   resume: z.string().max(4096).optional()
 })
 

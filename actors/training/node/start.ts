@@ -42,6 +42,7 @@ import { holdDeviceNow } from '../trainer/device-hold.ts'
 import { dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
+import { SharedData } from './shared-data.ts'
 
 /** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */
 const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`
@@ -142,9 +143,10 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const engines = await checkEngineModules(options.engines ?? [])
   const delay = new RecentDelay()
-  const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots }
+  const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
+  const shared = new SharedData(data)
   const kinds = [
-    trainingKind({ data, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
+    trainingKind({ data, shared, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
@@ -168,6 +170,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
         prepared = prepare(mesh, state, logger, kinds, announce)
+        shared.start(prepared.agent.components)
       }
     },
     { signal }
