@@ -23,8 +23,8 @@ import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { joinRank } from '../test/actors/training/collectives/rank.ts'
+import { findPython } from '../test/interop/programs.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
-import { pythonWithTorch } from '../test/models/pytorch/python.ts'
 import { type LinkedHost, withLink } from './allreduce-run.ts'
 
 const { values } = parseArgs({
@@ -225,11 +225,11 @@ function mpi(ranks: number, scratch: string): Row[] | string {
   return rows
 }
 
-async function gloo(ranks: number): Promise<Row[] | string> {
-  const torch = await pythonWithTorch()
-  if ('reason' in torch) return torch.reason
+function gloo(ranks: number): Row[] | string {
+  const torch = findPython('torch')
+  if (torch.skip) return torch.skip
   const { status, stdout, stderr } = spawnSync(
-    torch.python,
+    torch.path,
     [join(import.meta.dirname, 'allreduce-gloo.py'), `${ranks}`, values.repeats!, ...values.sizes!.split(',')],
     { encoding: 'utf8' }
   )
@@ -271,7 +271,7 @@ async function main(): Promise<void> {
         for (const over of values.over!.split(',')) show(await own(ranks, over))
         if (values.over!.includes('plain')) show(cipher(ranks))
         if (values.peers!.includes('mpi')) show(mpi(ranks, scratch))
-        if (values.peers!.includes('gloo')) show(await gloo(ranks))
+        if (values.peers!.includes('gloo')) show(gloo(ranks))
       }
   } finally {
     rmSync(scratch, { recursive: true, force: true })
