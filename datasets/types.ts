@@ -113,6 +113,8 @@ export interface SampleLayout {
   readonly fingerprint: Fingerprint
   /** How bytes were converted to floats. It is undefined if the values are not scaled bytes. */
   readonly scaling?: Scaling
+  /** Whether the channels of images are blue, green, red. Where there is `preprocessing`, its settings say so instead. */
+  readonly bgr?: boolean
   /** The name of each class, or the text of each token, if the data has names. */
   readonly classNames?: string[]
   /** What was skipped, guessed or reinterpreted, one sentence each. */
