@@ -6,7 +6,6 @@ import { openIdxFolder } from './formats/idx-folder.ts'
 import { IMAGE_PARAMETERS, openImages } from './formats/image-folder.ts'
 import { formats } from './formats/index.ts'
 import { openLmdbFolder } from './formats/lmdb-folder.ts'
-import { openNpyFolder } from './formats/npy-folder.ts'
 import { LENGTHS, openText } from './formats/text.ts'
 import { UriOptions } from './options.ts'
 import { MAX_SAMPLES } from './order.ts'
@@ -83,10 +82,6 @@ const decodedInAdvance = new Map<string, BasicKind>([
     { parameters: {}, open: async (uri, options) => openCifar(formatUri(uri), await findFolder(uri.path!, options.dataRoots), options) }
   ],
   ['images', { parameters: IMAGE_PARAMETERS, open: openImages }],
-  [
-    'npy',
-    { parameters: {}, open: async (uri, options) => openNpyFolder(formatUri(uri), await findFolder(uri.path!, options.dataRoots), options) }
-  ],
   ['lmdb', { parameters: {}, open: (uri, options) => openLmdbFolder(formatUri(uri), uri.path!, options) }]
 ])
 

@@ -4,8 +4,18 @@ import { idxFormat } from './idx-files.ts'
 import { imagesFormat } from './images.ts'
 import { jsonFormat } from './json.ts'
 import { lmdbFormat } from './lmdb-records.ts'
+import { npyFormat } from './npy.ts'
 import { parquetFormat } from './parquet.ts'
 import type { Format } from './types.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
-export const formats: readonly Format[] = [cifarFormat, idxFormat, lmdbFormat, parquetFormat, imagesFormat, csvFormat, jsonFormat]
+export const formats: readonly Format[] = [
+  cifarFormat,
+  idxFormat,
+  lmdbFormat,
+  parquetFormat,
+  imagesFormat,
+  npyFormat,
+  csvFormat,
+  jsonFormat
+]

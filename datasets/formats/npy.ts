@@ -1,101 +1,65 @@
-import type { Hash } from 'node:crypto'
-import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
-import { createPace } from '../pace.ts'
-import type { SourceFile } from '../storage/files.ts'
+import { createHash } from 'node:crypto'
+import { NotFoundError } from '../../common/index.ts'
+import type { FileEntry } from '../storage/types.ts'
+import { findColumns, nameOf } from './arrays/columns.ts'
+import { listAll, selectFiles } from './arrays/files.ts'
+import { createReader, indexSplits } from './arrays/reader.ts'
+import { listArrays, NpyAccess, type NpyArray } from './npy/access.ts'
+import { hasNpyMagic } from './npy/header.ts'
+import type { Format } from './types.ts'
 
-/** The size limit for an array, which is kept in memory. */
-const MAX_BYTES = 2 ** 33
-const MAX_HEADER = 65_536
-const CHUNK = 256 * 1024
-const MAGIC = '\x93NUMPY'
+/** The files that gradmesh 0.1.0 read from a folder, whatever else it contained, and the dtypes that it accepted. */
+const STANDARD_FILES = ['x_train.npy', 'y_train.npy', 'x_test.npy', 'y_test.npy']
+const RELEASED_DTYPE = /^[<|=](b1|[ui][124]|i8|f[48])$/
+const HASHED_BYTES = 4 * 2 ** 20
 
-type Elements = Uint8Array | Int8Array | Uint16Array | Int16Array | Uint32Array | Int32Array | BigInt64Array | Float32Array | Float64Array
+const isNumpy = ({ name }: FileEntry): boolean => /\.np[yz]$/i.test(name)
 
-/** NumPy's element type codes, without the byte order. */
-const types: Record<string, new (buffer: ArrayBuffer) => Elements> = {
-  b1: Uint8Array,
-  u1: Uint8Array,
-  i1: Int8Array,
-  u2: Uint16Array,
-  i2: Int16Array,
-  u4: Uint32Array,
-  i4: Int32Array,
-  i8: BigInt64Array,
-  f4: Float32Array,
-  f8: Float64Array
-}
+/** NumPy's `.npy` files and `.npz` archives. The first axis of each array indexes the samples. */
+export const npyFormat: Format<NpyArray[][]> = {
+  name: 'npy',
 
-/** The array in a `.npy` file, in row-major (C) order. */
-export interface NpyArray {
-  shape: number[]
-  /** Unsigned bytes and booleans stay bytes. All other numbers are rounded to float32. */
-  data: Uint8Array | Float32Array
-  /** Whether the file holds floats. */
-  floats: boolean
-}
+  async recognizes({ kind, files }, storage) {
+    if (files.some(isNumpy)) return true
+    return kind === 'file' && hasNpyMagic(await storage.read(files[0]!, 0, Math.min(8, files[0]!.size)))
+  },
 
-/**
- * Reads a file written by `numpy.save`.
- *
- * @throws MalformedError, InvalidParametersError or TooLargeError, with the file name
- * @see https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html
- */
-export async function readNpy(file: SourceFile, hash: Hash, signal?: AbortSignal): Promise<NpyArray> {
-  const { displayName, size } = file
-  const start = await read(file, 0, Math.min(size, 12))
-  if (start.length < 12 || start.toString('latin1', 0, 6) !== MAGIC)
-    throw new MalformedError(`${displayName}: is not a .npy file; write it with numpy.save`)
-  const [length, from] = start[6] === 1 ? [start.readUInt16LE(8), 10] : [start.readUInt32LE(8), 12]
-  if (length > MAX_HEADER || from + length > size) throw new MalformedError(`${displayName}: its header is damaged`)
-  const { shape, type, elementBytes } = parseHeader((await read(file, from, length)).toString('latin1'), displayName)
-  const count = shape.reduce((a, b) => a * b, 1)
-  const begin = from + length
-  if (begin + count * elementBytes !== size) {
-    throw new MalformedError(
-      `${displayName}: is truncated or damaged: shape [${shape.join(', ')}] ` +
-        `needs ${begin + count * elementBytes} bytes, but the file has ${size}`
-    )
+  async index(listing, context) {
+    const { storage, signal, options } = context
+    const standard = STANDARD_FILES.every(name => listing.files.some(file => file.name === name))
+    const onlyStandard = standard && !options.has('input') && !options.has('label')
+    const files = selectFiles(listing, file => (onlyStandard ? STANDARD_FILES.includes(file.name) : isNumpy(file)), '.npy or .npz', context)
+    const arrays = await listAll(files, file => listArrays(file, storage, signal))
+    const splits = findColumns(arrays, context, standard ? 'test' : undefined)
+    if (splits.train.length === 1) {
+      throw new NotFoundError(
+        `${nameOf(splits.train[0]!.shards[0]!)} is the only training array; ` +
+          'give a folder or an .npz file with both samples and labels, such as x_train.npy and y_train.npy'
+      )
+    }
+    return await indexSplits(splits, new NpyAccess(storage), ({ entry, header, shape }, shards) => {
+      if (entry?.deflated !== undefined) return shards.length > 1 ? shape[0] : undefined
+      return header.fortran ? 1 : undefined
+    })
+  },
+
+  open(index, storage) {
+    const sharded = index.details.some(shards => shards.length > 1)
+    return createReader(index, new NpyAccess(storage, !sharded))
+  },
+
+  async releasedDigest(train, test, storage) {
+    const arrays = [...train.details.flat(), ...test.details.flat()]
+    const hash = createHash('sha256').update('npy 1;')
+    for (const name of STANDARD_FILES) {
+      const array = arrays.find(({ file, part, entry }) => file.name === name && part === undefined && entry === undefined)
+      if (array === undefined || array.header.fortran || !RELEASED_DTYPE.test(array.type.dtype)) return undefined
+      const { file, header, type } = array
+      hash.update(`${type.dtype.slice(1)} ${header.shape.join('x')};`)
+      for (let at = header.start; at < file.size; at += HASHED_BYTES) {
+        hash.update(await storage.read(file, at, Math.min(HASHED_BYTES, file.size - at)))
+      }
+    }
+    return hash.digest('hex')
   }
-  const bytes = type === 'u1' || type === 'b1'
-  if (count * (bytes ? 1 : 4) > MAX_BYTES)
-    throw new TooLargeError(`${displayName}: its ${count} numbers exceed the limit of ${MAX_BYTES} bytes`)
-  const data = bytes ? new Uint8Array(count) : new Float32Array(count)
-  const pace = createPace(`reading ${displayName}`, signal)
-  hash.update(`${type} ${shape.join('x')};`)
-  for (let at = 0; at < count; ) {
-    const part = await read(file, begin + at * elementBytes, Math.min(CHUNK, (count - at) * elementBytes))
-    hash.update(part)
-    // Copy the bytes, because a typed array needs an aligned buffer.
-    const elements = new types[type]!(new Uint8Array(part).buffer)
-    if (elements instanceof BigInt64Array) for (const [i, value] of elements.entries()) data[at + i] = Number(value)
-    else data.set(elements, at)
-    at += elements.length
-    if (pace.due()) await pace.rest()
-  }
-  return { shape, data, floats: type.startsWith('f') }
-}
-
-async function read({ handle, displayName }: SourceFile, from: number, length: number): Promise<Buffer> {
-  const buffer = Buffer.alloc(length)
-  for (let got = 0; got < length; ) {
-    const { bytesRead } = await handle.read(buffer, got, length - got, from + got)
-    if (bytesRead === 0) throw new MalformedError(`${displayName}: became shorter while it was read`)
-    got += bytesRead
-  }
-  return buffer
-}
-
-/** Parses a header such as `{'descr': '<f4', 'fortran_order': False, 'shape': (3, 4), }`. */
-function parseHeader(text: string, displayName: string): { shape: number[]; type: string; elementBytes: number } {
-  const [, order, type] = /'descr': *'([<>|=])(\w\d+)'/.exec(text) ?? []
-  const dims = /'shape': *\(([\d, ]*)\)/.exec(text)?.[1]
-  if (type === undefined || dims === undefined || !Object.hasOwn(types, type) || order === '>') {
-    throw new InvalidParametersError(
-      `${displayName}: has an unsupported dtype; convert the array with .astype('float32'), or .astype('int64') for class labels`
-    )
-  }
-  if (/'fortran_order': *True/.test(text))
-    throw new InvalidParametersError(`${displayName}: is in column-major (Fortran) order; convert the array with numpy.ascontiguousarray`)
-  const shape = dims.split(',').flatMap(d => (d.trim() === '' ? [] : [Number(d)]))
-  return { shape, type, elementBytes: Number(type.slice(1)) }
 }
