@@ -168,7 +168,10 @@ async function own(ranks: number, over: string, hosts: LinkedHost[] = [], delayM
     const warm = delayMs > 0 ? WARM_ROUNDS_WITH_DELAY : Math.max(WARM_ROUNDS, Math.ceil(WARM_BYTES / bytes))
     const order = { bytes, rounds: Number(values.repeats), warm, generation: i + 1 }
     const results: { times: number[]; delay: number }[] = await Promise.all(children.map(child => ask(child, order)))
-    rows.push(row(over, ranks, bytes, median(results[0]!.times), Math.max(...results.map(result => result.delay))))
+    // On a delayed link the ranks run out of phase, so that one waits for less than the delay and the other for more.
+    const timed = delayMs > 0 ? results : results.slice(0, 1)
+    const times = results[0]!.times.map((_, round) => timed.reduce((sum, result) => sum + result.times[round]!, 0) / timed.length)
+    rows.push(row(over, ranks, bytes, median(times), Math.max(...results.map(result => result.delay))))
   }
   for (const child of children) child.disconnect()
   return rows
