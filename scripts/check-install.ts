@@ -9,6 +9,7 @@ import { delimiter, join, resolve } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { parseArgs, promisify } from 'node:util'
 import { findCompiler } from '../native/build.mjs'
+import { packageEntries } from './entries.ts'
 import { PHASE_OPTIONS, root, tsc } from './steps.ts'
 
 const COMMAND_TIMEOUT_MS = 30 * 60_000
@@ -16,7 +17,10 @@ const DATA = 'digits?train=1000&test=200'
 /** Guessing scores 0.1. */
 const MIN_ACCURACY = 0.5
 
+/** Every module that the package exports must compile and load. */
+const ALL_MODULES = packageEntries().map(({ name }, i) => `export * as module${i} from '${name}'`)
 const CONSUMER = `
+${ALL_MODULES.join('\n')}
 import { actor, embed, type JobSpec } from 'gradmesh'
 
 export const Counter = actor('counter', { create: () => ({ n: 0 }), calls: { add: ({ state }, by: number) => (state.n += by) } })
