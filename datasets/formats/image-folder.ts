@@ -82,7 +82,12 @@ async function decodeAll(uri: DatasetUri, storage: LocalStorage, options: OpenOp
     const source = { shape, splits: [split(lists[0]), split(lists[1])] as [SplitSource, SplitSource], hash }
     const dataset = await imageDataset(formatUri(uri), { ...source, origin: () => originOf(lists, format, options.signal) }, options)
     const classNames = lists[0].classes
-    return { ...dataset, notes: [...notes], ...(classNames?.length === dataset.classes && { classNames }) }
+    return {
+      ...dataset,
+      notes: [...notes],
+      ...(format.bgr && channels === 3 && { bgr: true }),
+      ...(classNames?.length === dataset.classes && { classNames })
+    }
   } catch (error) {
     if (error instanceof BadImage) await reject()
     throw error

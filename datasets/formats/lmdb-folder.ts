@@ -46,7 +46,8 @@ async function decodeAll(uri: string, path: string, options: OpenOptions): Promi
       `${test.displayName}: its samples are ${test.shape.join('×')}, but those of ${train.displayName} are ${shape.join('×')}`
     )
   const hash = createHash('sha256').update('lmdb 1;')
-  return await imageDataset(uri, { shape, splits: [train, test], hash, origin: () => originOf(folders) }, options)
+  const dataset = await imageDataset(uri, { shape, splits: [train, test], hash, origin: () => originOf(folders) }, options)
+  return { ...dataset, ...(shape[0] === 3 && { bgr: true }) }
 }
 
 async function originOf(folders: Folder[]): Promise<string> {

@@ -16,7 +16,7 @@ const MAX_CAPTION_LENGTH = 20
  *
  * @param tensor - the dataset's first input, with the shape `[batch, channels, height, width]`
  */
-export function toPixels(tensor: Tensor, index: number, dataset: Pick<DatasetInfo, 'scaling' | 'preprocessing'>): Pixels {
+export function toPixels(tensor: Tensor, index: number, dataset: Pick<DatasetInfo, 'scaling' | 'preprocessing' | 'bgr'>): Pixels {
   const shape = tensor.shape.slice(1)
   if (shape.length !== 3) throw new InvalidParametersError(`samples of the shape [${shape.join(', ')}] are not images`)
   const plane = shape[1]! * shape[2]!
@@ -31,16 +31,16 @@ export function toPixels(tensor: Tensor, index: number, dataset: Pick<DatasetInf
 }
 
 function normalizationOf(
-  { scaling, preprocessing }: Pick<DatasetInfo, 'scaling' | 'preprocessing'>,
+  { scaling, preprocessing, bgr = false }: Pick<DatasetInfo, 'scaling' | 'preprocessing' | 'bgr'>,
   values: Tensor['data']
 ): Pick<ImageTransform, 'mean' | 'std' | 'bgr'> {
   const input = preprocessing?.inputs[0]
   if (input?.encoding === 'image') return input.settings as ImageTransform
-  if (scaling !== undefined) return { mean: scaling.mean, std: [1 / scaling.scale], bgr: false }
+  if (scaling !== undefined) return { mean: scaling.mean, std: [1 / scaling.scale], bgr }
   let [min, max] = [Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY]
   for (const value of values) [min, max] = [Math.min(min, value), Math.max(max, value)]
   const factor = max > min ? 255 / (max - min) : 0
-  return { mean: [-min * factor], std: [factor], bgr: false }
+  return { mean: [-min * factor], std: [factor], bgr }
 }
 
 /** Draws images in a grid, each with a caption below it, and returns a PNG file. Small images are enlarged without smoothing. */

@@ -98,7 +98,7 @@ async function freeDiskSpace(file: string, size: number): Promise<void> {
     const at = path.join(folder, name)
     // Another process may just have removed it.
     const info = await stat(at).catch(() => undefined)
-    if (info !== undefined) others.push({ at, idle: Date.now() - Math.max(info.atimeMs, info.mtimeMs) })
+    if (info?.isFile()) others.push({ at, idle: Date.now() - Math.max(info.atimeMs, info.mtimeMs) })
   }
   for (const { at, idle } of others.sort((a, b) => b.idle - a.idle)) {
     // Only the lock holder writes this file, so any existing copy is damaged or was left by a process that died.

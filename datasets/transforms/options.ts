@@ -4,7 +4,7 @@ import { resizedSize } from './geometry.ts'
 import type { Augmentation, ImageTransform, Jitter, Size } from './types.ts'
 
 /** The maximum height and width of a tensor. */
-export const MAX_SIDE = 4096
+const MAX_SIDE = 4096
 
 const TRANSFORM_OPTIONS =
   'augment size resize crop height width channels bgr normalize mean std random-crop random-resized-crop flip jitter'.split(' ')

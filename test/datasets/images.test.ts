@@ -2,6 +2,7 @@ import { mkdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import sharp from 'sharp'
 import t, { type Test } from 'tap'
+import { toPixels } from '../../datasets/images/contact-sheet.ts'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { bmp, drawImage, floatTiff } from './image-fixtures.ts'
 
@@ -76,6 +77,11 @@ t.test("list files in Caffe's format are read, in BGR order or as greyscale", as
   const data = await openDataset(`${lists}?bgr=1`)
   t.equal(data.classes, 8)
   t.strictSame(first(data, 0), [20, 10, 200, 7])
+  t.strictSame(
+    [...toPixels((await data.train.load([0])).inputs['data']!, 0, data).data.subarray(0, 3)],
+    [200, 10, 20],
+    'it is shown as RGB'
+  )
   t.strictSame(first(await openDataset(`${lists}?channels=1`, { dataRoots: [folder] }), 1), [90, 0])
   writeFileSync(join(folder, 'list', 'primary.txt'), 'red.png 0\nblue.png 1')
   writeFileSync(join(folder, 'list', 'red.png'), await image(255, 0, 0))
