@@ -49,7 +49,6 @@ const deepImports: { from: string; to: string; reason: string }[] = [
   { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
   { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
   { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
-  { from: 'cli/', to: 'actors/training/node/version.ts', reason: 'the same' },
   { from: 'cli/', to: 'datasets/uri.ts', reason: 'commands start without loading the file formats' },
   { from: 'cli/', to: 'datasets/storage/', reason: 'the same; they also transfer run folders' },
   { from: 'actors/training/node/', to: 'datasets/storage/', reason: 'a node serves shared data, which is not part of the public API' },

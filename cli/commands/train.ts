@@ -424,8 +424,8 @@ async function followInto(context: Context, target: Target, job: string, folder:
     }
   })
   const { step, loss, dataWaitMs } = await target.service.job(job, { signal })
-  // The last metrics can be several steps older than a failure.
-  if (view.state === 'failed') view.step = Math.max(view.step, step)
+  // The last metrics can be several steps older than a failure, and a resumed run that was already complete has none.
+  if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, trainingLoss: evaluated ? undefined : loss })
   try {
     await syncs(() => folder.finish(target.service, job, view.state === 'done', options))

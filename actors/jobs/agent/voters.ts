@@ -27,7 +27,7 @@ const KEPT_GENERATIONS = 8
 
 type JobVotersInit = AgentContext & { files: Files; workers: LocalWorkers }
 
-/** Votes on the generations of jobs, learns them, and keeps their voters on live nodes. coordinator/voter-change.ts explains the protocol. */
+/** Votes on the generations of jobs, learns them, and keeps their voters on live nodes (see coordinator/voter-change.ts). */
 export class JobVoters {
   readonly #init: JobVotersInit
   /** Records that changed the voters of jobs that had not started. They are no group of trainers, so `LocalJob.group` omits them. */

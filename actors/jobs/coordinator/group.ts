@@ -7,8 +7,8 @@ export function majority(voters: number): number {
 }
 
 /**
- * Returns how many of these voters must agree. That is a majority of all of them or, if too few are alive, a majority of those that have not
- * left the mesh. The list of voters stays the same either way, because a vote is valid only for the list that it was cast for.
+ * Returns how many of these voters must agree. That is a majority of all of them or, if too few are alive, a majority of those that have
+ * not left the mesh. The list of voters stays the same either way, because a vote is valid only for the list that it was cast for.
  */
 export function votesNeeded(voters: readonly string[], alive: readonly string[], left: readonly string[]): number {
   const all = majority(voters.length)
@@ -26,7 +26,7 @@ export function quorumOf(
   return { voters, needed: votesNeeded(voters, alive, left) }
 }
 
-/** Whether voters that left can and should be replaced. Membership eventually forgets that they left, and they would then count as missing. */
+/** Whether voters that left can and should be replaced. Once membership forgets that they left, they count as missing. */
 export function renewsVoters(voters: readonly string[], alive: readonly string[], left: readonly string[]): boolean {
   return voters.some(v => left.includes(v) && !alive.includes(v)) && living(voters, alive) >= votesNeeded(voters, alive, left)
 }

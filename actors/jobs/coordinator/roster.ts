@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import type { HeartbeatReply } from '../actors.ts'
 import type { GroupMember, Start } from '../records.ts'
 
-/** The list of an asynchronous job's trainers. It is versioned, because with a thousand trainers it is too large for every heartbeat reply. */
+/** The list of an asynchronous job's trainers. It is versioned, because it can be too large for every heartbeat reply. */
 export class Roster {
   #founders: readonly string[] = []
   #members: readonly GroupMember[] = []

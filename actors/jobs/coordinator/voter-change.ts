@@ -20,7 +20,7 @@ export function nextRegister(job: AnyJobRecord, latest: GroupRecord | undefined)
   return { generation: (latest?.generation ?? 0) + 1, voters: latest?.voters ?? job.voters }
 }
 
-/** Whether new voters would tolerate more failures: a voter is gone and another node can replace it, or three voters have become possible. */
+/** Whether new voters would tolerate more failures, because a missing voter can be replaced or three voters have become possible. */
 export function needsNewVoters(voters: readonly string[], staying: readonly string[]): boolean {
   const remaining = voters.filter(voter => staying.includes(voter)).length
   return remaining < 3 && remaining < staying.length && (staying.length >= 3 || remaining < voters.length)

@@ -5,8 +5,6 @@ import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, parseSp
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 
-export * from '../../jobs/records.ts'
-
 const name = z.string().min(1).max(256)
 const positive = z.int().positive()
 const count = z.int().nonnegative()

@@ -49,7 +49,7 @@ async function inspectData(given: JobSpec, submission: Submission, folders: Data
   }
 }
 
-/** Checks the data, the model and the starting checkpoint against each other, and copies the files of the latter two into the job's folder. */
+/** Checks the data, the model and the starting checkpoint against each other, and copies the last two into the job's folder. */
 export async function prepareJob(
   submitted: JobSpec,
   submission: Submission,

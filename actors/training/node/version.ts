@@ -1,1 +1,0 @@
-export * from '../../jobs/version.ts'
