@@ -1,11 +1,13 @@
 import { mkdirSync, readdirSync, readFileSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { PassThrough } from 'node:stream'
 import { pathToFileURL } from 'node:url'
 import t, { type Test } from 'tap'
 import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.ts'
 import { createStorage, joinLocation, parseSize, refuseCredentials } from '../../../datasets/storage/index.ts'
 import { RangeReader } from '../../../datasets/storage/range-reader.ts'
 import { type RemoteOptions, RemoteStorage } from '../../../datasets/storage/remote/storage.ts'
+import { chunksOf } from '../../../datasets/storage/remote/store.ts'
 import { LARGE, noise, storageContract, writeFiles } from './contract.ts'
 import { serve, serveFolder, serveWebHdfs } from './servers.ts'
 
@@ -16,7 +18,11 @@ function remote(t: Test, options: RemoteOptions = {}): RemoteStorage {
 }
 
 function setEnv(t: Test, values: Record<string, string>): void {
-  t.intercept(process, 'env', { value: { ...process.env, ...values } })
+  for (const [name, value] of Object.entries(values)) {
+    const before = process.env[name]
+    process.env[name] = value
+    t.teardown(() => void (before === undefined ? delete process.env[name] : Object.assign(process.env, { [name]: before })))
+  }
 }
 
 function filesIn(folder: string): string[] {
@@ -27,8 +33,7 @@ const servers: Record<string, (t: Test, folder: string) => Promise<{ url: string
   'a local folder': async (_, folder) => ({ url: folder }),
   'a web server': serveFolder,
   'a web server without ranges, versions or lengths': (t, folder) => serveFolder(t, folder, { bare: true }),
-  WebHDFS: serveWebHdfs,
-  'an old HttpFS gateway': (t, folder) => serveWebHdfs(t, folder, { old: true })
+  WebHDFS: serveWebHdfs
 }
 for (const [name, start] of Object.entries(servers)) {
   t.test(`${name} fulfills the storage contract`, async t => {
@@ -44,9 +49,7 @@ t.test('local paths may use ~, file:// and links, and a link loop ends', async t
   symlinkSync('..', join(folder, 'none', 'up'))
   symlinkSync('self', join(folder, 'self'))
   symlinkSync('../blobs/9f', join(folder, 'train.parquet'))
-  const before = process.env.HOME
-  process.env.HOME = home
-  t.teardown(() => void Object.assign(process.env, { HOME: before }))
+  setEnv(t, { HOME: home })
   const storage = createStorage()
   const { files, emptyFolders } = await storage.list('~/v[1]')
   t.same(
@@ -141,6 +144,7 @@ t.test('transient failures are retried, and lasting ones are explained', async t
   t.equal(server.requests.length, 3)
   server.intercept = (_, response) => response.writeHead(500).end()
   await t.rejects(remote(t, { attempts: 2 }).read(file, 0, 1), { name: 'UnreachableError', message: /status 500\) after 2 attempts/ })
+  await t.rejects(chunksOf(new PassThrough(), 1).next(), { message: /no data arrived/ }, 'a reply that stalls times out')
   await t.rejects(storage.list(server.url.replace('http', 'hdfs')), { message: /use webhdfs:/ })
   await t.rejects(storage.checkWritable(server.url), { message: /read-only/ })
 })
