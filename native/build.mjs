@@ -17,6 +17,7 @@ export const parts = {
   core: { needs: () => undefined, flags: [] },
   cuda: { needs: () => (process.platform === 'linux' ? undefined : 'CUDA needs Linux'), flags: ['-ldl'] },
   image: { needs: () => undefined, flags: [] },
+  parquet: { needs: () => undefined, flags: [] },
   shm: { needs: () => (process.platform === 'linux' ? undefined : 'shared memory between processes needs Linux'), flags: [] },
   ucx: {
     needs: () => (hasHeader('ucp/api/ucp.h') ? undefined : 'the UCX headers are missing (Debian: apt-get install libucx-dev)'),

@@ -86,3 +86,4 @@ export const {
   unpackInt8
 } = checked(active)
 export { FILTER_UNIT, type Filter, lookUpChannel, type Pixels, resample } from './image.ts'
+export { type ParquetKernels, parquetKernels } from './parquet.ts'

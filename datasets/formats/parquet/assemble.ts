@@ -15,6 +15,11 @@ export function concatenate(allParts: ArrayLike<Value>[]): ArrayLike<Value> {
   const typed = parts as NumberArray[]
   const length = typed.reduce((sum, part) => sum + part.length, 0)
   const isUniform = typed.length > 0 && typed.every(part => part.constructor === typed[0].constructor)
+  const follows = (part: NumberArray, i: number) =>
+    i === 0 || (part.buffer === typed[0].buffer && part.byteOffset === typed[i - 1].byteOffset + typed[i - 1].byteLength)
+  if (isUniform && typed.every(follows)) {
+    return new (typed[0].constructor as Float64ArrayConstructor)(typed[0].buffer, typed[0].byteOffset, length)
+  }
   const output = isUniform ? allocateLike(typed[0], length) : new Float64Array(length)
   let offset = 0
   for (const part of typed) {

@@ -2,8 +2,19 @@
 import { readOffsetIndex } from 'hyparquet'
 import { parquetHeader } from 'hyparquet/src/column.js'
 import type { PageHeader } from 'hyparquet/src/types.js'
+import type { NumberArray } from '../types.ts'
 import { type Chunk, check, type Leaf } from './footer.ts'
-import { countOf, type DataPage, decodeDataPage, decodeDictionary, type Values } from './page.ts'
+import {
+  allocateLike,
+  countOf,
+  type DataPage,
+  type Decompress,
+  decodeDataPage,
+  decodeDictionary,
+  loadCodec,
+  usesDictionary,
+  type Values
+} from './page.ts'
 
 const MAX_PAGE_BYTES = 2 ** 30
 const MAX_PAGE_ENTRIES = 2 ** 27
@@ -72,12 +83,15 @@ export class ChunkReader {
     }
     const source = buffered(read, offset, await read(offset, stop - offset))
     const runs: Run[] = []
+    const decompress = await loadCodec(this.#chunk.codec)
+    const allocate = isList ? allocateLike : consecutiveArrays(end - start)
     let dictionary: Values | undefined
     while (offset < stop) {
       const { header, body, next } = await this.#header(source, offset, stop)
       offset = next
       if (!header.type.startsWith('DATA_PAGE')) continue
-      const page = await decodeDataPage(header, await source(body, next - body), this.#leaf, this.#chunk.codec)
+      if (usesDictionary(header)) dictionary ??= await this.#dictionary(source, decompress)
+      const page = decodeDataPage(header, await source(body, next - body), this.#leaf, decompress)
       const { definitions, repetitions, entries } = page
       const starts = repetitions && rowStarts(repetitions)
       const rows = starts?.length ?? entries
@@ -85,19 +99,18 @@ export class ChunkReader {
       const [from, to] = [entryOf(start), entryOf(end)]
       row += rows
       if (from === to) continue
-      if (page.usesDictionary) dictionary ??= await this.#dictionary(source)
       const valuesIn = (a: number, b: number) => (definitions ? countOf(definitions, this.#leaf.maxDefinition, a, b) : b - a)
       const first = valuesIn(0, from)
-      const values = page.values(first, first + valuesIn(from, to), dictionary)
+      const values = page.values(first, first + valuesIn(from, to), dictionary, allocate)
       runs.push({ entries: to - from, definitions: definitions?.slice(from, to), repetitions: repetitions?.subarray(from, to), values })
     }
     check(row >= end && row <= this.#rows, `a column has ${row} rows instead of ${this.#rows}`)
     return runs
   }
 
-  async #dictionary(read: ReadBytes): Promise<Values> {
+  async #dictionary(read: ReadBytes, decompress: Decompress): Promise<Values> {
     const { header, body, next } = await this.#header(read, this.#chunk.offset, this.#end)
-    return decodeDictionary(header, await read(body, next - body), this.#leaf, this.#chunk.codec)
+    return decodeDictionary(header, await read(body, next - body), this.#leaf, decompress)
   }
 
   /** Reads the header at `offset`, and returns it with the offsets of the page's body and of the next page. */
@@ -158,12 +171,23 @@ export class ChunkReader {
       const { header, body, next } = await this.#header(source, offset, this.#end)
       if (header.data_page_header && this.#leaf.lists.length > 0) {
         // The header of a version 1 page counts the items of lists, so only its levels show how many rows it has.
-        const page = await decodeDataPage(header, await source(body, next - body), this.#leaf, this.#chunk.codec)
+        const page = decodeDataPage(header, await source(body, next - body), this.#leaf, await loadCodec(this.#chunk.codec))
         rowsBefore += page.repetitions ? rowStarts(page.repetitions).length : 0
       } else rowsBefore += header.data_page_header_v2?.num_rows ?? header.data_page_header?.num_values ?? 0
       offset = next
       this.#pages.push({ offset, rowsBefore })
     }
+  }
+}
+
+/** Returns an allocator whose arrays follow one another in one buffer, so that they can be joined without a copy. */
+function consecutiveArrays(capacity: number): typeof allocateLike {
+  let all: NumberArray | undefined
+  let used = 0
+  return (model, length) => {
+    all ??= allocateLike(model, capacity)
+    used += length
+    return all.subarray(used - length, used)
   }
 }
 

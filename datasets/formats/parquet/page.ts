@@ -7,7 +7,9 @@ import { readDataPage } from 'hyparquet/src/datapage.js'
 import type { ColumnDecoder, Encoding, PageHeader } from 'hyparquet/src/types.js'
 import type { NumberArray } from '../types.ts'
 import { check, isTemporal, type Leaf, valueType } from './footer.ts'
-import { decompressSnappy } from './snappy.ts'
+import { kernels } from './kernels.ts'
+
+const SCRATCH_BYTES = 2 ** 21
 
 /** The values of a leaf that are not null. */
 export type Values = NumberArray | (string | Uint8Array)[]
@@ -19,50 +21,64 @@ export interface DataPage {
   definitions: Uint8Array | undefined
   /** The repetition level of each entry, or undefined outside lists. A row starts at each 0. */
   repetitions: Uint8Array | undefined
-  usesDictionary: boolean
-  /** Decodes the values from `start` up to `end`, not counting nulls. The result may share memory with the page. */
-  values(start: number, end: number, dictionary: Values | undefined): Values
+  /** Decodes the values from `start` up to `end`, not counting nulls. Numbers are written into an array from `allocate`. */
+  values(start: number, end: number, dictionary: Values | undefined, allocate: typeof allocateLike): Values
 }
 
-async function decompress(bytes: Uint8Array, size: number, codec: string): Promise<Uint8Array> {
-  const options = { maxOutputLength: Math.max(size, 1), chunkSize: Math.max(size + 1, 64) }
-  let output: Uint8Array
-  if (codec === 'UNCOMPRESSED' || size === 0) output = bytes.subarray(0, size)
-  else if (codec === 'SNAPPY') output = decompressSnappy(bytes, size)
-  else if (codec === 'GZIP') output = zlib.gunzipSync(bytes, options)
-  else if (codec === 'BROTLI') output = zlib.brotliDecompressSync(bytes, options)
+/** Decompresses a page. If `isTemporary` is set, the result may be overwritten by the next call. */
+export type Decompress = (bytes: Uint8Array, size: number, isTemporary: boolean) => Uint8Array
+
+/** Touching new memory costs more than decompressing into it, so pages of numbers share this buffer. */
+let scratch: ArrayBufferLike | undefined
+
+function decompressSnappy(bytes: Uint8Array, size: number, isTemporary: boolean): Uint8Array {
+  // No element of a Snappy block gives more than 64 bytes for 3.
+  check(size >= 0 && size <= bytes.length * 22, 'a page has an impossible size')
+  const usesScratch = isTemporary && size + 8 <= SCRATCH_BYTES
+  if (usesScratch) scratch ??= new ArrayBuffer(SCRATCH_BYTES)
+  // The values come last in a page, so aligning its end lets them be viewed as a typed array without a copy.
+  const output = new Uint8Array((usesScratch && scratch) || Buffer.allocUnsafeSlow(size + 8).buffer, -size & 7, size)
+  check(kernels().decompressSnappy(bytes, output), 'a Snappy block is invalid')
+  return output
+}
+
+export async function loadCodec(codec: string): Promise<Decompress> {
+  if (codec === 'SNAPPY') return (bytes, size, isTemporary) => (size === 0 ? new Uint8Array() : decompressSnappy(bytes, size, isTemporary))
   // Node.js has Zstandard from version 22.15 on.
-  else if (codec === 'ZSTD' && zlib.zstdDecompressSync) output = zlib.zstdDecompressSync(bytes, options)
-  else {
-    const decompressor = (await import('hyparquet-compressors')).compressors[codec as 'LZ4']
-    check(decompressor, `the codec ${codec} is not supported; use Snappy or Zstandard`)
-    output = decompressor(bytes, size)
+  const builtIn = { GZIP: zlib.gunzipSync, BROTLI: zlib.brotliDecompressSync, ZSTD: zlib.zstdDecompressSync }[codec]
+  const other = builtIn || codec === 'UNCOMPRESSED' ? undefined : (await import('hyparquet-compressors')).compressors[codec as 'LZ4']
+  check(builtIn || other || codec === 'UNCOMPRESSED', `the codec ${codec} is not supported; use Snappy or Zstandard`)
+  return (bytes, size) => {
+    if (size === 0) return new Uint8Array()
+    const output = builtIn?.(bytes, { maxOutputLength: size, chunkSize: Math.max(size + 1, 64) }) ?? other?.(bytes, size) ?? bytes
+    check(output.length === size, `a page has ${output.length} bytes instead of ${size}`)
+    return new Uint8Array(output.buffer, output.byteOffset, size)
   }
-  check(output.length === size, `a page has ${output.length} bytes instead of ${size}`)
-  return new Uint8Array(output.buffer, output.byteOffset, size)
 }
 
 function verifyChecksum(header: PageHeader, body: Uint8Array): void {
   check(header.crc === undefined || zlib.crc32(body) === header.crc >>> 0, 'the checksum of a page is wrong')
 }
 
-export async function decodeDictionary(header: PageHeader, body: Uint8Array, leaf: Leaf, codec: string): Promise<Values> {
+export function decodeDictionary(header: PageHeader, body: Uint8Array, leaf: Leaf, decompress: Decompress): Values {
   check(header.dictionary_page_header, 'a dictionary page is missing')
   verifyChecksum(header, body)
-  const bytes = await decompress(body, header.uncompressed_page_size, codec)
+  const bytes = decompress(body, header.uncompressed_page_size, false)
   const count = header.dictionary_page_header.num_values
   check(count >= 0 && count <= bytes.length * 8, 'a dictionary has an impossible size')
   return decodeValues(bytes, 'PLAIN', leaf.element, count, 0, count)
 }
 
-export async function decodeDataPage(header: PageHeader, body: Uint8Array, leaf: Leaf, codec: string): Promise<DataPage> {
+/** The page's values must be decoded before the next page is, because pages share a buffer. */
+export function decodeDataPage(header: PageHeader, body: Uint8Array, leaf: Leaf, decompress: Decompress): DataPage {
+  const isTemporary = valueType(leaf.element).type !== 'bytes'
   const { data_page_header: v1, data_page_header_v2: v2 } = header
   const page = v2 ?? v1
   check(page, 'a data page has no header')
   verifyChecksum(header, body)
   const { num_values: entries, encoding } = page
   // Version 2 has the lengths of the levels in its header and does not compress them. Version 1 writes each length before the levels.
-  let bytes = v2 ? body : await decompress(body, header.uncompressed_page_size, codec)
+  let bytes = v2 ? body : decompress(body, header.uncompressed_page_size, isTemporary)
   const takeLevels = (max: number, knownLength: number | undefined, levelEncoding = 'RLE'): Uint8Array => {
     if (max === 0 && knownLength === undefined) return bytes.subarray(0, 0)
     check(levelEncoding === 'RLE', `the level encoding ${levelEncoding} is not supported`)
@@ -75,25 +91,39 @@ export async function decodeDataPage(header: PageHeader, body: Uint8Array, leaf:
   }
   const repetitionBytes = takeLevels(leaf.lists.length, v2?.repetition_levels_byte_length, v1?.repetition_level_encoding)
   const definitionBytes = takeLevels(leaf.maxDefinition, v2?.definition_levels_byte_length, v1?.definition_level_encoding)
-  if (v2?.is_compressed) bytes = await decompress(bytes, header.uncompressed_page_size - (body.length - bytes.length), codec)
+  if (v2?.is_compressed) bytes = decompress(bytes, header.uncompressed_page_size - (body.length - bytes.length), isTemporary)
 
   const levels = (encoded: Uint8Array, max: number) => decodeHybrid(encoded, 32 - Math.clz32(max), 0, new Uint8Array(entries))
   const isComplete = leaf.maxDefinition === 0 || isOneRun(definitionBytes, entries, leaf.maxDefinition)
   const definitions = isComplete ? undefined : levels(definitionBytes, leaf.maxDefinition)
-  const usesDictionary = encoding === 'RLE_DICTIONARY' || encoding === 'PLAIN_DICTIONARY'
   return {
     entries,
     definitions,
     repetitions: leaf.lists.length > 0 ? levels(repetitionBytes, leaf.lists.length) : undefined,
-    usesDictionary,
-    values(start, end, dictionary) {
+    values(start, end, dictionary, allocate) {
       if (start === end) return []
-      if (dictionary && usesDictionary)
-        return lookUp(dictionary, decodeHybrid(bytes.subarray(1), bytes[0], start, new Int32Array(end - start)))
+      if (dictionary && usesDictionary(header)) {
+        const [width, indices] = [bytes[0], bytes.subarray(1)]
+        if (!Array.isArray(dictionary)) return decodeHybrid(indices, width, start, allocate(dictionary, end - start), dictionary)
+        const values = Array.from(decodeHybrid(indices, width, start, new Int32Array(end - start)), index => dictionary[index])
+        check(
+          values.every(value => value !== undefined),
+          'a value is not in its dictionary'
+        )
+        return values
+      }
       const count = definitions ? countOf(definitions, leaf.maxDefinition, 0, entries) : entries
-      return decodeValues(bytes, encoding, leaf.element, count, start, end)
+      const values = decodeValues(bytes, encoding, leaf.element, count, start, end)
+      if (Array.isArray(values)) return values
+      const copy = allocate(values, values.length)
+      copy.set(values)
+      return copy
     }
   }
+}
+
+export function usesDictionary(header: PageHeader): boolean {
+  return (header.data_page_header_v2 ?? header.data_page_header)?.encoding?.endsWith('_DICTIONARY') === true
 }
 
 /** Counts the levels from `start` up to `end` that equal `level`. */
@@ -113,96 +143,18 @@ function isOneRun(bytes: Uint8Array, count: number, value: number): boolean {
   return bytes.length <= 6 && bytes.findIndex(byte => byte < 128) === bytes.length - 2 && header === count * 2 && bytes.at(-1) === value
 }
 
-/** Fills `output` from Parquet's hybrid of run-length encoding and bit packing, after skipping `skip` values of `width` bits. */
-export function decodeHybrid<T extends Uint8Array | Int32Array>(bytes: Uint8Array, width: number, skip: number, output: T): T {
-  check(width <= 31, 'a page has an impossible bit width')
-  const view = viewOf(bytes)
-  const mask = ~(-1 << width)
-  let offset = 0
-  let filled = 0
-  let toSkip = skip
-  while (filled < output.length) {
-    let header = 0
-    for (let shift = 0, byte = 128; byte > 127; shift += 7) {
-      check(offset < bytes.length && shift < 35, 'a page ends before its last value')
-      byte = bytes[offset++]
-      header |= (byte & 127) << shift
-    }
-    const isPacked = (header & 1) === 1
-    const count = (header >>> 1) * (isPacked ? 8 : 1)
-    const size = isPacked ? (header >>> 1) * width : (width + 7) >> 3
-    const skipped = Math.min(toSkip, count)
-    const end = Math.min(output.length, filled + count - skipped)
-    toSkip -= skipped
-    if (isPacked) {
-      check(offset + ((skipped + end - filled) * width) / 8 <= bytes.length, 'a page ends before its last value')
-      unpack(view, offset * 8 + skipped * width, width, output, filled, end)
-    } else {
-      check(offset + size <= bytes.length, 'a page ends before its last value')
-      let value = 0
-      for (let i = 0; i < size; i++) value |= bytes[offset + i] << (8 * i)
-      output.fill(value & mask, filled, end)
-    }
-    offset += size
-    filled = end
-  }
+function decodeHybrid<T extends NumberArray>(bytes: Uint8Array, width: number, skip: number, output: T, dictionary?: T): T {
+  check(
+    bytes.length > 0 && kernels().decodeHybrid(bytes, width, skip, output, dictionary),
+    'the levels or dictionary indices of a page are invalid'
+  )
   return output
-}
-
-/** Fills `output` from `start` up to `end` with values of `width` bits, the first of which is at bit `firstBit` of the view. */
-function unpack(view: DataView, firstBit: number, width: number, output: Uint8Array | Int32Array, start: number, end: number): void {
-  const mask = ~(-1 << width)
-  // One 32-bit load holds a whole value of up to 25 bits, but it must not reach past the page.
-  const fastBits = width > 25 ? 0 : Math.min(2 ** 30, (view.byteLength - 4) * 8) | 0
-  let i = start
-  if (firstBit < fastBits) {
-    for (let bit = firstBit | 0; i < end && bit < fastBits; i++, bit = (bit + width) | 0) {
-      output[i] = (view.getInt32(bit >> 3, true) >> (bit & 7)) & mask
-    }
-  }
-  for (let bit = firstBit + (i - start) * width; i < end; i++) {
-    let value = 0
-    for (let k = 0; k < width; k++, bit++) value |= ((view.getUint8(Math.floor(bit / 8)) >> (bit % 8)) & 1) << k
-    output[i] = value
-  }
 }
 
 /** Returns a typed array of the same kind as `model`. Its contents are not initialized. */
 export function allocateLike(model: NumberArray, length: number): NumberArray {
   const Kind = model.constructor as new (buffer: ArrayBufferLike) => NumberArray
   return new Kind(Buffer.allocUnsafeSlow(length * model.BYTES_PER_ELEMENT).buffer)
-}
-
-/** Replaces indices by their values. Each kind of array has a loop of its own, because V8 optimizes a loop for the kinds that it has seen. */
-function lookUp(dictionary: Values, indices: Int32Array): Values {
-  const size = dictionary.length
-  const count = indices.length
-  let isValid = true
-  let output: Values
-  if (Array.isArray(dictionary)) {
-    output = new Array(count)
-    for (let i = 0; i < count && isValid; i++) {
-      isValid = indices[i] < size
-      output[i] = dictionary[indices[i]]
-    }
-  } else if (dictionary.BYTES_PER_ELEMENT === 4) {
-    // Values of four bytes overwrite their indices.
-    const words = new Int32Array(dictionary.buffer, dictionary.byteOffset, size)
-    for (let i = 0; i < count && isValid; i++) {
-      const index = indices[i]
-      isValid = index < size
-      indices[i] = words[index]
-    }
-    output = new (dictionary.constructor as Int32ArrayConstructor)(indices.buffer)
-  } else {
-    output = allocateLike(dictionary, count)
-    for (let i = 0; i < count && isValid; i++) {
-      isValid = indices[i] < size
-      output[i] = dictionary[indices[i]]
-    }
-  }
-  check(isValid, 'a value is not in its dictionary')
-  return output
 }
 
 const PLAIN_ARRAYS = { INT32: Int32Array, INT64: BigInt64Array, FLOAT: Float32Array, DOUBLE: Float64Array }
