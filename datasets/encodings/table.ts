@@ -2,7 +2,7 @@
 import { InvalidParametersError, nearest, TooLargeError } from '../../common/index.ts'
 import { columnsOption } from '../formats/tables/cells.ts'
 import { counted, listNames, quote } from '../formats/tables/common.ts'
-import type { Columns, Field, NdArray, Value } from '../formats/types.ts'
+import type { Columns, Field, IndexContext, NdArray, Value } from '../formats/types.ts'
 import type { BadRecord, Encoder, Encoding } from './types.ts'
 
 const DEFAULT_MAX_CATEGORIES = 100
@@ -63,10 +63,10 @@ export const tableEncoding: Encoding<TableSettings> = {
     fields.every(field => isScalar(field) || (field.type === 'array' && arraySize(field) > 0)) &&
     (fields.length > 1 || fields.every(isScalar)),
 
-  async plan(allFields, records, context) {
+  async plan(fields, records, context) {
     const { options } = context
-    const names = allFields.map(field => field.name)
-    const [ignored, kept, categorical] = ['ignore', 'keep', 'categorical'].map(option => {
+    const names = fields.map(field => field.name)
+    const [kept, categorical] = ['keep', 'categorical'].map(option => {
       const chosen = columnsOption(options, option, names)
       // The label may be categorical too, and it is not among these fields.
       const unknown = [...chosen].find(name => !names.includes(name) && !(option === 'categorical' && isLabel(name, options.all('label'))))
@@ -76,7 +76,6 @@ export const tableEncoding: Encoding<TableSettings> = {
     })
     const maxCategories = options.integer('max-categories', 1, 100_000) ?? DEFAULT_MAX_CATEGORIES
     const standardize = options.flag('standardize') ?? true
-    const fields = allFields.filter(field => !ignored.has(field.name))
     const valuesPerRecord = fields.reduce((sum, field) => sum + arraySize(field), 0)
     checkWidth(valuesPerRecord)
     const limit = Math.min(SAMPLE_RECORDS, Math.max(100, Math.floor(SAMPLE_VALUES / valuesPerRecord)))
@@ -104,6 +103,7 @@ export const tableEncoding: Encoding<TableSettings> = {
       if (isCategory) {
         const counts = countValues(values)
         if (counts.size > maxCategories) truncated.push(`${quote(name)} (${counts.size})`)
+        noteNearDuplicates(name, [...counts.keys()], context)
         columns.push({ name, kind: 'category', categories: mostFrequent(counts, maxCategories) })
       } else if (field.type === 'number') {
         columns.push({ name, kind: 'number', ...statistics(values, standardize), missingIndicator: missing > 0 })
@@ -123,8 +123,7 @@ export const tableEncoding: Encoding<TableSettings> = {
     const scope = `${counted(sample.ids.length, sample.ids.length < records.count ? 'sampled training record' : 'training record')}`
     const drops = [...dropped].map(([reason, list]) => `${listNames('column', list)} (${reason})`).join('; ')
     if (columns.length === 0) {
-      const cause = drops ? `after dropping ${drops}; pass --data-option keep=COLUMN to use one as it is` : "after the option 'ignore'"
-      throw new InvalidParametersError(`no input column is left ${cause}`)
+      throw new InvalidParametersError(`no input is left after dropping ${drops}; pass --data-option keep=COLUMN to use one as it is`)
     }
     checkWidth(tableWidth(columns))
     if (drops) context.note(`dropped ${drops}; --data-option keep=COLUMN keeps one`)
@@ -143,6 +142,14 @@ export const tableEncoding: Encoding<TableSettings> = {
   tensors: ({ columns }, name) => ({ tensors: [{ name, type: 'float32', shape: [tableWidth(columns)] }] }),
 
   create: settings => createEncoder(settings)
+}
+
+/** Points out categories that are probably one category typed in two ways. */
+function noteNearDuplicates(name: string, values: Value[], context: IndexContext): void {
+  const words = values.filter(value => typeof value === 'string')
+  const bySpelling = Map.groupBy(words, word => word.normalize('NFKC').toLowerCase().replace(/\.$/, ''))
+  const similar = [...bySpelling.values()].find(group => group.length > 1)
+  if (similar) context.note(`in column ${quote(name)}, ${similar.sort().map(quote).join(' and ')} count as different categories`)
 }
 
 function isLabel(name: string, labels: string[]): boolean {
@@ -210,7 +217,8 @@ function createWriter(column: TableColumn): Writer {
   if (column.kind === 'category') {
     const positions = new Map<Value, number>(column.categories.map((category, position) => [category, position]))
     return (value, output, offset) => {
-      const position = positions.get(isMissing(value) ? null : value)
+      // A column of words may hold only numbers in separate test data, and is then read as numbers.
+      const position = isMissing(value) ? positions.get(null) : (positions.get(value) ?? positions.get(String(value)))
       if (position !== undefined) output[offset + position] = 1
       return undefined
     }

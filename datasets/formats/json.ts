@@ -154,9 +154,9 @@ function convert(value: unknown, field: Field, missing: ReadonlySet<string>): Va
     const array = Array.isArray(value) ? toArray(value) : undefined
     return array && array.shape.length === field.shape?.length ? array : null
   }
-  const text = typeof value === 'object' ? '[…]' : String(value)
+  const text = typeof value === 'object' ? '[…]' : String(value).trim()
   if (field.type === 'string') return missing.has(text) ? null : text
-  const number = typeof value === 'number' && !missing.has(text) ? value : numberCell(text.trim(), '.', missing)
+  const number = typeof value === 'number' && !missing.has(text) ? value : numberCell(text, '.', missing)
   return Number.isNaN(number) ? null : number
 }
 

@@ -141,7 +141,12 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
         `${hint}or pass --data-option skip-rows=${first.number} if that row is not the header`
     )
   }
-  return { ...table, header, width: Math.max(named, used), firstRow: first.number + 1 }
+  // A second row with only words above the columns of numbers holds units or descriptions.
+  const [second] = body
+  const numeric = numericColumns(regular.slice(1), options).map(column => second.cells[column] ?? '')
+  const hasUnits = numeric.filter(cell => !isMissingNumber(cell, options.missing)).length > 1 && !numeric.some(isNumber)
+  if (hasUnits) table.titles.push(second.cells.join(dialect.delimiter))
+  return { ...table, header, width: Math.max(named, used), firstRow: (hasUnits ? second : first).number + 1 }
 }
 
 /** Counts the rows above the table. They are mostly empty or have another width, and they are not rows of numbers. */

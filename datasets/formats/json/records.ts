@@ -97,6 +97,7 @@ export function toArray(list: unknown[]): NdArray | undefined {
     for (const item of items) {
       if (typeof item === 'number') numbers.push(item)
       else if (item === null || typeof item === 'boolean') numbers.push(item === null ? Number.NaN : Number(item))
+      else if (typeof item === 'string' && item.trim() !== '' && Number.isFinite(Number(item))) numbers.push(Number(item))
       else return false
     }
     return true

@@ -23,15 +23,16 @@ const NUMBER_BODY = {
 export function parseNumber(text: string, mark: DecimalMark): number {
   if (text.length > 400) return Number.NaN
   if (PLAIN_NUMBER.test(text) && (mark === '.' || !text.includes('.'))) return Number(text)
-  if (!/\d/.test(text)) {
+  if (!/[\d０-９]/.test(text)) {
     if (/^[-+]?inf(inity)?$/i.test(text)) return text[0] === '-' ? Number.NEGATIVE_INFINITY : Number.POSITIVE_INFINITY
     return BOOLEANS.get(text.toLowerCase()) ?? Number.NaN
   }
   const bare = text
+    .replace(/[！-～]/g, wide => wide.normalize('NFKC'))
     .replace(/^="(.*)"$|^'(.*)$/, '$1$2')
     .replace(/\s?\p{Sc}\s?/u, '')
     .replaceAll('−', '-')
-    .replace(/^\((.*)\)$/, '-$1')
+    .replace(/^\((.*)\)$|^(.*)-$/, '-$1$2')
   const [, sign, body, percent] = /^([-+]?)(.*?)(\s?%)?$/s.exec(bare) ?? []
   const [, whole, fraction = '', exponent = 'e0'] = NUMBER_BODY[mark].exec(body) ?? []
   if (whole === undefined || whole + fraction === '') return Number.NaN

@@ -58,7 +58,8 @@ export async function detectForm(storage: Storage, file: FileEntry, encoding?: s
   if (/^(fffe0000|0000feff)/.test(hex)) throw refuse('saved as UTF-32; save it as UTF-8')
   if (/^(fffe|(..00){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16le' }
   if (/^(feff|(00..){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16be' }
-  if (start.includes(0) && !encoding?.startsWith('utf-16')) throw refuse('binary, not text')
+  if (start.filter(byte => byte < 9).length * 50 > Math.max(100, start.length) && !encoding?.startsWith('utf-16'))
+    throw refuse('binary, not text')
   return { gzip, encoding: encoding === 'utf-8' ? undefined : encoding }
 }
 
