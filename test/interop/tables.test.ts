@@ -1,6 +1,9 @@
 // starts processes
+import { execFile } from 'node:child_process'
 import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import { promisify } from 'node:util'
 import t from 'tap'
 import { csvFormat } from '../../datasets/formats/csv.ts'
 import { jsonFormat } from '../../datasets/formats/json.ts'
@@ -63,5 +66,14 @@ await t.test('tables written by Python', { skip: python.skip, timeout: 300_000 }
       const format: Format = name.includes('.json') ? jsonFormat : name.endsWith('.parquet') ? parquetFormat : csvFormat
       t.strictSame((await readAll(format, path)).columns, expected.frame, name)
     }
+  })
+
+  await t.test("scikit-learn's breast-cancer table trains to 94 %", async t => {
+    const launcher = fileURLToPath(new URL('../../cli/launcher.mjs', import.meta.url))
+    const command = 'train --model mlp?hidden=32 --data table.csv --label target --test-fraction 0.2 --epochs 30 --json'.split(' ')
+    const env = { ...process.env, XDG_STATE_HOME: join(folder, 'state'), XDG_CACHE_HOME: join(folder, 'cache') }
+    const { stdout } = await promisify(execFile)(process.execPath, [launcher, ...command], { cwd: folder, env, maxBuffer: 2 ** 26 })
+    const { accuracy } = JSON.parse(stdout.trim().split('\n').at(-1) ?? '')
+    t.ok(accuracy >= 0.94, `the test accuracy is ${accuracy}`)
   })
 })

@@ -1,5 +1,5 @@
 // Reads every record of a file or folder through one format, for the tests of the table formats.
-import type { Field, Format, SplitIndex, Value } from '../../../datasets/formats/types.ts'
+import type { Columns, Field, Format, SplitIndex, Value } from '../../../datasets/formats/types.ts'
 import { UriOptions } from '../../../datasets/options.ts'
 import { createStorage } from '../../../datasets/storage/index.ts'
 
@@ -31,7 +31,7 @@ export async function readAll<Details>(format: Format<Details>, path: string, qu
   const read = async (index: SplitIndex<Details>): Promise<ReadSplit> => {
     const reader = await format.open(structuredClone(index), storage)
     const names = index.fields.map(field => field.name)
-    const blocks = []
+    const blocks: (Columns | undefined)[] = []
     try {
       // Reading backwards shows that a block does not depend on the ones before it.
       for (let block = (index.blocks?.length ?? 0) - 1; block >= 0; block--) blocks.unshift(await reader.readBlock?.(block, names))

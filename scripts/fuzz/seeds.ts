@@ -1,0 +1,64 @@
+// The valid datasets that the fuzzer mutates. To fuzz a format, add a function under its name that writes small datasets.
+import { mkdir, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { gzipSync } from 'node:zlib'
+import { parquetWriteBuffer } from 'hyparquet-writer'
+import { writeCifarFolder, writeIdxFolder } from '../../test/datasets/fixtures.ts'
+import { drawImage } from '../../test/datasets/image-fixtures.ts'
+
+/** Writes datasets into an empty folder, and returns the path of each, which may be a file or a folder. */
+export type WriteSeeds = (folder: string) => Promise<string[]>
+
+function writeFiles(folder: string, files: Record<string, string | Uint8Array>): Promise<string[]> {
+  return Promise.all(
+    Object.entries(files).map(([name, contents]) => writeFile(join(folder, name), contents).then(() => join(folder, name)))
+  )
+}
+
+const ids = Array.from({ length: 12 }, (_, i) => i)
+const records = ids.map(i => ({ x: i / 4, city: ['Köln', 'a "b"', null][i % 3], list: [i, 1], label: i % 2 }))
+const csv = `x,city,label\n${ids.map(i => `${i / 4},${['Köln', '"a,\n""b"""', 'NA'][i % 3]},${i % 2}\n`).join('')}`
+const lines = records.map(record => `${JSON.stringify(record)}\n`).join('')
+const png = (shade: number) =>
+  drawImage(4, 4, 3, i => shade + i)
+    .png()
+    .toBuffer()
+
+export const seeds: Record<string, WriteSeeds> = {
+  csv: folder =>
+    writeFiles(folder, {
+      'plain.csv': csv,
+      'packed.csv.gz': gzipSync(csv),
+      'wide.csv': Buffer.from(`\ufeff${csv}`, 'utf16le'),
+      'sheet.csv': `sep=;\r\nExport;;\r\nx;y;label\r\n${ids.map(i => `1.00${i % 10},5;${i} %;${i % 2}\r\n`).join('')};;\r\nTotal;9;9\r\n`
+    }),
+
+  json: folder =>
+    writeFiles(folder, { 'lines.jsonl': lines, 'packed.jsonl.gz': gzipSync(lines), 'array.json': JSON.stringify(records, null, 1) }),
+
+  parquet(folder) {
+    const write = (names: (keyof (typeof records)[0])[], codec: 'SNAPPY' | 'UNCOMPRESSED') => {
+      const columnData = names.map(name => ({ name, data: records.map(record => record[name]) }))
+      return new Uint8Array(parquetWriteBuffer({ columnData, codec, rowGroupSize: 8 }))
+    }
+    return writeFiles(folder, {
+      'snappy.parquet': write(['x', 'city', 'label'], 'SNAPPY'),
+      'plain.parquet': write(['x', 'city', 'label'], 'UNCOMPRESSED')
+    })
+  },
+
+  cifar: async folder => [await writeCifarFolder(folder, 2)],
+
+  idx: async folder => [await writeIdxFolder(folder)],
+
+  async images(folder) {
+    for (const name of ['cat', 'dog']) {
+      await mkdir(join(folder, name))
+      const jpeg = await drawImage(4, 4, 3, i => i)
+        .jpeg()
+        .toBuffer()
+      await writeFiles(join(folder, name), { 'a.png': await png(name.charCodeAt(0)), 'b.jpg': jpeg })
+    }
+    return [folder]
+  }
+}
