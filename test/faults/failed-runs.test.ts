@@ -47,7 +47,7 @@ function finalLoss(out: string): number {
 
 for (const strategy of ['allreduce', 'local-sgd', 'gossip', 'downpour']) {
   t.test(`${strategy}: a NaN loss fails the run in its first epoch`, async t => {
-    const cluster = await Cluster.create(t)
+    const cluster = await Cluster.create(t, { fullSpeed: true })
     const out = join(cluster.folder, 'out')
     const flags = line(cluster, { train: 400, test: 4, bad: { split: 'train', id: sampleAt(300, 400), value: Number.NaN } })
     const more = ['--strategy', strategy, '--trainers', '2', '--epochs', '1000', '--checkpoint-every', '8', '--out', out]
@@ -64,7 +64,7 @@ for (const strategy of ['allreduce', 'local-sgd', 'gossip', 'downpour']) {
 }
 
 t.test('the printed command resumes a run that diverged, and so does an earlier checkpoint', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { fullSpeed: true })
   const [out, branch] = ['out', 'branch'].map(name => join(cluster.folder, name)) as [string, string]
   const flags = [...line(cluster, { train: 200, test: 4 }), '--trainers', '2', '--lr', '1.5', '--checkpoint-every', '2']
   const failed = await mesh(cluster, 'train', ...flags, '--steps', '40', '--embedded', '--out', out)
@@ -88,7 +88,7 @@ t.test('the printed command resumes a run that diverged, and so does an earlier 
 })
 
 t.test('a growing loss gives a warning, and resuming does not raise the limit for divergence', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { fullSpeed: true })
   const out = join(cluster.folder, 'out')
   const flags = [...line(cluster, { train: 200, test: 4 }), '--trainers', '1', '--lr', '1.5', '--checkpoint-every', '1']
   const first = await mesh(cluster, 'train', ...flags, '--evaluate-every', '1', '--steps', '40', '--out', out)
@@ -102,7 +102,7 @@ t.test('a growing loss gives a warning, and resuming does not raise the limit fo
 })
 
 t.test('a detached job on two nodes fails, and the commands in its message resume it', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { fullSpeed: true })
   const a = await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
@@ -122,7 +122,7 @@ t.test('a detached job on two nodes fails, and the commands in its message resum
 
 for (const strategy of ['allreduce', 'local-sgd']) {
   t.test(`${strategy}: robust aggregation outvotes a trainer whose loss is NaN`, async t => {
-    const cluster = await Cluster.create(t)
+    const cluster = await Cluster.create(t, { fullSpeed: true })
     const out = join(cluster.folder, 'out')
     const flags = line(cluster, { train: 120, test: 4, bad: { split: 'train', id: 100, value: Number.NaN } })
     const more = ['--strategy', strategy, '--aggregate', 'median', '--trainers', '3', '--lr', '0.1', '--momentum', '0.5', '--out', out]
@@ -138,7 +138,7 @@ for (const [strategy, split] of [
   ['allreduce', 'test']
 ] as const) {
   t.test(`${strategy}: a bad token late in the ${split} set fails the job without a restart`, async t => {
-    const cluster = await Cluster.create(t)
+    const cluster = await Cluster.create(t, { fullSpeed: true })
     const data = tokenData(cluster.folder, { train: 200, test: 200, bad: { split, id: 150, value: 77 } })
     const flags = ['--model', tableModel(cluster.folder), '--data', data, '--batch', '4', '--trainers', '2', '--strategy', strategy]
     const { code, output } = await mesh(cluster, 'train', ...flags, '--out', join(cluster.folder, 'out'))
@@ -149,7 +149,7 @@ for (const [strategy, split] of [
 }
 
 t.test('mesh compare counts a run that diverged, real or simulated', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { fullSpeed: true })
   const flags = ['--strategy', 'allreduce', '--strategy', 'gossip', '--model', 'mlp?hidden=8', '--data', 'digits?train=256&test=16']
   for (const mode of [[], ['--real']]) {
     const out = join(cluster.folder, `out${mode}`)
