@@ -17,8 +17,12 @@ export const imageEncoding: Encoding<ImageSettings> = {
   accepts([field, ...others], options) {
     if (field === undefined || others.length > 0) return false
     if (field.type !== 'array') return field.type === 'image'
-    if (field.pixels !== undefined || options.has('pixels')) return true
-    return field.elements === 'uint8' && [2, 3].includes(field.shape?.length ?? 0) && hasTransformOptions(options)
+    const [bytes, transformed] = [field.elements === 'uint8', hasTransformOptions(options) || options.has('range')]
+    const given = options.text('pixels')
+    if (given === 'none') return false
+    // Arrays of other numbers have usually been normalized already, so they keep their values unless an option asks for more.
+    if ((given ?? field.pixels) !== undefined) return bytes || transformed
+    return bytes && transformed && [2, 3].includes(field.shape?.length ?? 0)
   },
   plan: ([field], records, context) => planImages(field!, records, context),
   tensors(settings, name) {

@@ -58,8 +58,11 @@ t.test('arrays are read in either layout and channel order', async t => {
   t.strictSame(await values([1, 2, 3], [1, 1, 3], 'bgr=0', { pixels: 'hwc', bgr: true }), [3, 2, 1])
   t.strictSame(await values([1, 2, 3, 4, 5], [5, 1, 1], '', { pixels: 'chw' }), [1, 2, 3, 4, 5])
   await t.rejects(values(range(27), [3, 3, 3], ''), { exitCode: 2, message: /channels may come first or last; add the option pixels=chw/ })
-  const accepts = (query: string) => imageEncoding.accepts([arrayField([8, 8, 3])], new UriOptions(new URLSearchParams(query)))
-  t.strictSame([accepts(''), accepts('flip')], [false, true], 'bytes count as pixels only if an image option is given')
+  const accepts = (query: string, more?: Partial<Field>) =>
+    imageEncoding.accepts([arrayField([8, 8, 3], more)], new UriOptions(new URLSearchParams(query)))
+  t.strictSame([accepts(''), accepts('flip'), accepts('pixels=none')], [false, true, false], 'unmarked bytes need an image option')
+  const floats = { elements: 'float', pixels: 'hwc' } as const
+  t.strictSame([accepts('', floats), accepts('flip', floats)], [false, true], 'floats keep their values without an image option')
 })
 
 t.test('random transforms depend only on the seed, the epoch and the sample id', async t => {
