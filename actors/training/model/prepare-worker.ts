@@ -2,7 +2,7 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../common/index.ts'
-import type { Engine, EngineContext } from '../engines/engine.ts'
+import type { Engine } from '../engines/engine.ts'
 import { engineNamed } from '../engines/registry.ts'
 import { checkCheckpoint } from './check-checkpoint.ts'
 import { modelFileName } from './file-name.ts'
@@ -22,7 +22,7 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
   for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
   try {
     const opened = await definition.open({
-      ...(context as Pick<EngineContext, 'spec' | 'data'>),
+      ...context,
       folder,
       mode: 'check',
       provider: 'cpu',

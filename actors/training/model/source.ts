@@ -14,7 +14,7 @@ export interface ModelData
 
 /** The job settings, dataset and hardware that a model is opened for. */
 export interface ModelContext {
-  spec: Pick<JobSpec, 'model' | 'loss' | 'freeze' | 'weights'> & { engine?: string }
+  spec: Pick<JobSpec, 'engine' | 'model' | 'loss' | 'freeze' | 'weights'>
   data: ModelData
   /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number

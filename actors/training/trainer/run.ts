@@ -108,7 +108,7 @@ export class TrainingRun {
     const { spec } = init.job
     const strategy = strategyNamed(spec.strategy)
     const state = strategy.create(spec.strategyOptions ?? {})
-    const definition = await engineNamed((spec as { engine?: string }).engine, init.engines)
+    const definition = await engineNamed(spec.engine, init.engines)
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train' },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },

@@ -1,4 +1,6 @@
 // How the ONNX engine fits zoo models and descriptions to tables, tokens and the various kinds of labels.
+import { writeFileSync } from 'node:fs'
+import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { Batch, EngineContext } from '../../../../actors/training/engines/engine.ts'
 import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
@@ -7,6 +9,9 @@ import { createArenas, initializeParameters } from '../../../../actors/training/
 import { BatchReader } from '../../../../actors/training/trainer/batch-reader.ts'
 import { evaluateModel } from '../../../../actors/training/trainer/evaluator.ts'
 import { type Loader, openDataset, type Tensor, type TensorSpec } from '../../../../datasets/index.ts'
+import { Emitter } from '../../../../models/graph/emitter.ts'
+import { createGraph } from '../../../../models/graph/types.ts'
+import { exportModel, parameterLayout } from '../../../../models/index.ts'
 
 const ints = (shape: number[], ...values: number[]): Tensor => ({ data: Int32Array.from(values), shape })
 const floats = (shape: number[], ...values: number[]): Tensor => ({ data: Float32Array.from(values), shape })
@@ -70,6 +75,41 @@ t.test('labels per position are padded with a label that is ignored', async t =>
   const { engine } = await start(t, { model: 'gpt-nano' }, { ...text, classes: 5, positions: 4, labels: tokens('labels') })
   const outcome = await engine.forwardBackward(batchOf({ input_ids: ints([2, 2], 49, 3, 4, 7) }, ints([2, 2], 1, 4, 0, -1)))
   t.equal(outcome.denominator, 3)
+})
+
+/** Starts a model that applies `layer` to a signal of varying length and predicts the sum of the result. */
+async function startSum(t: Test, layer: (e: Emitter, x: string) => string) {
+  const graph = createGraph('sum')
+  graph.inputs.push('x')
+  graph.types.set('x', { type: 'float32', shape: ['N', 1, 'T'] })
+  graph.parameters.set('w', { name: 'w', shape: [1], lrMult: 1, decayMult: 1, filler: { type: 'constant', value: 1 } })
+  graph.types.set('w', { type: 'float32', shape: [1] })
+  const e = new Emitter(graph)
+  graph.outputs = [e.op('ReduceSum', [layer(e, e.op('Mul', ['x', 'w'])), e.ints([2])], { keepdims: 0 })]
+  const folder = t.testdir()
+  writeFileSync(join(folder, 'sum.onnx'), exportModel(graph, parameterLayout(graph), Float32Array.of(1)))
+  const inputs: TensorSpec[] = [{ name: 'signal', type: 'float32', shape: [1, -1] }]
+  const labels: TensorSpec = { name: 'labels', type: 'float32', shape: [] }
+  return await start(t, { model: 'sum.onnx' }, { shape: [1, 400], classes: 1, targets: true, inputs, labels }, folder)
+}
+
+t.test('dropout on a varying length drops elements independently and at its ratio', async t => {
+  const { engine } = await startSum(t, (e, x) => e.op('Dropout', [x, e.scalar(0.25)]))
+  const [count, length] = [1000, 300]
+  const { lossSum } = await engine.forwardBackward({
+    ...{ count, epoch: 0, ids: Uint32Array.from({ length: count }, (_, id) => id) },
+    inputs: { signal: { data: new Float32Array(count * length).fill(1), shape: [count, 1, length] } },
+    labels: { data: new Float32Array(count).fill(length), shape: [count] }
+  })
+  // The mean squared error is the variance of a scaled binomial distribution, which is length·p / (1 − p) = 100.
+  t.ok(Math.abs(lossSum / count - 100) < 15, `the variance is ${lossSum / count}`)
+})
+
+t.test('a model that needs fixed sizes is padded to the limit, with a note', async t => {
+  const { engine } = await startSum(t, (e, x) => e.op('AveragePool', [x], { kernel_shape: [2], strides: [2], ceil_mode: 1 }))
+  t.match(engine.notes, [/every batch is padded to \[1, 400\].*AveragePool/])
+  const outcome = await engine.forwardBackward(batchOf({ signal: floats([2, 1, 3], 2, 4, 6, 8, 0, 0) }, floats([2], 0, 0)))
+  t.equal(outcome.lossSum, 6 ** 2 + 4 ** 2)
 })
 
 t.test('inputs are matched by name, unless each side has just one', async t => {

@@ -1,0 +1,69 @@
+// starts processes
+// Engines from modules outside the package train on real trainers.
+import { readFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { json } from 'node:stream/consumers'
+import t from 'tap'
+import { embed, type JobSpec } from '../../../../index.ts'
+import { jobOf } from '../job/jobs.ts'
+
+const root = new URL('../../../../', import.meta.url)
+/** The example engine. Loading the whole package from its sources would cost each process seconds, and the example needs just one class. */
+const example = readFileSync(new URL('examples/softmax-engine.ts', root), 'utf8').replace("'../index.ts'", `'${root}common/errors.ts'`)
+
+/** The example engine with its parameters in private memory, as if they were on a device. It counts the copies to the host. */
+const resident = `
+import softmax from './softmax.mts'
+export default {
+  name: 'resident',
+  open(context) {
+    const engine = softmax.open(context)
+    const device = new Float32Array(engine.layout.total)
+    let host, hostIsNewer = true, copies = 0
+    const upload = () => {
+      if (hostIsNewer) device.set(host.parameters)
+      hostIsNewer = false
+    }
+    return {
+      ...engine,
+      start: arenas => engine.start({ ...(host = arenas), parameters: device }),
+      forwardBackward: batch => (upload(), engine.forwardBackward(batch)),
+      optimizer: {
+        name: 'sgd', stateFloats: 0, stateParts: [],
+        apply({ gradients, rate, scale }) {
+          upload()
+          for (let i = 0; i < device.length; i++) device[i] -= rate * scale * gradients[i]
+        }
+      },
+      toHost(arena) {
+        if (arena !== 'parameters' || hostIsNewer) return
+        host.parameters.set(device)
+        hostIsNewer = true
+        copies++
+      },
+      export: (folder, parameters) => engine.export(folder, parameters, { copies })
+    }
+  }
+}`
+
+t.test('a registered engine trains, also with its state on a device', async t => {
+  const folder = t.testdir({ 'softmax.mts': example, 'resident.mjs': resident })
+  const node = await embed({ trainers: 2, device: 'cpu', engines: ['softmax.mts', 'resident.mjs'].map(name => join(folder, name)) })
+  t.teardown(() => node.close())
+  const base = { model: 'linear', data: 'digits?train=256&test=64', trainers: 2, epochs: 1, batch: 4, lr: 0.05 }
+  const specOf = (change: Partial<JobSpec>): JobSpec => ({ ...jobOf().spec, ...base, optimizer: { name: 'sgd' }, ...change })
+  const train = async (change: Partial<JobSpec>) => {
+    const { job } = await node.submit(specOf(change))
+    for await (const _ of node.follow(job));
+    return (await json(node.file(job, 'model.json'))) as { weight: number[]; copies: number }
+  }
+
+  // Local SGD takes steps that stay on the device, and then averages the parameters on the host.
+  const strategy = 'local-sgd'
+  const [plain, onDevice] = [await train({ engine: 'softmax', strategy }), await train({ engine: 'resident', strategy })]
+  t.ok(Math.max(...plain.weight) > 0.01, 'the model was trained')
+  t.ok(Math.max(...plain.weight.map((w, i) => Math.abs(w - onDevice.weight[i]!))) < 1e-5, 'both give the same weights')
+  t.ok(onDevice.copies > 0 && onDevice.copies < 16, `32 steps needed ${onDevice.copies} copies to the host`)
+  await t.rejects(node.submit(specOf({ engine: 'softmax', data: 'fables' })), { exitCode: 2, message: /softmax engine needs samples/ })
+  await t.rejects(node.submit(specOf({ engine: 'other' })), { message: /--engine-module/ })
+})
