@@ -67,6 +67,8 @@ export interface IndexContext {
   options: UriOptions
   /** Set while separately given test data is indexed. */
   split?: 'test'
+  /** The training split and its format, while separately given test data is indexed. */
+  training?: { format: string; train: SplitIndex }
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
   note(message: string): void
   /**

@@ -70,7 +70,10 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
   for (const { prefix, listing } of sources) {
     const format = prefix === undefined ? await recognize(listing, context.storage) : formatNamed(prefix)
-    found.push({ format: format.name, ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test' })) })
+    found.push({
+      format: format.name,
+      ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test', training: found[0]! }))
+    })
   }
   const [first, last] = [found[0]!, found.at(-1)!]
   const test = found.length > 1 ? (last.test ?? last.train) : first.test

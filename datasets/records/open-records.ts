@@ -16,8 +16,10 @@ export async function openRecords(uri: UriParts, options: OpenOptions): Promise<
   try {
     const sources = await listSources(uri, given, storage, signal)
     const derive = () => planDataset(uri, sources, storage, given, options)
+    const tokenizer = uri.options.find(([name]) => name === 'tokenizer')?.[1]
+    const request = [text, model, tokenizer && (await storage.stat(tokenizer, { signal }))]
     // The manifest of shared data must list every file that planning reads, so the plan cannot come from the cache.
-    const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, [text, model], sources, derive))
+    const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, request, sources, derive))
     const dataset = await RecordDataset.open(plan, storage)
     await storage.writeManifest?.([...plan.train.index.files, ...plan.test.index.files])
     return dataset

@@ -65,7 +65,7 @@ export async function planDataset(
     ...(onProgress && { onProgress }),
     loss: model?.loss,
 
-    released: prefix === 'npy' && listing.kind === 'folder',
+    released: (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file'),
     note: message => notes.add(message),
     bad: message => bad.add(message),
     imply: (option, value) => implied.push([option, value])
@@ -130,7 +130,8 @@ export async function planDataset(
     hash.update(`${format} ${selection.count} ${index.blocks?.join()} ${blocksPerWindow(index)};`).update(selection.ids)
   }
   hash.update(await hashFiles([...new Set([...train.index.files, ...test.index.files])], storage, signal))
-  const unchanged = context.released && implied.length + bad.size === 0 && uri.options.every(([option]) => option === 'validation')
+  const unchanged =
+    context.released && implied.length + bad.size === 0 && uri.options.every(([option]) => option === 'validation' || option === 'length')
   const validation = rule !== undefined && 'every' in rule ? rule.every : undefined
   return {
     uri: joinUri({ ...uri, options: [...uri.options, ...implied] }),

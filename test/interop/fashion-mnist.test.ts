@@ -14,7 +14,7 @@ import { findMinio, findPython, runPython } from './programs.ts'
 const [python, program] = [findPython('pyarrow', 'PIL'), findMinio()]
 const skip = python.skip || program.skip || (!existsSync(FASHION_MNIST_DEBIAN) && 'run apt-get install dataset-fashion-mnist')
 const NUMBERED = 1200
-const EPOCHS = 6
+const EPOCHS = 7
 
 t.setTimeout(1_200_000)
 t.test('training on Parquet survives a kill and a join', { skip }, async t => {
@@ -47,8 +47,8 @@ t.test('training on Parquet survives a kill and a join', { skip }, async t => {
     await t.test(`Fashion-MNIST from ${name} reaches 88 %`, async t => {
       await cluster.members(3)
       const steps = String(Math.ceil(60_000 / 120) * EPOCHS)
-      const settings = ['--optimizer', 'adam', '--lr', '0.002', '--schedule', 'cosine', '--max-steps', steps, '--global-batch', '120']
-      const flags = ['--model', 'mlp?hidden=128', '--epochs', String(EPOCHS), '--node', join(cluster.folder, 'first'), '--detach', '--json']
+      const settings = ['--optimizer', 'adam', '--lr', '0.003', '--schedule', 'cosine', '--max-steps', steps, '--global-batch', '120']
+      const flags = ['--model', 'mlp?hidden=256', '--epochs', String(EPOCHS), '--node', join(cluster.folder, 'first'), '--detach', '--json']
       const { child, output } = cluster.command(['train', '--data', ...data, ...settings, ...flags])
       await ended(child)
       const submitted = jsonLines(output()).find(line => line.type === 'submitted')
