@@ -22,7 +22,7 @@ export interface JobView {
   /** The number of trainers in the current generation, or 0 before the first one. */
   size: number
   accuracy?: number
-  /** Set once the job has ended: the last training loss if there was no evaluation, and the time spent waiting for data. */
+  /** Set once the job has ended: the last epoch's training loss if there was no evaluation, and the time spent waiting for data. */
   trainingLoss?: number
   dataWaitMs?: number
   /** Why the job is waiting, paused or stalled. */

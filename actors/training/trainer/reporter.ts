@@ -58,6 +58,8 @@ export class Reporter {
   readonly #writing = pLimit(1)
   /** The sums over the steps since the last metrics event. */
   #window = emptyWindow(0)
+  /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
+  #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
   readonly latest: { work?: Work; score?: Score } = {}
 
@@ -78,6 +80,11 @@ export class Reporter {
   }
 
   applied(step: AppliedStep): void {
+    if (step.trained > 0 && Number.isFinite(step.loss)) {
+      if (step.epoch > this.#epochLoss.epoch) this.#epochLoss = { epoch: step.epoch, sum: 0, samples: 0 }
+      this.#epochLoss.sum += step.loss * step.trained
+      this.#epochLoss.samples += step.trained
+    }
     const w = this.#window
     w.trained += step.trained
     w.computeMs += step.computeMs
@@ -159,7 +166,8 @@ export class Reporter {
 
   /** Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss. */
   async finish(parameters: Float32Array, tested: Evaluation | undefined, samples = this.#run.samples): Promise<void> {
-    const evaluation = tested ?? { loss: this.latest.work?.loss ?? 0 }
+    const { sum, samples: trained } = this.#epochLoss
+    const evaluation = tested ?? { loss: trained > 0 ? sum / trained : (this.latest.work?.loss ?? 0) }
     const names = await this.#evaluator.call('exportModel', { parameters, evaluation })
     await this.#node.notify({ type: 'files', names })
     await this.#flushing

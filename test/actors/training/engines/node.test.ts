@@ -1,6 +1,6 @@
 // starts processes
 // Engines from modules outside the package train on real trainers.
-import { readFileSync } from 'node:fs'
+import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { json } from 'node:stream/consumers'
 import t from 'tap'
@@ -64,6 +64,17 @@ t.test('a registered engine trains, also with its state on a device', async t =>
   t.ok(Math.max(...plain.weight) > 0.01, 'the model was trained')
   t.ok(Math.max(...plain.weight.map((w, i) => Math.abs(w - onDevice.weight[i]!))) < 1e-5, 'both give the same weights')
   t.ok(onDevice.copies > 0 && onDevice.copies < 16, `32 steps needed ${onDevice.copies} copies to the host`)
+
+  // Without a test split, the result is the mean loss of the last epoch, whose two batches have 4 samples and 1.
+  writeFileSync(join(folder, 'rows.csv'), 'a,label\n0.5,0\n1.5,1\n0.1,0\n2.5,1\n0.7,1\n')
+  const { job, warnings } = await node.submit(
+    specOf({ engine: 'softmax', data: join(folder, 'rows.csv'), trainers: 1, epochs: 2, logEvery: 1 })
+  )
+  const losses: number[] = []
+  for await (const event of node.follow(job)) if (event.type === 'metrics') losses.push(event.loss)
+  t.match(warnings, [/no test split/])
+  t.ok(Math.abs((await node.job(job)).loss! - (4 * losses[2]! + losses[3]!) / 5) < 1e-6)
+
   await t.rejects(node.submit(specOf({ engine: 'softmax', data: 'fables' })), { exitCode: 2, message: /softmax engine needs samples/ })
   await t.rejects(node.submit(specOf({ engine: 'other' })), { message: /--engine-module/ })
 })
