@@ -65,13 +65,9 @@ export async function planImages(field: Field, records: TrainingRecords, context
     scaling: wanted => defaultScaling(summaries, wanted, range)
   })
 
-  if (request.resize === undefined && request.crop === undefined) {
-    const sampled = `the ${summaries.length} images that were sampled`
-    const why = uniform ? `are ${height}×${width}` : 'differ in size'
-    const mayDiffer = files || field.shape === undefined || field.shape.includes(-1)
-    if (!keepsSize) note(`${sampled} ${why}, so every image is resized and cropped to ${side}×${side}; size=N changes that`)
-    else if (mayDiffer && records.count > SAMPLE_IMAGES)
-      note(`${sampled} are ${channels}×${height}×${width}; an image of any other shape is converted to that`)
+  if (!keepsSize && request.resize === undefined && request.crop === undefined) {
+    const why = `the ${summaries.length} images that were sampled ${uniform ? `are ${height}×${width}` : 'differ in size'}`
+    note(`${why}, so every image is resized and cropped to ${side}×${side}; size=N changes that`)
   }
   return { ...source, ...(range && { range }), ...transform }
 }
