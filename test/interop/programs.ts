@@ -21,6 +21,16 @@ export function findPython(...modules: string[]): Program {
   return find(['Python', modules.join(', ')].filter(Boolean).join(' with '), 'GRADMESH_PYTHON', PYTHONS, hasModules(modules))
 }
 
+/** Finds a Python that has these tools, such as `tensorboard`, `mlflow` or `nbconvert`. CI keeps them apart from PyTorch. */
+export function findToolsPython(...modules: string[]): Program {
+  return find(['Python', modules.join(', ')].filter(Boolean).join(' with '), 'GRADMESH_TOOLS_PYTHON', PYTHONS, hasModules(modules))
+}
+
+/** Finds a program that accepts `--version`, such as `chromium`, `promtool` or `zsh`. Its variable is GRADMESH_ and its name in capitals. */
+export function findProgram(name: string): Program {
+  return find(name, `GRADMESH_${name.toUpperCase().replace(/\W/g, '_')}`, [name], ['--version'])
+}
+
 /** Finds the MinIO server. */
 export function findMinio(): Program {
   return find('MinIO', 'GRADMESH_MINIO', ['minio'], ['--version'])
