@@ -15,6 +15,7 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
     count,
     read,
     order: (seed, epoch) => sampleOrder(count, seed, epoch),
+    ids: async indices => Array.from(indices, index => checkId(index, count)),
     async load(ids) {
       const data = new Float32Array(ids.length * sampleSize(shape))
       const values = new Int32Array(ids.length * (positions ?? 1))
@@ -32,6 +33,7 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
     format,
     inputs: [{ name: DEFAULT_INPUT, type: 'float32', shape }],
     labels,
+    labelled: true,
     portable: true,
     train: withLoad(basic.train),
     test: withLoad(basic.test),

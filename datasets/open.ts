@@ -55,6 +55,7 @@ function withBlockingRead(records: RecordDataset, { signal, onProgress, manifest
     count: records[name].count,
     read: blockingRead(info, name, () => owner.thread()),
     load: (ids, settings) => records[name].load(ids, settings),
+    ids: indices => records[name].ids(indices),
     order: (seed, epoch) => orderOf(records[name], seed, epoch)
   })
   return { ...info, train: split('train'), test: split('test'), matches: digest => records.matches(digest), close }

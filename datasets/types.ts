@@ -76,6 +76,8 @@ export interface Split extends BasicSplit {
   load(ids: ArrayLike<number>, options?: LoadOptions): Promise<DataBatch>
   /** Returns the sample id at each position of an epoch, as a job with this seed trains on them. */
   order(seed: number | string, epoch: number): Uint32Array
+  /** Returns the ids by which users know samples: the path of an image file, or else the row number in the data, counted from 0. */
+  ids(indices: ArrayLike<number>): Promise<(string | number)[]>
 }
 
 /** Nodes compare fingerprints before they train on the same URI. Equal fingerprints mean equal samples. */
@@ -135,6 +137,8 @@ export interface DatasetInfo extends SampleLayout {
   /** The input tensors of each batch. `shape` and `positions` give the limit of any size that is −1 here or in `labels`. */
   readonly inputs: TensorSpec[]
   readonly labels: TensorSpec
+  /** Whether the samples have labels. If not, a batch's labels are all −1, or 0 for regression. */
+  readonly labelled: boolean
   /** How records become tensors. Applying it to new records gives the inputs that a model trained on this dataset expects. */
   readonly preprocessing?: Preprocessing
   /** Whether gradmesh 0.1.0 reads the same URI in the same way, with the same digest. */
@@ -145,6 +149,24 @@ export interface DatasetInfo extends SampleLayout {
 export interface Preprocessing {
   inputs: { encoding: string; name: string; fields: string[]; settings: unknown }[]
   label: { fields: string[]; settings: unknown }
+}
+
+/** Says how the data of a trained model was read, so that new data can be read in the same way. It is stored as JSON. */
+export interface ModelDescription {
+  version: number
+  /** The URI of the training data. */
+  data: string
+  inputs: TensorSpec[]
+  labels: TensorSpec
+  /** The number of classes or tokens, or of targets per sample. */
+  classes: number
+  /** Whether the model predicts regression targets rather than classes. */
+  targets?: boolean
+  /** The name of each class, or the text of each token. */
+  classNames?: string[]
+  preprocessing: Preprocessing
+  /** The name of the loss that the model was trained with. */
+  loss?: string
 }
 
 /** An open dataset. */
@@ -171,6 +193,20 @@ export interface OpenOptions extends DataFolders {
    * outcome is added to the dataset's `uri`.
    */
   model?: { loss?: string | undefined; channelsFirst?: boolean }
+  /**
+   * Reads the data as this model's training data was read. Labels are optional, and an image file is a dataset of one sample. Data that has
+   * only one split is returned as `train`.
+   */
+  describedBy?: ModelDescription | undefined
+  /**
+   * With `describedBy`, says how labels are read: `described` matches them with the model's classes, `own` keeps the classes that the data
+   * has, and `none` ignores them.
+   *
+   * @default 'described'
+   */
+  labels?: 'described' | 'own' | 'none'
+  /** Accepts data without labels, and single image files, also without `describedBy`. */
+  labelsOptional?: boolean
   signal?: AbortSignal
   /** Called periodically with the number of samples that are ready and the total number. */
   onProgress?(done: number, total: number): void

@@ -23,6 +23,7 @@ export async function openInThread(uri: string, settings: BackgroundOptions): Pr
       count,
       read: blockingRead(info, name, () => thread),
       load: (ids, { training, signal } = {}) => thread.call({ type: 'load', split: name, ids: Array.from(ids), training }, { signal }),
+      ids: indices => thread.call({ type: 'ids', split: name, indices: Array.from(indices) }),
       order: (seed, epoch) => orderOf({ count, blocks: blocks[name] }, seed, epoch)
     })
     const dataset: Dataset = {

@@ -23,6 +23,7 @@ export interface OpenedDataset {
 export type ThreadRequest =
   | { type: 'open'; uri: string; options: Omit<OpenOptions, 'signal' | 'onProgress'>; plan?: DatasetPlan; workers?: number | undefined }
   | { type: 'load'; split: SplitName; ids: ArrayLike<number>; training?: TrainingPass | undefined }
+  | { type: 'ids'; split: SplitName; indices: number[] }
   | { type: 'batch'; range: BatchRange; seed: number | string; epochs: number }
   | { type: 'matches'; digest: string }
   /** Reports that a batch was not ready when the trainer needed it. */

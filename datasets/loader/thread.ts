@@ -71,6 +71,7 @@ async function answer(request: ThreadRequest, signal: AbortSignal): Promise<unkn
   }
   invariant(dataset !== undefined, 'a dataset is opened before it is read')
   if (request.type === 'matches') return await dataset.matches(request.digest)
+  if (request.type === 'ids') return await dataset[request.split].ids(request.indices)
   if (request.type === 'load') return await dataset[request.split].load(request.ids, { training: request.training, signal })
   reader ??= new EpochReader(dataset.train, request.seed, request.epochs)
   return await reader.batch(request.range, signal)

@@ -55,6 +55,11 @@ export class RecordSplit {
     return { ...batch, skipped }
   }
 
+  async ids(indices: ArrayLike<number>): Promise<(string | number)[]> {
+    const rows = Array.from(indices, index => sourceId(this.#plan.selection, checkId(index, this.count)))
+    return this.#plan.format === 'images' ? rows.map(row => this.#source.describe(row)) : rows
+  }
+
   /** Reads a block into the cache. */
   async prefetch(block: number): Promise<void> {
     await this.#source.block(block)
@@ -130,6 +135,7 @@ function describe(plan: DatasetPlan, releasedDigest: string | undefined): Datase
     ...layout,
     inputs: inputs.flatMap(input => input.tensors),
     labels,
+    labelled: preprocessing.label.fields.length > 0,
     ...(scaling && { scaling }),
     ...(label.names && { classNames: label.names }),
     notes,

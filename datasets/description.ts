@@ -1,0 +1,99 @@
+import { checkFormatVersion, MalformedError } from '../common/index.ts'
+import type { ArraySettings } from './encodings/array.ts'
+import type { ImageSettings } from './encodings/image-settings.ts'
+import { encodings } from './encodings/index.ts'
+import type { LabelSettings } from './encodings/labels.ts'
+import { printable } from './options.ts'
+import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
+import { parseUri } from './uri.ts'
+
+const DESCRIPTION_VERSION = 1
+
+/** The key of the description in an ONNX model's metadata. */
+export const DESCRIPTION_KEY = 'gradmesh.description'
+
+/** Describes a model that is trained on a dataset. The URI contains no credentials, because `openDataset` refuses them. */
+export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescription {
+  const { uri, inputs, labels, classes, targets, classNames, preprocessing } = dataset
+  return {
+    version: DESCRIPTION_VERSION,
+    data: uri,
+    inputs,
+    labels,
+    classes,
+    ...(targets && { targets }),
+    ...(classNames && { classNames }),
+    preprocessing: {
+      inputs: preprocessing?.inputs ?? [basicInput(dataset)],
+      label: preprocessing?.label.settings ? preprocessing.label : basicLabel(dataset)
+    },
+    ...(loss !== undefined && { loss })
+  }
+}
+
+/**
+ * Parses the text of `model.json`, or of the description in an ONNX model's metadata.
+ *
+ * @param source - names the text in messages
+ * @throws MalformedError if it is not a description, or one that this release cannot apply
+ */
+export function parseDescription(json: string, source = "the model's description"): ModelDescription {
+  const invalid = (why: string) => new MalformedError(`${source} is damaged: ${why}`)
+  let description: Partial<ModelDescription> | null
+  try {
+    description = JSON.parse(json)
+  } catch {
+    throw invalid('it is not JSON')
+  }
+  checkFormatVersion(source, description?.version, DESCRIPTION_VERSION)
+  const { data, inputs, labels, classes, classNames = [], preprocessing } = description ?? {}
+  const valid = {
+    data: typeof data === 'string',
+    inputs: Array.isArray(inputs) && inputs.length > 0 && inputs.every(input => Array.isArray(input?.shape)),
+    labels: Array.isArray(labels?.shape),
+    classes: Number.isInteger(classes),
+    classNames: Array.isArray(classNames),
+    preprocessing:
+      Array.isArray(preprocessing?.inputs) &&
+      [...preprocessing.inputs, preprocessing.label].every(part => Array.isArray(part?.fields) && part.settings instanceof Object)
+  }
+  const wrong = Object.entries(valid).find(([, isValid]) => !isValid)
+  if (wrong !== undefined) throw invalid(`'${wrong[0]}' is missing or invalid`)
+  const unknown = preprocessing!.inputs.find(input => !encodings.some(encoding => encoding.name === input.encoding))
+  if (unknown === undefined) return description as ModelDescription
+  throw new MalformedError(`${source} uses the encoding '${printable(String(unknown.encoding))}', which is unknown; upgrade gradmesh`)
+}
+
+/** Expresses the input of a dataset that is built in or decoded in advance as the settings of an encoding. */
+function basicInput({ uri, inputs, shape, scaling, bgr = false, positions, classes }: DatasetInfo): Preprocessing['inputs'][0] {
+  const { name } = inputs[0]!
+  if (scaling === undefined || shape.length !== 3) {
+    const settings: ArraySettings = { field: name, type: 'float32', shape, ...(positions !== undefined && { vocabulary: classes }) }
+    return { encoding: 'array', name, fields: [name], settings }
+  }
+  const [channels, height, width] = shape as [number, number, number]
+  const stretched = parseUri(uri).options.some(([option]) => option === 'height')
+  const settings: ImageSettings = {
+    field: 'image',
+    exif: true,
+    channels,
+    height,
+    width,
+    resize: stretched ? { height, width } : 'cover',
+    bgr,
+    mean: Array.from({ length: channels }, (_, c) => scaling.mean[c] ?? 0),
+    std: new Array<number>(channels).fill(1 / scaling.scale),
+    augment: {}
+  }
+  return { encoding: 'image', name, fields: ['image'], settings }
+}
+
+function basicLabel({ targets, classes, labels, classNames }: DatasetInfo): Preprocessing['label'] {
+  const settings: LabelSettings = {
+    kind: targets ? 'target' : 'index',
+    classes,
+    shape: labels.shape,
+    ...(classNames && { names: classNames })
+  }
+  return { fields: ['label'], settings }
+}
