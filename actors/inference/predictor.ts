@@ -1,0 +1,153 @@
+import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
+import * as ort from '../training/onnx-runtime.ts'
+import { OnnxModel } from './onnx-model.ts'
+import type { InputTensor, OutputTensor, TensorInfo } from './types.ts'
+
+const ARRAYS: Record<string, Float32ArrayConstructor | undefined> = {
+  float32: Float32Array,
+  float64: Float64Array,
+  int8: Int8Array,
+  int16: Int16Array,
+  int32: Int32Array,
+  uint8: Uint8Array,
+  uint16: Uint16Array,
+  uint32: Uint32Array,
+  bool: Uint8Array
+} as never
+
+export interface PredictorOptions {
+  /** The layers whose outputs {@link Predictor.run} returns, by these names. @default none, and it returns the model's outputs */
+  layers?: string[]
+  /** Whether to remove a final softmax or sigmoid, so that the model's scores are logits. @default false */
+  logits?: boolean
+  /** The ONNX Runtime execution provider: `cpu`, `cuda` or `webgpu`. @default cpu */
+  provider?: string
+  /** The number of threads that compute one batch. @default 1 */
+  threads?: number
+  signal?: AbortSignal
+}
+
+/**
+ * Runs a trained model in this process. A batch blocks the calling thread while it is computed.
+ *
+ * @example
+ * const predictor = await Predictor.load('runs/lenet/model.onnx', { layers: ['ip1'] })
+ * const { ip1 } = await predictor.run({ data: { data: new Float32Array(2 * 784), shape: [2, 1, 28, 28] } })
+ * await predictor.close()
+ */
+export class Predictor {
+  /** The model's inputs, outputs and metadata. */
+  readonly model: OnnxModel
+  readonly #session: ort.InferenceSession
+  /** The value in the graph for each name in a result. */
+  readonly #fetched: [name: string, value: string][]
+
+  private constructor(model: OnnxModel, session: ort.InferenceSession, fetched: [string, string][]) {
+    this.model = model
+    this.#session = session
+    this.#fetched = fetched
+  }
+
+  /**
+   * @param source - the path or the bytes of an ONNX file, or a model that has been read
+   * @throws InvalidParametersError or MalformedError if the model is invalid or lacks one of the layers
+   */
+  static async load(source: string | Uint8Array | OnnxModel, options: PredictorOptions = {}): Promise<Predictor> {
+    const { layers, logits = false, provider = 'cpu', threads = 1, signal } = options
+    const read = typeof source === 'string' ? await OnnxModel.read(source, { signal }) : source
+    const model = read instanceof OnnxModel ? read : new OnnxModel(read)
+    const fetched = layers?.map((name): [string, string] => [name, model.layerValue(name)]) ?? model.outputs.map(({ name }) => [name, name])
+    try {
+      const session = await ort.InferenceSession.create(model.edited({ values: fetched.map(([, value]) => value), logits }), {
+        executionProviders: [provider],
+        intraOpNumThreads: threads,
+        interOpNumThreads: 1,
+        // Errors are thrown, so ONNX Runtime does not need to print them too.
+        logSeverityLevel: 4
+      })
+      return new Predictor(model, session, fetched as [string, string][])
+    } catch (cause) {
+      throw runtimeError(`ONNX Runtime cannot load ${model.name}`, cause, provider !== 'cpu')
+    }
+  }
+
+  /**
+   * Computes one batch of any size, even if the model's batch size is fixed. Values are converted to the types of the model's inputs.
+   *
+   * @throws InvalidParametersError if an input is missing or has the wrong shape, or if an operator rejects its values
+   */
+  async run(inputs: Record<string, InputTensor>): Promise<Record<string, OutputTensor>> {
+    const feeds = this.model.inputs.map(input => [input.name, converted(input, inputs[input.name])] as const)
+    const count = feeds[0]![1].dims[0] ?? 1
+    const fixed = this.model.inputs[0]!.shape[0] ?? -1
+    if (fixed === -1 || fixed === count) return await this.#run(Object.fromEntries(feeds))
+    const results: Record<string, OutputTensor>[] = []
+    for (let start = 0; start < count; start += fixed) {
+      results.push(await this.#run(Object.fromEntries(feeds.map(([name, tensor]) => [name, rowsOf(tensor, start, fixed)]))))
+    }
+    const join = (name: string): OutputTensor =>
+      concatenate(
+        results.map(result => result[name]!),
+        count
+      )
+    return Object.fromEntries(this.#fetched.map(([name]) => [name, join(name)]))
+  }
+
+  async close(): Promise<void> {
+    await this.#session.release()
+  }
+
+  async #run(feeds: Record<string, ort.Tensor>): Promise<Record<string, OutputTensor>> {
+    try {
+      const outputs = await this.#session.run(feeds, [...new Set(this.#fetched.map(([, value]) => value))], { logSeverityLevel: 4 })
+      const plain = ({ type, data, dims }: ort.Tensor): OutputTensor => ({ type, data: data as Float32Array, shape: [...dims] })
+      return Object.fromEntries(this.#fetched.map(([name, value]) => [name, plain(outputs[value]!)]))
+    } catch (cause) {
+      throw runtimeError(`${this.model.name} cannot compute this batch`, cause, false)
+    }
+  }
+}
+
+/** Blames the input for an error of ONNX Runtime, unless the device may be at fault. */
+function runtimeError(what: string, cause: unknown, mayBeDevice: boolean): GradmeshError {
+  const reason = (cause instanceof Error ? cause.message : String(cause)).replace(/\s+/g, ' ').slice(0, 600)
+  const isDevice = mayBeDevice || /alloc|out of memory|CUDA|CUBLAS|CUDNN/i.test(reason)
+  return new (isDevice ? GradmeshError : InvalidParametersError)(`${what}: ${reason}`, { cause })
+}
+
+function converted({ name, type, shape: wanted }: TensorInfo, given: InputTensor | undefined): ort.Tensor {
+  if (given === undefined) throw new InvalidParametersError(`the model's input '${name}' is missing`)
+  const { data, shape } = given
+  const fits = shape.length === wanted.length && wanted.every((size, axis) => axis === 0 || size === -1 || size === shape[axis])
+  if (!fits && wanted.length > 0) {
+    throw new InvalidParametersError(`the model's input '${name}' takes the shape [${wanted.join(', ')}], not [${shape.join(', ')}]`)
+  }
+  if (shape[0] === 0 || shape.reduce((a, b) => a * b, 1) !== data.length) {
+    throw new InvalidParametersError(`the input '${name}' has ${data.length} values, which is not a batch of [${shape.join(', ')}]`)
+  }
+  const values = data as ArrayLike<number>
+  if (type === 'int64') {
+    const integers = data instanceof BigInt64Array ? data : BigInt64Array.from(values, value => BigInt(Math.trunc(Number(value))))
+    return new ort.Tensor(type, integers, shape)
+  }
+  const array = ARRAYS[type]
+  if (array === undefined) throw new InvalidParametersError(`the model's input '${name}' has the unsupported type ${type}`)
+  const typed = data instanceof array ? data : typeof data[0] === 'bigint' ? array.from(values, Number) : new array(values)
+  return new ort.Tensor(type as 'float32', typed, shape)
+}
+
+/** Returns `count` rows of a tensor. Rows beyond its end are zeros. */
+function rowsOf({ type, data, dims }: ort.Tensor, start: number, count: number): ort.Tensor {
+  const size = data.length / dims[0]!
+  const rows = new (data.constructor as Float32ArrayConstructor)(count * size)
+  rows.set((data as Float32Array).subarray(start * size, (start + count) * size))
+  return new ort.Tensor(type as 'float32', rows, [count, ...dims.slice(1)])
+}
+
+/** Concatenates batches of equal shape, and keeps the first `count` rows. */
+function concatenate(batches: OutputTensor[], count: number): OutputTensor {
+  const { type, data: first, shape } = batches[0]!
+  const data = new (first.constructor as Float32ArrayConstructor)(first.length * batches.length)
+  for (const [i, batch] of batches.entries()) data.set(batch.data as Float32Array, i * first.length)
+  return { type, data: data.subarray(0, (count * first.length) / (shape[0] ?? 1)), shape: [count, ...shape.slice(1)] }
+}

@@ -1,0 +1,82 @@
+// The public types of inference. This file has only type imports, so that commands which only talk to a node start quickly.
+import type { CommonSpec } from '../jobs/index.ts'
+
+/** Describes an inference job. */
+export interface InferenceSpec extends CommonSpec {
+  kind: 'inference'
+  task: 'test' | 'predict' | 'features'
+  /** The path of a run folder, an ONNX file or a Caffe net on the submitting node. The model is copied to the other nodes. */
+  model: string
+  /** The path of the `.caffemodel` file of a Caffe net. */
+  weights?: string
+  /** The URI of the data. @default the data that the model was trained on */
+  data?: string
+  /** `all` is the training split followed by the test split. @default test if the data has a test split, otherwise train */
+  split?: 'train' | 'test' | 'all'
+  /** For `features`: the layers whose outputs are extracted. */
+  layers?: string[]
+  /** The loss that the model was trained with, which determines how its output is interpreted. @default the one in its description */
+  loss?: string
+  /** The number of samples that a device computes at a time. @default up to 256, depending on the size of a sample */
+  batch?: number
+  /** For `test`: the k of the top-k accuracy. @default 5 */
+  topK?: number
+  /** Whether the submitting node serves the local files of `data` to the other nodes while the job runs. @default false */
+  shareData?: boolean
+}
+
+/** A tensor with any numeric element type. Its first axis is the batch. */
+export interface InputTensor {
+  data: ArrayLike<number> | ArrayLike<bigint>
+  shape: readonly number[]
+}
+
+/** A tensor that a model has computed. Its first axis is the batch. */
+export interface OutputTensor {
+  /** The element type, with ONNX Runtime's name for it, such as `float32` or `int64`. */
+  type: string
+  data: ArrayLike<number> | ArrayLike<bigint>
+  shape: number[]
+}
+
+/** An input or output of a model. The shape includes the batch, and a size of −1 is dynamic. */
+export interface TensorInfo {
+  name: string
+  type: string
+  shape: number[]
+}
+
+/** The metrics of one class. */
+export interface ClassReport {
+  name: string
+  precision: number
+  recall: number
+  f1: number
+  /** The number of labels of this class. */
+  support: number
+}
+
+/** The result of a test. Each metric is present only for the kinds of model that it applies to. */
+export interface TestReport {
+  /** The number of samples that were tested. */
+  samples: number
+  /** The mean of the model's loss. */
+  loss: number
+  accuracy?: number
+  /** The fraction of labels that are among the `k` highest scores. It is present if there are more than `k` classes. */
+  topK?: { k: number; accuracy: number }
+  /** The area under the ROC curve, for two classes. */
+  auc?: number
+  /** The exponential of the loss, for a model that predicts a sequence of tokens. */
+  perplexity?: number
+  classes?: ClassReport[]
+  /** The unweighted means over the classes that occur as a label or a prediction. */
+  macro?: Pick<ClassReport, 'precision' | 'recall' | 'f1'>
+  /** The means over the classes, weighted by their support. */
+  weighted?: Pick<ClassReport, 'precision' | 'recall' | 'f1'>
+  /** `confusion[label][prediction]` is a number of labels. It is absent above 1,000 classes. */
+  confusion?: number[][]
+  mae?: number
+  rmse?: number
+  r2?: number
+}
