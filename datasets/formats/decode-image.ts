@@ -4,7 +4,7 @@ import { isBmp } from '../images/bmp.ts'
 import { undecodable } from '../images/decode.ts'
 import { readJpegHeader } from '../images/jpeg.ts'
 import { isNetpbm } from '../images/netpbm.ts'
-import { asBuffer, MAX_PIXELS, toPlanes, upright, withChannels } from '../images/pixels.ts'
+import { asBuffer, MAX_PIXELS, toPlanes, withChannels } from '../images/pixels.ts'
 import { readPng } from '../images/png.ts'
 import type { BasicDataset } from '../types.ts'
 
@@ -23,6 +23,13 @@ export interface ImageFormat {
   bgr: boolean
 }
 
+export interface DecodedPlanes {
+  shape: number[]
+  data: Uint8Array
+  /** Whether the file has an EXIF orientation, which was not applied. */
+  turned: boolean
+}
+
 /** Thrown by a reader that decodes in advance when it meets data that only the streaming reader of its format supports. */
 export class NeedsStreaming extends Error {}
 
@@ -38,11 +45,12 @@ export async function unlessStreamed(opening: Promise<BasicDataset>): Promise<Ba
 
 /**
  * Decodes an image to bytes in CHW order, for the readers that decode in advance. Like Caffe, it stretches the image to the requested size.
- * It uses sharp's resizing and colour management, because runs of gradmesh 0.1.0 can be resumed only with the same values.
+ * It uses sharp's resizing and colour management and ignores the EXIF orientation, because runs of gradmesh 0.1.0 can be resumed only with
+ * the same values.
  *
  * @throws MalformedError whose message completes a sentence about the file, or NeedsStreaming
  */
-export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Promise<{ shape: number[]; data: Uint8Array }> {
+export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Promise<DecodedPlanes> {
   const file = asBuffer(bytes)
   if (file.length === 0) throw new MalformedError('is empty')
   if (isBmp(file) || isNetpbm(file)) throw new NeedsStreaming()
@@ -53,12 +61,12 @@ export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Pr
     const header = readJpegHeader(file) ?? plainPngHeader(file)
     const { orientation = 1, ...stored } = header ?? (await image.metadata())
     const channels = format.channels ?? ((await image.metadata()).channels < 3 ? 1 : 3)
-    const [height, width] = orientation >= 5 ? [format.width, format.height] : [format.height, format.width]
+    const { height, width } = format
     if (height !== undefined) image.resize({ height, width, fit: 'fill' })
     else if (stored.height * stored.width > MAX_UNRESIZED_PIXELS) throw new NeedsStreaming()
     const { data, info } = await image.removeAlpha().toColourspace('srgb').raw({ depth: 'uchar' }).toBuffer({ resolveWithObject: true })
-    const pixels = upright(withChannels({ data, height: info.height, width: info.width, channels: info.channels }, channels), orientation)
-    return { shape: [channels, pixels.height, pixels.width], data: toPlanes(pixels, format.bgr) as Uint8Array }
+    const pixels = withChannels({ data, height: info.height, width: info.width, channels: info.channels }, channels)
+    return { shape: [channels, pixels.height, pixels.width], data: toPlanes(pixels, format.bgr) as Uint8Array, turned: orientation !== 1 }
   } catch (error) {
     throw error instanceof NeedsStreaming ? error : undecodable(error)
   }

@@ -13,7 +13,7 @@ import { LocalStorage } from '../storage/local.ts'
 import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import type { BasicDataset, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
-import { DECODE_CONCURRENCY, decodeToPlanes, type ImageFormat, NeedsStreaming, unlessStreamed } from './decode-image.ts'
+import { DECODE_CONCURRENCY, type DecodedPlanes, decodeToPlanes, type ImageFormat, NeedsStreaming, unlessStreamed } from './decode-image.ts'
 import { foldersAbove, readImageList } from './image-list-file.ts'
 import {
   checkTrainingClasses,
@@ -186,6 +186,7 @@ async function* decode(list: ImageList, format: ImageFormat, shape: number[], ha
   const { storage, signal, onProgress } = context
   const ids = imageIds(list)
   const pace = createPace(`reading ${displayName}`, signal)
+  let turned = 0
   const pending: ReturnType<typeof load>[] = []
   for (const [i, { label }] of images.entries()) {
     throwIfAborted(signal, `reading ${displayName}`)
@@ -196,15 +197,20 @@ async function* decode(list: ImageList, format: ImageFormat, shape: number[], ha
       pending.push(image)
     }
     const image = await pending.shift()!
+    if (image.turned) turned++
     if (image.shape.join() !== shape.join()) throw new NeedsStreaming()
     hash.update(image.bytes).update(`${label};`)
     yield { id: ids[i]!, bytes: image.data, label }
     onProgress?.(i + 1, images.length)
     if (pace.due()) await pace.rest()
   }
+  if (turned === 0) return
+  context.note(
+    `${turned} of ${images.length} images in ${displayName} have an EXIF orientation; add --data-option exif=1 to turn them upright`
+  )
 }
 
-function load(file: FileEntry, format: ImageFormat, storage: Storage): Promise<{ bytes: Uint8Array; shape: number[]; data: Uint8Array }> {
+function load(file: FileEntry, format: ImageFormat, storage: Storage): Promise<DecodedPlanes & { bytes: Uint8Array }> {
   return readWith(file, storage, async bytes => ({ bytes, ...(await decodeToPlanes(bytes, format)) }))
 }
 

@@ -204,8 +204,10 @@ t.test('an images: URI reads BMP files, 12-bit values and rotated photographs, a
   t.strictSame((await contents(mixed)).sort(), ['7 ant', '9 bee'])
   t.match(mixed.notes, [/skipped 1 file that is not in a supported image format: .*x\.heic/])
   t.strictSame((await contents(await opened(t, `images:${folder}/deep`))).sort(), ['255 bee', '50 ant'])
-  const upright = await opened(t, `images:${folder}/exif`)
-  t.strictSame([upright.shape, upright.portable, (await contents(upright)).sort()], [[3, 4, 2], true, ['99 ant', '99 bee']])
+  const upright = await opened(t, `images:${folder}/exif?exif=1`)
+  t.strictSame([upright.shape, upright.portable, (await contents(upright)).sort()], [[3, 4, 2], false, ['99 ant', '99 bee']])
+  const asStored = await opened(t, `images:${folder}/exif`)
+  t.match(asStored, { shape: [3, 2, 4], portable: true, notes: [/2 of 2 images .* EXIF orientation; add --data-option exif=1/] })
 })
 
 t.test('all bad files are named at once, and skip-bad skips them with a count', async t => {
