@@ -6,7 +6,7 @@ import { openIdxFolder } from './formats/idx-folder.ts'
 import { IMAGE_PARAMETERS, openImages } from './formats/image-folder.ts'
 import { formats } from './formats/index.ts'
 import { openLmdbFolder } from './formats/lmdb-folder.ts'
-import { LENGTHS, openText } from './formats/text.ts'
+import { LENGTHS } from './formats/text/windows.ts'
 import { UriOptions } from './options.ts'
 import { MAX_SAMPLES } from './order.ts'
 import { holdOutOption } from './selection.ts'
@@ -68,7 +68,6 @@ const builtIn = new Map<string, BasicKind>([
  * runs that were started with gradmesh 0.1.0 depend on.
  */
 const decodedInAdvance = new Map<string, BasicKind>([
-  ['text', { parameters: { length: LENGTHS }, open: openText }],
   [
     'idx',
     {

@@ -1,5 +1,6 @@
 import { InvalidParametersError } from '../../common/index.ts'
-import type { NdArray, Value } from '../formats/types.ts'
+import { MAX_VOCABULARY, readTokenizerFile } from '../formats/text/tokenizer.ts'
+import type { NdArray, NumberArray, Value } from '../formats/types.ts'
 import { printable } from '../options.ts'
 import { sampleSize } from '../splits.ts'
 import type { Tensor } from '../types.ts'
@@ -7,6 +8,8 @@ import type { BadRecord, Encoding } from './types.ts'
 
 /** The number of records whose lengths are measured, if the lengths vary. */
 const SAMPLE_RECORDS = 4096
+/** The names of integer arrays that accompany tokens. They have no vocabulary and are always padded with 0. */
+const NOT_TOKENS = /mask|type|segment|position/i
 
 export interface ArraySettings {
   field: string
@@ -21,6 +24,8 @@ export interface ArraySettings {
   padding?: number
   /** The number of different token ids, if the format states it. */
   vocabulary?: number
+  /** The whole text of the tokenizer.json that the ids belong to, if it was given. */
+  tokenizer?: string
   /** Whether the last of three axes is moved to the front. */
   channelsLast?: boolean
 }
@@ -31,12 +36,15 @@ export const arrayEncoding: Encoding<ArraySettings> = {
 
   accepts: fields => fields.length === 1 && fields[0]!.type === 'array',
 
-  async plan([field], records, { options }) {
+  async plan([field], records, context) {
+    const { options } = context
     const { name, shape: stored = [-1], elements, role, classes, pixels } = field!
     const shape = stored.length === 0 ? [1] : stored
     const type = elements !== 'float' && elements !== undefined && (role !== 'input' || classes !== undefined) ? 'int32' : 'float32'
-    const vocabulary = type === 'int32' ? (options.integer('vocabulary', 2, 2 ** 24) ?? classes?.count) : undefined
-    const common = { field: name, type, ...(vocabulary !== undefined && { vocabulary }) } as const
+    const isTokens = type === 'int32' && !NOT_TOKENS.test(name)
+    const tokenizer = isTokens ? await readTokenizerFile(context) : undefined
+    const vocabulary = isTokens ? (options.integer('vocabulary', 2, MAX_VOCABULARY) ?? classes?.count ?? tokenizer?.vocabulary) : undefined
+    const common = { field: name, type, ...(vocabulary && { vocabulary }), ...(tokenizer && { tokenizer: tokenizer.json }) } as const
     if (!shape.includes(-1)) return { ...common, shape, ...(pixels === 'hwc' && shape.length === 3 && { channelsLast: true }) }
 
     const { columns } = await records.sample([name], SAMPLE_RECORDS)
@@ -54,8 +62,7 @@ export const arrayEncoding: Encoding<ArraySettings> = {
       shape: [-1, ...inner],
       sampledLength: Math.min(longest, maxLength ?? longest),
       ...(maxLength !== undefined && { maxLength }),
-      // Masks and segment ids are always padded with 0.
-      padding: /mask|type|segment|position/i.test(name) ? 0 : (padding ?? 0)
+      padding: NOT_TOKENS.test(name) ? 0 : (padding ?? tokenizer?.padId ?? 0)
     }
   },
 
@@ -99,16 +106,15 @@ export function stackArrays(values: ArrayLike<Value>, count: number, settings: O
     const value = values[index]
     if (!isArray(value)) {
       bad.push({ index, reason: 'a value is missing' })
-    } else if (value.data.length !== (varies ? (value.shape[0] ?? 1) * inner : size)) {
+    } else if (value.data.length !== (varies ? (value.shape[0] ?? 1) * inner : size) || isTransposed(value.shape, settings.shape)) {
       bad.push({ index, reason: `an array has the shape [${value.shape.join(', ')}], but others have [${settings.shape.join(', ')}]` })
     } else {
       const row = data.subarray(index * size, (index + 1) * size)
       if (channelsLast) moveChannelsFirst(value.data, row, settings.shape[2]!)
       else row.set(value.data.length > size ? value.data.subarray(0, size) : value.data)
-      const floats = value.data instanceof Float32Array || value.data instanceof Float64Array
-      const invalid = floats ? firstNotFinite(type === 'float32' ? row : value.data) : undefined
-      if (invalid === undefined) continue
-      bad.push({ index, reason: `it contains ${invalid}` })
+      const reason = type === 'float32' ? checkFloats(value.data, row) : checkIntegers(value.data, size, settings.vocabulary)
+      if (reason === undefined) continue
+      bad.push({ index, reason })
       row.fill(padding)
     }
   }
@@ -120,7 +126,27 @@ function moveChannelsFirst(from: ArrayLike<number>, into: Tensor['data'], channe
   for (let c = 0; c < channels; c++) for (let i = 0; i < plane; i++) into[c * plane + i] = from[i * channels + c]!
 }
 
-function firstNotFinite(values: ArrayLike<number>): number | undefined {
-  for (let i = 0; i < values.length; i++) if (!Number.isFinite(values[i])) return values[i]
+/** Returns whether two shapes of one rank differ, which the number of elements does not show for [2, 3] and [3, 2]. */
+function isTransposed(shape: number[], expected: number[]): boolean {
+  return shape.length > 1 && shape.length === expected.length && shape.some((side, axis) => axis > 0 && side !== expected[axis])
+}
+
+function checkFloats(stored: NumberArray, converted: Tensor['data']): string | undefined {
+  if (!(stored instanceof Float32Array || stored instanceof Float64Array)) return undefined
+  for (let i = 0; i < converted.length; i++) {
+    if (Number.isFinite(converted[i])) continue
+    const value = stored.find(other => !Number.isFinite(Math.fround(other)))
+    return `it contains ${value}${Number.isFinite(value) ? ', which is too large for float32' : ''}`
+  }
+  return undefined
+}
+
+function checkIntegers(values: NumberArray, limit: number, vocabulary: number | undefined): string | undefined {
+  for (let i = 0, end = Math.min(limit, values.length); i < end; i++) {
+    const value = values[i]!
+    if ((value | 0) !== value) return `it contains ${value}${Number.isFinite(value) ? ', which is not a 32-bit integer' : ''}`
+    if (vocabulary !== undefined && (value < 0 || value >= vocabulary))
+      return `it has the token ${value}, but the vocabulary has ${vocabulary}`
+  }
   return undefined
 }

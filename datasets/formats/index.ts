@@ -1,11 +1,14 @@
 import { cifarFormat } from './cifar-batches.ts'
 import { csvFormat } from './csv.ts'
+import { hdf5Format } from './hdf5.ts'
 import { idxFormat } from './idx-files.ts'
 import { imagesFormat } from './images.ts'
 import { jsonFormat } from './json.ts'
 import { lmdbFormat } from './lmdb-records.ts'
 import { npyFormat } from './npy.ts'
 import { parquetFormat } from './parquet.ts'
+import { textFormat } from './text.ts'
+import { tokensFormat } from './tokens.ts'
 import type { Format } from './types.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
@@ -15,7 +18,10 @@ export const formats: readonly Format[] = [
   lmdbFormat,
   parquetFormat,
   imagesFormat,
+  tokensFormat,
   npyFormat,
+  hdf5Format,
   csvFormat,
-  jsonFormat
+  jsonFormat,
+  textFormat
 ]

@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import { NotFoundError } from '../../common/index.ts'
 import type { FileEntry } from '../storage/types.ts'
 import { findColumns, nameOf } from './arrays/columns.ts'
-import { listAll, selectFiles } from './arrays/files.ts'
+import { hashRest, listAll, selectFiles } from './arrays/files.ts'
 import { createReader, indexSplits } from './arrays/reader.ts'
 import { listArrays, NpyAccess, type NpyArray } from './npy/access.ts'
 import { hasNpyMagic } from './npy/header.ts'
@@ -11,7 +11,6 @@ import type { Format } from './types.ts'
 /** The files that gradmesh 0.1.0 read from a folder, whatever else it contained, and the dtypes that it accepted. */
 const STANDARD_FILES = ['x_train.npy', 'y_train.npy', 'x_test.npy', 'y_test.npy']
 const RELEASED_DTYPE = /^[<|=](b1|[ui][124]|i8|f[48])$/
-const HASHED_BYTES = 4 * 2 ** 20
 
 const isNumpy = ({ name }: FileEntry): boolean => /\.np[yz]$/i.test(name)
 
@@ -56,9 +55,7 @@ export const npyFormat: Format<NpyArray[][]> = {
       if (array === undefined || array.header.fortran || !RELEASED_DTYPE.test(array.type.dtype)) return undefined
       const { file, header, type } = array
       hash.update(`${type.dtype.slice(1)} ${header.shape.join('x')};`)
-      for (let at = header.start; at < file.size; at += HASHED_BYTES) {
-        hash.update(await storage.read(file, at, Math.min(HASHED_BYTES, file.size - at)))
-      }
+      await hashRest(hash, file, header.start, storage)
     }
     return hash.digest('hex')
   }

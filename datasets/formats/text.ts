@@ -1,164 +1,252 @@
 import { createHash } from 'node:crypto'
-import path from 'node:path'
-import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
-import { createPace, type Pace } from '../pace.ts'
-import { checkId } from '../splits.ts'
-import { findFolder, openFirst, type SourceFile } from '../storage/files.ts'
-import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
-import { type DatasetUri, formatUri } from '../uri.ts'
+import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
+import { printable } from '../options.ts'
+import { createPace } from '../pace.ts'
+import { changedError } from '../storage/ranges.ts'
+import type { FileEntry, Storage } from '../storage/types.ts'
+import { hashRest } from './arrays/files.ts'
+import { isAuxiliary, splitFiles } from './split-files.ts'
+import { encodingOption } from './tables/text-source.ts'
+import { detectEncoding, Joint, MAX_PIECE_CHARACTERS, type Piece, readPieces, type TextEncoding } from './text/pieces.ts'
+import { createTokenizer, readTokenizerFile, type TokenizerFile, tokenizerError } from './text/tokenizer.ts'
+import {
+  createWindowReader,
+  indexWindows,
+  lengthOption,
+  partAt,
+  readAcross,
+  type TokenAccess,
+  type TokenStream,
+  type Windows
+} from './text/windows.ts'
+import type { Format, IndexContext } from './types.ts'
 
-/** The number of characters per sample if the URI does not specify it. */
-export const DEFAULT_LENGTH = 64
-export const LENGTHS = { min: 2, max: 4096 }
-/** The size limit for a text file. */
-const MAX_BYTES = 256 * 1024 * 1024
-/** The maximum number of distinct characters in a text. */
-const MAX_VOCABULARY = 65_535
-const CHUNK = 256 * 1024
-/** The last 1 / TEST_PART of a text is the test split. */
-const TEST_PART = 10
+const MAX_CHARACTERS = 65_535
+const CODE_POINTS = 0x110000
+/** Pieces have at least this many characters, and more if there would otherwise be too many of them. */
+const PIECE_CHARACTERS = 1024
+const MAX_PIECES = 2 ** 20
+/** A reader keeps this many of the most recently read tokens. */
+const CACHED_TOKENS = 2 ** 23
+const END_TOKENS = ['<|endoftext|>', '<|end_of_text|>', '</s>', '<eos>', '[SEP]']
+/** For each kind of joint: text that stands for what precedes a piece. Tokenizers treat the start of a text differently from its middle. */
+const LEAD_INS = ['', 'a', 'a\n', '']
 
-/** Cuts a token sequence into consecutive, non-overlapping samples of `length` tokens. The label of each token is the next token. */
-export function windows(tokens: Uint16Array, length: number): BasicSplit {
-  const count = Math.max(0, Math.floor((tokens.length - 1) / length))
-  return tokenSplit(count, length, (id, into) => {
-    into.set(tokens.subarray(id * length, (id + 1) * length + 1))
-  })
+interface TextStream extends TokenStream {
+  encodings: TextEncoding[]
+  /** The index of each file's first piece. */
+  firstPieces: number[]
+  /** For each piece: its position and size in the file, its joint, and the position of its first token, followed by the total. */
+  offsets: Float64Array
+  sizes: Uint32Array
+  joints: Uint8Array
+  starts: Float64Array
+  /** Either the vocabulary of characters, or the text of a tokenizer.json and the token that separates files. */
+  characters?: string[]
+  tokenizer?: { json: string; separator: number | undefined }
 }
 
-/**
- * Creates a split of token sequences.
- *
- * @param write - writes the `length` + 1 tokens of a sample; the last token is used only as a label
- */
-export function tokenSplit(count: number, length: number, write: (id: number, into: Uint16Array) => void): BasicSplit {
-  const sample = new Uint16Array(length + 1)
+type Tokenize = (pieces: Pick<Piece, 'text' | 'joint'>[]) => Promise<ArrayLike<number>[]>
+
+const isText = ({ name }: FileEntry): boolean => /\.(txt|text|md|raw|tokens)$/i.test(name)
+
+/** Plain text for next-token prediction. Without a tokenizer, the tokens are the characters, numbered in code point order. */
+export const textFormat: Format<Windows<TextStream>> = {
+  name: 'text',
+
+  recognizes({ kind, files }) {
+    const candidates = kind === 'file' ? files : files.filter(file => !isAuxiliary(file) && !file.name.endsWith('.json'))
+    return 2 * candidates.filter(isText).length > candidates.length
+  },
+
+  async index(listing, context) {
+    if (context.options.has('label')) {
+      throw new InvalidParametersError(`'${listing.displayName}' is read as plain text, which has no columns; for a table, write csv:PATH`)
+    }
+    lengthOption(context)
+    const mostlyText = await this.recognizes(listing, context.storage)
+    const splits = splitFiles(listing, mostlyText ? isText : file => !file.name.endsWith('tokenizer.json'), context)
+    const file = await readTokenizerFile(context)
+    const seen = new Uint8Array(file === undefined ? CODE_POINTS : 0)
+    const tokenizer = file && { json: file.json, separator: findSeparator(file, context) }
+    const tokenize = tokenizer && (await subwords(tokenizer.json))
+    const count = async (pieces: Piece[]) =>
+      tokenize ? (await tokenize(pieces)).map(ids => ids.length) : pieces.map(({ text }) => markCharacters(text, seen))
+    const train = await scan(splits.train, count, tokenizer, context)
+    const test = splits.test && (await scan(splits.test, count, tokenizer, context))
+    if (file !== undefined) return indexWindows(train, test, { count: file.vocabulary }, context)
+
+    // Separate test data keeps the numbers of the training characters, and its other characters follow them.
+    const known = context.training?.train.fields.find(field => field.role === 'label')?.classes?.names ?? []
+    const found: string[] = []
+    for (let point = seen.indexOf(1); point >= 0; point = seen.indexOf(1, point + 1)) found.push(String.fromCodePoint(point))
+    const characters = [...new Set([...known, ...found])]
+    if (characters.length > MAX_CHARACTERS) {
+      throw new TooLargeError(`'${listing.displayName}' has more than ${MAX_CHARACTERS} different characters; use --tokenizer`)
+    }
+    return indexWindows({ ...train, characters }, test && { ...test, characters }, { count: characters.length, names: characters }, context)
+  },
+
+  async open({ details }, storage) {
+    const { tokenizer, characters = [] } = details.stream
+    const tokenize = tokenizer === undefined ? byCharacter(characters) : await subwords(tokenizer.json)
+    return createWindowReader(details, createAccess(details.stream, tokenize, storage))
+  },
+
+  async releasedDigest({ details: { stream, length } }, _, storage) {
+    if (stream.encodings[0]!.name !== 'utf-8') return undefined
+    const hash = createHash('sha256').update(`text 1 ${length};`)
+    await hashRest(hash, stream.files[0]!, 0, storage)
+    return hash.digest('hex')
+  }
+}
+
+/** Reads the files once, and records the place and the number of tokens of each piece. */
+async function scan(
+  files: FileEntry[],
+  count: (pieces: Piece[]) => Promise<number[]>,
+  tokenizer: TextStream['tokenizer'],
+  context: IndexContext
+): Promise<TextStream> {
+  const given = encodingOption(context.options)
+  const total = files.reduce((sum, file) => sum + file.size, 0)
+  const pieceSize = Math.max(PIECE_CHARACTERS, Math.ceil(total / MAX_PIECES))
+  const pace = createPace('reading the text', context.signal)
+  const [firstPieces, offsets, sizes, joints]: [number[], number[], number[], number[]] = [[], [], [], []]
+  const encodings: TextEncoding[] = []
+  const starts = [0]
+  let done = 0
+  for (const file of files) {
+    firstPieces.push(offsets.length)
+    encodings.push(await detectEncoding(file, given, context))
+    for await (const pieces of readPieces(file, encodings.at(-1)!, pieceSize, tokenizer !== undefined, context)) {
+      const counts = await count(pieces)
+      for (const [i, { offset, size, joint }] of pieces.entries()) {
+        const separated = tokenizer?.separator !== undefined && joint === Joint.none && offsets.length > 0
+        starts.push(starts.at(-1)! + counts[i]! + Number(separated))
+        offsets.push(offset)
+        sizes.push(size)
+        joints.push(joint)
+        done += size
+      }
+      context.onProgress?.(done, total)
+      if (pace.due()) await pace.rest()
+    }
+  }
+  for (const [name, guessed] of Map.groupBy(
+    [...files.keys()].filter(i => encodings[i]!.guess),
+    i => encodings[i]!.name
+  )) {
+    const others = guessed.length > 1 ? `, as are ${guessed.length - 1} more files` : ''
+    const read = `so it is read as ${name.replace('windows-1252', 'Latin-1')}${others}; --data-option encoding=NAME changes that`
+    context.note(`${files[guessed[0]!]!.displayName}: ${encodings[guessed[0]!]!.guess}, ${read}`)
+  }
+  const forced = tokenizer === undefined ? 0 : joints.filter(joint => joint === Joint.arbitrary).length
+  if (forced > 0)
+    context.note(`${forced} stretches of ${MAX_PIECE_CHARACTERS} characters have no word boundary, so a token may be split there`)
+  const pieces = { offsets: Float64Array.from(offsets), sizes: Uint32Array.from(sizes), joints: Uint8Array.from(joints) }
   return {
-    count,
-    read(ids, into, labels) {
-      const n = ids.length * length
-      if (into.length < n || labels.length < n) {
-        throw new InvalidParametersError(
-          `${ids.length} samples of ${length} tokens need space for ${n} floats and labels; ` +
-            `the buffers hold ${into.length} and ${labels.length}`
-        )
-      }
-      for (let i = 0; i < ids.length; i++) {
-        write(checkId(ids[i]!, count), sample)
-        for (let k = 0; k < length; k++) {
-          into[i * length + k] = sample[k]!
-          labels[i * length + k] = sample[k + 1]!
-        }
-      }
+    files,
+    tokens: starts.at(-1)!,
+    encodings,
+    firstPieces,
+    ...pieces,
+    starts: Float64Array.from(starts),
+    ...(tokenizer && { tokenizer })
+  }
+}
+
+function createAccess(stream: TextStream, tokenize: Tokenize, storage: Storage): TokenAccess {
+  const { files, firstPieces, offsets, sizes, joints, starts } = stream
+  const separator = stream.tokenizer?.separator
+  const decoders = new Map(stream.encodings.map(({ name }) => [name, new TextDecoder(name, { ignoreBOM: true })]))
+  const countOf = (piece: number) => starts[piece + 1]! - starts[piece]!
+  const load = async (piece: number): Promise<Int32Array> => {
+    const [index, joint] = [partAt(firstPieces, piece), joints[piece]!]
+    const text = decoders.get(stream.encodings[index]!.name)!.decode(await storage.read(files[index]!, offsets[piece]!, sizes[piece]!))
+    const [ids] = (await tokenize([{ text, joint }])) as [ArrayLike<number>]
+    const lead = separator !== undefined && joint === Joint.none && piece > 0 ? [separator] : []
+    if (lead.length + ids.length !== countOf(piece)) throw changedError(files[index]!)
+    const tokens = new Int32Array(countOf(piece))
+    tokens.set(lead)
+    tokens.set(ids, lead.length)
+    return tokens
+  }
+  const cache = new Map<number, Promise<Int32Array>>()
+  let cached = 0
+  const forget = (piece: number) => {
+    if (cache.delete(piece)) cached -= countOf(piece)
+  }
+  const tokensOf = (piece: number): Promise<Int32Array> => {
+    if (cache.has(piece)) return cache.get(piece)!
+    while (cached > CACHED_TOKENS) forget(cache.keys().next().value!)
+    const tokens = load(piece)
+    // The caller receives the error. Forgetting the piece lets a later request try again.
+    tokens.catch(() => forget(piece))
+    cache.set(piece, tokens)
+    cached += countOf(piece)
+    return tokens
+  }
+  return {
+    read: (start, end) => readAcross(starts, start, end, async (piece, from, to) => (await tokensOf(piece)).subarray(from, to)),
+    describe(position) {
+      const piece = partAt(starts, position)
+      return `${files[partAt(firstPieces, piece)]!.displayName}, after byte ${offsets[piece]}`
     }
   }
 }
 
-/**
- * Opens a UTF-8 text file for next-character prediction. The classes are its distinct characters in code point order, and the last tenth of
- * the text is the test split.
- *
- * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the file name
- */
-export async function openText(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset> {
-  const given = uri.path!
-  const length = uri.parameters.get('length') ?? DEFAULT_LENGTH
-  const name = path.basename(given)
-  const folder = await findFolder(path.dirname(given), options.dataRoots, name)
-  const file = await openFirst(folder, [name])
-  if (file === undefined) throw new NotFoundError(`there is no file '${name}' in '${folder.displayName}'; check the path`)
-  try {
-    const { tokens, vocabulary, digest } = await readText(file, length, options)
-    const cut = tokens.length - Math.max(Math.floor(tokens.length / TEST_PART), Math.min(length + 1, tokens.length))
-    const train = windows(tokens.subarray(0, cut), length)
-    const test = windows(tokens.subarray(cut), length)
-    if (train.count === 0 || test.count === 0) {
-      throw new MalformedError(
-        `${file.displayName} has ${tokens.length} characters, too few for samples of ${length}; make ?length= smaller`
-      )
-    }
-    if (vocabulary < 2) throw new MalformedError(`${file.displayName} contains only one distinct character; there is nothing to learn`)
-    const shape = [length]
-    return {
-      uri: formatUri({ ...uri, parameters: new Map([['length', length]]) }),
-      shape,
-      classes: vocabulary,
-      positions: length,
-      train,
-      test,
-      fingerprint: { count: train.count, testCount: test.count, shape, classes: vocabulary, positions: length, digest }
-    }
-  } finally {
-    await file.handle.close()
-  }
-}
-
-async function readText(
-  file: SourceFile,
-  length: number,
-  { signal, onProgress }: OpenOptions
-): Promise<{ tokens: Uint16Array; vocabulary: number; digest: string }> {
-  if (file.size > MAX_BYTES)
-    throw new TooLargeError(`${file.displayName} has ${file.size} bytes; the limit for a text file is ${MAX_BYTES}`)
-  const pace = createPace(`reading ${file.displayName}`, signal)
-  const hash = createHash('sha256').update(`text 1 ${length};`)
-  const decoder = new TextDecoder('utf-8', { fatal: true })
-  const tokens = new Uint16Array(file.size)
-  const seen = new Map<string, number>()
+/** Marks the code points that occur in a text, and returns the number of characters. */
+function markCharacters(text: string, seen: Uint8Array): number {
   let count = 0
-  let read = 0
-  const take = (text: string) => {
-    for (const character of text) {
-      let token = seen.get(character)
-      if (token === undefined) {
-        token = seen.size
-        if (token === MAX_VOCABULARY) throw new TooLargeError(`${file.displayName} has more than ${MAX_VOCABULARY} different characters`)
-        seen.set(character, token)
+  for (let i = 0; i < text.length; count++) {
+    const point = text.codePointAt(i)!
+    seen[point] = 1
+    i += point > 0xffff ? 2 : 1
+  }
+  return count
+}
+
+function byCharacter(characters: string[]): Tokenize {
+  const idOf = new Uint16Array(CODE_POINTS)
+  for (const [id, character] of characters.entries()) idOf[character.codePointAt(0)!] = id
+  return async pieces =>
+    pieces.map(({ text }) => {
+      const ids = new Uint16Array(text.length)
+      let count = 0
+      for (let i = 0; i < text.length; count++) {
+        const point = text.codePointAt(i)!
+        ids[count] = idOf[point]!
+        i += point > 0xffff ? 2 : 1
       }
-      tokens[count++] = token
+      return ids.subarray(0, count)
+    })
+}
+
+async function subwords(json: string): Promise<Tokenize> {
+  const tokenizer = await createTokenizer(json)
+  const encode = async (texts: string[]): Promise<number[][]> => {
+    try {
+      return (await tokenizer.encodeBatch(texts, { addSpecialTokens: false })).map(encoding => encoding.getIds())
+    } catch (cause) {
+      throw tokenizerError(cause)
     }
   }
-  const buffer = new Uint8Array(CHUNK)
-  while (read < file.size) {
-    const { bytesRead } = await file.handle.read(buffer, 0, Math.min(CHUNK, file.size - read), read)
-    if (bytesRead === 0) throw new MalformedError(`${file.displayName} ended while it was read, after ${read} bytes`)
-    const chunk = buffer.subarray(0, bytesRead)
-    hash.update(chunk)
-    take(decode(decoder, chunk, true, file, read))
-    read += bytesRead
-    onProgress?.(read, file.size)
-    if (pace.due()) await pace.rest()
-  }
-  take(decode(decoder, undefined, false, file, read))
-  const kept = tokens.subarray(0, count)
-  await sortVocabulary(kept, seen, pace)
-  return { tokens: kept, vocabulary: seen.size, digest: hash.digest('hex') }
-}
-
-function decode(
-  decoder: InstanceType<typeof TextDecoder>,
-  chunk: Uint8Array | undefined,
-  stream: boolean,
-  file: SourceFile,
-  at: number
-): string {
-  try {
-    return decoder.decode(chunk, { stream })
-  } catch (error) {
-    throw new MalformedError(`${file.displayName}: not UTF-8 at or after byte ${at}; convert it`, { cause: error })
+  const leadIns = await encode(LEAD_INS)
+  return async pieces => {
+    const encoded = await encode(pieces.map(({ text, joint }) => LEAD_INS[joint] + text))
+    return encoded.map((ids, i) => ids.slice(leadIns[pieces[i]!.joint]!.length))
   }
 }
 
-/** Renumbers the tokens in code point order. */
-async function sortVocabulary(tokens: Uint16Array, seen: Map<string, number>, pace: Pace): Promise<void> {
-  const order = [...seen.keys()].sort((a, b) => a.codePointAt(0)! - b.codePointAt(0)!)
-  const rank = new Uint16Array(order.length)
-  order.forEach((character, i) => {
-    rank[seen.get(character)!] = i
-  })
-  for (let start = 0; start < tokens.length; start += CHUNK) {
-    const end = Math.min(tokens.length, start + CHUNK)
-    for (let i = start; i < end; i++) tokens[i] = rank[tokens[i]!]!
-    if (pace.due()) await pace.rest()
-  }
+/** Returns the token that is put between two files. */
+function findSeparator({ added }: TokenizerFile, { options }: IndexContext): number | undefined {
+  const given = options.text('separator')
+  if (given === undefined) return END_TOKENS.map(token => added.get(token)).find(id => id !== undefined)
+  if (given === 'none' || added.has(given)) return added.get(given)
+  const known = printable([...added.keys(), 'none'].join(', '))
+  throw new InvalidParametersError(`the separator '${printable(given)}' is not one of the tokenizer's added tokens; choose one of ${known}`)
 }
+
+export { tokenSplit } from './text/token-split.ts'
+export { DEFAULT_LENGTH } from './text/windows.ts'

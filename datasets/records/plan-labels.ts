@@ -59,7 +59,9 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
   const flat = (size: number) => (size === 1 ? [] : [size])
   const known = field.type === 'string' ? undefined : (count ?? field.classes?.count ?? field.classes?.names?.length)
   const names = field.classes?.names
-  if (known !== undefined && given !== 'regression') {
+  // Rows with one value for each class may be one-hot, which only their values show.
+  const mayBeOneHot = field.classes === undefined && !varies && sampleSize(stored) > 1 && sampleSize(stored) === known
+  if (known !== undefined && given !== 'regression' && !mayBeOneHot) {
     const shape = varies ? [-1] : flat(sampleSize(stored))
     return { kind: 'index', classes: known, shape, ...(names && { names }), ...(maxLength && { maxLength }) }
   }
@@ -79,7 +81,7 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     return byName([...summary.distinct].map(String).sort(), name, summary, given)
   }
 
-  const task = given ?? chooseTask(field, summary, context)
+  const task = given ?? (mayBeOneHot ? 'classification' : undefined) ?? chooseTask(field, summary, context)
   if (task === 'regression') return { kind: 'target', classes: size, shape: flat(size) }
   if (task === undefined) {
     throw new InvalidParametersError(
@@ -88,18 +90,24 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     )
   }
   if (!summary.whole) throw new InvalidParametersError(`${name} has labels that are not whole numbers, so they cannot be classes`)
-  if (summary.oneHot && (!context.released || field.elements === 'float')) {
+  if (summary.oneHot && (!context.released || field.elements === 'float' || given !== undefined || mayBeOneHot)) {
     context.note(`the labels in ${name} are one-hot rows, which are read as ${size} classes`)
     return { kind: 'one-hot', classes: size, shape: [] }
   }
+  if (summary.oneHot)
+    context.note(`the rows in ${name} are read as ${size} labels each; if they are one-hot, add --data-option classes=${size}`)
   const indices = size > 1 || (field.role === 'label' && field.elements !== 'float' && (context.released || summary.min >= 0))
   const dense = summary.min >= 0 && summary.max < 2 * summary.distinct.size + 1000
   if (!indices && !dense && field.classes === undefined) {
     return byName(([...summary.distinct] as number[]).sort((a, b) => a - b).map(String), name, summary, given)
   }
   checkIndices(name, summary, context)
+  if (size === 1 && !dense && summary.min >= 0 && field.classes === undefined) {
+    const occur = `only ${summary.distinct.size} of the classes 0 to ${summary.max} occur in ${name}`
+    context.note(`${occur}; if the labels are quantities, add --data-option task=regression`)
+  }
   const shape = summary.sizes[0] === size && !(varies && size > 1) ? flat(size) : [-1]
-  return { kind: 'index', classes: summary.max + 1, shape, ...(maxLength && { maxLength }) }
+  return { kind: 'index', classes: known ?? summary.max + 1, shape, ...(maxLength && { maxLength }) }
 }
 
 /** Returns the task for numeric labels, or undefined if they are ambiguous. If the loss decides it, the choice is added to the URI. */
@@ -111,8 +119,8 @@ function chooseTask(field: Field, summary: LabelSummary, context: LabelContext):
   const sparse = !isVector && summary.distinct.size > FEW_CLASSES && summary.values < 5 * summary.distinct.size
   const plausible = isVector ? summary.oneHot || !floats : !sparse
   let byData: Task | undefined = plausible ? 'classification' : floats ? 'regression' : undefined
-  if (field.role === 'label' || field.classes !== undefined)
-    byData = floats && field.classes === undefined ? 'regression' : 'classification'
+  if (field.classes !== undefined || (field.role === 'label' && !floats)) byData = 'classification'
+  else if (released) byData = 'regression'
 
   let byLoss = byData
   if (loss === 'softmax-ce' && plausible) byLoss = 'classification'

@@ -54,6 +54,8 @@ export interface CaffeData {
   secondSource?: string
   /** How to read the images, if the source is a list of image files. */
   images?: ListedImages
+  /** The names of the arrays to read, if the source is a list of HDF5 files. */
+  arrays?: string[]
   /** The file with the mean to subtract. */
   meanFile?: string
 }
@@ -73,6 +75,7 @@ export function caffeData(net: CaffeNet, phase: Phase, solverState?: Message): C
     source: sourceOf(layer),
     secondSource: others.map(sourceOf).find(source => source !== undefined),
     images: listedImages(layer),
+    arrays: layer.string('type') === 'HDF5Data' ? layer.strings('top') : undefined,
     meanFile: transform.has('mean_file') ? transform.string('mean_file') : undefined
   }
   return Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== undefined))

@@ -6,10 +6,11 @@ import { type CaffeFiles, find } from './caffe-files.ts'
 
 /** The file that identifies a folder as an LMDB database. */
 const DATABASE = 'data.mdb'
+const CLASS_LOSS = /^(SoftmaxWith|Hinge|MultinomialLogistic|Infogain)Loss$/
 
 /**
- * Returns the dataset that a net's data layers read, in the syntax of `--data`. It is a pair of LMDB databases or of image lists, for
- * training and testing. They are searched for like nets.
+ * Returns the dataset that a net's data layers read, in the syntax of `--data`. It is a pair of LMDB databases, of image lists or of
+ * lists of HDF5 files, for training and testing. They are searched for like nets.
  *
  * @param path - the net or solver
  * @returns undefined if the layers have no source
@@ -24,16 +25,17 @@ export async function netDataset({ solver, net, testNet }: CaffeFiles, path: str
       `${path}: in phase ${phase} a second data layer reads '${secondSource}', but only one source is supported; pass --data instead`
     )
   }
-  const { images } = phases.TRAIN
+  const { images, arrays } = phases.TRAIN
   if (phases.TRAIN.source === undefined && phases.TEST.source === undefined) return undefined
   const found: string[] = []
   const roots: (string | undefined)[] = []
-  for (const [phase, { source, images }] of Object.entries(phases)) {
+  for (const [phase, { source, images, arrays }] of Object.entries(phases)) {
+    const isDatabase = images === undefined && arrays === undefined
     if (source === undefined) throw new NotFoundError(`${path}: no data layer has a source in phase ${phase}; pass --data instead`)
     // CaffeOnSpark writes file:/data/mnist_train_lmdb.
-    const at = await find(source.replace(/^file:(\/\/)?(?=\/)/, ''), path, images === undefined ? DATABASE : '')
+    const at = await find(source.replace(/^file:(\/\/)?(?=\/)/, ''), path, isDatabase ? DATABASE : '')
     if (at === undefined) {
-      const problem = images === undefined ? 'was not found or is not an LMDB database' : 'was not found'
+      const problem = isDatabase ? 'was not found or is not an LMDB database' : 'was not found'
       throw new NotFoundError(`${path}: the source '${source}' ${problem}; pass --data instead`)
     }
     if (/[,?]/.test(at)) throw new InvalidParametersError(`${at}: the path of a dataset cannot contain a comma or question mark`)
@@ -43,6 +45,17 @@ export async function netDataset({ solver, net, testNet }: CaffeFiles, path: str
   const [train, test] = [images, phases.TEST.images].map(settings => JSON.stringify(settings && { ...settings, root: '' }))
   if (train !== test)
     throw new InvalidParametersError(`${path}: the TRAIN and TEST data layers have different types or image settings; pass --data instead`)
+  if (arrays?.join() !== phases.TEST.arrays?.join() || (arrays !== undefined && arrays.length !== 2)) {
+    throw new InvalidParametersError(
+      `${path}: both phases must read the same two HDF5 arrays, the samples and the labels; pass --data instead`
+    )
+  }
+  if (arrays !== undefined) {
+    // Caffe stores all labels as floats, so only the loss tells classes from quantities.
+    const task = net.messages('layer').some(layer => CLASS_LOSS.test(layer.string('type'))) ? 'classification' : 'regression'
+    const [input, label] = arrays.map(encodeURIComponent)
+    return `hdf5:${found.join(',')}?input=${input}&label=${label}&pixels=none&task=${task}`
+  }
   if (images === undefined) return `lmdb:${found.join(',')}`
   // An empty value stands for a layer without a root_folder.
   const [root = '', testRoot = ''] = roots.map(folder => folder?.replace(/[%&]/g, encodeURIComponent))

@@ -46,6 +46,14 @@ export function nameOf({ file, member, part }: StoredArray): string {
   return [file.displayName, ...[member, part].flatMap(name => (name === undefined ? [] : `'${printable(name)}'`))].join(', ')
 }
 
+/** Returns whether a path has a word that names samples or labels, as `y_train.npy` does. */
+export function isSampleOrLabelName(path: string): boolean {
+  const words = spaced(path)
+    .toLowerCase()
+    .split(/[^a-z]+/)
+  return words.some(word => word === 'x' || LABEL_NAMES.includes(word))
+}
+
 export function rowCount(shards: StoredArray[]): number {
   return shards.reduce((sum, { shape }) => sum + (shape[0] ?? 0), 0)
 }
