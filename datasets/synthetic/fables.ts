@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
 import { createRng, type Rng } from '../../common/index.ts'
-import { DEFAULT_LENGTH, tokenSplit } from '../formats/text.ts'
+import { tokenSplit } from '../formats/text/token-split.ts'
+import { DEFAULT_LENGTH } from '../formats/text/windows.ts'
 import { createPace } from '../pace.ts'
 import type { BasicDataset, BasicSplit, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
