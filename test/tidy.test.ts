@@ -32,8 +32,21 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  cli: ['common', 'common/text', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
-  '.': ['common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets']
+  web: ['common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
+  cli: [
+    'web',
+    'common',
+    'common/text',
+    'experiments',
+    'native',
+    'mesh',
+    'actors/runtime',
+    'actors/jobs',
+    'actors/training',
+    'models',
+    'datasets'
+  ],
+  '.': ['web', 'common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets']
 }
 
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
@@ -47,6 +60,9 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
   },
   { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
+  { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
+  { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
+  { from: 'cli/', to: 'web/', reason: 'the same; they need only the client of the control socket' },
   { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
   { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
   { from: 'cli/', to: 'datasets/uri.ts', reason: 'commands start without loading the file formats' },
@@ -81,7 +97,7 @@ const forbiddenNames = new Set([
 ])
 const forbiddenMembers = new Set(['Date.now', 'performance.now', 'Math.random', 'process.nextTick', 'crypto.subtle'])
 
-const sources = list('**/*.{ts,mts,mjs,js}').filter(path => !path.endsWith('.d.mts'))
+const sources = list('**/*.{ts,tsx,mts,mjs,js}').filter(path => !path.endsWith('.d.mts'))
 const product = sources.filter(path => moduleOf(path) !== undefined)
 
 t.test('imports go downwards only, and to another module only through its index.ts', async t => {
