@@ -104,6 +104,7 @@ export class Reporter {
       step: step.step,
       epoch: step.epoch,
       ...work,
+      ...(this.#run.lastRate === undefined ? {} : { lr: this.#run.lastRate }),
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
       bytesSent: step.bytesSent,
       channels: this.#peers.transportCounts(),
