@@ -1,7 +1,7 @@
 // `npm run build`: compiles the package into dist/. This is plain JavaScript because an installation from a git URL runs it under the
 // user's own Node, which may not strip types.
 import { spawnSync } from 'node:child_process'
-import { copyFileSync, existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, cpSync, existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { root } from '../native/artifact.mjs'
 
@@ -29,6 +29,9 @@ for (const file of [
   mkdirSync(dirname(join(dist, file)), { recursive: true })
   copyFileSync(join(root, file), join(dist, file))
 }
+
+// The server bundles the dashboard's sources when the page is first requested.
+cpSync(join(root, 'web/dashboard/app'), join(dist, 'web/dashboard/app'), { recursive: true })
 
 // The declarations use Node's types, which TypeScript 6 and newer load only on request.
 const declarations = join(dist, 'index.d.ts')

@@ -19,7 +19,8 @@ const modules: Record<string, string[]> = {
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
   'actors/jobs': ['common', 'mesh', 'actors/runtime'],
-  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  'actors/training': ['actors/inference', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
   experiments: [
     'common',
     'common/text',
@@ -32,8 +33,9 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  web: ['common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
+  web: ['actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
   cli: [
+    'actors/inference',
     'web',
     'common',
     'common/text',
@@ -46,7 +48,19 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  '.': ['web', 'common', 'experiments', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets']
+  '.': [
+    'actors/inference',
+    'web',
+    'common',
+    'experiments',
+    'native',
+    'mesh',
+    'actors/runtime',
+    'actors/jobs',
+    'actors/training',
+    'models',
+    'datasets'
+  ]
 }
 
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
@@ -63,6 +77,11 @@ const deepImports: { from: string; to: string; reason: string }[] = [
   { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
   { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
   { from: 'cli/', to: 'web/', reason: 'the same; they need only the client of the control socket' },
+  { from: 'actors/inference/', to: 'actors/', reason: 'workers start without loading the code of a node' },
+  { from: 'actors/inference/', to: 'models/onnx/', reason: 'inference reads any ONNX file, not only a trainable one' },
+  { from: 'actors/inference/', to: 'datasets/', reason: 'it reads URIs and opens data' },
+  { from: 'actors/training/', to: 'actors/inference/', reason: 'a node runs inference jobs too' },
+  { from: 'cli/', to: 'actors/inference/', reason: 'commands start without loading ONNX Runtime' },
   { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
   { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
   { from: 'cli/', to: 'datasets/uri.ts', reason: 'commands start without loading the file formats' },
