@@ -1,10 +1,10 @@
 // The valid datasets that the fuzzer mutates. To fuzz a format, add a function under its name that writes small datasets.
-import { mkdir, writeFile } from 'node:fs/promises'
+import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { gzipSync } from 'node:zlib'
+import { gunzipSync, gzipSync } from 'node:zlib'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import { writeCifarFolder, writeIdxFolder } from '../../test/datasets/fixtures.ts'
-import { drawImage } from '../../test/datasets/image-fixtures.ts'
+import { bmp, drawImage, floatTiff, pickledBatch } from '../../test/datasets/image-fixtures.ts'
 
 /** Writes datasets into an empty folder, and returns the path of each, which may be a file or a folder. */
 export type WriteSeeds = (folder: string) => Promise<string[]>
@@ -47,7 +47,18 @@ export const seeds: Record<string, WriteSeeds> = {
     })
   },
 
-  cifar: async folder => [await writeCifarFolder(folder, 2)],
+  async cifar(folder) {
+    const python = join(folder, 'python')
+    await mkdir(python)
+    const names = [...[1, 2, 3, 4, 5].map(i => `data_batch_${i}`), 'test_batch']
+    await writeFiles(python, Object.fromEntries(names.map((name, i) => [name, pickledBatch(new Uint8Array(3072).fill(i), [i])])))
+    return [await writeCifarFolder(join(folder, 'binary'), 2), python]
+  },
+
+  async lmdb(folder) {
+    const read = async (name: string) => gunzipSync(await readFile(new URL(`../../test/datasets/lmdb/${name}.mdb.gz`, import.meta.url)))
+    return await writeFiles(folder, { 'grey.mdb': await read('grey'), 'colour.mdb': await read('colour') })
+  },
 
   idx: async folder => [await writeIdxFolder(folder)],
 
@@ -58,7 +69,9 @@ export const seeds: Record<string, WriteSeeds> = {
         .jpeg()
         .toBuffer()
       await writeFiles(join(folder, name), { 'a.png': await png(name.charCodeAt(0)), 'b.jpg': jpeg })
+      const bitmap = bmp({ width: 2, height: 1, bits: 24 }, [], ids.slice(0, 8))
+      await writeFiles(join(folder, name), { 'c.bmp': bitmap, 'd.pgm': 'P5\n2 2\n255\nabcd', 'e.tif': floatTiff([0, 0.5, 1], 1) })
     }
-    return [folder]
+    return [folder, ...(await writeFiles(folder, { 'list.txt': 'cat/a.png 0\ndog/b.jpg,1\n' }))]
   }
 }
