@@ -1,0 +1,249 @@
+import { isUtf8 } from 'node:buffer'
+import { posix } from 'node:path'
+import { InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { printable } from '../options.ts'
+import type { FileEntry, Listing } from '../storage/types.ts'
+import type { Cursor } from './containers/cursor.ts'
+import { type Signature, shardFiles } from './containers/files.ts'
+import { indexShards, openShards, type ShardDetails } from './containers/records.ts'
+import { type Shard, scanShards } from './containers/scan.ts'
+import type { Container, Observer, Sample, Unit } from './containers/types.ts'
+import { decodeNpy, labelOf, narrowed, sampleOrProblem } from './containers/values.ts'
+import { checkTrainingClasses, type ImageList, isImageName, listImageFolder } from './image-listing.ts'
+import { isAuxiliary, splitOf } from './split-files.ts'
+import { quote } from './tables/common.ts'
+import { hasValidChecksum, type TarMember, tarMembers } from './tar.ts'
+import type { Format, IndexContext, NdArray } from './types.ts'
+
+const SIGNATURE: Signature = { name: /\.(tar|tar\.gz|tgz)$/i, magic: hasValidChecksum }
+/** The number of members that show whether an archive holds class folders. */
+const PROBED_MEMBERS = 64
+const MAX_JSON_DEPTH = 8
+const LABEL_EXTENSION = /(^|\.)(cls2?|class|label|index|inx|id)$/
+const TEXT_EXTENSION = /(^|\.)(txt|text|transcript)$/
+const JSON_EXTENSION = /(^|\.)jso?n$/
+const NPY_EXTENSION = /(^|\.)npy$/
+/** Hidden files, the by-products of macOS, and the names that WebDataset reserves for metadata. */
+const METADATA = /(^|\/)(\.[^/.][^/]*|__MACOSX)(\/|$)|^__[^/]*__(\/|$)/
+const NO_BYTES = new Uint8Array(0)
+
+interface TarLayout {
+  /** Whether the archive holds only images in folders, each of which is a sample. */
+  folders: boolean
+}
+
+/** The adjacent members of an archive that have the same key. */
+interface Group {
+  key: string
+  offset: number
+  end: number
+  members: { extension: string; path: string; bytes: Buffer | undefined }[]
+}
+
+export function isTarName({ name }: FileEntry): boolean {
+  return SIGNATURE.name.test(name)
+}
+
+const tarContainer: Container<TarLayout> = {
+  async readHeader(cursor) {
+    let [images, others, hasLabels] = [0, 0, false]
+    try {
+      for await (const { path, kind } of tarMembers(cursor, false)) {
+        if (kind !== 'file' || METADATA.test(path)) continue
+        if (path.endsWith('.cls')) hasLabels = true
+        if (isImageName(path) && posix.dirname(path) !== '.') images++
+        else if (!isAuxiliary({ name: path } as FileEntry)) others++
+        if (images + others === PROBED_MEMBERS) break
+      }
+    } catch (error) {
+      // The scan reaches the same damage, and reports it after the samples that precede it.
+      if (!(error instanceof MalformedError)) throw error
+    }
+    cursor.position = 0
+    return { folders: !hasLabels && images > 4 * others + 1 }
+  },
+
+  async *units(cursor, { folders }, observer) {
+    const firstExtensions = new Map<string, string>()
+    const splits = new Set<string>()
+    for await (const group of groupMembers(cursor, folders, observer)) {
+      if (observer !== undefined && !folders) {
+        const { extension, path } = group.members[0]!
+        if ((firstExtensions.get(group.key) ?? extension) !== extension) {
+          throw new InvalidParametersError(
+            `${quote(path)} is not next to the other files of its sample in the tar archive; create the archive with tar --sort=name`
+          )
+        }
+        firstExtensions.set(group.key, extension)
+        const split = splitOf(posix.dirname(path))
+        if (split !== undefined && !splits.has(split) && splits.add(split).size === 2) {
+          observer.count('archives whose training and test folders are read as one split (write a shard for each split)')
+        }
+      }
+      yield await toUnit(group, folders, observer)
+    }
+  }
+}
+
+/** Tar archives of WebDataset samples, or of images in one folder per class. */
+export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
+  name: 'webdataset',
+
+  recognizes({ files }) {
+    const data = files.filter(file => !isAuxiliary(file))
+    const tars = data.filter(isTarName)
+    const bytes = (list: FileEntry[]) => list.reduce((sum, file) => sum + file.size, 0)
+    // Shards may come with a few tables of metadata each, whereas an unpacked folder may still contain its archive.
+    return 4 * tars.length >= data.length && 3 * bytes(tars) > 2 * bytes(data)
+  },
+
+  async index(listing, context) {
+    const splits = await scanShards(tarContainer, await shardFiles(listing, SIGNATURE, context), context)
+    const shards = splits.flat().filter(shard => shard.offsets.length > 0)
+    const [folders, samples] = [true, false].map(wanted => shards.find(shard => shard.header.folders === wanted))
+    if (folders && samples) {
+      throw new InvalidParametersError(
+        `${folders.file.displayName} holds only images, but ${samples.file.displayName} holds WebDataset samples; name shards of one kind`
+      )
+    }
+    const found = indexShards(folders ? labelByFolder(splits, listing, context) : splits)
+    if (found.train.count > 0 && found.train.fields.every(field => field.type === 'bytes')) {
+      throw new InvalidParametersError(`'${listing.displayName}' has no samples such as 0001.jpg with 0001.cls; unpack it first`)
+    }
+    return found
+  },
+
+  open: (index, storage) => openShards(tarContainer, index, storage)
+}
+
+/** Groups members as WebDataset does: the key is the path up to the first dot of the file's name, and the extension is the rest. */
+async function* groupMembers(cursor: Cursor, folders: boolean, observer: Observer | undefined): AsyncGenerator<Group> {
+  let group: Group | undefined
+  for await (const member of tarMembers(cursor, observer !== undefined)) {
+    const { path, offset, end, size } = member
+    const dot = folders ? path.lastIndexOf('.') : path.indexOf('.', path.lastIndexOf('/') + 1)
+    const reason = reasonToSkip(member, dot, folders)
+    if (reason !== undefined) {
+      observer?.count(`archive members that were skipped because they ${reason}`)
+      continue
+    }
+    const [key, extension] = [path.slice(0, dot), path.slice(dot + 1).toLowerCase()]
+    if (group !== undefined && (folders || group.key !== key)) {
+      yield group
+      group = undefined
+    }
+    const isParsed = [LABEL_EXTENSION, TEXT_EXTENSION, JSON_EXTENSION, NPY_EXTENSION].some(pattern => pattern.test(extension))
+    group ??= { key, offset, end, members: [] }
+    group.end = end
+    group.members.push({ extension, path, bytes: isParsed || observer === undefined ? await cursor.take(size) : undefined })
+  }
+  if (group !== undefined) yield group
+}
+
+function reasonToSkip({ path, kind }: TarMember, dot: number, folders: boolean): string | undefined {
+  if (METADATA.test(path)) return 'are hidden or metadata'
+  if (kind !== 'file') return 'are links or special files (tar --dereference --hard-dereference stores their content)'
+  if (folders) return isImageName(path) ? undefined : 'are not images'
+  return dot < 0 ? 'have no extension' : /(^|\/)(readme|licen[cs]e)\.(md|txt)$/i.test(path) ? 'are documentation' : undefined
+}
+
+async function toUnit({ offset, end, members }: Group, folders: boolean, observer: Observer | undefined): Promise<Unit> {
+  const decode = async (): Promise<Sample> => {
+    const sample: Sample = new Map()
+    // The order decides which of two images or two equal names gets the plain name, so it must not depend on the archive.
+    const rank = (extension: string) => `${JSON_EXTENSION.test(extension) ? 1 : 0}${extension}`
+    const sorted = members.toSorted((a, b) => (rank(a.extension) < rank(b.extension) ? -1 : 1))
+    for (const [i, member] of sorted.entries()) {
+      if (member.extension === sorted[i - 1]?.extension) throw new MalformedError(`${quote(member.path)} is in the archive twice`)
+      await addMember(sample, member, observer)
+    }
+    // The path stands in for the class until the paths of all images are known.
+    return folders ? sample.set('label', members[0]!.path) : sample
+  }
+  return { offset, length: end - offset, samples: [await sampleOrProblem(decode)] }
+}
+
+async function addMember(sample: Sample, { extension, path, bytes }: Group['members'][0], observer: Observer | undefined): Promise<void> {
+  const stem = extension.slice(0, extension.lastIndexOf('.') + 1)
+  const text = (content: Buffer) => content.toString(isUtf8(content) ? 'utf8' : 'latin1').replace(/^\ufeff/, '')
+  if (isImageName(`.${extension}`)) {
+    const name = sample.has(`${stem}image`) ? extension : `${stem}image`
+    sample.set(name, bytes ?? NO_BYTES)
+    observer?.describe(name, { type: 'image' })
+  } else if (bytes === undefined) sample.set(extension, NO_BYTES)
+  else if (LABEL_EXTENSION.test(extension)) {
+    sample.set(extension, labelOf(text(bytes)))
+    if (extension === 'cls') observer?.describe(extension, { role: 'label' })
+  } else if (TEXT_EXTENSION.test(extension)) sample.set(extension, text(bytes).replace(/\r?\n$/, ''))
+  else if (NPY_EXTENSION.test(extension)) sample.set(extension, await decodeNpy(bytes, quote(path)))
+  else if (JSON_EXTENSION.test(extension)) addJson(sample, parseJson(text(bytes), path), extension, stem, observer)
+  else sample.set(extension, bytes)
+}
+
+function parseJson(text: string, path: string): unknown {
+  try {
+    return JSON.parse(text)
+  } catch (cause) {
+    throw new MalformedError(`${quote(path)} is not valid JSON (${printable((cause as Error).message)})`, { cause })
+  }
+}
+
+/** Adds a JSON value as the column `name`, or the fields of an object as columns whose names start with `prefix`. */
+function addJson(sample: Sample, value: unknown, name: string, prefix: string, observer: Observer | undefined, depth = 0): void {
+  if (typeof value === 'object' && value !== null && !Array.isArray(value) && depth < MAX_JSON_DEPTH) {
+    for (const [key, inner] of Object.entries(value)) addJson(sample, inner, prefix + key, `${prefix}${key}.`, observer, depth + 1)
+    return
+  }
+  const converted = typeof value === 'boolean' ? Number(value) : typeof value === 'object' && value !== null ? toArray(value) : value
+  if (converted === undefined) observer?.count('JSON values that were skipped because they are not numbers, text or arrays of numbers')
+  else sample.set(sample.has(name) ? `json.${name}` : name, converted as number | string | NdArray | null)
+}
+
+/** Converts nested lists of numbers with equal lengths. */
+function toArray(value: unknown): NdArray | undefined {
+  const shape: number[] = []
+  let level: unknown[] = [value]
+  while (Array.isArray(level[0]) && shape.length < MAX_JSON_DEPTH) {
+    const { length } = level[0]
+    if (!level.every(list => Array.isArray(list) && list.length === length)) return undefined
+    shape.push(length)
+    level = level.flat()
+  }
+  return level.every(item => typeof item === 'number') ? { data: narrowed(level), shape } : undefined
+}
+
+/** Finds the splits and classes of archives of images, by the rules for the folder that unpacking them would give. */
+function labelByFolder(splits: Shard<TarLayout>[][], listing: Listing, context: IndexContext): Shard<TarLayout>[][] {
+  const origins = new Map<FileEntry, { shard: Shard<TarLayout>; row: number }>()
+  const list = (shards: Shard<TarLayout>[]) => {
+    const files = shards.flatMap(shard =>
+      (shard.labels.get('label') ?? []).map((path, row) => {
+        const name = posix.normalize(`/${path}`).slice(1)
+        const file = { ...shard.file, name, displayName: `${shard.file.displayName}/${printable(name)}` }
+        origins.set(file, { shard, row })
+        return file
+      })
+    )
+    // An archive usually wraps its content in one folder.
+    for (let top = files[0]?.name.split('/')[0]; files.every(({ name }) => name.startsWith(`${top}/`) && name.split('/').length > 2); ) {
+      if (top === undefined) break
+      for (const file of files) file.name = file.name.slice(top.length + 1)
+      top = files[0]!.name.split('/')[0]
+    }
+    return listImageFolder(
+      { ...listing, kind: 'folder', files: files.sort((a, b) => (a.name < b.name ? -1 : 1)), emptyFolders: [] },
+      context
+    )
+  }
+  const [first, second] = splits.filter(shards => shards.some(shard => shard.offsets.length > 0)).map(list)
+  if (context.split !== 'test') checkTrainingClasses(first!.train)
+  const toShards = ({ images, classes }: ImageList): Shard<TarLayout>[] =>
+    [...Map.groupBy(images, image => origins.get(image.file)!.shard)].map(([shard, own]) => {
+      const rows = own.map(({ file, label }) => ({ row: origins.get(file)!.row, label })).sort((a, b) => a.row - b.row)
+      const pick = (values: number[]) => rows.map(({ row }) => values[row]!)
+      const labels = new Map([['label', rows.map(({ label }) => classes![label]!)]])
+      const bytes = Math.ceil((shard.bytes * rows.length) / shard.offsets.length)
+      return { ...shard, offsets: pick(shard.offsets), lengths: pick(shard.lengths), slots: pick(shard.slots), labels, bytes }
+    })
+  return [first!.train, second?.train ?? first!.test].flatMap(images => (images ? [toShards(images)] : []))
+}
