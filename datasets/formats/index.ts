@@ -7,17 +7,23 @@ import { jsonFormat } from './json.ts'
 import { lmdbFormat } from './lmdb-records.ts'
 import { npyFormat } from './npy.ts'
 import { parquetFormat } from './parquet.ts'
+import { sequenceFileFormat } from './sequencefile.ts'
 import { textFormat } from './text.ts'
+import { tfrecordFormat } from './tfrecord.ts'
 import { tokensFormat } from './tokens.ts'
 import type { Format } from './types.ts'
+import { webdatasetFormat } from './webdataset.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
 export const formats: readonly Format[] = [
   cifarFormat,
   idxFormat,
   lmdbFormat,
+  webdatasetFormat,
   parquetFormat,
   imagesFormat,
+  tfrecordFormat,
+  sequenceFileFormat,
   tokensFormat,
   npyFormat,
   hdf5Format,

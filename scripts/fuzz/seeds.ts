@@ -5,6 +5,8 @@ import { gunzipSync, gzipSync } from 'node:zlib'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import { writeCifarFolder, writeIdxFolder } from '../../test/datasets/fixtures.ts'
 import { bmp, drawImage, floatTiff, pickledBatch } from '../../test/datasets/image-fixtures.ts'
+import { arraySeeds } from './arrays.ts'
+import { sequenceFileSeeds, tarSeeds, tfrecordSeeds } from './containers.ts'
 
 /** Writes datasets into an empty folder, and returns the path of each, which may be a file or a folder. */
 export type WriteSeeds = (folder: string) => Promise<string[]>
@@ -25,6 +27,14 @@ const png = (shade: number) =>
     .toBuffer()
 
 export const seeds: Record<string, WriteSeeds> = {
+  ...arraySeeds,
+
+  webdataset: async folder => writeFiles(folder, tarSeeds(await png(0))),
+
+  tfrecord: async folder => writeFiles(folder, tfrecordSeeds(await png(0))),
+
+  sequencefile: async folder => writeFiles(folder, sequenceFileSeeds(await png(0))),
+
   csv: folder =>
     writeFiles(folder, {
       'plain.csv': csv,
