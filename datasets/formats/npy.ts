@@ -43,8 +43,8 @@ export const npyFormat: Format<NpyArray[][]> = {
   },
 
   open(index, storage) {
-    const sharded = index.details.some(shards => shards.length > 1)
-    return createReader(index, new NpyAccess(storage, !sharded))
+    const sharded = index.details.filter(shards => shards.length > 1)
+    return createReader(index, new NpyAccess(storage, sharded.flat()))
   },
 
   async releasedDigest(train, test, storage) {

@@ -247,6 +247,3 @@ function findSeparator({ added }: TokenizerFile, { options }: IndexContext): num
   const known = printable([...added.keys(), 'none'].join(', '))
   throw new InvalidParametersError(`the separator '${printable(given)}' is not one of the tokenizer's added tokens; choose one of ${known}`)
 }
-
-export { tokenSplit } from './text/token-split.ts'
-export { DEFAULT_LENGTH } from './text/windows.ts'

@@ -90,6 +90,7 @@ t.test('splits, shards and roles are found by the usual names', async t => {
   const [x, y, first] = [npy([2, 1], Float32Array.of(1, 2)), classes(2), npy([2, 1], Float32Array.of(7, 8))]
   const folders: [object, number[], number][] = [
     [{ 'trainX.npy': x, 'trainY.npy': y, 'testX.npy': x, 'testY.npy': y }, [1, 2], 2],
+    [{ 'a.npy': x, 'b.npy': npy([2], BigInt64Array.of(0n, 1n)) }, [1, 2], 0],
     [{ 'Xtrain.npy': x, 'ytrain.npy': y }, [1, 2], 0],
     [{ train: { 'signals.npy': x, 'labels.npy': y }, val: { 'signals.npy': x, 'labels.npy': y } }, [1, 2], 2],
     [{ 'x_10.npy': x, 'x_9.npy': first, 'y.npy': classes(4) }, [7, 8, 1, 2], 0],

@@ -91,7 +91,8 @@ function toColumns<A extends StoredArray>(arrays: A[], context: IndexContext): C
   const groups = groupShards(arrays)
   const named = (names: string[]) => names.find(name => groups.get(name)?.some(array => array.part === undefined || array.shape.length > 1))
   let [input, label] = [named(INPUT_NAMES), named(LABEL_NAMES)]
-  const size = (shards: A[]) => rowCount(shards) * shards[0]!.rowBytes
+  const size = (shards: A[]) =>
+    rowCount(shards) * (shards[0]!.elements === 'image' ? shards[0]!.rowBytes : sampleSize(shards[0]!.shape.slice(1)))
   const main = groups.get(input ?? label ?? '') ?? [...groups.values()].reduce((a, b) => (size(b) > size(a) ? b : a), [arrays[0]!])
   const count = rowCount(main)
 

@@ -56,7 +56,7 @@ export async function listArrays(file: FileEntry, storage: Storage, signal?: Abo
 /** Reads samples from NumPy arrays in place. */
 export class NpyAccess implements ArrayAccess<NpyArray> {
   readonly #storage: Storage
-  readonly #keepsInflated: boolean
+  readonly #blocks: Set<NpyArray>
   readonly #limit = pLimit(CONCURRENT_READS)
   /** The elements of whole arrays, by header. The fields of a structured array share one header. */
   readonly #whole = new Map<NpyArray['header'], Promise<Uint8Array>>()
@@ -64,10 +64,10 @@ export class NpyAccess implements ArrayAccess<NpyArray> {
   readonly #reading = new Map<string, Promise<Uint8Array>>()
   #keptBytes = 0
 
-  /** @param keepsInflated - false if each compressed array is a block, which the caller caches */
-  constructor(storage: Storage, keepsInflated = true) {
+  /** @param blocks - the arrays that need not be kept once they are decompressed, because the caller caches them as blocks */
+  constructor(storage: Storage, blocks: NpyArray[] = []) {
     this.#storage = storage
-    this.#keepsInflated = keepsInflated
+    this.#blocks = new Set(blocks)
   }
 
   async read(array: NpyArray, rows: number[], signal?: AbortSignal): Promise<Rows> {
@@ -118,7 +118,7 @@ export class NpyAccess implements ArrayAccess<NpyArray> {
     this.#whole.set(header, reading)
     // The caller receives the error. Forgetting the array lets a later request try again.
     const forget = () => this.#whole.delete(header)
-    reading.then(small || this.#keepsInflated ? undefined : forget, forget)
+    reading.then(small || !this.#blocks.has(array) ? undefined : forget, forget)
     return reading
   }
 }
