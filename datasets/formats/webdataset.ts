@@ -60,7 +60,7 @@ const tarContainer: Container<TarLayout> = {
       if (!(error instanceof MalformedError)) throw error
     }
     cursor.position = 0
-    return { folders: !hasLabels && images > 4 * others + 1 }
+    return { folders: !hasLabels && images > 4 * others }
   },
 
   async *units(cursor, { folders }, observer) {
@@ -107,7 +107,7 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
       )
     }
     const found = indexShards(folders ? labelByFolder(splits, listing, context) : splits)
-    if (found.train.count > 0 && found.train.fields.every(field => field.type === 'bytes')) {
+    if (found.train.fields.every(field => field.type === 'bytes')) {
       throw new InvalidParametersError(`'${listing.displayName}' has no samples such as 0001.jpg with 0001.cls; unpack it first`)
     }
     return found

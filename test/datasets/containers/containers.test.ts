@@ -5,6 +5,7 @@ import { gzipSync } from 'node:zlib'
 import fc from 'fast-check'
 import t from 'tap'
 import { sequenceFileFormat } from '../../../datasets/formats/sequencefile.ts'
+import { readExample } from '../../../datasets/formats/tfrecord/example.ts'
 import { maskedChecksum, tfrecordFormat } from '../../../datasets/formats/tfrecord.ts'
 import type { Format } from '../../../datasets/formats/types.ts'
 import { webdatasetFormat } from '../../../datasets/formats/webdataset.ts'
@@ -114,8 +115,8 @@ await t.test("CaffeOnSpark's keys and Caffe's Datum give images in Caffe's chann
 await t.test('class names and splits come from the folders in an archive, and from the files of TFDS', async t => {
   const paths = ['train/dog/dog.0', 'train/cat/cat.1', 'val/dog/dog.2', 'train/cat/cat.3', 'val/cat/cat.4', 'train/dog/dog.5']
   const archive = tar([['./pets/README.md', 'Pets'], ...paths.map((path, i): Member => [`./pets/${path}.png`, pngs[i]])])
-  for (const files of [{ 'pets.tar': archive }, { 'pets.tgz': gzipSync(archive) }]) {
-    const { labels, classNames, tests } = await load(write(files))
+  for (const [name, bytes] of Object.entries({ 'pets.tar': archive, 'pets.tgz': gzipSync(archive) })) {
+    const { labels, classNames, tests } = await load(write({ [name]: bytes }))
     t.strictSame({ labels, classNames, tests }, { labels: [1, 0, 0, 1], classNames: ['cat', 'dog'], tests: 2 })
   }
   const records = tfrecord(ids.map(i => example({ image: pngs[i], label: [i % 2], id: `n${i}` })))
@@ -223,4 +224,29 @@ await t.test('SequenceFiles give back what was written, with every kind of compr
     return roundTrip(sequenceFileFormat, bytes, { data: list.map(row => [...row.floats]), label: list.map(row => row.label) }, cut)
   })
   await t.resolves(fc.assert(property, { ...RUNS, numRuns: 50 }))
+})
+
+await t.test('a large compressed file is read in several blocks, which leave out its bad records', async t => {
+  const value = (i: number) => (i === 4 ? Buffer.from('no sample') : npy([2 ** 18], new Float32Array(2 ** 18).fill(i)))
+  const records = Array.from({ length: 14 }, (_, i): [Buffer, Uint8Array] => [int(i % 2), value(i)])
+  const { input } = await load(`${write({ 'a.seq': sequenceFile('IntWritable', records, { codec: 'DefaultCodec', block: 3 }) })}?skip-bad`)
+  t.strictSame(
+    Array.from({ length: input.shape[0] }, (_, i) => input.data[i * 2 ** 18]),
+    [0, 1, 2, 3, 5, 6, 7, 8, 9, 10, 11, 12, 13]
+  )
+})
+
+// The fuzzer does not get past a record's checksum.
+await t.test('a damaged tf.Example is parsed or refused as malformed', async t => {
+  const valid = example({ text: 'abc', floats: Float32Array.of(1, 2), integers: [-1, 300] })
+  const property = fc.property(fc.array(fc.tuple(fc.nat(valid.length - 1), fc.nat(255)), { maxLength: 3 }), changes => {
+    const bytes = valid.slice()
+    for (const [at, byte] of changes) bytes[at] = byte
+    try {
+      return readExample(bytes).size <= 3
+    } catch (error) {
+      return (error as Error).name === 'MalformedError'
+    }
+  })
+  t.doesNotThrow(() => fc.assert(property, { ...RUNS, numRuns: 1000 }))
 })
