@@ -18,6 +18,7 @@ const OWN_MANIFEST = 'shared-data.jsonl'
 const FETCHED_MANIFEST = 'shared-data-copy.jsonl'
 /** The value of `line` that requests the manifest itself. No file's line starts there. */
 const MANIFEST_LINE = 0
+const MAX_REMEMBERED_FILES = 1024
 
 type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed'>
 
@@ -29,12 +30,14 @@ type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed'>
  * caches them for its trainers and its peers. Every request names a job and a line of its manifest, and is refused once the job has ended.
  */
 export class SharedData implements SharedDataProvider {
-  readonly #options: StorageOptions
+  readonly #options: StorageOptions & { cache: string }
   readonly #cache: BlockCache
   readonly #local: LocalStorage
   /** The blocks and manifests that are being fetched, by key and by job. */
   readonly #blocks = new Map<string, Promise<Uint8Array>>()
   readonly #manifests = new Map<string, Promise<void>>()
+  /** The files that were requested recently, by job and line. */
+  readonly #files = new Map<string, FileEntry>()
   #started: { node: Node; fetcher: BlockFetcher } | undefined
   #server: ReturnType<typeof serveTrainers> | undefined
 
@@ -68,7 +71,7 @@ export class SharedData implements SharedDataProvider {
   /** Returns the options with which a job's trainers on this node open its dataset. */
   forTrainer({ job, spec }: { job: string; spec: { shareData?: boolean } }): StorageOptions {
     if (!spec.shareData) return this.#options
-    this.#server ??= serveTrainers(this, this.#running.node.logger)
+    this.#server ??= serveTrainers(this, join(this.#options.cache, 'socket'), this.#running.node.logger)
     return { ...this.#options, shared: { socket: this.#server.socket, job } }
   }
 
@@ -136,9 +139,13 @@ export class SharedData implements SharedDataProvider {
   async #resolve({ job: id, line, block }: BlockRequest): Promise<{ job: LocalJob; key: string; file?: FileEntry }> {
     const job = this.#liveJob(id)
     if (line === MANIFEST_LINE) return { job, key: `${cacheKey('manifest', job.record.submitter, id)}-${block}` }
-    const manifest = this.#manifestOf(job)
-    if (!existsSync(manifest)) throw new NotFoundError(`this node has no data of job ${id}`)
-    const file = await servedFileAt(manifest, line)
+    let file = this.#files.get(`${id} ${line}`)
+    if (file === undefined) {
+      if (!existsSync(this.#manifestOf(job))) throw new NotFoundError(`this node has no data of job ${id}`)
+      file = await servedFileAt(this.#manifestOf(job), line)
+      if (this.#files.size >= MAX_REMEMBERED_FILES) this.#files.clear()
+      this.#files.set(`${id} ${line}`, file)
+    }
     return { job, key: `${sharedKey(job.record.submitter, file)}-${block}`, file }
   }
 

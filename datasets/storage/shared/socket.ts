@@ -1,14 +1,15 @@
 /** The protocol by which a trainer asks its own node for shared data. It is HTTP over a socket that only the node's user can open. */
 
-import { mkdtempSync, rmSync } from 'node:fs'
+import { mkdirSync, mkdtempSync, rmSync } from 'node:fs'
 import { Agent, createServer, get, type IncomingMessage } from 'node:http'
-import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { fromWireError, type Logger, toWireError, UnreachableError } from '../../../common/index.ts'
 
 /** The number of blocks that one storage requests at once. */
 const MAX_CONNECTIONS = 32
+/** The path of a socket is limited to about 100 bytes. */
+const MAX_FOLDER_BYTES = 95
 
 /** Describes a job's shared data as one node has it. */
 export interface SharedJob {
@@ -26,11 +27,17 @@ export interface SharedDataProvider {
   block(job: string, line: number, block: number): Promise<Uint8Array>
 }
 
-/** Starts to serve a node's trainers. The socket accepts connections as soon as this returns. */
-export function serveTrainers(provider: SharedDataProvider, logger: Logger): { socket: string; close(): void } {
-  // The path of a socket is limited to about 100 bytes, which a state folder may exceed.
-  const folder = mkdtempSync(path.join(tmpdir().length <= 60 ? tmpdir() : '/tmp', 'gradmesh-data-'))
-  const socket = path.join(folder, 'socket')
+/**
+ * Starts to serve a node's trainers. The socket accepts connections as soon as this returns.
+ *
+ * @param folder - a folder for the socket that belongs to this node alone; it is created, and deleted again on close
+ */
+export function serveTrainers(provider: SharedDataProvider, folder: string, logger: Logger): { socket: string; close(): void } {
+  if (Buffer.byteLength(folder) > MAX_FOLDER_BYTES) folder = mkdtempSync('/tmp/gradmesh-data-')
+  const socket = path.join(folder, 'data')
+  mkdirSync(folder, { recursive: true, mode: 0o700 })
+  // A node that was killed leaves its socket behind.
+  rmSync(socket, { force: true })
   const server = createServer({ keepAliveTimeout: 0 }, async (request, response) => {
     const [, job = '', line, block] = (request.url ?? '').split('/')
     try {
