@@ -12,7 +12,7 @@ import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.t
 import { createStorage, type DataStorage, type FileEntry, type StorageOptions } from '../../../datasets/storage/index.ts'
 import { sharedKey } from '../../../datasets/storage/shared/manifest.ts'
 import { folder, node, recorder, together } from '../../mesh/fixtures.ts'
-import { writeCifarFolder, writeIdxFolder } from '../fixtures.ts'
+import { npy, writeCifarFolder, writeIdxFolder } from '../fixtures.ts'
 import { drawImage } from '../image-fixtures.ts'
 import { LARGE, storageContract, writeFiles } from './contract.ts'
 import { serveFolder } from './servers.ts'
@@ -144,6 +144,9 @@ t.test('datasets have the same fingerprint and samples when they are shared or r
         .png()
         .toBuffer()
     })
+  writeFiles(top, { text: 'the quick brown fox jumps over the lazy dog\n'.repeat(100) })
+  const [x, y] = [npy([4, 2], Float32Array.of(1, 2, 3, 4, 5, 6, 7, 8)), npy([4], Int32Array.of(0, 1, 0, 1))]
+  writeFiles(top, { 'npy/x_train.npy': x, 'npy/y_train.npy': y, 'npy/x_test.npy': x, 'npy/y_test.npy': y })
   const server = await serveFolder(t, top)
   const summary = async (uri: string, options: StorageOptions) => {
     const dataset = await openDataset(uri, options)
