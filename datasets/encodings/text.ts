@@ -9,8 +9,8 @@ import type { BadRecord, Encoding } from './types.ts'
 const DEFAULT_MAX_LENGTH = 512
 /** A limit must leave space for the special tokens of a pair of texts. */
 const MAX_LENGTHS = { min: 8, max: 2 ** 20 }
-/** The number of records that are tokenized to tell whether texts are cut off. */
-const SAMPLE_RECORDS = 256
+/** The number of records that are tokenized to learn how long the texts are. */
+const SAMPLE_RECORDS = 1024
 
 /** Everything that is needed to tokenize new texts in the same way. */
 export interface TextSettings {
@@ -36,10 +36,18 @@ export const textEncoding: Encoding<TextSettings> = {
     const { options, note } = context
     const { json, vocabulary, padId, maxLength: ownLength, wordPiece } = (await readTokenizerFile(context))!
     const fields = chosen.map(field => field.name)
-    const maxLength = options.integer('max-length', MAX_LENGTHS.min, MAX_LENGTHS.max) ?? ownLength ?? DEFAULT_MAX_LENGTH
+    const given = options.integer('max-length', MAX_LENGTHS.min, MAX_LENGTHS.max)
+    const limit = given ?? ownLength ?? DEFAULT_MAX_LENGTH
     const padding = options.integer('pad-id', 0, vocabulary - 1) ?? padId ?? 0
     const { ids, columns } = await records.sample(fields, SAMPLE_RECORDS)
-    const encoded = await (await createTokenize(json, fields, maxLength + 1))(columns, ids.length)
+    const encoded = await (await createTokenize(json, fields, limit + 1))(columns, ids.length)
+    const longest = Math.max(...encoded.map(encoding => encoding.getLength()))
+    // A model with a fixed number of positions is padded to the limit, so a limit far above the texts' lengths slows and hinders training.
+    const maxLength = given ?? Math.min(limit, Math.max(MAX_LENGTHS.min, 2 * longest))
+    if (maxLength < limit) {
+      const found = `the longest of ${ids.length} sampled texts has ${longest} tokens`
+      note(`${found}, so any text is cut off at ${maxLength}; --data-option max-length=N changes that`)
+    }
     const cut = encoded.filter(encoding => encoding.getLength() > maxLength).length
     if (cut > 0) {
       const texts = `${cut} of ${ids.length} sampled texts in '${printable(fields.join("', '"))}'`

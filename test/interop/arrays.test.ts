@@ -36,6 +36,9 @@ t.test('files written by NumPy, h5py and tokenizers give the same values as in P
     t.match(dataset.preprocessing!.inputs[0]!.settings, { tokenizer: /"WordPiece"/, maxLength: 14, padding: 3 })
   }
 
+  const { dataset: short, inputs: tokens } = await loadAll('pairs.csv?tokenizer=bert.json')
+  t.strictSame(short.shape, [2 * tokens['input_ids']!.shape[1]!], 'the default limit is twice the longest text')
+
   const layer = (type: string, rest: string) => `layer { name: "${type}" type: "${type}" ${rest} }\n`
   const source = layer('HDF5Data', 'top: "data" top: "label" hdf5_data_param { source: "data/list.txt" batch_size: 4 }')
   const scores = layer('InnerProduct', 'bottom: "data" top: "scores" inner_product_param { num_output: 3 }')
