@@ -1,5 +1,6 @@
 import { readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
 import { isDeepStrictEqual } from 'node:util'
 import { gunzipSync } from 'node:zlib'
 import { encode } from 'cborg'
@@ -120,10 +121,10 @@ t.test('blocks are verified and passed on, and only the files of a live job are 
   const manifest = readFileSync(submission.manifest!, 'latin1')
   const lineOf = (name: string) => manifest.indexOf(`{"url":"${join(base, name)}`)
   const ask = ({ mesh }: typeof owner, request: object) =>
-    Array.fromAsync(joiner.mesh.stream(mesh.peer, BLOCK_PROTOCOL, encode({ job, line: lineOf('large'), block: 0, ...request })))
+    buffer(joiner.mesh.stream(mesh.peer, BLOCK_PROTOCOL, encode({ job, line: lineOf('large'), block: 0, ...request })))
   const refused = { name: 'NotFoundError' }
   for (const holder of [owner, peer]) {
-    t.equal((await ask(holder, {})).length, 1)
+    t.ok((await ask(holder, {})).length > BLOCK_BYTES)
     const requests = [{ line: lineOf('private') }, { line: lineOf('large') + 1 }, { block: 99 }, { job: 'unknown' }, { job: submit().job }]
     for (const request of requests) await t.rejects(ask(holder, request), refused, JSON.stringify(request))
     holder.jobs.get(job)!.result = { state: 'done', message: '', step: 1, samples: 1, finished: 0 }
