@@ -1,8 +1,5 @@
-import { existsSync } from 'node:fs'
-import { basename, join, parse, resolve } from 'node:path'
+import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import pLimit from 'p-limit'
-import { version } from '../../actors/jobs/version.ts'
 import {
   causeOf,
   DEFAULT_PRIORITY,
@@ -14,30 +11,27 @@ import {
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
-import { parseUri } from '../../datasets/uri.ts'
+import type { JobSource } from '../../library/follow.ts'
+import { prepareRun, type RunFlags } from '../../library/prepare-run.ts'
+import type { RunFolder } from '../../library/run-folder.ts'
+import { RunRecorder } from '../../library/run-recorder.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { serveEmbedded } from '../control/embedded.ts'
 import type { ControlServer } from '../control/server.ts'
 import { addDataOptions, DATA_HELP } from '../data-options.ts'
-import { type JobSource, showJob } from '../follow.ts'
+import { showJob } from '../follow.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
-import { type JobFlags, jobSpec } from '../job-spec.ts'
 import { updateOptions } from '../optimizer-options.ts'
 import { atNode, dataRoots, flag, list, nodeCommand, text } from '../options.ts'
 import { after, duration, integer, number, oneOf, option, trainers, where } from '../parse.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
-import { earlierRun, RunFolder, readConfig, runOf } from '../run-folder.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import type { JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
-interface TrainFlags extends JobFlags {
-  out?: string
-  resume?: string
-  snapshot?: string
-  detach?: boolean
+interface TrainFlags extends RunFlags {
   embedded?: boolean
   dataRoot?: string[]
   engineModule?: string[]
@@ -196,7 +190,15 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   if (flags.detach && flags.minAccuracy !== undefined) {
     context.output.warn('--min-accuracy has no effect with --detach, because this command ends before the accuracy is known')
   }
-  const { spec, folder, resumed } = await prepare(context, flags)
+  const { spec, folder, resumed } = await prepareRun(
+    {
+      cwd: context.cwd,
+      date: () => context.date(),
+      warn: message => context.output.warn(message),
+      readyToResume: (job, path) => readyToResume(context, job, path, flags.node)
+    },
+    flags
+  )
   let begun = false
   // The action of the first Ctrl-C. Until the job has started there is nothing to save, so it simply aborts.
   let onFirst = (abort: () => void) => abort()
@@ -217,14 +219,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
             return
           }
-          folder.writeConfig({
-            job,
-            spec,
-            version,
-            node: process.version,
-            started: context.date().toISOString(),
-            resumed: resumed === undefined ? null : remote.show(resumed)
-          })
+          folder.begin(job, spec, context.date(), resumed && remote.show(resumed))
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
           onFirst = () => {
@@ -243,111 +238,6 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
     if (begun) folder?.close()
     else folder?.abandon()
   }
-}
-
-/** Validates the job and claims its run folder, so that bad input is rejected before anything starts. */
-async function prepare(context: Context, flags: TrainFlags): Promise<{ spec: JobSpec; folder?: RunFolder; resumed?: string }> {
-  if (flags.resume !== undefined) {
-    if (flags.snapshot !== undefined)
-      throw new InvalidParametersError('--resume takes a run and --snapshot takes a Caffe snapshot: give one of the two')
-    const named = resolve(context.cwd, flags.resume)
-    const path = runOf(named)
-    // A run from a chosen checkpoint gets a folder of its own, so that it does not mix with the later checkpoints of the earlier run.
-    const inPlace = path === named
-    if (inPlace) await checkInPlace(context, flags, path)
-    const { config, checkpoint } = earlierRun(named)
-    // Prefer the run's own copy of the model to the original file.
-    const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
-    // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
-    const earlier = { ...config.spec, ...(await settingsFromFile(context, flags.solver, flags.data ?? config.spec.data)) }
-    const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path))
-    const spec = await checked(context, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
-    return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
-  }
-  // Another engine has its own model formats.
-  const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
-  const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, file, flags.data))
-  const spec = await checked(context, flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) })
-  return { spec, folder: newFolder(context, flags, spec) }
-}
-
-/** @throws InvalidParametersError when the run in `path` cannot be resumed in its own folder */
-async function checkInPlace(context: Context, flags: TrainFlags, path: string): Promise<void> {
-  if (flags.out !== undefined && resolve(context.cwd, flags.out) !== path) {
-    throw new InvalidParametersError('--resume writes to the folder of the resumed run; omit --out')
-  }
-  if (flags.detach) throw new InvalidParametersError('--resume must follow the job to update the run folder; omit --detach')
-  await readyToResume(context, readConfig(path).job, path, flags.node)
-}
-
-/** The folder of a new run. A detached run has none. */
-function newFolder(context: Context, flags: TrainFlags, spec: JobSpec): RunFolder | undefined {
-  if (flags.detach) return undefined
-  if (flags.out !== undefined) return RunFolder.create(resolve(context.cwd, flags.out))
-  return RunFolder.createNext(resolve(context.cwd, defaultOut(spec, context.date())))
-}
-
-/** @throws InvalidParametersError if `file` is not an existing .solverstate file */
-function snapshotFile(context: Context, file: string): string {
-  const path = resolve(context.cwd, file)
-  if (!path.endsWith('.solverstate')) throw new InvalidParametersError(`--snapshot takes a .solverstate, not ${file}`)
-  if (!existsSync(path)) throw new InvalidParametersError(`--snapshot ${file}: there is no such file`)
-  return path
-}
-
-/**
- * Reads the training settings from a model file or a solver, and warns about those that gradmesh handles differently.
- *
- * @param data - the dataset; if undefined, the file's own dataset is used
- */
-async function settingsFromFile(context: Context, file: string | undefined, data: string | undefined): Promise<Partial<JobSpec>> {
-  if (file === undefined) return {}
-  const { modelData, modelNotes, modelSettings, sourceOf } = await import('../../actors/training/index.ts')
-  const model = sourceOf(file) === undefined ? file : resolve(context.cwd, file)
-  const settings = await modelSettings(model)
-  const own = data === undefined ? await modelData(model) : undefined
-  const trained = data ?? own
-  for (const note of await modelNotes(model, trained === undefined ? {} : { data: trained })) context.output.warn(note)
-  return own === undefined ? settings : { ...settings, data: own }
-}
-
-/** Validates the job's model, and returns the job with an absolute path to its model file. */
-async function checked(context: Context, spec: JobSpec): Promise<JobSpec> {
-  const { checkModel, sourceOf } = await import('../../actors/training/index.ts')
-  const path = resolve(context.cwd, spec.model)
-  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(path)
-  const model = isFile ? path : spec.model
-  await checkModel({ ...spec, model })
-  return { ...spec, model }
-}
-
-/** Returns the path of the run folder's copy of the model file, if it has one. */
-async function copyOf(model: string, run: string): Promise<string | undefined> {
-  const { modelFileName } = await import('../../actors/training/index.ts')
-  const copy = join(run, 'model', modelFileName(model))
-  return existsSync(copy) ? copy : undefined
-}
-
-/** Returns the path of the run folder's copy of the initial weights, if it has one. */
-function copyOfWeights(run: string): string | undefined {
-  const copy = join(run, 'model', 'weights.caffemodel')
-  return existsSync(copy) ? copy : undefined
-}
-
-/** Returns a path such as `runs/lenet-digits-20260131-235959`. */
-function defaultOut(spec: JobSpec, date: Date): string {
-  const { prefix, location } = parseUri(spec.data)
-  const data = prefix ?? parse(location).name.replace(/[^A-Za-z0-9-]/g, '')
-  const time = date
-    .toISOString()
-    .replace(/[-:]|\..*$/g, '')
-    .replace('T', '-')
-  return join(
-    'runs',
-    `${basename(spec.model)
-      .replace(/[^\w.-]/g, '_')
-      .slice(0, 64)}-${data.slice(0, 64) || 'data'}-${time}`
-  )
 }
 
 async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, signal: AbortSignal): Promise<Target> {
@@ -393,15 +283,9 @@ async function closeTarget({ embedded }: Target): Promise<void> {
   await embedded?.node.close()
 }
 
-/** Follows the job until it ends. Checkpoints are downloaded as they appear, so that they outlive the node that wrote them. */
+/** Shows the job and records it in its run folder until it ends. */
 async function followInto(context: Context, target: Target, job: string, folder: RunFolder, signal: AbortSignal): Promise<JobView> {
-  const options = { signal, warn: (message: string) => context.output.warn(message) }
-  const syncs = pLimit(1)
-  const sync = () =>
-    folder.sync(target.service, job, options).catch(error => {
-      if (!signal.aborted) context.output.warn(`the job's files could not be fetched now: ${(error as Error).message}`)
-    })
-  let gap = false
+  const recorder = new RunRecorder(folder, target, job, { signal, warn: message => context.output.warn(message) })
   let evaluated = false
   const view = await showJob({
     source: target,
@@ -412,14 +296,7 @@ async function followInto(context: Context, target: Target, job: string, folder:
     // A failed job advises fetching its files first. This command has them already and gives its own advice at the end.
     rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
     onEvent(event) {
-      try {
-        folder.append(event)
-      } catch (error) {
-        // A full disk must not stop training.
-        if (!gap) context.output.warn(`metrics are missing from now on: ${(error as Error).message}`)
-        gap = true
-      }
-      if (event.type === 'checkpoint') void syncs(sync)
+      recorder.record(event)
       evaluated ||= event.type === 'evaluation'
     }
   })
@@ -427,16 +304,7 @@ async function followInto(context: Context, target: Target, job: string, folder:
   // The last metrics can be several steps older than a failure, and a resumed run that was already complete has none.
   if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, trainingLoss: evaluated ? undefined : loss })
-  try {
-    await syncs(() => folder.finish(target.service, job, view.state === 'done', options))
-  } catch (error) {
-    if (target.embedded === undefined || signal.aborted) throw error
-    // The embedded node deletes its folder when it closes. Keep the job's files, so that a full disk does not cost hours of training.
-    const kept = target.embedded.node.keepFiles(job)
-    throw new GradmeshError(`cannot save the job's files to ${folder.path}: ${(error as Error).message}; they are kept in ${kept}`, {
-      cause: error
-    })
-  }
+  await recorder.finish(view.state === 'done', target.embedded?.node)
   return view
 }
 

@@ -88,6 +88,8 @@ export interface LogLine {
 export interface ActorCallOptions {
   /** Timeout in milliseconds. */
   deadline?: number | undefined
+  /** The peer id of the node that runs the actor. A process actor can only be reached with it. @default the actor's owner */
+  node?: string | undefined
   signal?: AbortSignal
 }
 

@@ -99,10 +99,10 @@ export class Actors implements ActorService {
     }))
   }
 
-  async call(address: string, method: string, argument: unknown, { deadline, signal }: ActorCallOptions = {}): Promise<unknown> {
+  async call(address: string, method: string, argument: unknown, { deadline, node, signal }: ActorCallOptions = {}): Promise<unknown> {
     const { actor, key } = parseAddress(address)
     const options = { ...(deadline === undefined ? {} : { deadline }), ...(signal === undefined ? {} : { signal }) }
-    return await this.#runtime.at({ name: actor }, key).call(method as never, argument as never, options as never)
+    return await this.#runtime.at({ name: actor }, key, { node }).call(method as never, argument as never, options as never)
   }
 
   async erase(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<void> {

@@ -1,0 +1,12 @@
+/**
+ * @packageDocumentation
+ *
+ * The functions that do what the commands do, with the same defaults. The commands share this module's code for building a job and for
+ * saving it in a run folder.
+ *
+ * @example
+ * const run = await train({ model: 'lenet', data: 'digits' })
+ */
+export type { ArrayData, NumericArray, Samples } from './arrays.ts'
+export type { SessionOptions } from './session.ts'
+export { type Run, type TrainOptions, train } from './train.ts'

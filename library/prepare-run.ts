@@ -1,0 +1,139 @@
+import { existsSync } from 'node:fs'
+import { basename, join, parse, resolve } from 'node:path'
+import type { JobSpec } from '../actors/training/service-types.ts'
+import { InvalidParametersError } from '../common/index.ts'
+import { parseUri } from '../datasets/uri.ts'
+import { type JobFlags, jobSpec } from './job-spec.ts'
+import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
+
+export interface RunFlags extends JobFlags {
+  /** The run folder. @default runs/MODEL-DATA-TIME */
+  out?: string
+  /** A run folder to continue, or one of its checkpoints to start a new run from. */
+  resume?: string
+  /** A Caffe `.solverstate` file to continue from. */
+  snapshot?: string
+  /** Whether nobody follows the job, so that it needs no run folder. */
+  detach?: boolean
+}
+
+export interface RunContext {
+  /** The base of relative paths. */
+  cwd: string
+  date(): Date
+  warn(message: string): void
+  /** Brings the folder of a run up to date before it is resumed. @throws InvalidParametersError if its job is still running */
+  readyToResume(job: string, path: string): Promise<void>
+}
+
+export interface PreparedRun {
+  spec: JobSpec
+  folder?: RunFolder
+  /** The checkpoint that the run starts from. */
+  resumed?: string
+}
+
+/** Validates the job and claims its run folder, so that bad input is rejected before anything starts. */
+export async function prepareRun(context: RunContext, flags: RunFlags): Promise<PreparedRun> {
+  if (flags.resume !== undefined) {
+    if (flags.snapshot !== undefined)
+      throw new InvalidParametersError('--resume takes a run and --snapshot takes a Caffe snapshot: give one of the two')
+    const named = resolve(context.cwd, flags.resume)
+    const path = runOf(named)
+    // A run from a chosen checkpoint gets a folder of its own, so that it does not mix with the later checkpoints of the earlier run.
+    const inPlace = path === named
+    if (inPlace) await checkInPlace(context, flags, path)
+    const { config, checkpoint } = earlierRun(named)
+    // Prefer the run's own copy of the model to the original file.
+    const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
+    // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
+    const earlier = { ...config.spec, ...(await settingsFromFile(context, flags.solver, flags.data ?? config.spec.data)) }
+    const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path))
+    const spec = await checked(context, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
+    return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
+  }
+  // Another engine has its own model formats.
+  const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
+  const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, file, flags.data))
+  const spec = await checked(context, flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) })
+  return { spec, folder: newFolder(context, flags, spec) }
+}
+
+/** @throws InvalidParametersError when the run in `path` cannot be resumed in its own folder */
+async function checkInPlace(context: RunContext, flags: RunFlags, path: string): Promise<void> {
+  if (flags.out !== undefined && resolve(context.cwd, flags.out) !== path) {
+    throw new InvalidParametersError('--resume writes to the folder of the resumed run; omit --out')
+  }
+  if (flags.detach) throw new InvalidParametersError('--resume must follow the job to update the run folder; omit --detach')
+  await context.readyToResume(readConfig(path).job, path)
+}
+
+/** The folder of a new run. A detached run has none. */
+function newFolder(context: RunContext, flags: RunFlags, spec: JobSpec): RunFolder | undefined {
+  if (flags.detach) return undefined
+  if (flags.out !== undefined) return RunFolder.create(resolve(context.cwd, flags.out))
+  return RunFolder.createNext(resolve(context.cwd, defaultOut(spec, context.date())))
+}
+
+/** @throws InvalidParametersError if `file` is not an existing .solverstate file */
+function snapshotFile(context: RunContext, file: string): string {
+  const path = resolve(context.cwd, file)
+  if (!path.endsWith('.solverstate')) throw new InvalidParametersError(`--snapshot takes a .solverstate, not ${file}`)
+  if (!existsSync(path)) throw new InvalidParametersError(`--snapshot ${file}: there is no such file`)
+  return path
+}
+
+/**
+ * Reads the training settings from a model file or a solver, and warns about those that gradmesh handles differently.
+ *
+ * @param data - the dataset; if undefined, the file's own dataset is used
+ */
+async function settingsFromFile(context: RunContext, file: string | undefined, data: string | undefined): Promise<Partial<JobSpec>> {
+  if (file === undefined) return {}
+  const { modelData, modelNotes, modelSettings, sourceOf } = await import('../actors/training/index.ts')
+  const model = sourceOf(file) === undefined ? file : resolve(context.cwd, file)
+  const settings = await modelSettings(model)
+  const own = data === undefined ? await modelData(model) : undefined
+  const trained = data ?? own
+  for (const note of await modelNotes(model, trained === undefined ? {} : { data: trained })) context.warn(note)
+  return own === undefined ? settings : { ...settings, data: own }
+}
+
+/** Validates the job's model, and returns the job with an absolute path to its model file. */
+async function checked(context: RunContext, spec: JobSpec): Promise<JobSpec> {
+  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
+  const path = resolve(context.cwd, spec.model)
+  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(path)
+  const model = isFile ? path : spec.model
+  await checkModel({ ...spec, model })
+  return { ...spec, model }
+}
+
+/** Returns the path of the run folder's copy of the model file, if it has one. */
+async function copyOf(model: string, run: string): Promise<string | undefined> {
+  const { modelFileName } = await import('../actors/training/index.ts')
+  const copy = join(run, 'model', modelFileName(model))
+  return existsSync(copy) ? copy : undefined
+}
+
+/** Returns the path of the run folder's copy of the initial weights, if it has one. */
+function copyOfWeights(run: string): string | undefined {
+  const copy = join(run, 'model', 'weights.caffemodel')
+  return existsSync(copy) ? copy : undefined
+}
+
+/** Returns a path such as `runs/lenet-digits-20260131-235959`. */
+function defaultOut(spec: JobSpec, date: Date): string {
+  const { prefix, location } = parseUri(spec.data)
+  const data = prefix ?? parse(location).name.replace(/[^A-Za-z0-9-]/g, '')
+  const time = date
+    .toISOString()
+    .replace(/[-:]|\..*$/g, '')
+    .replace('T', '-')
+  return join(
+    'runs',
+    `${basename(spec.model)
+      .replace(/[^\w.-]/g, '_')
+      .slice(0, 64)}-${data.slice(0, 64) || 'data'}-${time}`
+  )
+}

@@ -1,0 +1,392 @@
+import {
+  closeSync,
+  existsSync,
+  fsyncSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  readSync,
+  renameSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  writeFileSync
+} from 'node:fs'
+import { open } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { StringDecoder } from 'node:string_decoder'
+import { version } from '../actors/jobs/version.ts'
+import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
+import { makeFolder } from '../mesh/state/index.ts'
+
+/** The version of the folder's layout and of `config.json`, whose `version` field names the release instead. */
+const FORMAT_VERSION = 1
+const CONFIG = 'config.json'
+const METRICS = 'metrics.jsonl'
+const CHECKPOINTS = 'checkpoints'
+const MANIFEST = 'manifest.json'
+/** Matches the main file of the trained model. Its extension depends on the engine, and `model.json` only describes it. */
+const MODEL = /^model\.(?!json$)\w+$/
+/** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
+const READ_CHUNK_BYTES = 2 ** 20
+/** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
+const FINISH_ATTEMPTS = 20
+const CHECKPOINT_ATTEMPTS = 4
+
+/** The contents of `config.json`. */
+export interface RunConfig {
+  job: string
+  spec: JobSpec
+  [more: string]: unknown
+}
+
+export interface SyncOptions extends CallOptions {
+  /** Called once for each checkpoint that is skipped because no live node has all of its files. */
+  warn?(message: string): void
+}
+
+/**
+ * Stores the results of a run: `config.json`, `metrics.jsonl`, `checkpoints/` and `model.onnx`. The metrics grow line by line, and all
+ * other files are written atomically. A checkpoint is complete once its manifest exists.
+ */
+export class RunFolder {
+  /** An absolute path. */
+  readonly path: string
+  readonly #metrics: number
+  /** Whether the metrics may end in the middle of a line. */
+  #cut = false
+  /** The content id of each downloaded file, by name. */
+  readonly #fetched = new Map<string, string>()
+  /** The skipped checkpoint folders that the user has been warned about. */
+  readonly #missing = new Set<string>()
+  /** The step of the newest checkpoint that an event has announced. */
+  #announced = -1
+
+  /** The topmost folder that was created for this run. */
+  readonly #made: string | undefined
+
+  private constructor(path: string, metrics: number, made?: string) {
+    this.path = path
+    this.#made = made
+    this.#metrics = metrics
+  }
+
+  /**
+   * Opens the folder for a new run, creating it if necessary.
+   *
+   * @param of.job - the folder may already belong to this job
+   * @throws InvalidParametersError if the folder cannot be written or holds another run
+   */
+  static create(path: string, of: { job?: string } = {}): RunFolder {
+    const folder = RunFolder.#claim(path)
+    if (folder !== undefined) return folder
+    if (!existsSync(join(path, CONFIG))) {
+      throw new InvalidParametersError(
+        `${path} belongs to a run that is starting, or that was killed before it started; give another --out, or delete it`
+      )
+    }
+    if (of.job === undefined || readConfig(path).job !== of.job) {
+      throw new InvalidParametersError(`${path} holds another run; give an empty --out, or continue that run with --resume ${quote(path)}`)
+    }
+    forgetMetrics(path, of.job)
+    return RunFolder.resume(path)
+  }
+
+  /** Like {@link create}, but uses the first of `path`, `path-2`, `path-3` … that no run has taken. */
+  static createNext(path: string): RunFolder {
+    for (let n = 1; ; n++) {
+      const folder = RunFolder.#claim(n === 1 ? path : `${path}-${n}`)
+      if (folder !== undefined) return folder
+    }
+  }
+
+  /** Opens the folder of an earlier run to continue it. @throws InvalidParametersError if it cannot be written */
+  static resume(path: string): RunFolder {
+    return new RunFolder(path, openMetrics(path, 'a'))
+  }
+
+  /** Claims a folder by creating its metrics file exclusively, so only one of several concurrent runs wins. @returns undefined if taken */
+  static #claim(path: string): RunFolder | undefined {
+    const made = wrap(path, () => makeFolder(path))
+    if (existsSync(join(path, CONFIG))) return undefined
+    try {
+      return new RunFolder(path, openMetrics(path, 'ax'), made)
+    } catch (error) {
+      if (((error as Error).cause as NodeJS.ErrnoException | undefined)?.code === 'EEXIST') return undefined
+      throw error
+    }
+  }
+
+  /** Records that `job` now writes to the folder. @param resumed - the checkpoint that the job starts from */
+  begin(job: string, spec: JobSpec, started: Date, resumed?: string): void {
+    this.writeConfig({ job, spec, version, node: process.version, started: started.toISOString(), resumed: resumed ?? null })
+  }
+
+  writeConfig(config: RunConfig): void {
+    writeAtomically(join(this.path, CONFIG), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...config }, null, 2)}\n`])
+  }
+
+  /** Appends an event to the metrics, unless it is a log message. @throws InvalidParametersError if the file cannot be written */
+  append(event: JobEvent): void {
+    if (event.type === 'log') return
+    if (event.type === 'checkpoint') this.#announced = Math.max(this.#announced, event.step)
+    const line = `${this.#cut ? '\n' : ''}${JSON.stringify(event)}\n`
+    this.#cut = true
+    wrap(this.path, () => writeFileSync(this.#metrics, line))
+    this.#cut = false
+  }
+
+  /** Downloads the job's new files. An incomplete checkpoint does not block the others. @returns all files downloaded so far */
+  async sync(service: NodeService, job: string, options: SyncOptions = {}): Promise<JobFile[]> {
+    const files = await service.files(job, options)
+    // The manifest and the model mark their folder as complete, so they are downloaded last.
+    const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
+    const left = new Set<string>()
+    for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
+      const folder = dirname(file.name)
+      if (left.has(folder) || this.#fetched.get(file.name) === file.cid) continue
+      try {
+        await this.#fetch(service, job, file, options)
+      } catch (error) {
+        // Nodes may have removed an old checkpoint since they listed it.
+        if (options.signal?.aborted) throw error
+        const listed = (await service.files(job, options)).some(({ name }) => name === file.name)
+        if (listed && !(error instanceof NotFoundError)) throw error
+        left.add(folder)
+        // `finish` reports a missing model.
+        if (!listed || folder === '.' || this.#missing.has(folder)) continue
+        this.#missing.add(folder)
+        options.warn?.(`${folder} of job ${job} is left out: no live node holds all of it`)
+        continue
+      }
+      this.#fetched.set(file.name, file.cid)
+    }
+    return files.filter(({ name }) => this.#fetched.has(name))
+  }
+
+  /**
+   * Fetches the remaining files of a job that has ended. The news of its model or of its last checkpoint may arrive after that of its end.
+   *
+   * @param done - whether the job succeeded and therefore has a model
+   * @returns all downloaded files
+   * @throws NotFoundError if the model does not become available
+   */
+  async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
+    for (let left = FINISH_ATTEMPTS; ; left--) {
+      const files = await this.sync(service, job, options)
+      const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
+      if (done ? this.model !== undefined : !awaitsCheckpoint) return files
+      if (left === 0)
+        throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
+      await pause(systemClock, 500, options.signal ?? new AbortController().signal)
+    }
+  }
+
+  /** Downloads the checkpoints that the folder's job has written since it was last followed. */
+  static async catchUp(path: string, service: NodeService, job: string, options: SyncOptions = {}): Promise<void> {
+    const steps = (await service.files(job, options)).map(({ name }) => Number(/^checkpoints\/(\d+)\/manifest.json$/.exec(name)?.[1] ?? -1))
+    if (Math.max(-1, ...steps) <= stepOf(newestCheckpoint(path))) return
+    const folder = RunFolder.resume(path)
+    try {
+      await folder.sync(service, job, options)
+    } finally {
+      folder.close()
+    }
+  }
+
+  /** The path of the checkpoint that `--resume` would use, if there is one. */
+  get checkpoint(): string | undefined {
+    return newestCheckpoint(this.path)
+  }
+
+  /** The path of the trained model, once it has been downloaded. */
+  get model(): string | undefined {
+    const name = [...this.#fetched.keys()].find(name => MODEL.test(name))
+    return name && join(this.path, name)
+  }
+
+  close(): void {
+    closeSync(this.#metrics)
+  }
+
+  /** Closes the folder and, if the run never started, removes what was created for it. */
+  abandon(): void {
+    this.close()
+    const metrics = join(this.path, METRICS)
+    if (existsSync(join(this.path, CONFIG)) || statSync(metrics).size > 0) return
+    rmSync(metrics)
+    if (this.#made === undefined) return
+    for (let at = this.path; readdirSync(at).length === 0; at = dirname(at)) {
+      rmdirSync(at)
+      if (at === this.#made) return
+    }
+  }
+
+  async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions): Promise<void> {
+    const path = join(this.path, ...safeParts(file.name))
+    wrap(this.path, () => makeFolder(dirname(path)))
+    const temporary = `${path}.${process.pid}.tmp`
+    const handle = await open(temporary, 'w', 0o644)
+    try {
+      let size = 0
+      for await (const chunk of service.file(job, file.name, options)) {
+        size += chunk.byteLength
+        if (size > file.bytes) break
+        await handle.writeFile(chunk)
+      }
+      if (size !== file.bytes)
+        throw new MalformedError(`${file.name} of job ${job} should have ${file.bytes} bytes, but ${size} were received`)
+      await handle.sync()
+      await handle.close()
+      renameSync(temporary, path)
+      syncFolder(dirname(path))
+    } catch (error) {
+      // The file is being discarded, and the original error is the one to report.
+      await handle.close().catch(() => {})
+      rmSync(temporary, { force: true })
+      throw error
+    }
+  }
+}
+
+/** @param flags - `ax` fails if the file exists */
+function openMetrics(path: string, flags: 'a' | 'ax'): number {
+  return wrap(path, () => openSync(join(path, METRICS), flags, 0o644))
+}
+
+/** Removes the metrics of `job`, which are about to be replayed. Those of earlier jobs of the same run are kept. */
+function forgetMetrics(path: string, job: string): void {
+  const metrics = join(path, METRICS)
+  if (!existsSync(metrics)) return
+  const others = function* () {
+    for (const lines of linesOf(metrics)) {
+      const kept = lines.filter(line => line !== '' && jobOf(line) !== job)
+      yield kept.map(line => `${line}\n`).join('')
+    }
+  }
+  writeAtomically(metrics, others())
+}
+
+/** Yields the lines of a file in batches. */
+function* linesOf(path: string): Generator<string[]> {
+  const file = openSync(path, 'r')
+  try {
+    const piece = Buffer.alloc(READ_CHUNK_BYTES)
+    const decoder = new StringDecoder('utf8')
+    let rest = ''
+    for (let size = readSync(file, piece); size > 0; size = readSync(file, piece)) {
+      const lines = (rest + decoder.write(piece.subarray(0, size))).split('\n')
+      rest = lines.pop() as string
+      yield lines
+    }
+    yield [rest]
+  } finally {
+    closeSync(file)
+  }
+}
+
+/** Returns the job that a line of metrics belongs to. */
+function jobOf(line: string): unknown {
+  try {
+    return JSON.parse(line).job
+  } catch {
+    // The line was truncated when the writing process was killed.
+    return undefined
+  }
+}
+
+/** @throws InvalidParametersError when the folder holds no run, MalformedError when a newer release wrote it */
+export function readConfig(path: string): RunConfig {
+  let config: unknown
+  try {
+    config = JSON.parse(readFileSync(join(path, CONFIG), 'utf8'))
+  } catch (error) {
+    throw new InvalidParametersError(`${path} is not a run folder: ${join(path, CONFIG)} cannot be read (${(error as Error).message})`)
+  }
+  const { job, spec, formatVersion } = (config ?? {}) as Partial<RunConfig>
+  checkFormatVersion(join(path, CONFIG), formatVersion, FORMAT_VERSION)
+  if (typeof job !== 'string' || typeof spec !== 'object' || spec === null) {
+    throw new InvalidParametersError(`${join(path, CONFIG)} is not the configuration of a run`)
+  }
+  return config as RunConfig
+}
+
+/** The run folder that `path` names, either directly or as one of its checkpoints. */
+export function runOf(path: string): string {
+  return basename(dirname(path)) === CHECKPOINTS && existsSync(join(path, MANIFEST)) ? dirname(dirname(path)) : path
+}
+
+/**
+ * Returns the configuration and the checkpoint that a run resumes from.
+ *
+ * @param path - a run folder, which stands for its newest checkpoint, or one of its checkpoints
+ * @throws InvalidParametersError when `path` is neither, or holds no complete checkpoint
+ */
+export function earlierRun(path: string): { config: RunConfig; checkpoint: string } {
+  const config = readConfig(runOf(path))
+  const checkpoint = runOf(path) === path ? newestCheckpoint(path) : path
+  if (checkpoint !== undefined) return { config, checkpoint }
+  throw new InvalidParametersError(`${path} holds no complete checkpoint to resume from; start a new run with another --out`)
+}
+
+/** The step of a checkpoint, or -1 without one. */
+function stepOf(checkpoint: string | undefined): number {
+  return checkpoint === undefined ? -1 : Number(basename(checkpoint))
+}
+
+/** The complete checkpoint with the highest name; names begin with the step, padded to one width. */
+function newestCheckpoint(path: string): string | undefined {
+  const folder = join(path, CHECKPOINTS)
+  if (!existsSync(folder)) return undefined
+  return readdirSync(folder)
+    .filter(name => existsSync(join(folder, name, MANIFEST)))
+    .sort((a, b) => a.localeCompare(b, 'en', { numeric: true }))
+    .map(name => join(folder, name))
+    .at(-1)
+}
+
+/** Writes a file atomically and durably. @param content - the file's text, in parts */
+function writeAtomically(path: string, content: Iterable<string>): void {
+  const temporary = `${path}.${process.pid}.tmp`
+  wrap(dirname(path), () => {
+    const file = openSync(temporary, 'w', 0o644)
+    try {
+      for (const part of content) writeFileSync(file, part)
+      fsyncSync(file)
+    } finally {
+      closeSync(file)
+    }
+    renameSync(temporary, path)
+    syncFolder(dirname(path))
+  })
+}
+
+function syncFolder(path: string): void {
+  const folder = openSync(path, 'r')
+  try {
+    fsyncSync(folder)
+  } finally {
+    closeSync(folder)
+  }
+}
+
+/** Splits a file name that another node sent. The name must not escape the folder or replace the files that this command writes. */
+function safeParts(name: string): string[] {
+  const parts = name.split('/')
+  const safe = parts.length <= 8 && name.length <= 512 && parts.every(part => /^\w[\w.-]*$/.test(part))
+  if (!safe || name === CONFIG || name === METRICS) throw new MalformedError(`a job's file may not be called '${name.slice(0, 200)}'`)
+  return parts
+}
+
+function wrap<T>(path: string, act: () => T): T {
+  try {
+    return act()
+  } catch (error) {
+    const code = (error as NodeJS.ErrnoException).code
+    if (code === undefined) throw error
+    const why = existsSync(path) && !statSync(path).isDirectory() ? 'it is not a folder' : (error as Error).message
+    throw new InvalidParametersError(`the folder ${path} cannot be written: ${why}`, { cause: error })
+  }
+}

@@ -1,0 +1,55 @@
+import pLimit from 'p-limit'
+import type { EmbeddedNode, JobEvent } from '../actors/training/service-types.ts'
+import { GradmeshError } from '../common/index.ts'
+import type { JobSource } from './follow.ts'
+import type { RunFolder, SyncOptions } from './run-folder.ts'
+
+/** Writes a job into its run folder. Checkpoints are downloaded as they appear, so that they outlive the node that wrote them. */
+export class RunRecorder {
+  readonly #folder: RunFolder
+  readonly #source: JobSource
+  readonly #job: string
+  readonly #options: SyncOptions
+  readonly #downloads = pLimit(1)
+  #metricsMissing = false
+
+  constructor(folder: RunFolder, source: JobSource, job: string, options: SyncOptions) {
+    this.#folder = folder
+    this.#source = source
+    this.#job = job
+    this.#options = options
+  }
+
+  /** Records the job's next event. A failure to write is only a warning, because a full disk must not stop training. */
+  record(event: JobEvent): void {
+    const { warn, signal } = this.#options
+    try {
+      this.#folder.append(event)
+    } catch (error) {
+      if (!this.#metricsMissing) warn?.(`metrics are missing from now on: ${(error as Error).message}`)
+      this.#metricsMissing = true
+    }
+    if (event.type !== 'checkpoint') return
+    this.#downloads(() => this.#folder.sync(this.#source.service, this.#job, this.#options)).catch(error => {
+      if (!signal?.aborted) warn?.(`the job's files could not be fetched now: ${(error as Error).message}`)
+    })
+  }
+
+  /**
+   * Downloads the remaining files once the job has ended.
+   *
+   * @param done - whether the job succeeded and therefore has a model
+   * @param embedded - the job's node, if it is about to be closed
+   */
+  async finish(done: boolean, embedded?: Pick<EmbeddedNode, 'keepFiles'>): Promise<void> {
+    try {
+      await this.#downloads(() => this.#folder.finish(this.#source.service, this.#job, done, this.#options))
+    } catch (cause) {
+      if (embedded === undefined || this.#options.signal?.aborted) throw cause
+      // The embedded node deletes its folder when it closes. Keep the job's files, so that a full disk does not cost hours of training.
+      const kept = embedded.keepFiles(this.#job)
+      const reason = (cause as Error).message
+      throw new GradmeshError(`cannot save the job's files to ${this.#folder.path}: ${reason}; they are kept in ${kept}`, { cause })
+    }
+  }
+}

@@ -1,0 +1,137 @@
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/index.ts'
+import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
+import { throwIfAborted } from '../datasets/pace.ts'
+import type { LayerBuilder } from '../models/index.ts'
+import { type ArrayData, writeArrays } from './arrays.ts'
+import { TRAIN_OPTIONS } from './option-names.ts'
+import { prepareRun, type RunFlags } from './prepare-run.ts'
+import { RunFolder } from './run-folder.ts'
+import { RunRecorder } from './run-recorder.ts'
+import { checkOptionNames, Session, type SessionOptions } from './session.ts'
+
+/** The options of {@link train}. Most are the flags of `mesh train` in camel case, and have the same defaults. */
+export interface TrainOptions extends Omit<RunFlags, 'model' | 'data' | 'detach'>, SessionOptions {
+  /** The name of a built-in model, the path of a model file, or the result of `layers()`. */
+  model?: string | LayerBuilder
+  /** The name, path or URL of a dataset, or arrays in memory. */
+  data?: string | ArrayData
+  /** Without `node`: the modules whose default export is an engine. */
+  engines?: (string | URL)[]
+  /** Receives the job's events, such as `metrics` and `evaluation`. If it throws, the job is stopped. */
+  onProgress?(event: JobEvent): void
+}
+
+/** A training run that has finished. */
+export interface Run {
+  job: string
+  /** The absolute path of the run folder. */
+  out: string
+  /** The absolute path of the trained model. */
+  model: string
+  /** The number of steps that were trained. */
+  step: number
+  /** The accuracy on the test split, from 0 to 1, if the data has such a split and the loss defines correct predictions. */
+  accuracy?: number
+  /** The loss on the test split, or else the training loss. */
+  loss?: number
+}
+
+/**
+ * Trains a model as `mesh train` does, and saves the metrics, the checkpoints and the model in a run folder. If `signal` aborts, the job
+ * writes a checkpoint, from which `resume` continues it, and the call then rejects.
+ *
+ * @throws InvalidParametersError if an option is invalid, or GradmeshError if the job fails or is stopped
+ * @example
+ * const run = await train({ model: 'lenet', data: 'digits', epochs: 2 })
+ * console.log(run.accuracy, run.model)
+ */
+export async function train(options: TrainOptions): Promise<Run> {
+  checkOptionNames('train', options, TRAIN_OPTIONS satisfies readonly (keyof TrainOptions)[])
+  const { signal } = options
+  return await Session.run(options, async session => {
+    const { warn } = session
+    const readyToResume = (job: string, path: string) => catchUp(options.node, job, path, warn)
+    const context = { cwd: process.cwd(), date: () => new Date(), warn, readyToResume }
+    const { spec, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
+    invariant(folder !== undefined, 'a run that is followed has a folder')
+    try {
+      const service = await session.node(spec.trainers, options.engines)
+      const { job, warnings } = await service.submit(spec, { signal })
+      for (const warning of warnings) warn(warning)
+      folder.begin(job, spec, new Date(), resumed)
+      const recorder = new RunRecorder(folder, { service }, job, { warn })
+      const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
+      if (state === 'done') return { job, out: folder.path, model: folder.model as string, step, accuracy, loss }
+      const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
+      const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`
+      throw new GradmeshError(`job ${job} ${ending}${advice}`)
+    } finally {
+      folder.abandon()
+    }
+  })
+}
+
+/** Writes a model and data that are in memory to files, and returns the command's flags. */
+async function flagsOf(session: Session, options: TrainOptions): Promise<RunFlags> {
+  let { model, data, shareData } = options
+  let sampleShape: number[] | undefined
+  if (typeof model === 'object') {
+    if (typeof model.description !== 'function') {
+      throw new InvalidParametersError('model must be a name, a path or the result of layers(); do not call build() on it')
+    }
+    const description = model.description()
+    sampleShape = description.model.input as number[]
+    model = join(await session.folder(), `${String(description.model.name).replace(/[^\w-]/g, '_')}.json`)
+    await writeFile(model, JSON.stringify(description))
+  }
+  if (typeof data === 'object') {
+    data = await writeArrays(await session.folder(), data, sampleShape)
+    // Trainers on other machines can get the arrays only from this node.
+    shareData ??= options.node !== undefined && (await options.node.status()).members.length > 1
+  }
+  return { ...options, model, data, shareData }
+}
+
+/** Follows a job until it has ended and its files are saved. The job is stopped if the signal aborts or `onProgress` throws. */
+async function record(
+  service: NodeService,
+  job: string,
+  recorder: RunRecorder,
+  session: Session,
+  options: TrainOptions
+): Promise<JobStatus> {
+  const { signal, onProgress } = options
+  const stopFailed = new AbortController()
+  const stop = (): void => void service.stop(job).catch(error => stopFailed.abort(error))
+  if (signal?.aborted) stop()
+  signal?.addEventListener('abort', stop)
+  let thrown: { error: unknown } | undefined
+  try {
+    for await (const event of service.follow(job, { signal: stopFailed.signal })) {
+      recorder.record(event)
+      try {
+        if (thrown === undefined) onProgress?.(event)
+      } catch (error) {
+        thrown = { error }
+        stop()
+      }
+    }
+  } finally {
+    signal?.removeEventListener('abort', stop)
+  }
+  const status = await service.job(job)
+  await recorder.finish(status.state === 'done', session.embedded)
+  if (thrown !== undefined) throw thrown.error
+  throwIfAborted(signal, `job ${job}`)
+  return status
+}
+
+/** Downloads the checkpoints that a run's job wrote while nobody followed it. @throws InvalidParametersError if it is still running */
+async function catchUp(node: NodeService | undefined, job: string, path: string, warn: (message: string) => void): Promise<void> {
+  const known = (await node?.jobs())?.find(status => status.job === job)
+  if (node === undefined || known === undefined) return
+  if (!isFinal(known.state)) throw new InvalidParametersError(`job ${job}, which writes to ${path}, is still running; stop it first`)
+  await RunFolder.catchUp(path, node, job, { warn })
+}
