@@ -8,7 +8,7 @@ import type { BasicDataset, BasicSplit, Dataset, Split, TensorSpec } from './typ
 export const DEFAULT_INPUT = 'data'
 
 /** Adds named tensors and asynchronous loading to a dataset whose samples are available without waiting. */
-export function fromBasic(basic: BasicDataset, format: string): Dataset {
+export function fromBasic(basic: BasicDataset, format: string, input: string = DEFAULT_INPUT): Dataset {
   const { shape, positions, targets } = basic
   const labels: TensorSpec = { name: 'labels', type: targets ? 'float32' : 'int32', shape: positions === undefined ? [] : [positions] }
   const withLoad = ({ count, read }: BasicSplit): Split => ({
@@ -23,7 +23,7 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
       return {
         count: ids.length,
         ids: Uint32Array.from(ids),
-        inputs: { [DEFAULT_INPUT]: { data, shape: [ids.length, ...shape] } },
+        inputs: { [input]: { data, shape: [ids.length, ...shape] } },
         labels: { data: targets ? new Float32Array(values.buffer) : values, shape: [ids.length, ...labels.shape] }
       }
     }
@@ -31,7 +31,7 @@ export function fromBasic(basic: BasicDataset, format: string): Dataset {
   return {
     ...basic,
     format,
-    inputs: [{ name: DEFAULT_INPUT, type: 'float32', shape }],
+    inputs: [{ name: input, type: 'float32', shape }],
     labels,
     labelled: true,
     portable: true,

@@ -24,6 +24,7 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
     ...(targets && { targets }),
     ...(classNames && { classNames }),
     preprocessing: {
+      ...preprocessing,
       inputs: preprocessing?.inputs ?? [basicInput(dataset)],
       label: preprocessing?.label.settings ? preprocessing.label : basicLabel(dataset)
     },
@@ -65,7 +66,7 @@ export function parseDescription(json: string, source = "the model's description
 }
 
 /** Expresses the input of a dataset that is built in or decoded in advance as the settings of an encoding. */
-function basicInput({ uri, inputs, shape, scaling, bgr = false, positions, classes }: DatasetInfo): Preprocessing['inputs'][0] {
+function basicInput({ uri, format, inputs, shape, scaling, bgr = false, positions, classes }: DatasetInfo): Preprocessing['inputs'][0] {
   const { name } = inputs[0]!
   if (scaling === undefined || shape.length !== 3) {
     const settings: ArraySettings = { field: name, type: 'float32', shape, ...(positions !== undefined && { vocabulary: classes }) }
@@ -76,6 +77,7 @@ function basicInput({ uri, inputs, shape, scaling, bgr = false, positions, class
   const settings: ImageSettings = {
     field: 'image',
     exif: true,
+    ...(['images', 'lmdb'].includes(format) && { inAdvance: { channels, ...(stretched && { height, width }) } }),
     channels,
     height,
     width,

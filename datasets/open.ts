@@ -1,11 +1,10 @@
-import { openBasic } from './basic-kinds.ts'
 import { orderOf } from './block-order.ts'
 import { blockingRead } from './loader/background.ts'
 import type { SplitName } from './loader/messages.ts'
 import { THREAD_MODULE, ThreadClient } from './loader/thread-client.ts'
+import { openParts } from './open-parts.ts'
 import { throwIfAborted } from './pace.ts'
-import { openRecords } from './records/open-records.ts'
-import type { RecordDataset } from './records/record-dataset.ts'
+import { RecordDataset } from './records/record-dataset.ts'
 import type { Dataset, OpenOptions, Split } from './types.ts'
 import { BUILT_IN_NAMES, parseUri } from './uri.ts'
 
@@ -33,7 +32,8 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
   const parts = parseUri(uri)
   throwIfAborted(options.signal, 'opening the dataset')
-  return (await openBasic(parts, options)) ?? withBlockingRead(await openRecords(parts, options), options)
+  const dataset = await openParts(parts, options)
+  return dataset instanceof RecordDataset ? withBlockingRead(dataset, options) : dataset
 }
 
 /** Adds the synchronous `read` to the splits. Its first call opens the files again in a thread that this one can wait for. */

@@ -149,6 +149,21 @@ export interface DatasetInfo extends SampleLayout {
 export interface Preprocessing {
   inputs: { encoding: string; name: string; fields: string[]; settings: unknown }[]
   label: { fields: string[]; settings: unknown }
+  /** For plain text that was cut into subwords: the text of the tokenizer.json. */
+  tokenizer?: string
+}
+
+/** What a format needs to know if its data is read for a trained model. */
+export interface InferenceHints {
+  labelsOptional?: boolean
+  /** Whether the files differ from the model's training data, so that none of their samples should be held out. */
+  newData?: boolean
+  /** Whether the training images were decoded in advance. That reader holds out every tenth image even with the option `validation`. */
+  decodedInAdvance?: boolean
+  /** The model's class names, if the labels are matched with them. */
+  modelClasses?: string[] | undefined
+  /** The text of the model's tokenizer.json. It replaces the option `tokenizer`. */
+  tokenizerJson?: string | undefined
 }
 
 /** Says how the data of a trained model was read, so that new data can be read in the same way. It is stored as JSON. */

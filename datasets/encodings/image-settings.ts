@@ -1,4 +1,5 @@
 import { MalformedError } from '../../common/index.ts'
+import { decodeToPlanes, type ImageFormat, NeedsStreaming } from '../formats/decode-image.ts'
 import type { NdArray, Value } from '../formats/types.ts'
 import { type DecodeOptions, decodeImage } from '../images/decode.ts'
 import { type DecodedImage, fromPlanes, toPlanes } from '../images/pixels.ts'
@@ -13,6 +14,8 @@ export interface ImageSource {
   exif: boolean
   /** For arrays: the order of their axes, and whether their channels are blue, green, red. */
   array?: { axes: 'chw' | 'hwc'; bgr: boolean }
+  /** Decodes files as the readers that decode in advance do. Their resizing and colour conversion give slightly different bytes. */
+  inAdvance?: Omit<ImageFormat, 'bgr'>
 }
 
 /** The settings of the image encoding. */
@@ -27,9 +30,21 @@ export interface ImageSettings extends ImageSource, ImageTransform {
  * @throws MalformedError whose message completes a sentence about the record
  */
 export async function readImage(value: Value, source: ImageSource & DecodeOptions): Promise<DecodedImage> {
-  if (value instanceof Uint8Array) return await decodeImage(value, source)
+  if (value instanceof Uint8Array) return await decodeFile(value, source)
   if (value === null || typeof value !== 'object') throw new MalformedError(`has no image in '${source.field}'`)
   return arrayImage(value, source.array ?? { axes: 'hwc', bgr: false })
+}
+
+async function decodeFile(bytes: Uint8Array, source: ImageSource & DecodeOptions): Promise<DecodedImage> {
+  if (source.inAdvance !== undefined) {
+    try {
+      const { data, shape } = await decodeToPlanes(bytes, { ...source.inAdvance, bgr: false })
+      return fromPlanes(data, shape)
+    } catch (error) {
+      if (!(error instanceof NeedsStreaming)) throw error
+    }
+  }
+  return await decodeImage(bytes, source)
 }
 
 function arrayImage({ data: values, shape }: NdArray, { axes, bgr }: NonNullable<ImageSource['array']>): DecodedImage {

@@ -3,10 +3,11 @@ import { MalformedError } from '../../common/index.ts'
 import { MAX_IMAGE_BYTES } from '../images/pixels.ts'
 import { sampleOrder } from '../order.ts'
 import { isRemote } from '../storage/location.ts'
-import type { FileEntry } from '../storage/types.ts'
+import type { FileEntry, Listing } from '../storage/types.ts'
+import type { InferenceHints } from '../types.ts'
 import { foldersAbove, isImageList, readImageList } from './image-list-file.ts'
 import { checkTrainingClasses, holdOutEveryTenth, type ImageList, isImageName, listImageFolder } from './image-listing.ts'
-import { isAuxiliary } from './split-files.ts'
+import { isAuxiliary, noteIgnored } from './split-files.ts'
 import type { Format, IndexContext, SplitIndex } from './types.ts'
 
 /** Record i is file i of the index. */
@@ -26,7 +27,7 @@ export const imagesFormat: Format<ImageDetails> = {
     return folders > 1 ? 3 * images.length > 2 * others : images.length > 10 * others
   },
 
-  async index(listing, context) {
+  async index(listing, context: IndexContext & InferenceHints) {
     const { options } = context
     const [first] = listing.files
     if (listing.kind === 'file' && first !== undefined && !isImageName(first.name)) {
@@ -36,11 +37,16 @@ export const imagesFormat: Format<ImageDetails> = {
       const index = toIndex(await readImageList(first, bases, context), context)
       return { train: { ...index, files: [...index.files, first] } }
     }
+    if (context.labelsOptional && !hasClassFolders(listing, context.modelClasses)) return { train: indexUnlabelled(listing, context) }
     const found = listImageFolder(listing, context)
     if (context.split !== 'test') checkTrainingClasses(found.train)
-    const needsTest = found.test === undefined && !['test-data', 'test-fraction', 'validation'].some(name => options.has(name))
+    const holdsOut = options.has('test-fraction') || options.has('validation')
+    const hasTest = found.test !== undefined || options.has('test-data') || (holdsOut && !context.decodedInAdvance)
+    const needsTest = !hasTest && !context.newData
     const { train, test } = needsTest ? holdOutEveryTenth(found.train, context) : found
-    return { train: toIndex(train, context), ...(test && { test: toIndex(test, context) }) }
+    // Predictions are listed in the order of the files, unless the shuffled ids decide which samples are held out.
+    const shuffled = !context.labelsOptional || holdsOut
+    return { train: toIndex(train, context, shuffled), ...(test && { test: toIndex(test, context, shuffled) }) }
   },
 
   open: ({ files, details }, storage) => ({
@@ -69,7 +75,21 @@ export function sizeProblem({ size }: FileEntry): string | undefined {
   return size > MAX_IMAGE_BYTES ? `its ${size} bytes exceed the limit of ${MAX_IMAGE_BYTES}` : undefined
 }
 
-function toIndex(list: ImageList, { bad }: IndexContext): SplitIndex<ImageDetails> {
+/** Subfolders are classes if all images are in them, or if one is named after a class of the model. */
+function hasClassFolders({ kind, files }: Listing, modelClasses: string[] = []): boolean {
+  const folders = new Set(files.filter(file => isImageName(file.name)).map(file => posix.dirname(file.name)))
+  return kind !== 'file' && (!folders.has('.') || modelClasses.some(name => folders.has(name)))
+}
+
+function indexUnlabelled({ files, displayName }: Listing, context: IndexContext): SplitIndex<ImageDetails> {
+  const others = files.filter(file => !isImageName(file.name) && !isAuxiliary(file))
+  noteIgnored(others, 'not in a supported image format', context)
+  const images = files.filter(file => isImageName(file.name)).map(file => ({ file, label: -1 }))
+  const index = toIndex({ displayName, images }, context)
+  return { ...index, fields: index.fields.filter(field => field.role === 'input') }
+}
+
+function toIndex(list: ImageList, { bad }: IndexContext, shuffled = true): SplitIndex<ImageDetails> {
   const images = list.images.filter(({ file }) => {
     const problem = sizeProblem(file)
     if (problem !== undefined) bad(`${file.displayName}: ${problem}`)
@@ -78,7 +98,7 @@ function toIndex(list: ImageList, { bad }: IndexContext): SplitIndex<ImageDetail
   if (images.length === 0) throw new MalformedError(`none of the images of '${list.displayName}' can be read: they are empty or too large`)
   const files = new Array<FileEntry>(images.length)
   const labels = new Int32Array(images.length)
-  for (const [i, id] of imageIds({ ...list, images }).entries()) {
+  for (const [i, id] of (shuffled ? imageIds({ ...list, images }) : [...images.keys()]).entries()) {
     files[id] = images[i]!.file
     labels[id] = images[i]!.label
   }

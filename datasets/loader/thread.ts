@@ -1,9 +1,8 @@
 // The loader's threads start here. A dataset's thread opens the files and answers requests for batches. A decode worker only encodes records.
 import { parentPort, workerData } from 'node:worker_threads'
 import { invariant, toWireError } from '../../common/index.ts'
-import { openBasic } from '../basic-kinds.ts'
+import { openParts } from '../open-parts.ts'
 import { type EncodedBatch, encodingNamed, LocalEncoder } from '../records/batch-encoder.ts'
-import { openRecords } from '../records/open-records.ts'
 import { RecordDataset } from '../records/record-dataset.ts'
 import { createStorage } from '../storage/index.ts'
 import type { Dataset } from '../types.ts'
@@ -35,7 +34,7 @@ async function open(
   }
   const [parts, settings] = [parseUri(uri), { ...options, signal, onProgress }]
   if (plan !== undefined) dataset = await RecordDataset.open(plan, createStorage(options))
-  else dataset = (await openBasic(parts, settings)) ?? (await openRecords(parts, settings))
+  else dataset = await openParts(parts, settings)
   if (!(dataset instanceof RecordDataset)) {
     const { train, test, matches, close, ...info } = dataset
     return { info, blocks: { train: undefined, test: undefined } }

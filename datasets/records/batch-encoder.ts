@@ -1,8 +1,9 @@
 import { invariant } from '../../common/index.ts'
 import { encodings } from '../encodings/index.ts'
-import { createLabelEncoder, type LabelEncoder, type LabelSettings } from '../encodings/labels.ts'
+import { createLabelEncoder, IGNORED_LABEL, type LabelEncoder, type LabelSettings } from '../encodings/labels.ts'
 import type { BadRecord, Encoder, Encoding } from '../encodings/types.ts'
 import type { Columns } from '../formats/types.ts'
+import { sampleSize } from '../splits.ts'
 import type { Preprocessing, Tensor, TrainingPass } from '../types.ts'
 
 /** The tensors of some records, and the records that could not be encoded. */
@@ -28,6 +29,21 @@ export function fieldsOf({ inputs, label }: Preprocessing): string[] {
   return [...new Set([...inputs.flatMap(input => input.fields), ...label.fields])]
 }
 
+function absentLabels({ kind, shape }: LabelSettings): LabelEncoder {
+  return (_, count) => {
+    const sizes = [count, ...shape.map(Math.abs)]
+    const data = kind === 'target' ? new Float32Array(sampleSize(sizes)) : new Int32Array(sampleSize(sizes)).fill(IGNORED_LABEL)
+    return { labels: { data, shape: sizes }, bad: [] }
+  }
+}
+
+/** Returns the columns with the class indices in the label field renumbered. */
+export function mapClasses(columns: Columns, { label }: Preprocessing, classMap: number[] | undefined): Columns {
+  const [field] = label.fields
+  if (classMap === undefined || field === undefined) return columns
+  return { ...columns, [field]: Array.from(columns[field]!, value => classMap[value as number] ?? value) }
+}
+
 /** Applies a dataset's preprocessing in this thread. */
 export class LocalEncoder implements BatchEncoder {
   readonly #inputs: { encoder: Encoder; names: string[] }[]
@@ -45,7 +61,9 @@ export class LocalEncoder implements BatchEncoder {
         .tensors(settings, name)
         .tensors.map(tensor => tensor.name)
     }))
-    return new LocalEncoder(await Promise.all(encoders), createLabelEncoder(label.fields, label.settings as LabelSettings))
+    const settings = label.settings as LabelSettings
+    const labels = label.fields.length > 0 ? createLabelEncoder(label.fields, settings) : absentLabels(settings)
+    return new LocalEncoder(await Promise.all(encoders), labels)
   }
 
   async encode(columns: Columns, ids: Uint32Array, training?: TrainingPass): Promise<EncodedBatch> {

@@ -1,7 +1,8 @@
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { DEFAULT_INPUT } from '../basic-dataset.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
-import { printable } from '../options.ts'
+import { printable, type UriOptions } from '../options.ts'
+import type { InferenceHints } from '../types.ts'
 
 /** The names that a label column is recognized by, in order of preference. */
 const LABEL_NAMES = ['label', 'labels', 'target', 'class', 'cls', 'y']
@@ -17,27 +18,30 @@ export interface InputFields {
   fields: Field[]
 }
 
+export interface ChosenFields {
+  inputs: InputFields[]
+  labels: Field[]
+}
+
 /**
  * Chooses the fields for the labels and for each input, from the options `label` and `input` or else from the fields' roles, types and
  * names.
  *
  * @param source - names the data in messages
  */
-export function chooseFields(fields: Field[], source: string, context: IndexContext): { inputs: InputFields[]; labels: Field[] } {
+export function chooseFields(fields: Field[], source: string, context: IndexContext & InferenceHints): ChosenFields {
   const { options } = context
-  const columns = (list: string): Field[] => {
-    const whole = findField(fields, list)
-    return whole !== undefined ? [whole] : list.split(',').map(name => findField(fields, name) ?? missingColumn(name, fields, source))
-  }
+  const columns = (list: string): Field[] => findFields(fields, list, source)
   const named = options.all('label').flatMap(columns)
-  const labels = named.length > 0 ? named : [defaultLabel(fields, source)]
+  const labels = named.length > 0 ? named : defaultLabels(fields)
+  if (labels.length === 0 && !context.labelsOptional) {
+    throw new InvalidParametersError(
+      `${source} has no column named label or target; choose one of ${listNames(fields)} with --label COLUMN`
+    )
+  }
   const others = fields.filter(field => !labels.includes(field))
 
-  const given = options.all('input').map((text): InputFields => {
-    const [name, list] = findField(fields, text) === undefined ? text.split(/=(.*)/s) : [text]
-    return list === undefined ? { name: DEFAULT_INPUT, fields: columns(text) } : { name: name!, fields: columns(list) }
-  })
-  const inputs = [...Map.groupBy(given, input => input.name)].map(([name, parts]) => ({ name, fields: parts.flatMap(part => part.fields) }))
+  const inputs = givenInputs(fields, source, options)
   if (inputs.length > 0) return { inputs, labels }
 
   const dropped = options.all('ignore').flatMap(columns)
@@ -54,7 +58,22 @@ export function chooseFields(fields: Field[], source: string, context: IndexCont
   return { inputs: chosen, labels }
 }
 
-function defaultInputs(fields: Field[], hasTokenizer: boolean): InputFields[] {
+/** Returns the inputs that the option `input` names. */
+export function givenInputs(fields: Field[], source: string, options: UriOptions): InputFields[] {
+  const given = options.all('input').map((text): InputFields => {
+    const [name, list] = findField(fields, text) === undefined ? text.split(/=(.*)/s) : [text]
+    return { name: list === undefined ? DEFAULT_INPUT : name!, fields: findFields(fields, list ?? text, source) }
+  })
+  return [...Map.groupBy(given, input => input.name)].map(([name, parts]) => ({ name, fields: parts.flatMap(part => part.fields) }))
+}
+
+/** Finds the fields in a list of names that are separated by commas. */
+export function findFields(fields: Field[], list: string, source: string): Field[] {
+  const whole = findField(fields, list)
+  return whole !== undefined ? [whole] : list.split(',').map(name => findField(fields, name) ?? missingColumn(name, fields, source))
+}
+
+export function defaultInputs(fields: Field[], hasTokenizer: boolean): InputFields[] {
   const single = (chosen: Field[]) => [{ name: DEFAULT_INPUT, fields: chosen }]
   const byRole = fields.filter(field => field.role === 'input')
   if (byRole.length > 0) return byRole.length === 1 ? single(byRole) : byRole.map(field => ({ name: field.name, fields: [field] }))
@@ -72,15 +91,15 @@ function defaultInputs(fields: Field[], hasTokenizer: boolean): InputFields[] {
   return single(fields.filter(field => field.type !== 'bytes'))
 }
 
-function defaultLabel(fields: Field[], source: string): Field {
+/** Returns the field that is the label by its role or name, if there is one. */
+export function defaultLabels(fields: Field[]): Field[] {
   const byName = LABEL_NAMES.flatMap(name => fields.filter(field => field.name.toLowerCase() === name))
   const label = fields.find(field => field.role === 'label') ?? byName[0] ?? fields.find(field => field.classes?.names !== undefined)
-  if (label !== undefined) return label
-  throw new InvalidParametersError(`${source} has no column named label or target; choose one of ${listNames(fields)} with --label COLUMN`)
+  return label === undefined ? [] : [label]
 }
 
 /** Finds a field by its name, or else by the name in another case or Unicode normal form, if only one field matches in that way. */
-function findField(fields: Field[], name: string): Field | undefined {
+export function findField(fields: Field[], name: string): Field | undefined {
   const loose = (text: string) => text.normalize().trim().toLowerCase()
   const similar = fields.filter(field => loose(field.name) === loose(name))
   return fields.find(field => field.name === name) ?? (similar.length === 1 ? similar[0] : undefined)
@@ -93,7 +112,7 @@ function missingColumn(name: string, fields: Field[], source: string): never {
 }
 
 /** Lists the first and the last names, because a table's label is usually at one of its ends. */
-function listNames(fields: Field[]): string {
+export function listNames(fields: { name: string }[]): string {
   const names = fields.map(field => `'${printable(field.name)}'`)
   if (names.length <= LISTED_NAMES) return names.join(', ')
   const half = LISTED_NAMES / 2

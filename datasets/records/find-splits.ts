@@ -1,6 +1,7 @@
 import { InvalidParametersError, invariant, NotFoundError, nearest } from '../../common/index.ts'
 import { formats } from '../formats/index.ts'
 import type { Format, IndexContext, SplitIndex } from '../formats/types.ts'
+import { isTarName } from '../formats/webdataset.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { DataStorage, Listing } from '../storage/index.ts'
 import { BUILT_IN_NAMES, parseUri, type UriParts } from '../uri.ts'
@@ -69,7 +70,9 @@ export async function listSources(uri: UriParts, options: UriOptions, storage: D
 export async function indexSources(sources: Source[], context: IndexContext): Promise<{ train: IndexedSplit; test?: IndexedSplit }> {
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
   for (const { prefix, listing } of sources) {
-    const format = prefix === undefined ? await recognize(listing, context.storage) : formatNamed(prefix)
+    // An archive of images is read in place, like the folder that it was made from.
+    const name = prefix === 'images' && listing.files.length > 0 && listing.files.every(isTarName) ? 'webdataset' : prefix
+    const format = name === undefined ? await recognize(listing, context.storage) : formatNamed(name)
     found.push({
       format: format.name,
       ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test', training: found[0]! }))

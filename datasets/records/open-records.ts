@@ -1,3 +1,4 @@
+import { describedOptions } from '../described-uri.ts'
 import { UriOptions } from '../options.ts'
 import { createStorage } from '../storage/index.ts'
 import type { OpenOptions } from '../types.ts'
@@ -9,15 +10,15 @@ import { RecordDataset } from './record-dataset.ts'
 
 /** Opens a dataset whose files are read on demand. */
 export async function openRecords(uri: UriParts, options: OpenOptions): Promise<RecordDataset> {
-  const { cache, manifest, model, signal } = options
+  const { cache, manifest, model, signal, describedBy, labels, labelsOptional } = options
   const text = joinUri(uri)
-  const given = new UriOptions(uri.options, text)
+  const given = describedBy === undefined ? new UriOptions(uri.options, text) : describedOptions(uri, describedBy)
   const storage = createStorage(options)
   try {
     const sources = await listSources(uri, given, storage, signal)
     const derive = () => planDataset(uri, sources, storage, given, options)
-    const tokenizer = uri.options.find(([name]) => name === 'tokenizer')?.[1]
-    const request = [text, model, tokenizer && (await storage.stat(tokenizer, { signal }))]
+    const tokenizer = describedBy ? undefined : uri.options.find(([name]) => name === 'tokenizer')?.[1]
+    const request = [text, model, tokenizer && (await storage.stat(tokenizer, { signal })), describedBy, labels, labelsOptional]
     // The manifest of shared data must list every file that planning reads, so the plan cannot come from the cache.
     const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, request, sources, derive))
     const dataset = await RecordDataset.open(plan, storage)

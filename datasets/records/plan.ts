@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { badRecordsError, listProblems } from '../bad-records.ts'
+import { inferenceContext } from '../described-uri.ts'
 import { encodings } from '../encodings/index.ts'
 import type { LabelSettings } from '../encodings/labels.ts'
 import type { Field, SplitIndex } from '../formats/types.ts'
@@ -8,10 +9,12 @@ import { printable, type UriOptions } from '../options.ts'
 import { MAX_SAMPLES } from '../order.ts'
 import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
 import { type DataStorage, isRemote } from '../storage/index.ts'
-import type { OpenOptions, Preprocessing } from '../types.ts'
+import type { InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
 import { joinUri, type UriParts } from '../uri.ts'
-import { LocalEncoder } from './batch-encoder.ts'
+import { LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
+import { matchFields, matchInput } from './described-inputs.ts'
+import { matchLabels } from './described-labels.ts'
 import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
 import { markPixels } from './pixels.ts'
@@ -23,6 +26,15 @@ import { SelectedRecords } from './selected-records.ts'
 const CHECKED_BYTES = 128 * 2 ** 20
 /** The check is left out if it would need more requests to a server than this. */
 const CHECKED_REMOTE_FILES = 1000
+
+const NO_LABELS: LabelSettings = { kind: 'index', classes: 1, shape: [] }
+
+type Check = LocalEncoder['check']
+
+/** The part of the index of plain text that a trained model needs. */
+interface TokenizedText {
+  stream?: { tokenizer?: { json: string } }
+}
 
 export interface SplitPlan extends IndexedSplit {
   selection: Selection
@@ -52,13 +64,15 @@ export async function planDataset(
   sources: Source[],
   storage: DataStorage,
   options: UriOptions,
-  { model, signal, onProgress }: OpenOptions
+  opening: OpenOptions
 ): Promise<DatasetPlan> {
+  const { model, signal, onProgress, describedBy, labels: labelMode = 'described' } = opening
   const [notes, bad] = [new Set<string>(), new Set<string>()]
   const implied: UriParts['options'] = []
   const { prefix, listing } = sources[0]!
   const name = `'${printable(listing.displayName)}'`
-  const context: LabelContext = {
+  const context: LabelContext & InferenceHints = {
+    ...inferenceContext(uri, opening),
     storage,
     options,
     signal,
@@ -80,7 +94,7 @@ export async function planDataset(
   const { count, fields } = found.train.index
   if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
-  const chosen = chooseFields(fields, name, context)
+  const chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context)
   const unlabelled = chosen.labels.some(label => found.test?.index.fields.every(field => field.name !== label.name))
   if (unlabelled && sources.length === 1) {
     notes.add(`${found.test!.index.files[0]?.displayName} has no labels, so it is not used as the test split`)
@@ -98,7 +112,6 @@ export async function planDataset(
 
   const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
   checkTestFields(used, test.index)
-  const labels = chosen.labels.map(field => mergeClasses(field, test))
   const open = async ({ format, index }: IndexedSplit) =>
     new RecordSource(index, await formatNamed(format).open(index, storage), namesOf(used))
   const trainSource = await open(train)
@@ -107,8 +120,21 @@ export async function planDataset(
   try {
     const splits = [new SelectedRecords(trainSource, train.selection, signal), new SelectedRecords(testSource, test.selection, signal)]
     const scanned = splits.filter(split => split.count > 0)
-    preprocessing = { inputs: [], label: { fields: namesOf(labels), settings: await planLabels(labels, scanned, context) } }
-    for (const input of chosen.inputs) {
+    let settings = (describedBy?.preprocessing.label.settings ?? NO_LABELS) as LabelSettings
+    if (chosen.labels.length > 0 && describedBy !== undefined && labelMode === 'described') {
+      const parts = [train, test].map((plan, i) => ({ plan, records: splits[i]! }))
+      settings = await matchLabels(settings, chosen.labels, parts, name, skipBad, context)
+    } else if (chosen.labels.length > 0) {
+      const merged = chosen.labels.map(field => mergeClasses(field, test))
+      settings = await planLabels(merged, scanned, context)
+    }
+    const tokenizer = (train.index.details as TokenizedText | undefined)?.stream?.tokenizer?.json
+    preprocessing = { inputs: [], label: { fields: namesOf(chosen.labels), settings }, ...(tokenizer && { tokenizer }) }
+    for (const [i, input] of chosen.inputs.entries()) {
+      if (describedBy !== undefined) {
+        preprocessing.inputs.push(await matchInput(describedBy.preprocessing.inputs[i]!, input.fields, splits[0]!, name, context))
+        continue
+      }
       const marked = input.fields.map(field => markPixels(field, model?.channelsFirst === true, context))
       preprocessing.inputs.push(await planInput({ ...input, fields: marked }, splits[0]!, context))
     }
@@ -116,7 +142,8 @@ export async function planDataset(
     const encoder = await LocalEncoder.create(preprocessing)
     for (const [i, split] of [train, test].entries()) {
       if (!isSmall(split.index) || split.selection.count === 0) continue
-      split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), encoder, context))
+      const check: Check = (columns, ids) => encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)
+      split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), check, context))
     }
   } finally {
     await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))
@@ -131,7 +158,10 @@ export async function planDataset(
   }
   hash.update(await hashFiles([...new Set([...train.index.files, ...test.index.files])], storage, signal))
   const unchanged =
-    context.released && implied.length + bad.size === 0 && uri.options.every(([option]) => option === 'validation' || option === 'length')
+    describedBy === undefined &&
+    context.released &&
+    implied.length + bad.size === 0 &&
+    uri.options.every(([option]) => option === 'validation' || option === 'length')
   const validation = rule !== undefined && 'every' in rule ? rule.every : undefined
   return {
     uri: joinUri({ ...uri, options: [...uri.options, ...implied] }),
@@ -163,11 +193,11 @@ async function planInput(
 }
 
 /** Reports every record that cannot be encoded, and returns their ids. */
-async function findBad(records: SelectedRecords, fields: string[], encoder: LocalEncoder, context: LabelContext): Promise<Set<number>> {
+async function findBad(records: SelectedRecords, fields: string[], check: Check, context: LabelContext): Promise<Set<number>> {
   const found = new Set<number>()
   let done = 0
   for await (const { ids, columns } of records.scan(fields)) {
-    for (const { index, reason } of await encoder.check(columns, ids)) {
+    for (const { index, reason } of await check(columns, ids)) {
       if (!found.has(ids[index]!)) context.bad(`${records.describe(ids[index]!)}: ${reason}`)
       found.add(ids[index]!)
     }

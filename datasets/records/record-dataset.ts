@@ -5,7 +5,7 @@ import { selectedBefore, sourceId } from '../selection.ts'
 import { checkId, sampleSize } from '../splits.ts'
 import type { DataStorage } from '../storage/index.ts'
 import type { BlockLayout, DataBatch, DatasetInfo, LoadOptions, TensorSpec } from '../types.ts'
-import { type BatchEncoder, encodingNamed, fieldsOf, LocalEncoder } from './batch-encoder.ts'
+import { type BatchEncoder, encodingNamed, fieldsOf, LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { formatNamed } from './find-splits.ts'
 import { type DatasetPlan, labelSettings, type SplitPlan } from './plan.ts'
 import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
@@ -37,11 +37,7 @@ export class RecordSplit {
     const { selection, classMap } = this.#plan
     const ids = Uint32Array.from(given, id => checkId(id, this.count))
     const sourceIds = ids.map(id => sourceId(selection, id))
-    const columns = await this.#source.read(sourceIds, undefined, signal)
-    if (classMap !== undefined) {
-      const field = plan.preprocessing.label.fields[0]!
-      columns[field] = Array.from(columns[field]!, label => classMap[label as number] ?? label)
-    }
+    const columns = mapClasses(await this.#source.read(sourceIds, undefined, signal), plan.preprocessing, classMap)
     const { inputs, labels, bad } = await encoder.encode(columns, ids, training)
     const batch: DataBatch = { count: ids.length, ids, inputs, labels }
     if (bad.length === 0) return batch

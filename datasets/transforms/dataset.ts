@@ -1,4 +1,5 @@
 import { createHash } from 'node:crypto'
+import { invariant } from '../../common/index.ts'
 import { fromBasic } from '../basic-dataset.ts'
 import { toPixels } from '../images/contact-sheet.ts'
 import type { UriOptions } from '../options.ts'
@@ -6,6 +7,7 @@ import { sampleSize } from '../splits.ts'
 import type { BasicSplit, Dataset, Split, TrainingPass } from '../types.ts'
 import { createImageWriter, scalingOf } from './apply.ts'
 import { hasTransformOptions, readTransformOptions, resolveTransform } from './options.ts'
+import type { ImageTransform } from './types.ts'
 
 /**
  * Applies the image options to a dataset whose samples are scaled bytes, such as `digits`. Its scaling stays unless an option replaces it.
@@ -15,7 +17,7 @@ import { hasTransformOptions, readTransformOptions, resolveTransform } from './o
  * @throws InvalidParametersError if an option is invalid
  */
 export function withTransforms(dataset: Dataset, options: UriOptions): Dataset {
-  const { scaling: original, ...rest } = dataset
+  const { scaling: original } = dataset
   if (original === undefined || dataset.shape.length !== 3 || !hasTransformOptions(options)) return dataset
   const [channels, height, width] = dataset.shape as [number, number, number]
   const average = original.mean.reduce((a, b) => a + b) / original.mean.length
@@ -23,6 +25,13 @@ export function withTransforms(dataset: Dataset, options: UriOptions): Dataset {
     ...{ channels, height, width, uniform: true, bgr: false },
     scaling: wanted => (wanted === channels ? original : { ...original, mean: [average] })
   })
+  return withTransform(dataset, transform)
+}
+
+/** Applies a transform to a dataset whose samples are images of scaled bytes. */
+export function withTransform(dataset: Dataset, transform: ImageTransform): Dataset {
+  const { scaling: original, ...rest } = dataset
+  invariant(original !== undefined, 'the samples are scaled bytes')
   const shape = [transform.channels, transform.height, transform.width]
   const write = createImageWriter(transform)
   const reader = (split: BasicSplit, training?: TrainingPass): BasicSplit => ({

@@ -1,0 +1,80 @@
+// Decides which options of a model's training data also apply to the data that the model is used on.
+import path from 'node:path'
+import type { ImageSettings } from './encodings/image-settings.ts'
+import type { LabelSettings } from './encodings/labels.ts'
+import type { TableSettings } from './encodings/table.ts'
+import type { IndexContext } from './formats/types.ts'
+import { UriOptions } from './options.ts'
+import { isRemote } from './storage/index.ts'
+import type { InferenceHints, ModelDescription, OpenOptions } from './types.ts'
+import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts } from './uri.ts'
+
+/** The options that choose a test split. Giving one of them replaces all those of the training data. */
+const SPLIT_OPTIONS = ['test-data', 'test-fraction', 'validation']
+/** The options that say what values mean, as opposed to how one file was saved. They apply to new files too. */
+const VALUE_OPTIONS = ['na', 'length', 'separator']
+/** The options whose effect is stored in the description. */
+const STORED_OPTIONS = ['tokenizer', 'label', 'input']
+
+/** Returns whether a URI names the files or the built-in dataset that the model was trained on, whatever its options are. */
+export function isTrainingData(uri: UriParts, { data }: ModelDescription): boolean {
+  const place = ({ prefix, location }: UriParts) =>
+    isRemote(location) || (prefix === undefined && BUILT_IN_NAMES.includes(location)) ? location : path.resolve(location)
+  return place(uri) === place(parseUri(data))
+}
+
+/** Returns the URI's options and those that it takes from the training data. That data itself takes all, and so has the same splits. */
+export function inheritedOptions(uri: UriParts, description: ModelDescription): UriParts['options'] {
+  const overridden = new Set(uri.options.flatMap(([name]) => (SPLIT_OPTIONS.includes(name) ? SPLIT_OPTIONS : [name])))
+  const same = isTrainingData(uri, description)
+  const applies = (name: string) => !overridden.has(name) && (same ? !STORED_OPTIONS.includes(name) : VALUE_OPTIONS.includes(name))
+  return [...uri.options, ...parseUri(description.data).options.filter(([name]) => applies(name))]
+}
+
+/** Returns the options for reading files. One that repeats an option of the training data is accepted even if no reader asks for it. */
+export function describedOptions(uri: UriParts, description: ModelDescription): UriOptions {
+  const options = new UriOptions(inheritedOptions(uri, description), joinUri(uri))
+  const training = parseUri(description.data).options
+  const given = new Map(uri.options)
+  for (const [name, value] of training) if ((given.get(name) ?? value) === value) options.all(name)
+  const { shape } = description.labels
+  if (!options.has('length') && shape.length === 1 && shape[0]! > 1) options.imply('length', String(shape[0]))
+  // In a few rows, a column of text may hold only values such as 007, which must not be read as numbers.
+  for (const column of textColumns(description)) options.imply('categorical', column)
+  return options
+}
+
+/** Returns what the formats need to know about the model that the data is for. */
+export function inferenceContext(
+  uri: UriParts,
+  { describedBy, labels = 'described', labelsOptional = false }: OpenOptions
+): InferenceHints & Pick<IndexContext, 'split' | 'training'> {
+  if (describedBy === undefined) return { labelsOptional }
+  const { classNames, preprocessing } = describedBy
+  const newData = !isTrainingData(uri, describedBy)
+  const label = { name: 'labels', type: 'array', role: 'label', classes: classNames ? { names: classNames } : {} } as const
+  return {
+    labelsOptional: true,
+    newData,
+    decodedInAdvance: (preprocessing.inputs[0]!.settings as ImageSettings).inAdvance !== undefined,
+    ...(newData && { split: 'test' }),
+    modelClasses: labels === 'none' ? undefined : classNames,
+    tokenizerJson: preprocessing.tokenizer,
+    // Plain text numbers its characters as the training split does.
+    training: { format: 'model', train: { count: 0, fields: [label], files: [], details: undefined } }
+  }
+}
+
+function textColumns({ preprocessing: { inputs, label } }: ModelDescription): string[] {
+  const { kind, names = [] } = label.settings as LabelSettings
+  const inInputs = inputs.flatMap(({ encoding, fields, settings }) => {
+    if (encoding !== 'table') return encoding === 'text' ? fields : []
+    const { columns } = settings as TableSettings
+    return columns.flatMap(column => (column.kind === 'category' && column.categories.some(isText) ? [column.name] : []))
+  })
+  return [...inInputs, ...(kind === 'name' && names.some(name => String(Number(name)) !== name) ? label.fields : [])]
+}
+
+function isText(value: unknown): boolean {
+  return typeof value === 'string'
+}

@@ -1,0 +1,172 @@
+// Finds the columns of new data that a trained model's inputs are made from, and checks that they fit.
+import { InvalidParametersError } from '../../common/index.ts'
+import { DEFAULT_INPUT } from '../basic-dataset.ts'
+import type { ArraySettings } from '../encodings/array.ts'
+import type { ImageSettings } from '../encodings/image-settings.ts'
+import type { CategoryColumn, TableColumn, TableSettings } from '../encodings/table.ts'
+import type { TrainingRecords } from '../encodings/types.ts'
+import { quote } from '../formats/tables/common.ts'
+import type { Field } from '../formats/types.ts'
+import { sampleSize } from '../splits.ts'
+import type { ModelDescription, OpenOptions, Preprocessing } from '../types.ts'
+import { type ChosenFields, defaultInputs, defaultLabels, findField, findFields, givenInputs, listNames } from './choose-fields.ts'
+import { markPixels } from './pixels.ts'
+import type { LabelContext } from './plan-labels.ts'
+
+type Input = Preprocessing['inputs'][0]
+type Category = CategoryColumn['categories'][0]
+
+/** The number of records in which unknown categories are counted. */
+const SAMPLE_RECORDS = 10_000
+const CONTENTS = { number: 'numbers', string: 'text', bytes: 'bytes', image: 'image files', array: 'arrays' }
+
+/**
+ * Chooses the fields for each input of the model, in the order of its settings, and for the labels, if the data has them. Columns are found
+ * by name, and the options `input` and `label` name others.
+ */
+export function matchFields(
+  { preprocessing }: ModelDescription,
+  fields: Field[],
+  source: string,
+  labelMode: OpenOptions['labels'],
+  { options, note }: LabelContext
+): ChosenFields {
+  const given = givenInputs(fields, source, options)
+  const single = preprocessing.inputs.length === 1
+  const stray = given.find(({ name }) => !(single && name === DEFAULT_INPUT) && preprocessing.inputs.every(input => input.name !== name))
+  if (stray !== undefined) {
+    throw new InvalidParametersError(`the model has no input ${quote(stray.name)}; its inputs are ${listNames(preprocessing.inputs)}`)
+  }
+  const namedLabels = options.all('label').flatMap(list => findFields(fields, list, source))
+  const trainedLabels = preprocessing.label.fields.flatMap(name => findField(fields, name) ?? [])
+
+  const inputs = preprocessing.inputs.map(input => {
+    const { name, encoding } = input
+    const needed = encoding === 'table' ? (input.settings as TableSettings).columns.map(column => column.name) : input.fields
+    const named = (single ? given[0] : given.find(other => other.name === name))?.fields
+    if (named?.length === needed.length && named.some(field => !needed.includes(field.name))) return { name, fields: named }
+    const missing = needed.filter(column => findField(named ?? fields, column) === undefined)
+    if (missing.length === 0) return { name, fields: needed.map(column => findField(fields, column)!) }
+    if (single && named === undefined && (encoding === 'image' || encoding === 'array')) {
+      // Formats name their only image or array differently.
+      const labels = [...namedLabels, ...trainedLabels]
+      const candidates = fields.filter(field => field.role !== 'label' && !labels.includes(field))
+      const [field] = defaultInputs(candidates, false)[0]!.fields
+      if (field?.type === 'image' || field?.type === 'array') return { name, fields: [field] }
+      const wanted = encoding === 'image' ? 'images' : `arrays of the shape [${(input.settings as ArraySettings).shape.join(', ')}]`
+      throw new InvalidParametersError(`the model takes ${wanted}, but ${source} has none; its columns are ${listNames(fields)}`)
+    }
+    const columns = `${missing.length === 1 ? 'column' : 'columns'} ${listNames(missing.map(column => ({ name: column })))}`
+    const present = named === undefined ? `its columns are ${listNames(fields)}` : `--input names only ${listNames(named)}`
+    throw new InvalidParametersError(`the model needs the ${columns}, which ${source} does not have; ${present}`)
+  })
+
+  if (labelMode === 'none') return { inputs, labels: [] }
+  if (namedLabels.length > 0) return { inputs, labels: namedLabels }
+  if (trainedLabels.length === preprocessing.label.fields.length) return { inputs, labels: trainedLabels }
+  // In a table with other labels than the model's, a column called `class` or `y` may mean anything.
+  const isTable = labelMode === 'described' && preprocessing.inputs.some(input => input.encoding === 'table')
+  const unused = fields.filter(field => inputs.every(input => !input.fields.includes(field)) && (!isTable || field.role === 'label'))
+  const labels = defaultLabels(unused)
+  if (labels.length > 0 && labels[0]!.role !== 'label') note(`${listNames(labels)} is taken for the label; --label chooses another column`)
+  return { inputs, labels }
+}
+
+/**
+ * Returns the settings of a model's input for the given fields.
+ *
+ * @throws InvalidParametersError if the fields have another type or shape than those of the training data
+ */
+export async function matchInput(
+  input: Input,
+  fields: Field[],
+  records: TrainingRecords,
+  source: string,
+  context: LabelContext
+): Promise<Input> {
+  const names = fields.map(field => field.name)
+  const field = fields[0]!
+  let settings: unknown
+  if (input.encoding === 'image') settings = matchImage(input.settings as ImageSettings, field, source, context)
+  else if (input.encoding === 'array') settings = matchArray(input.settings as ArraySettings, field, source)
+  else if (input.encoding === 'table') {
+    const columns = (input.settings as TableSettings).columns.map((column, i) => matchColumn(column, fields[i]!, source))
+    await noteUnknownCategories(columns, records, context)
+    settings = { columns }
+  } else {
+    const other = fields.find(({ type }) => type !== 'string' && type !== 'number')
+    if (other !== undefined) throw mismatch('text', other, source)
+    settings = { ...(input.settings as object), fields: names }
+  }
+  return { ...input, fields: names, settings }
+}
+
+/** Returns whether two shapes have the same elements in the same order: they differ only in sizes of 1, or one of them is flat. */
+export function sameLayout(a: number[], b: number[]): boolean {
+  const [first, second] = [a, b].map(shape => shape.filter(size => size !== 1)) as [number[], number[]]
+  return sampleSize(a) === sampleSize(b) && (first.length === 1 || second.length === 1 || first.join() === second.join())
+}
+
+function matchImage({ array, ...settings }: ImageSettings, field: Field, source: string, context: LabelContext): ImageSettings {
+  const exif = context.options.flag('exif') ?? (array !== undefined || settings.exif)
+  const marked = markPixels(field, false, { ...context, released: false, note() {} })
+  if (field.type !== 'image' && field.type !== 'array') throw mismatch('images', field, source)
+  const axes = marked.pixels ?? ([2, 3].includes(field.shape?.length ?? 0) ? array?.axes : undefined)
+  if (field.type === 'array' && axes === undefined) {
+    throw mismatch(`images of the shape [${settings.channels}, ${settings.height}, ${settings.width}]`, field, source)
+  }
+  if (field.type === 'array' && field.elements !== 'uint8' && settings.range === undefined && array === undefined) {
+    throw new InvalidParametersError(
+      `the model takes images of bytes, but the arrays in ${quote(field.name)} of ${source} hold other numbers; store them as uint8`
+    )
+  }
+  return { ...settings, field: field.name, exif, ...(axes && { array: { axes, bgr: field.bgr ?? false } }) }
+}
+
+function matchArray(settings: ArraySettings, field: Field, source: string): ArraySettings {
+  const { shape = [-1] } = field
+  const varies = shape.includes(-1) || settings.shape.includes(-1)
+  if (field.type === 'array' && (varies || sameLayout(shape, settings.shape))) return { ...settings, field: field.name }
+  throw mismatch(`arrays of the shape [${settings.shape.join(', ')}]`, field, source)
+}
+
+function matchColumn(column: TableColumn, field: Field, source: string): TableColumn {
+  const { type, name, shape = [-1] } = field
+  if (column.kind === 'array') {
+    const fits = type === 'array' && (shape.includes(-1) || sampleSize(shape) === column.mean.length)
+    if (!fits) throw mismatch(`arrays of ${column.mean.length} numbers`, field, source)
+  } else if (type !== 'number' && (type !== 'string' || column.kind === 'number')) {
+    throw mismatch(column.kind === 'number' ? 'numbers' : 'categories', field, source)
+  }
+  if (column.kind !== 'category') return { ...column, name }
+  return { ...column, name, categories: column.categories.map(category => asType(category, type, column.categories)) }
+}
+
+/** One file may store a category as text and another as a number, such as `007` and 7, or `true` and 1. */
+function asType(category: Category, type: Field['type'], all: Category[]): Category {
+  if (category === null) return null
+  if (type === 'string') return String(category)
+  if (typeof category === 'number' || category.trim() === '') return category
+  const number = /^(true|false)$/i.test(category) ? Number(category.length === 4) : Number(category)
+  return Number.isFinite(number) && !all.includes(String(number)) ? number : category
+}
+
+async function noteUnknownCategories(columns: TableColumn[], records: TrainingRecords, { note }: LabelContext): Promise<void> {
+  const categorical = columns.filter(column => column.kind === 'category')
+  if (categorical.length === 0) return
+  const names = categorical.map(column => column.name)
+  const sample = await records.sample(names, SAMPLE_RECORDS)
+  const scope = `${sample.ids.length} ${sample.ids.length < records.count ? 'sampled ' : ''}rows`
+  for (const { name, categories } of categorical) {
+    const known = new Set(categories.map(String))
+    const unknown = Array.from(sample.columns[name]!).filter(value => value !== null && !Number.isNaN(value) && !known.has(String(value)))
+    if (unknown.length === 0) continue
+    const example = quote(String(unknown[0]))
+    note(`in ${unknown.length} of ${scope}, ${quote(name)} has a category that the model does not know, such as ${example}`)
+  }
+}
+
+function mismatch(wanted: string, { name, type, shape }: Field, source: string): InvalidParametersError {
+  const found = CONTENTS[type] + (type === 'array' && shape !== undefined ? ` of the shape [${shape.join(', ')}]` : '')
+  return new InvalidParametersError(`the model takes ${wanted}, but ${quote(name)} in ${source} holds ${found}`)
+}
