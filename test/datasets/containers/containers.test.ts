@@ -84,6 +84,7 @@ await t.test('the same images give the same tensors in every container, recogniz
   ])
   const raw = (sizes: object) => tfrecord(ids.map(i => example({ image_raw: pixelsOf(i), label: [i % 2], ...sizes })))
   const forms = {
+    'images: with an archive': `images:${write({ 'a.tar': tar(samples) })}`,
     'gzipped and plain shards': write({ '0.tar.gz': gzipSync(tar(samples.slice(0, 4))), '1.tar': tar(samples.slice(4)) }),
     'concatenated archives': write({ 'a.tar': Buffer.concat([tar(samples.slice(0, 4)), tar(samples.slice(4))]) }),
     'labels in JSON': write({ '0.tar': tar(described), '0_stats.json': '{}' }),
