@@ -1,5 +1,6 @@
 // The addresses and methods of the three actors that run jobs. `NodeAgent` registers their implementations.
 import type { ActorType } from '../runtime/index.ts'
+import type { Claim, ClaimReply } from './coordinator/parts.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account } from './queue/types.ts'
 import type { Complaint, Heartbeat, JobResult, Progress } from './records.ts'
@@ -88,6 +89,8 @@ export type CoordinatorCalls = {
   /** A node reports that the data or device of this slot cannot run the job. */
   unfit(request: { slot: string; reason: string }): void
   complain(complaint: Complaint): void
+  /** Returns the next part for a worker of a job that is divided into parts. */
+  claim(claim: Claim): ClaimReply
   status(argument: null): CoordinatorStatus
 }
 

@@ -56,6 +56,8 @@ export interface JobOutline {
   epochSize: number
   /** The files that a node fetches before it starts a worker. */
   inputs?: Block[]
+  /** The number of parts, if the workers claim independent parts of the job and offer one file for each (see coordinator/parts.ts). */
+  parts?: number
   /** The manifest of the checkpoint from which the job starts, until it has written its own. */
   initialManifest?: Block
   /** Set it if the workers act in lockstep, so that every change of their group must be decided by a vote. */

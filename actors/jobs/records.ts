@@ -239,7 +239,7 @@ export function check<T>(what: string, schema: z.ZodType<T>, value: unknown): T 
 /** A metric. Unlike `z.number()` it accepts NaN and infinities, which a diverged run reports. */
 const metric = z.custom<number>(value => typeof value === 'number')
 
-const workSchema = z.object({ samples: count, loss: metric, samplesPerSecond: metric })
+const workSchema = z.object({ samples: count, loss: metric.optional(), samplesPerSecond: metric })
 const scoreSchema = z.object({ step: count, accuracy: metric })
 
 /** A trainer's latest training metrics: the samples of the whole job as far as it knows, and its own loss and throughput. */

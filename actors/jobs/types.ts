@@ -71,11 +71,15 @@ export type JobEvent =
       samples: number
       /** The mean loss over this trainer's samples in this step. */
       loss: number
+      /** The learning rate of the trainer's last update. Nodes of release 0.1.0 do not report it. */
+      lr?: number
       samplesPerSecond: number
       staleness?: number
       bytesSent: number
       /** The number of channels to other trainers that use each transport: `shm`, `rdma` or `stream`. */
       channels?: Record<string, number>
+      /** The transport of the channel to each other trainer. It is present only when it has changed. */
+      links?: Record<string, string>
       computeMs: number
       exchangeMs: number
       /** The time of the optimizer step after the exchange. In asynchronous jobs that time is part of `exchangeMs`. */
@@ -126,6 +130,15 @@ export function isFinal(state: JobState): boolean {
 
 export interface CallOptions {
   signal?: AbortSignal
+}
+
+export interface FollowOptions extends CallOptions {
+  /** The number of events to skip. @default 0 */
+  from?: number
+  /** Whether to keep following until the job ends. @default true */
+  live?: boolean
+  /** Whether every event gets a `time`: when its node recorded it, in milliseconds since 1970. @default false */
+  times?: boolean
 }
 
 /** The result of a forced recovery of a job. */

@@ -5,7 +5,17 @@
 import type { Logger } from '../../common/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
 import type { JobKind } from '../jobs/kind.ts'
-import type { AnyJobStatus, CallOptions, CommonSpec, EventLoopDelay, JobEvent, JobFile, JobRecovery, TrainerStatus } from '../jobs/types.ts'
+import type {
+  AnyJobStatus,
+  CallOptions,
+  CommonSpec,
+  EventLoopDelay,
+  FollowOptions,
+  JobEvent,
+  JobFile,
+  JobRecovery,
+  TrainerStatus
+} from '../jobs/types.ts'
 import type {
   ActorService,
   ActorType,
@@ -180,7 +190,7 @@ export interface NodeService {
    * Yields the job's events from all nodes, oldest first, and skips the first `from` of them. It ends after the `state` event of a final
    * state. If `live` is false, it ends after the events that have been reported so far.
    */
-  follow(id: string, options?: CallOptions & { from?: number; live?: boolean }): AsyncIterable<JobEvent>
+  follow(id: string, options?: FollowOptions): AsyncIterable<JobEvent>
   /** Checkpoints the job and stops it. It resolves once the job has stopped. */
   stop(id: string, options?: CallOptions): Promise<void>
   /** Lists the job's files on all nodes. */

@@ -3,6 +3,7 @@ import { AdmissionError, NotFoundError } from '../../../common/index.ts'
 import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls } from '../actors.ts'
 import { type CoordinatorComponents, JobCoordinator } from '../coordinator/coordinator.ts'
+import { claimSchema } from '../coordinator/parts.ts'
 import { check, complaintSchema, heartbeatSchema } from '../records.ts'
 
 /** How often the node checks which jobs it should coordinate. */
@@ -71,6 +72,11 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
         const complaint = check('peer failure report', complaintSchema, request)
         if (state.nodeOf(complaint.trainer) !== from) throw notYours(from)
         state.complain(complaint)
+      },
+      claim: ({ state, from }, request) => {
+        const claim = check('claim', claimSchema, request)
+        if ((state.nodeOf(claim.trainer) ?? from) !== from) throw notYours(from)
+        return state.claim(claim)
       },
       status: ({ state }) => state.status()
     }

@@ -9,6 +9,7 @@ import { samplesOf } from '../records.ts'
 import {
   type AnyJobStatus,
   type CallOptions,
+  type FollowOptions,
   isFinal,
   type JobEvent,
   type JobFile,
@@ -42,7 +43,7 @@ export class JobService<Status extends AnyJobStatus> {
     return await this.#status(await this.#find(id))
   }
 
-  async *follow(id: string, options: CallOptions & { from?: number; live?: boolean } = {}): AsyncIterable<JobEvent> {
+  async *follow(id: string, options: FollowOptions = {}): AsyncIterable<JobEvent> {
     const job = await this.#find(id)
     let skip = options.from ?? 0
     let final = false
@@ -64,7 +65,8 @@ export class JobService<Status extends AnyJobStatus> {
     // The node whose journal holds the final event may have died since, but the result record is replicated.
     if (!final && job.result !== undefined) {
       const { state, message } = job.result
-      yield { type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
+      const time = options.times && { time: job.result.finished }
+      yield { type: 'state', job: job.record.job, state, ...time, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
     }
   }
 

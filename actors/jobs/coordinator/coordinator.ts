@@ -5,6 +5,7 @@ import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-jo
 import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
 import type { JobVoters } from '../agent/voters.ts'
 import { nodesSupporting } from '../compatibility.ts'
+import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import {
   type Complaint,
@@ -25,6 +26,7 @@ import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
 import { holders, training } from './members.ts'
 import { JobMetrics } from './metrics.ts'
+import { type Claim, type ClaimReply, PartClaims } from './parts.ts'
 import { Roster } from './roster.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from './state.ts'
 import { hasStarted, nextRegister } from './voter-change.ts'
@@ -41,6 +43,7 @@ const START_TIMEOUT_MS = 600_000
 
 /** The parts of its node that a coordinator works with. */
 export interface CoordinatorComponents extends AgentContext {
+  files: Files
   queue: JobQueue
   voters: JobVoters
   completion: JobCompletion
@@ -56,6 +59,7 @@ export class JobCoordinator implements LocalCoordinator {
   readonly #ended = new AbortController()
   readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
+  readonly #parts: PartClaims
   #cancelTick: (() => void) | undefined
   /** Nodes that are about to stop, and must not become voters. */
   readonly #leaving = new Set<string>()
@@ -82,6 +86,7 @@ export class JobCoordinator implements LocalCoordinator {
     this.#node = node
     this.#logger = node.logger.child(`job/${record.job}`)
     this.#random = createRng(`${node.mesh.peer}/${record.job}`)
+    this.#parts = new PartClaims(outline.parts ?? 0)
     this.#countedAt = node.clock.now()
     // This only speeds up the start. A wrong clock does no harm, because each node grants a slot only once.
     const fresh = !job.coordinatedElsewhere && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
@@ -161,6 +166,10 @@ export class JobCoordinator implements LocalCoordinator {
 
   complain(complaint: Complaint): void {
     this.#step({ type: 'complained', ...complaint })
+  }
+
+  claim(claim: Claim): ClaimReply {
+    return this.#parts.claim(claim, this.#state.trainers, this.#node.files.held(this.#job))
   }
 
   status(): CoordinatorStatus {

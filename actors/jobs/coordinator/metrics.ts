@@ -17,10 +17,12 @@ export class JobMetrics {
   /** @param samples - the committed samples that the coordinator knows of; a trainer may report more */
   of(trainers: Iterable<string>, samples: number): Pick<CoordinatorStatus, 'samples' | 'loss' | 'accuracy' | 'samplesPerSecond'> {
     const work = [...trainers].flatMap(trainer => this.#work.get(trainer) ?? [])
-    const sum = (name: 'loss' | 'samplesPerSecond') => work.reduce((total, w) => total + w[name], 0)
+    const losses = work.flatMap(w => w.loss ?? [])
+    const sum = (values: number[]) => values.reduce((total, value) => total + value, 0)
     return {
       samples: Math.max(samples, ...work.map(w => w.samples)),
-      ...(work.length > 0 && { loss: sum('loss') / work.length, samplesPerSecond: sum('samplesPerSecond') }),
+      ...(work.length > 0 && { samplesPerSecond: sum(work.map(w => w.samplesPerSecond)) }),
+      ...(losses.length > 0 && { loss: sum(losses) / losses.length }),
       ...(this.#score && { accuracy: this.#score.accuracy })
     }
   }

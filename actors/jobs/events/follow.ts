@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../agent/local-job.ts'
-import { type CallOptions, isFinal, type JobEvent } from '../types.ts'
+import { type FollowOptions, isFinal, type JobEvent } from '../types.ts'
 import { EventFilter, type ReceivedEvent } from './event-filter.ts'
 import type { JournalEntry } from './journal.ts'
 import { parseReceivedEvent } from './received-event.ts'
@@ -45,7 +45,7 @@ interface Source {
  * Merges the events that all nodes recorded for a job: first the history, ordered by time, and then new events as they arrive. Repeats are
  * dropped (see {@link EventFilter}), and the job's final state comes last even if some node's clock is ahead.
  */
-export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & { live?: boolean }): AsyncGenerator<JobEvent> {
+export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions): AsyncGenerator<JobEvent> {
   const live = options.live ?? true
   const stop = new AbortController()
   const signal = options.signal === undefined ? stop.signal : AbortSignal.any([options.signal, stop.signal])
@@ -127,8 +127,9 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: CallOptions & 
       if (queue.length < MAX_BUFFERED_ENTRIES) release()
       if (received !== undefined) {
         const { event } = received
-        if (event.type === 'state' && isFinal(event.state)) end ??= event
-        else yield* filter.accept(received)
+        const timed = (event: JobEvent): JobEvent => (options.times ? { time: received.time, ...event } : event) as JobEvent
+        if (event.type === 'state' && isFinal(event.state)) end ??= timed(event)
+        else for (const accepted of filter.accept(received)) yield timed(accepted)
         lastEventAt = performance.now()
         continue
       }

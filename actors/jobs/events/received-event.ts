@@ -24,6 +24,8 @@ const eventSchema = z.discriminatedUnion('type', [
     epoch: count,
     samples: count,
     loss: metric,
+    lr: metric.optional(),
+    links: z.record(id, id).optional(),
     samplesPerSecond: metric,
     staleness: metric.optional(),
     bytesSent: z.number(),

@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
+import { nodesSupporting } from '../compatibility.ts'
 import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
@@ -140,7 +141,7 @@ export class Files {
 
   /** Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. */
   list(job: LocalJob): Block[] {
-    const files = this.#held(job)
+    const files = this.held(job)
     const { mesh } = this.#init
     const alive = new Set(mesh.alive())
     for (const { holder, blocks } of offersOf(mesh, job)) {
@@ -152,7 +153,7 @@ export class Files {
   }
 
   /** Returns the files that this node or another live node holds, by name. */
-  #held(job: LocalJob): Map<string, Block> {
+  held(job: LocalJob): Map<string, Block> {
     const { mesh } = this.#init
     const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))
     const files = new Map<string, Block>()
@@ -208,7 +209,7 @@ export class Files {
     const { kind, outline } = job
     if (kind.checkpoints === undefined) return FRESH_START
     await this.#discovering.get(job)
-    const checkpoints = completeCheckpoints(this.#held(job).keys())
+    const checkpoints = completeCheckpoints(this.held(job).keys())
     const { mesh } = this.#init
     if (checkpoints.length === 0 || performance.now() - this.#started < MISSING_HOLDER_TIMEOUT_MS) checkMissing(mesh, job, checkpoints[0])
     for (const checkpoint of checkpoints) {
@@ -224,7 +225,7 @@ export class Files {
   /** Waits for a limited time until one of `nodes` (by default, any other node) has all of these files. Returns whether one has. */
   async copied(job: LocalJob, names: readonly string[], nodes?: readonly string[]): Promise<boolean> {
     const { mesh } = this.#init
-    const live = () => mesh.alive().filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
+    const live = () => nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
     const has = () =>
       offersOf(mesh, job).some(({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name)))
     const end = performance.now() + REPLICA_TIMEOUT_MS
@@ -298,7 +299,8 @@ export class Files {
     const job = this.#init.jobs.get(key.slice(0, key.indexOf('/')))
     if (job === undefined || author === mesh.peer) return
     const blocks = readOffer(payload, job.kind)
-    const others = mesh.alive().filter(peer => peer !== author)
+    // A node that cannot run the job does not know it, and would never copy its files.
+    const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== author)
     const keepers = rendezvousOrder(`${job.record.job}/files`, others).slice(0, COPIES - 1)
     if (!keepers.includes(mesh.peer)) return
     const isResult = ({ name }: Block) => job.kind.resultFiles.test(name)

@@ -22,7 +22,7 @@ export function feedsOf({ training, sources, encodeLabels }: OpenedModel, seed: 
 }
 
 /** Reshapes a tensor for an input. If the batch is shorter than a size that the input fixes, it is padded at the end of that axis. */
-function fitted(tensor: Tensor, input: GraphInput, padding: number): Tensor {
+export function fitted(tensor: Tensor, input: Pick<GraphInput, 'name' | 'shape'>, padding: number): Tensor {
   const [count = 0, ...given] = tensor.shape
   const shape = [count, ...input.shape.map((size, axis) => (size === -1 ? given[axis]! : size))]
   const sizeOf = (dims: number[]) => dims.reduce((a, b) => a * b, 1)
