@@ -106,3 +106,4 @@ export {
   type TrainingGraph,
   trainingGraph
 } from './models/index.ts'
+export { type HttpOptions, type HttpServer, serveHttp, serveRuns } from './web/index.ts'

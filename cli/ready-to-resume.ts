@@ -1,8 +1,8 @@
 import { isFinal, type JobStatus } from '../actors/training/service-types.ts'
 import { InvalidParametersError, UnreachableError } from '../common/index.ts'
+import { EMBEDDED } from '../web/protocol.ts'
 import type { Context } from './context.ts'
 import { runningNodes } from './control/discover.ts'
-import { EMBEDDED } from './control/protocol.ts'
 import { abortable } from './interrupt.ts'
 import { RunFolder } from './run-folder.ts'
 

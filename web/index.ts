@@ -8,3 +8,4 @@
  * console.log(server.dashboard)
  */
 export type * from './api-types.ts'
+export { type HttpOptions, type HttpServer, serveHttp, serveRuns } from './server.ts'

@@ -4,9 +4,11 @@ import type { Command } from 'commander'
 import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
+import type { HttpServer } from '../../web/index.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
+import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { dataRoots, flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
@@ -34,6 +36,9 @@ interface JoinFlags {
   bulkPorts?: [number, number]
   fabric?: FabricChoice[]
   newMesh?: boolean
+  http?: number
+  httpHost?: string
+  allowHost?: string[]
   mdns: boolean
   logLevel: Level
 }
@@ -65,6 +70,11 @@ export function joinCommand(context: Context): Command {
         fabrics
       )
     )
+    .addOption(
+      flag('--http <port>', 'serve the dashboard and the HTTP API (docs/http-api.md) on this port, or 0 for any', integer(0, 65_535))
+    )
+    .addOption(flag('--http-host <address>', 'the address for --http; the connection is not encrypted (default: 127.0.0.1)', text))
+    .addOption(allowHostOption())
     .option('--no-mdns', 'do not look for peers on the local network')
     .addOption(
       flag('--log-level <level>', 'lowest level to log: debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info')
@@ -75,6 +85,9 @@ export function joinCommand(context: Context): Command {
 async function join(context: Context, flags: JoinFlags): Promise<void> {
   if ((flags.gpus ?? 0) > 0 && (flags.cpus ?? 0) > 0) {
     throw new InvalidParametersError('a node trains on either GPUs or CPUs, so --gpus and --cpus cannot be combined: give one of them')
+  }
+  if (flags.http === undefined && (flags.httpHost !== undefined || flags.allowHost !== undefined)) {
+    throw new InvalidParametersError('--http-host and --allow-host apply only with --http PORT')
   }
   let node: LocalNode | undefined
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
@@ -96,8 +109,11 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
         throw error
       })
       const closing = new AbortController()
+      let http: HttpServer | undefined
       try {
+        http = await startHttp(context, node, flags)
         const { waiting } = await announce(context, node, flags)
+        if (http !== undefined) announceHttp(context, http)
         if (waiting) {
           announceJoining(context, node, closing.signal).catch(error => {
             if (!closing.signal.aborted) context.output.warn(`cannot tell whether this node has joined: ${(error as Error).message}`)
@@ -106,10 +122,20 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
         await Promise.race([stopped, node.closed])
       } finally {
         closing.abort()
+        await http?.close()
         await control.close()
         await node.close()
       }
     }
+  )
+}
+
+async function startHttp(context: Context, node: LocalNode, { http, httpHost, allowHost }: JoinFlags): Promise<HttpServer | undefined> {
+  if (http === undefined) return undefined
+  const { serveNode } = await import('../../web/server.ts')
+  return await serveNode(
+    async () => ({ service: node, folder: node.stateDir }),
+    httpOptions(context, { port: http, host: httpHost, allowHost })
   )
 }
 

@@ -14,7 +14,7 @@ import type {
   StoredState,
   Told
 } from '../../actors/runtime/index.ts'
-import { stateFromJson, stateToJson } from './actor-state-json.ts'
+import { stateFromJson, stateToJson } from '../../web/actor-state-json.ts'
 import type { Transport } from './transport.ts'
 
 /** Implements the actor service by calling a node's control socket. */

@@ -1,9 +1,9 @@
 import { existsSync, readdirSync } from 'node:fs'
 import { isAbsolute, join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError, UnreachableError } from '../../common/index.ts'
+import { EMBEDDED, SOCKET, socketPath } from '../../web/protocol.ts'
 import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
-import { EMBEDDED, SOCKET, socketPath } from './protocol.ts'
 
 /** A running node of this user on this machine. */
 export interface FoundNode {

@@ -4,9 +4,9 @@ import { join } from 'node:path'
 import type { NodeService } from '../../actors/training/service-types.ts'
 import { hash32 } from '../../common/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
+import { socketPath } from '../../web/protocol.ts'
 import { ControlClient } from './client.ts'
 import { isDead } from './discover.ts'
-import { socketPath } from './protocol.ts'
 import { type ControlServer, serveControl } from './server.ts'
 
 /**

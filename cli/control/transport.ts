@@ -10,7 +10,7 @@ import {
   UnreachableError,
   type WireError
 } from '../../common/index.ts'
-import { API, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from './protocol.ts'
+import { API, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../../web/protocol.ts'
 
 export interface Call {
   method: 'GET' | 'POST'

@@ -7,10 +7,10 @@ import type { JobEvent } from '../../actors/training/service-types.ts'
 import { ControlClient } from '../../cli/control/client.ts'
 import { findNode, requireNode } from '../../cli/control/discover.ts'
 import { serveEmbedded } from '../../cli/control/embedded.ts'
-import { MAX_REQUEST_BYTES, socketPath, tokenPath } from '../../cli/control/protocol.ts'
 import { serveControl } from '../../cli/control/server.ts'
 import { jobSpec } from '../../cli/job-spec.ts'
 import { InvalidParametersError, OverloadedError } from '../../common/index.ts'
+import { MAX_REQUEST_BYTES, socketPath, tokenPath } from '../../web/protocol.ts'
 import { FakeNode, goodFiles, goodRun } from './fake-node.ts'
 
 const spec = jobSpec({ model: 'lenet', data: 'digits' }, '/')

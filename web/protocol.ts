@@ -1,5 +1,5 @@
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError } from '../common/index.ts'
 
 /** Name of the socket in a node's state folder. */
 export const SOCKET = 'control.sock'
@@ -47,3 +47,6 @@ export function socketPath(folder: string): string {
   }
   return path
 }
+
+/** The TCP port of `mesh ui`. */
+export const DEFAULT_HTTP_PORT = 8470

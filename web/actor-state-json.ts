@@ -1,4 +1,4 @@
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError } from '../common/index.ts'
 
 /**
  * Converts actor state to and from JSON without loss, so that the output of `mesh state get` can be given to `mesh state set`. Values

@@ -1,0 +1,85 @@
+import { dirname, resolve } from 'node:path'
+import type { Command } from 'commander'
+import { InvalidParametersError, MAX_SLOTS, NotFoundError } from '../../common/index.ts'
+import type { HttpServer } from '../../web/index.ts'
+import { DEFAULT_HTTP_PORT } from '../../web/protocol.ts'
+import type { Context } from '../context.ts'
+import { findNode } from '../control/discover.ts'
+import { serveEmbedded } from '../control/embedded.ts'
+import { withFailover } from '../control/failover.ts'
+import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
+import { INTERRUPTED, interruptible } from '../interrupt.ts'
+import { flag, nodeCommand, text } from '../options.ts'
+import { integer } from '../parse.ts'
+import { nodeLogger } from '../terminal/logger.ts'
+
+interface UiFlags {
+  node?: string
+  port?: number
+  host?: string
+  allowHost?: string[]
+  embedded?: boolean
+  trainers?: number
+  untilStdinCloses?: boolean
+}
+
+export function uiCommand(context: Context): Command {
+  return nodeCommand('ui', 'serve the dashboard and the HTTP API (docs/http-api.md) for the mesh of a running node, or for run folders')
+    .argument('[run...]', 'run folders to show instead of a mesh, or folders that contain them')
+    .addOption(
+      flag('--port <n>', `the TCP port, or 0 for any (default: ${DEFAULT_HTTP_PORT}, or any if that is taken)`, integer(0, 65_535))
+    )
+    .addOption(flag('--host <address>', 'the address to listen on; the connection is not encrypted (default: 127.0.0.1)', text))
+    .addOption(allowHostOption())
+    .option('--embedded', 'start a private node that ends with this command')
+    .addOption(flag('--trainers <n>', 'the number of devices of the private node (default: all GPUs, or all cores)', integer(1, MAX_SLOTS)))
+    .option('--until-stdin-closes', 'exit when standard input closes, so that the server ends with the program that started it')
+    .action((runs: string[], flags: UiFlags) => ui(context, runs, flags))
+}
+
+async function ui(context: Context, runs: string[], flags: UiFlags): Promise<void> {
+  if ([runs.length > 0, flags.embedded, flags.node !== undefined].filter(Boolean).length > 1)
+    throw new InvalidParametersError('run folders, --embedded and --node each select what to show: give only one of them')
+  if (flags.trainers !== undefined && !flags.embedded) throw new InvalidParametersError('--trainers applies only with --embedded')
+  const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
+  let isServing = false
+  const serve = async (server: HttpServer, ...ends: Promise<void>[]) => {
+    isServing = true
+    announceHttp(context, server)
+    await Promise.race([stopped, ...ends]).finally(() => server.close())
+  }
+  if (flags.untilStdinCloses) process.stdin.once('end', stop).once('error', stop).resume()
+  await interruptible(
+    context,
+    (abort, by) => {
+      if (!isServing) return abort()
+      if (by !== 'SIGTERM') context.exitCode = INTERRUPTED
+      stop()
+    },
+    async signal => {
+      const { serveNode, serveRuns } = await import('../../web/server.ts')
+      const options = httpOptions(context, flags)
+      const folders = runs.map(run => resolve(context.cwd, run))
+      if (folders.length > 0) return await serve(await serveRuns(folders, options))
+      if (!flags.embedded) {
+        const found = await findNode({ base: context.stateBase, node: flags.node, signal })
+        if (found !== undefined) return await serve(await serveNode(await withFailover(context, found), options))
+        const { mesh } = context
+        throw new NotFoundError(`no node runs on this machine; start one with ${mesh} join, or show finished runs with ${mesh} ui runs`)
+      }
+      const node = await context.startEmbedded({ trainers: flags.trainers ?? 'all', logger: nodeLogger(context.output, 'warn'), signal })
+      for (const warning of node.warnings) context.output.warn(warning)
+      // The server does not need this socket, which fails if the home folder is read-only or its path is too long.
+      const control = await serveEmbedded(context.stateBase, node).catch(error => {
+        context.output.warn(`other commands will not find this node: ${error.message}`)
+        return undefined
+      })
+      try {
+        await serve(await serveNode(async () => ({ service: node, folder: control && dirname(control.path) }), options), node.closed)
+      } finally {
+        await control?.close()
+        await node.close()
+      }
+    }
+  ).finally(() => flags.untilStdinCloses && process.stdin.destroy())
+}

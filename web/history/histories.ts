@@ -1,0 +1,105 @@
+import { setTimeout as sleep } from 'node:timers/promises'
+import { isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
+import { type Logger, NotFoundError } from '../../common/index.ts'
+import { JobHistory } from './job-history.ts'
+
+/** Fills a history and keeps it current until `signal` aborts. It calls `loaded` once it has read the events of the past. */
+export type HistoryFeed = (job: string, history: JobHistory, loaded: () => void, signal: AbortSignal) => Promise<void>
+
+/** A history that no request has used for this long is dropped. */
+const IDLE_MS = 5 * 60_000
+/** How long a request waits for a history to load before it gets the part that has been read. */
+const LOAD_WAIT_MS = 2000
+const RETRY_MS = 500
+
+interface Entry {
+  history: JobHistory
+  loading: boolean
+  loaded: Promise<void>
+  idle: NodeJS.Timeout
+  stop: AbortController
+}
+
+/** Holds the histories of the jobs that clients are looking at, so that each job's events are read once and not for every request. */
+export class Histories {
+  readonly #feed: HistoryFeed
+  readonly #logger: Logger | undefined
+  readonly #entries = new Map<string, Entry>()
+
+  constructor(feed: HistoryFeed, logger?: Logger) {
+    this.#feed = feed
+    this.#logger = logger
+  }
+
+  /** @param job - the job's complete id */
+  async get(job: string): Promise<{ history: JobHistory; loading: boolean }> {
+    const entry = this.#entries.get(job) ?? this.#open(job)
+    entry.idle.refresh()
+    if (entry.loading) await Promise.race([entry.loaded, sleep(LOAD_WAIT_MS, undefined, { ref: false })])
+    return entry
+  }
+
+  close(): void {
+    for (const job of this.#entries.keys()) this.#drop(job)
+  }
+
+  #open(job: string): Entry {
+    const { promise: loaded, resolve, reject } = Promise.withResolvers<void>()
+    const idle = setTimeout(() => this.#drop(job), IDLE_MS).unref()
+    const entry: Entry = { history: new JobHistory(), loading: true, loaded, idle, stop: new AbortController() }
+    this.#entries.set(job, entry)
+    const onLoaded = () => {
+      entry.loading = false
+      resolve()
+    }
+    this.#feed(job, entry.history, onLoaded, entry.stop.signal).catch(error => {
+      reject(error)
+      if (entry.stop.signal.aborted) return
+      this.#logger?.warn(`cannot read the events of job ${job}: ${(error as Error).message}`)
+      this.#drop(job)
+    })
+    return entry
+  }
+
+  #drop(job: string): void {
+    const entry = this.#entries.get(job)
+    entry?.stop.abort()
+    clearTimeout(entry?.idle)
+    this.#entries.delete(job)
+  }
+}
+
+/**
+ * Returns a feed that follows jobs on a mesh. If its node dies, it reads the job again from the node that `connect` returns next. The history
+ * is not rebuilt then, because the mesh no longer has the events that the dead node recorded.
+ */
+export function meshFeed(connect: () => Promise<NodeService>): HistoryFeed {
+  return async (job, history, loaded, signal) => {
+    /** How often each event other than metrics has been added. */
+    const added = new Map<string, number>()
+    const read = async (live: boolean) => {
+      const seen = new Map<string, number>()
+      const isRepeat = (event: JobEvent) => {
+        if (event.type === 'metrics') return live && history.includes(event)
+        const key = JSON.stringify({ ...event, time: undefined })
+        const count = (seen.get(key) ?? 0) + 1
+        seen.set(key, count)
+        if (count <= (added.get(key) ?? 0)) return true
+        added.set(key, count)
+        return false
+      }
+      const options = { live, signal, times: true }
+      for await (const event of (await connect()).follow(job, options)) if (!isRepeat(event)) history.add(event)
+    }
+    const hasEnded = () => history.state !== undefined && isFinal(history.state)
+    await read(false)
+    loaded()
+    while (!hasEnded()) {
+      await read(true).catch(error => {
+        // Any other error means that no node answers now. Requests report that themselves.
+        if (error instanceof NotFoundError) throw error
+      })
+      if (!hasEnded()) await sleep(RETRY_MS, undefined, { signal })
+    }
+  }
+}

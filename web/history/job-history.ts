@@ -1,0 +1,211 @@
+import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
+import type {
+  JobLogLine,
+  JobLogs,
+  JobSummary,
+  Link,
+  Metric,
+  Series,
+  SeriesQuery,
+  TestMetric,
+  TimelineEntry,
+  TrainerMetric,
+  TrainerSummary
+} from '../api-types.ts'
+import { type Buckets, MetricTable, type Position } from './metric-table.ts'
+
+const TRAINER_METRICS: TrainerMetric[] = [
+  'loss',
+  'lr',
+  'samplesPerSecond',
+  'staleness',
+  'computeMs',
+  'exchangeMs',
+  'updateMs',
+  'dataWaitMs'
+]
+const TEST_METRICS: TestMetric[] = ['testLoss', 'accuracy']
+export const METRICS: Metric[] = [...TRAINER_METRICS, ...TEST_METRICS]
+
+/** The limit on the timeline and on the log. */
+const MAX_ENTRIES = 2000
+
+type MetricsEvent = Extract<JobEvent, { type: 'metrics' }>
+
+interface Trainer {
+  index: number
+  last: MetricsEvent
+  links?: Record<string, string>
+  /** The sums and counts of its finite values, in the order of TRAINER_METRICS. */
+  sums: Float64Array
+  counts: Float64Array
+}
+
+/** Accumulates a job's events into what the dashboard shows: curves, trainers, a timeline and a log. */
+export class JobHistory {
+  /** The number of damaged lines, which the reader of a run folder counts. */
+  skipped = 0
+  state: JobState | undefined
+  #events = 0
+  readonly #training = new MetricTable<TrainerMetric | 'jobSamplesPerSecond'>()
+  readonly #tests = new MetricTable<TestMetric>()
+  readonly #trainers = new Map<string, Trainer>()
+  /** The trainers of the latest generation. */
+  #members: Set<string> | undefined
+  readonly #departed = new Set<string>()
+  /** The latest throughput of each current trainer, and their sum. */
+  readonly #rates = new Map<string, number>()
+  #rateSum = 0
+  #timeline: TimelineEntry[] = []
+  readonly #log: JobLogLine[] = []
+  #logged = 0
+  #startedAt: number | undefined
+  #reportedAt: number | undefined
+  #position: Position = { step: 0, samples: 0, time: 0 }
+
+  add(event: JobEvent & { time?: number }): void {
+    this.#events++
+    const at = { step: this.#position.step, time: event.time ?? this.#reportedAt }
+    switch (event.type) {
+      case 'metrics':
+        this.#addMetrics(event)
+        break
+      case 'evaluation':
+        this.#tests.addRow({ ...this.#position, step: event.step })
+        this.#tests.set('testLoss', event.loss)
+        this.#tests.set('accuracy', event.accuracy)
+        break
+      case 'generation':
+        this.#note({ ...at, type: 'generation', text: event.reason, generation: event.generation, ...this.#changeMembers(event.members) })
+        break
+      case 'state':
+        this.state = event.state
+        this.#note({ ...at, type: 'state', state: event.state, text: event.message ?? event.state })
+        break
+      case 'paused':
+        this.#note({ ...at, type: 'paused', text: event.message })
+        break
+      case 'resumed':
+        this.#note({ ...at, type: 'resumed', text: 'training has resumed' })
+        break
+      case 'epoch':
+        this.#note({ ...at, type: 'epoch', text: `epoch ${event.epoch + 1} is complete` })
+        break
+      case 'checkpoint':
+        this.#note({ ...at, type: 'checkpoint', step: event.step, text: event.name })
+        break
+      case 'log':
+        this.#logged++
+        if (this.#log.push({ ...at, level: event.level, message: event.message, node: event.node, host: event.host }) > MAX_ENTRIES)
+          this.#log.shift()
+    }
+  }
+
+  /** Returns whether a trainer's metrics up to this event have been added. */
+  includes({ trainer, step, time }: MetricsEvent): boolean {
+    const last = this.#trainers.get(trainer)?.last
+    return last !== undefined && step <= last.step && time <= last.time
+  }
+
+  summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline'> {
+    const trainers = Array.from(this.#trainers, ([trainer, { last, links, sums, counts }]): TrainerSummary => {
+      const { rank, step, time, channels } = last
+      const latest = Object.fromEntries(TRAINER_METRICS.map(name => [name, last[name]]))
+      const mean = Object.fromEntries(TRAINER_METRICS.flatMap((name, i) => (counts[i] > 0 ? [[name, sums[i] / counts[i]]] : [])))
+      return { trainer, peer: peerOf(trainer), rank, step, active: !this.#departed.has(trainer), time, latest, mean, channels, links }
+    })
+    const metrics = [...TRAINER_METRICS.filter(name => this.#training.has(name)), ...TEST_METRICS.filter(name => this.#tests.has(name))]
+    return { events: this.#events, skipped: this.skipped, metrics, trainers, timeline: this.#timeline }
+  }
+
+  series(query: SeriesQuery): Series[] {
+    const byTrainer = query.by === 'trainer'
+    const trainers = [...this.#trainers.keys()]
+    let buckets: Buckets | undefined
+    const seriesOf = (metric: Metric): Series[] => {
+      if (metric === 'testLoss' || metric === 'accuracy')
+        return this.#tests.downsample(metric, this.#tests.buckets(query, false)).map(curve => ({ metric, ...curve }))
+      buckets ??= this.#training.buckets(query, byTrainer)
+      const curves = this.#training.downsample(metric === 'samplesPerSecond' && !byTrainer ? 'jobSamplesPerSecond' : metric, buckets)
+      return curves.map((curve, index) => ({ metric, ...(byTrainer ? { trainer: trainers[index] } : {}), ...curve }))
+    }
+    return (query.metrics ?? METRICS).flatMap(seriesOf).filter(({ x }) => x.length > 0)
+  }
+
+  logs(): JobLogs {
+    return { lines: this.#log, total: this.#logged }
+  }
+
+  /** Returns the channels between the current trainers, grouped by their nodes and their transport. */
+  links(job: string): Link[] {
+    const links = new Map<string, Link>()
+    const counted = new Set<string>()
+    for (const [trainer, { links: channels = {} }] of this.#trainers) {
+      for (const [other, transport] of Object.entries(channels)) {
+        // Both ends report a channel.
+        if (this.#departed.has(trainer) || this.#departed.has(other) || counted.has(`${other} ${trainer}`)) continue
+        counted.add(`${trainer} ${other}`)
+        const [from, to] = [peerOf(trainer), peerOf(other)].sort()
+        const key = `${from} ${to} ${transport}`
+        links.set(key, { job, from, to, transport, channels: (links.get(key)?.channels ?? 0) + 1 })
+      }
+    }
+    return [...links.values()]
+  }
+
+  #addMetrics(event: MetricsEvent): void {
+    let trainer = this.#trainers.get(event.trainer)
+    if (trainer === undefined) {
+      const zeros = () => new Float64Array(TRAINER_METRICS.length)
+      trainer = { index: this.#trainers.size, last: event, sums: zeros(), counts: zeros() }
+      this.#trainers.set(event.trainer, trainer)
+    }
+    trainer.last = event
+    trainer.links = event.links ?? trainer.links
+    this.#startedAt ??= event.time
+    this.#reportedAt = event.time
+    this.#position = { step: event.step, samples: event.samples, time: (event.time - this.#startedAt) / 1000 }
+    this.#training.addRow(this.#position, trainer.index)
+    for (let i = 0; i < TRAINER_METRICS.length; i++) {
+      const value = event[TRAINER_METRICS[i]]
+      this.#training.set(TRAINER_METRICS[i], value)
+      if (!Number.isFinite(value)) continue
+      trainer.sums[i] += value as number
+      trainer.counts[i]++
+    }
+    this.#training.set('jobSamplesPerSecond', this.#throughput(event))
+  }
+
+  /** Returns the job's throughput after a report. A member that has not reported yet is assumed to be as fast as the others. */
+  #throughput({ trainer, samplesPerSecond }: MetricsEvent): number | undefined {
+    if (this.#departed.has(trainer) || !Number.isFinite(samplesPerSecond)) return undefined
+    this.#rateSum += samplesPerSecond - (this.#rates.get(trainer) ?? 0)
+    this.#rates.set(trainer, samplesPerSecond)
+    return this.#rateSum * Math.max(1, (this.#members?.size ?? 0) / this.#rates.size)
+  }
+
+  #changeMembers(list: string[]): Pick<TimelineEntry, 'trainers' | 'joined' | 'left'> {
+    const before = this.#members ?? new Set()
+    const members = new Set(list)
+    const left = [...before].filter(trainer => !members.has(trainer))
+    for (const trainer of members) this.#departed.delete(trainer)
+    for (const trainer of left) {
+      this.#departed.add(trainer)
+      this.#rateSum -= this.#rates.get(trainer) ?? 0
+      this.#rates.delete(trainer)
+    }
+    this.#members = members
+    return { trainers: members.size, joined: list.filter(trainer => !before.has(trainer)), left }
+  }
+
+  #note(entry: TimelineEntry): void {
+    if (this.#timeline.push(entry) <= MAX_ENTRIES) return
+    const routine = this.#timeline.findIndex(({ type }) => type === 'epoch' || type === 'checkpoint')
+    this.#timeline.splice(Math.max(routine, 0), 1)
+  }
+}
+
+/** A trainer's id begins with the peer id of its node. */
+function peerOf(trainer: string): string {
+  return trainer.split('/', 1)[0]
+}

@@ -1,0 +1,179 @@
+// What the control socket and the TCP server have in common: the context of a request, bodies, streams, errors and shutdown.
+import { createHash, timingSafeEqual } from 'node:crypto'
+import { createServer, type Server, type ServerOptions } from 'node:http'
+import { pipeline } from 'node:stream/promises'
+import { getRequestListener, type HttpBindings } from '@hono/node-server'
+import { RESPONSE_ALREADY_SENT } from '@hono/node-server/utils/response'
+import { type Context, Hono } from 'hono'
+import type { ContentfulStatusCode } from 'hono/utils/http-status'
+import type { NodeService } from '../actors/training/service-types.ts'
+import {
+  ActorError,
+  GradmeshError,
+  InvalidParametersError,
+  NotFoundError,
+  TooLargeError,
+  toWireError,
+  UnreachableError
+} from '../common/index.ts'
+import { MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
+
+export interface Env {
+  Bindings: HttpBindings
+  Variables: {
+    /** Aborts when the client disconnects or the server closes. */
+    signal: AbortSignal
+    /** The node that answers this request. A server of run folders has none. */
+    node: NodeService
+  }
+}
+
+export type RequestContext = Context<Env>
+
+/** Open connections are closed by force this long after their streams were aborted. */
+const CLOSE_TIMEOUT_MS = 1000
+
+/**
+ * Creates an app whose requests have a `signal` and whose errors are sent as JSON.
+ *
+ * @param closing - aborts when the server closes
+ */
+export function createApp(closing: AbortSignal, statusOf: (error: unknown) => ContentfulStatusCode): Hono<Env> {
+  const app = new Hono<Env>()
+  app.use(async (c, next) => {
+    const gone = new AbortController()
+    c.env.outgoing.once('close', () => gone.abort())
+    c.set('signal', AbortSignal.any([gone.signal, closing]))
+    await next()
+  })
+  app.onError((thrown, c) => {
+    const { outgoing } = c.env
+    if (outgoing.headersSent || outgoing.destroyed) {
+      outgoing.destroy()
+      return RESPONSE_ALREADY_SENT
+    }
+    const error = closing.aborted ? closingError() : thrown
+    const wire = toWireError(error)
+    // The errors of an actor's own code are the user's text and are not changed.
+    if (error instanceof GradmeshError && !(error instanceof ActorError))
+      wire.message = c.var.node?.withHostNames?.(wire.message) ?? wire.message
+    return c.json({ error: wire }, statusOf(error))
+  })
+  return app
+}
+
+/** Returns the status code of an error on the control socket. */
+export function errorStatus(error: unknown): ContentfulStatusCode {
+  if (!(error instanceof GradmeshError)) return 500
+  return error instanceof NotFoundError ? 404 : error.overloaded ? 503 : error.exitCode === 2 ? 400 : 500
+}
+
+/** Creates a server for an app. It does not listen yet. */
+export function createHttpServer(app: Hono<Env>, options: ServerOptions): Server {
+  // By default the adapter replaces the global Request and Response, which a library must not do to its host program.
+  const listener = getRequestListener(app.fetch, { overrideGlobalObjects: false, hostname: 'node' })
+  const server = createServer({ maxHeaderSize: 16 * 1024, ...options }, listener)
+  server.maxConnections = MAX_CONNECTIONS
+  // A failed accept affects only that client, which reports its own error, and must not crash the process.
+  server.once('listening', () => server.on('error', () => {}))
+  return server
+}
+
+/** Closes a server whose streams have been aborted. */
+export async function closeServer(server: Server): Promise<void> {
+  const closed = new Promise<void>(resolve => server.close(() => resolve()))
+  server.closeIdleConnections()
+  const cut = setTimeout(() => server.closeAllConnections(), CLOSE_TIMEOUT_MS)
+  await closed
+  clearTimeout(cut)
+}
+
+/** Compares two secrets in constant time. */
+export function isSecret(given: string | undefined, secret: string): boolean {
+  const hash = (text: string) => createHash('sha256').update(text).digest()
+  return timingSafeEqual(hash(given ?? ''), hash(secret))
+}
+
+/** Reads the request body as a JSON object. @throws TooLargeError, InvalidParametersError */
+export async function jsonBody<T extends object = Record<string, unknown>>(c: RequestContext, limit = MAX_REQUEST_BYTES): Promise<T> {
+  const content = await rawBody(c, limit)
+  try {
+    const value = JSON.parse(content.toString('utf8'))
+    if (typeof value === 'object' && value !== null) return value
+  } catch {
+    // Invalid JSON gets the same error as any other value that is not an object.
+  }
+  throw new InvalidParametersError('the request body is not a JSON object')
+}
+
+/** @throws TooLargeError */
+export async function rawBody(c: RequestContext, limit: number): Promise<Buffer> {
+  const chunks: Buffer[] = []
+  for await (const chunk of bodyChunks(c, limit)) chunks.push(chunk)
+  return Buffer.concat(chunks)
+}
+
+/** Yields the request body. @throws TooLargeError */
+export async function* bodyChunks({ env: { incoming } }: RequestContext, limit: number): AsyncGenerator<Buffer> {
+  const check = (bytes: number) => {
+    if (bytes > limit) throw new TooLargeError(`the request body exceeds the limit of ${limit} bytes`)
+  }
+  check(Number(incoming.headers['content-length'] ?? 0))
+  let size = 0
+  // The connection stays open after an error, so that the client receives the message.
+  for await (const chunk of incoming.iterator({ destroyOnReturn: false })) {
+    size += chunk.length
+    check(size)
+    yield chunk
+  }
+}
+
+/** Sends the result of an operation as JSON, or `{}` if it has none. */
+export async function sendResult(c: RequestContext, result: unknown): Promise<Response> {
+  return c.body(JSON.stringify((await result) ?? {}), 200, { 'content-type': 'application/json' })
+}
+
+/** Streams items as JSON lines. If `items` throws, the error is sent as the last line. */
+export async function sendLines(c: RequestContext, items: AsyncIterable<unknown>): Promise<Response> {
+  const lines = async function* (): AsyncGenerator<string> {
+    try {
+      for await (const item of items) yield `${JSON.stringify(item)}\n`
+    } catch (error) {
+      yield `${JSON.stringify({ type: 'error', error: toWireError(c.var.signal.aborted ? closingError() : error) })}\n`
+    }
+  }
+  c.env.outgoing.writeHead(200, { 'content-type': 'application/x-ndjson' }).flushHeaders()
+  await pipeline(lines(), c.env.outgoing)
+  return RESPONSE_ALREADY_SENT
+}
+
+/** Streams a user's file with headers that make a browser save it and never display it. */
+export async function sendDownload(c: RequestContext, name: string, chunks: AsyncIterable<Uint8Array>): Promise<Response> {
+  const content = await started(chunks)
+  c.env.outgoing.writeHead(200, {
+    'content-type': 'application/octet-stream',
+    'content-disposition': `attachment; filename="${name.replace(/^.*\//, '').replace(/[^\w.-]/g, '_')}"`,
+    'content-security-policy': "default-src 'none'; sandbox"
+  })
+  // A failure after the first chunk destroys the connection: the reader sees a stream cut short, never a short file.
+  await pipeline(content, c.env.outgoing)
+  return RESPONSE_ALREADY_SENT
+}
+
+/** Waits for the first item and returns all items, so that an early failure can still get an error status. */
+export async function started<T>(items: AsyncIterable<T>): Promise<AsyncIterable<T>> {
+  const iterator = items[Symbol.asyncIterator]()
+  const first = await iterator.next()
+  return (async function* () {
+    try {
+      for (let next = first; !next.done; next = await iterator.next()) yield next.value
+    } finally {
+      await iterator.return?.()
+    }
+  })()
+}
+
+/** Returns the error for a call that was aborted because the node is shutting down. */
+export function closingError(): UnreachableError {
+  return new UnreachableError('the node is closing; its jobs continue on the other nodes, or when it restarts')
+}

@@ -1,0 +1,57 @@
+import { Hono } from 'hono'
+import type { Policy } from '../../actors/runtime/index.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { stateFromJson, stateToJson } from '../actor-state-json.ts'
+import { type Env, jsonBody, rawBody, sendLines, sendResult } from '../http.ts'
+import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES } from '../protocol.ts'
+
+/** Returns the routes for actors, deployments and the policy. */
+export function actorRoutes(): Hono<Env> {
+  const app = new Hono<Env>()
+  app.get('/deployments', c => sendResult(c, c.var.node.actors.deployments({ signal: c.var.signal })))
+  app.post('/deployments', async c => {
+    const { name, now, api } = c.req.query()
+    const options = { name, now: now === 'true', api: api === undefined ? undefined : Number(api), signal: c.var.signal }
+    return sendResult(c, c.var.node.actors.deploy(await rawBody(c, MAX_BUNDLE_BYTES), options))
+  })
+  app.post('/deployments/:name/rollback', async c => {
+    const { to, now } = await jsonBody<{ to?: string; now?: boolean }>(c)
+    return sendResult(c, c.var.node.actors.rollBack(c.req.param('name'), { to, now: now === true, signal: c.var.signal }))
+  })
+  app.post('/deployments/:name/undeploy', c => sendResult(c, c.var.node.actors.undeploy(c.req.param('name'), { signal: c.var.signal })))
+  app.get('/actors', c => sendResult(c, c.var.node.actors.actors({ signal: c.var.signal })))
+  app.post('/actors/:address/erase', c => sendResult(c, c.var.node.actors.erase(c.req.param('address'), { signal: c.var.signal })))
+  app.post('/actors/:address/kill', c => sendResult(c, c.var.node.actors.kill(c.req.param('address'), { signal: c.var.signal })))
+  app.get('/actors/:address/state', async c => {
+    const stored = await c.var.node.actors.getState(c.req.param('address'), { signal: c.var.signal })
+    return sendResult(c, { ...stored, state: stateToJson(stored.state) })
+  })
+  app.post('/actors/:address/state', async c => {
+    // Whatever the GET route can return must fit.
+    const { state, version } = await jsonBody<{ state?: unknown; version?: number }>(c, MAX_RESPONSE_BYTES)
+    if (state === undefined) throw new InvalidParametersError('the request must have the new state under the key "state"')
+    return sendResult(c, c.var.node.actors.setState(c.req.param('address'), stateFromJson(state), { version, signal: c.var.signal }))
+  })
+  app.post('/actors/:address/call', async c => {
+    const { method, argument, deadline } = await jsonBody<{ method?: unknown; argument?: unknown; deadline?: number }>(c, MAX_CALL_BYTES)
+    if (typeof method !== 'string') throw new InvalidParametersError('the request must have the name of a method under the key "method"')
+    const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, signal: c.var.signal })
+    return sendResult(c, { value: printable(value ?? null) })
+  })
+  app.get('/actors/:address/log', c =>
+    sendLines(c, c.var.node.actors.logs(c.req.param('address'), { live: c.req.query('live') === 'true', signal: c.var.signal }))
+  )
+  app.get('/processes', c => sendResult(c, c.var.node.actors.processes({ signal: c.var.signal })))
+  app.get('/policy', c => sendResult(c, c.var.node.actors.policy(undefined, { signal: c.var.signal })))
+  app.post('/policy', async c => sendResult(c, c.var.node.actors.policy(await jsonBody<Partial<Policy>>(c), { signal: c.var.signal })))
+  return app
+}
+
+/** Makes a value serializable as JSON: bytes become `{ base64 }`, and bigints become strings. */
+function printable(value: unknown): unknown {
+  if (value instanceof Uint8Array) return { base64: Buffer.from(value).toString('base64') }
+  if (typeof value === 'bigint') return String(value)
+  if (Array.isArray(value)) return value.map(printable)
+  if (typeof value !== 'object' || value === null) return value
+  return Object.fromEntries(Object.entries(value).map(([key, item]) => [key, printable(item)]))
+}

@@ -1,0 +1,64 @@
+import { randomBytes } from 'node:crypto'
+import { createReadStream, createWriteStream, lstatSync } from 'node:fs'
+import { mkdir, rename, rm } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { pipeline } from 'node:stream/promises'
+import { Hono } from 'hono'
+import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import type { TemporaryFolder, Upload } from '../api-types.ts'
+import { bodyChunks, type Env, sendDownload } from '../http.ts'
+
+const MAX_UPLOAD_BYTES = 16 * 2 ** 30
+
+/** Returns the routes for the temporary folders that hold uploads and results. @param root - returns the folder to create them in */
+export function folderRoutes(root: () => Promise<string>): Hono<Env> {
+  const folders = new Map<string, string>()
+  const folderOf = (id: string): string => {
+    const folder = folders.get(id)
+    if (folder === undefined) throw new NotFoundError(`there is no folder '${id.slice(0, 100)}'; create one with POST /v1/folders`)
+    return folder
+  }
+  const pathOf = ({ id, name }: { id: string; name: string }): string => {
+    if (name.length > 200 || !name.split('/').every(part => /^\w[\w.-]*$/.test(part)))
+      throw new InvalidParametersError(
+        `'${name.slice(0, 200)}' is not a valid file name; use letters, digits, dots, dashes and underscores`
+      )
+    return join(folderOf(id), name)
+  }
+  const app = new Hono<Env>()
+  app.post('/folders', async c => {
+    const id = randomBytes(8).toString('hex')
+    const path = join(await root(), id)
+    await mkdir(path)
+    folders.set(id, path)
+    return c.json({ id, path } satisfies TemporaryFolder)
+  })
+  app.delete('/folders/:id', async c => {
+    const id = c.req.param('id')
+    await rm(folderOf(id), { recursive: true, force: true })
+    folders.delete(id)
+    return c.json({})
+  })
+  app.put('/folders/:id/:name', async c => {
+    const path = pathOf(c.req.param())
+    const partial = join(await root(), `${randomBytes(8).toString('hex')}.tmp`)
+    const file = createWriteStream(partial)
+    try {
+      await pipeline(bodyChunks(c, MAX_UPLOAD_BYTES), file)
+      await mkdir(dirname(path), { recursive: true })
+      await rename(partial, path)
+    } finally {
+      // The file may still be being opened, and would then appear after its removal.
+      if (!file.closed) await new Promise<void>(resolve => file.once('close', resolve))
+      await rm(partial, { force: true })
+    }
+    return c.json({ path, bytes: file.bytesWritten } satisfies Upload)
+  })
+  app.get('/folders/:id/:name', c => {
+    const { id, name } = c.req.param()
+    const path = pathOf({ id, name })
+    if (!lstatSync(path, { throwIfNoEntry: false })?.isFile()) throw new NotFoundError(`folder ${id} has no file '${name}'`)
+    return sendDownload(c, name, createReadStream(path))
+  })
+  return app
+}

@@ -1,0 +1,73 @@
+import { json } from 'node:stream/consumers'
+import { Hono } from 'hono'
+import { InvalidParametersError } from '../../common/index.ts'
+import type { JobSummary, Metric, SeriesQuery, SeriesResponse, TestReport } from '../api-types.ts'
+import type { Histories } from '../history/histories.ts'
+import { type JobHistory, METRICS } from '../history/job-history.ts'
+import { type Env, type RequestContext, sendResult } from '../http.ts'
+import type { JobReader } from './node.ts'
+
+const MAX_POINTS = 10_000
+/** The file in which a test job stores its result. */
+const TEST_REPORT = 'test.json'
+
+/** Returns the routes that summarize a job's events. */
+export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histories: Histories): Hono<Env> {
+  const reports = new WeakMap<JobHistory, TestReport>()
+  const open = async (c: RequestContext, name: string) => {
+    const status = await readerOf(c).job(name, { signal: c.var.signal })
+    return { status, ...(await histories.get(status.job)) }
+  }
+  const app = new Hono<Env>()
+  app.get('/jobs/:job/summary', async c => {
+    const { status, history, loading } = await open(c, c.req.param('job'))
+    const { job } = status
+    const mayHaveReport = status.state === 'done' && (c.var.node === undefined || status.kind !== undefined)
+    if (mayHaveReport && !reports.has(history)) {
+      const report = await readReport(readerOf(c), job, c.var.signal)
+      if (report !== undefined) reports.set(history, report)
+    }
+    return sendResult(c, { job, loading, ...history.summary(), test: reports.get(history) } satisfies JobSummary)
+  })
+  app.get('/jobs/:job/series', async c => {
+    const query = parseSeriesQuery(c.req.query())
+    const { history } = await open(c, c.req.param('job'))
+    return sendResult(c, { series: history.series(query) } satisfies SeriesResponse)
+  })
+  app.get('/jobs/:job/logs', async c => sendResult(c, (await open(c, c.req.param('job'))).history.logs()))
+  app.get('/links', async c => {
+    const running = (await readerOf(c).jobs({ signal: c.var.signal })).filter(({ state }) => state === 'running')
+    const links = await Promise.all(running.map(async ({ job }) => (await histories.get(job)).history.links(job)))
+    return sendResult(c, links.flat())
+  })
+  return app
+}
+
+async function readReport(reader: JobReader, job: string, signal: AbortSignal): Promise<TestReport | undefined> {
+  if (!(await reader.files(job, { signal })).some(({ name }) => name === TEST_REPORT)) return undefined
+  return (await json(reader.file(job, TEST_REPORT, { signal }))) as TestReport
+}
+
+/** @throws InvalidParametersError */
+function parseSeriesQuery(query: Record<string, string | undefined>): SeriesQuery {
+  const invalid = (name: string, value: string, expected: string) =>
+    new InvalidParametersError(`the parameter "${name}" must be ${expected}, not '${value.slice(0, 100)}'`)
+  const oneOf = <T extends string>(name: string, value: string, choices: readonly T[]): T => {
+    if (!choices.includes(value as T)) throw invalid(name, value, `one of ${choices.join(', ')}`)
+    return value as T
+  }
+  const number = (name: string, expected: string, isValid: (value: number) => boolean) => {
+    const text = query[name]
+    if (text !== undefined && (text === '' || !isValid(Number(text)))) throw invalid(name, text, expected)
+    return text === undefined ? undefined : Number(text)
+  }
+  return {
+    metrics:
+      query.metrics === undefined ? undefined : [...new Set(query.metrics.split(','))].map(m => oneOf<Metric>('metrics', m, METRICS)),
+    x: oneOf('x', query.x ?? 'step', ['step', 'samples', 'time']),
+    by: oneOf('by', query.by ?? 'job', ['job', 'trainer']),
+    points: number('points', `a whole number from 1 to ${MAX_POINTS}`, n => Number.isInteger(n) && n >= 1 && n <= MAX_POINTS),
+    from: number('from', 'a number', Number.isFinite),
+    to: number('to', 'a number', Number.isFinite)
+  }
+}

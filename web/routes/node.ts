@@ -1,0 +1,65 @@
+import { Hono } from 'hono'
+import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { closingError, type Env, jsonBody, type RequestContext, sendDownload, sendLines, sendResult } from '../http.ts'
+import { actorRoutes } from './actors.ts'
+
+/** The operations that read jobs. Both a node and a set of run folders have them. */
+export type JobReader = Pick<NodeService, 'jobs' | 'job' | 'follow' | 'files' | 'file'>
+
+/** Returns the routes that read jobs. */
+export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env> {
+  return new Hono<Env>()
+    .get('/jobs', c => sendResult(c, readerOf(c).jobs({ signal: c.var.signal })))
+    .get('/jobs/:job', c => sendResult(c, readerOf(c).job(c.req.param('job'), { signal: c.var.signal })))
+    .get('/jobs/:job/events', c => sendEvents(c, readerOf(c), c.req.param('job')))
+    .get('/jobs/:job/files', c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
+    .get('/jobs/:job/files/:name', c => {
+      const { job, name } = c.req.param()
+      return sendDownload(c, name, readerOf(c).file(job, name, { signal: c.var.signal }))
+    })
+}
+
+/** Returns the routes for all operations of a node. */
+export function nodeRoutes(): Hono<Env> {
+  const recoverOptions = async (c: RequestContext) => ({ force: (await jsonBody(c)).force === true, signal: c.var.signal })
+  const app = new Hono<Env>()
+  app.route(
+    '/',
+    jobRoutes(c => c.var.node)
+  )
+  app.route('/', actorRoutes())
+  app.get('/ping', c => c.json({ pid: process.pid }))
+  app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
+  app.post('/jobs', async c => sendResult(c, c.var.node.submit(await jsonBody<JobSpec>(c), { signal: c.var.signal })))
+  app.post('/jobs/:job/stop', c => sendResult(c, c.var.node.stop(c.req.param('job'), { signal: c.var.signal })))
+  app.post('/jobs/:job/recover', async c => sendResult(c, c.var.node.recoverJob(c.req.param('job'), await recoverOptions(c))))
+  app.post('/actors/:address/recover', async c => sendResult(c, c.var.node.recover(c.req.param('address'), await recoverOptions(c))))
+  app.post('/invite', async c => {
+    const { ttl } = await jsonBody(c)
+    if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
+    return c.json({ invite: await c.var.node.invite({ ttl, signal: c.var.signal }) })
+  })
+  app.post('/members/:member/revoke', async c => c.json({ peer: await c.var.node.revoke(c.req.param('member'), { signal: c.var.signal }) }))
+  // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
+  app.post('/leave', c => sendResult(c, c.var.node.leave()))
+  return app
+}
+
+/** Streams a job's events until the job ends. */
+function sendEvents(c: RequestContext, reader: JobReader, job: string): Promise<Response> {
+  const { signal } = c.var
+  const from = Number(c.req.query('from') ?? 0)
+  if (!Number.isSafeInteger(from) || from < 0) throw new InvalidParametersError('the parameter "from" must be an event index of 0 or more')
+  const options = { from, live: c.req.query('live') !== 'false', signal, ...(c.req.query('times') === 'true' ? { times: true } : {}) }
+  const events = async function* (): AsyncGenerator<JobEvent> {
+    for await (const event of reader.follow(job, options)) {
+      yield event
+      // A run folder that was resumed has further events after a final state, and its reader ends by itself.
+      if (reader === c.var.node && event.type === 'state' && isFinal(event.state)) return
+    }
+    // The client must not mistake the shutdown of this node for the end of the job.
+    if (signal.aborted) throw closingError()
+  }
+  return sendLines(c, events())
+}

@@ -1,0 +1,231 @@
+import { createReadStream, existsSync } from 'node:fs'
+import { readdir, readFile, stat } from 'node:fs/promises'
+import { basename, join, relative, resolve, sep } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { type CallOptions, isFinal, type JobEvent, type JobFile, type JobSpec, type JobStatus } from '../actors/training/service-types.ts'
+import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
+import type { HistoryFeed } from './history/histories.ts'
+import type { JobReader } from './routes/node.ts'
+
+const CONFIG = 'config.json'
+const METRICS = 'metrics.jsonl'
+/** A run's status is read from the end of its metrics, so that listing many long runs is fast. */
+const TAIL_BYTES = 256 * 1024
+/** A run without a final state counts as running if its metrics have grown within this time. */
+const RECENT_MS = 120_000
+const POLL_MS = 1000
+const NEWLINE = 10
+
+/** The fields that an event of each type needs to be usable. A line without them is damaged. */
+const REQUIRED_FIELDS: Record<string, Record<string, 'string' | 'number'> | undefined> = {
+  metrics: { trainer: 'string', step: 'number', samples: 'number', time: 'number' },
+  evaluation: { step: 'number' },
+  generation: { generation: 'number', reason: 'string' },
+  state: { state: 'string' },
+  paused: { message: 'string' },
+  epoch: { epoch: 'number' },
+  checkpoint: { step: 'number', name: 'string' }
+}
+
+/** How far a metrics file has been read. */
+interface Cursor {
+  offset: number
+  skipped: number
+}
+
+/** Presents run folders as jobs. A job's id is the name of its folder. Runs that are still being written are followed. */
+export class RunFolders implements JobReader {
+  readonly #roots: string[]
+  readonly #logger: Logger | undefined
+  /** The path of each run by its id. Ids are never reassigned. */
+  readonly #paths = new Map<string, string>()
+  readonly #statuses = new Map<string, { version: string; status: JobStatus }>()
+  readonly #warned = new Set<string>()
+
+  private constructor(roots: string[], logger?: Logger) {
+    this.#roots = roots
+    this.#logger = logger
+  }
+
+  /**
+   * @param paths - run folders, or folders that contain run folders
+   * @throws InvalidParametersError if a path is neither
+   */
+  static async open(paths: string[], logger?: Logger): Promise<RunFolders> {
+    const roots = paths.map(path => resolve(path))
+    for (const root of roots) {
+      if (!existsSync(root)) throw new InvalidParametersError(`there is no folder ${root}; give the --out folder of a run`)
+      const runs = await runsIn(root)
+      if (runs.length === 0) throw new InvalidParametersError(`${root} is not a run folder and contains none: it has no ${CONFIG}`)
+      if (runs[0] === root) await readConfig(root)
+    }
+    return new RunFolders(roots, logger)
+  }
+
+  async jobs(): Promise<JobStatus[]> {
+    const statuses: JobStatus[] = []
+    for (const id of await this.#scan()) {
+      try {
+        statuses.push(await this.job(id))
+      } catch (error) {
+        if (!this.#warned.has(id)) this.#logger?.warn(`run ${id} is left out: ${(error as Error).message}`)
+        this.#warned.add(id)
+      }
+    }
+    return statuses.sort((a, b) => a.submitted - b.submitted)
+  }
+
+  async job(id: string): Promise<JobStatus> {
+    const path = await this.#pathOf(id)
+    const { size, mtimeMs } = await stat(join(path, existsSync(join(path, METRICS)) ? METRICS : CONFIG))
+    const version = `${size} ${mtimeMs}`
+    let known = this.#statuses.get(id)
+    if (known?.version !== version) {
+      known = { version, status: await readStatus(id, path, size, mtimeMs) }
+      this.#statuses.set(id, known)
+    }
+    const { status } = known
+    if (isFinal(status.state) || Date.now() - mtimeMs < RECENT_MS) return status
+    return { ...status, state: 'stopped', message: 'the run folder does not record how the job ended', samplesPerSecond: undefined }
+  }
+
+  /** Yields the events that the folder has now. */
+  async *follow(id: string, { from = 0, signal }: CallOptions & { from?: number } = {}): AsyncGenerator<JobEvent> {
+    let index = 0
+    for await (const events of readEvents(await this.#pathOf(id), { offset: 0, skipped: 0 }, signal)) {
+      for (const event of events) if (index++ >= from) yield event
+    }
+  }
+
+  /** Lists the regular files. Links are left out, because they could lead out of the folder. */
+  async files(id: string): Promise<JobFile[]> {
+    const path = await this.#pathOf(id)
+    const files: JobFile[] = []
+    const visit = async (folder: string): Promise<void> => {
+      for (const entry of await readdir(folder, { withFileTypes: true })) {
+        const file = join(folder, entry.name)
+        if (entry.isDirectory()) await visit(file)
+        else if (entry.isFile() && !entry.name.endsWith('.tmp'))
+          files.push({ name: relative(path, file).replaceAll(sep, '/'), bytes: (await stat(file)).size, cid: '' })
+      }
+    }
+    await visit(path)
+    return files.sort((a, b) => (a.name < b.name ? -1 : 1))
+  }
+
+  async *file(id: string, name: string, { signal }: CallOptions = {}): AsyncGenerator<Uint8Array> {
+    if (!(await this.files(id)).some(file => file.name === name)) throw new NotFoundError(`run ${id} has no file '${name.slice(0, 200)}'`)
+    yield* createReadStream(join(await this.#pathOf(id), name), { signal })
+  }
+
+  readonly feed: HistoryFeed = async (id, history, loaded, signal) => {
+    const path = await this.#pathOf(id)
+    const cursor = { offset: 0, skipped: 0 }
+    for (;;) {
+      for await (const events of readEvents(path, cursor, signal)) for (const event of events) history.add(event)
+      if (cursor.skipped > history.skipped) this.#logger?.warn(`damaged lines skipped in ${join(path, METRICS)}: ${cursor.skipped}`)
+      history.skipped = cursor.skipped
+      loaded()
+      await sleep(POLL_MS, undefined, { signal })
+    }
+  }
+
+  async #pathOf(id: string): Promise<string> {
+    if (!this.#paths.has(id)) await this.#scan()
+    const path = this.#paths.get(id)
+    if (path === undefined || !existsSync(join(path, CONFIG))) throw new NotFoundError(`there is no run '${id.slice(0, 200)}'`)
+    return path
+  }
+
+  /** Returns the ids of the runs that exist now. Folders with equal names get a number. */
+  async #scan(): Promise<string[]> {
+    const paths = new Set((await Promise.all(this.#roots.map(runsIn))).flat())
+    const ids = new Map(Array.from(this.#paths, ([id, path]) => [path, id]))
+    return Array.from(paths, path => {
+      let id = ids.get(path) ?? basename(path)
+      for (let n = 2; (this.#paths.get(id) ?? path) !== path; n++) id = `${basename(path)}-${n}`
+      this.#paths.set(id, path)
+      return id
+    })
+  }
+}
+
+async function runsIn(root: string): Promise<string[]> {
+  if (existsSync(join(root, CONFIG))) return [root]
+  // A path that is not a readable folder contains no runs.
+  const names = await readdir(root).catch(() => [])
+  return names.map(name => join(root, name)).filter(path => existsSync(join(path, CONFIG)))
+}
+
+async function readConfig(path: string): Promise<{ spec: JobSpec; started?: string; fetched?: string }> {
+  try {
+    const config = JSON.parse(await readFile(join(path, CONFIG), 'utf8'))
+    if (typeof config?.spec?.model !== 'string') throw new Error('it describes no job')
+    return config
+  } catch (error) {
+    throw new InvalidParametersError(`${join(path, CONFIG)} is not the configuration of a run (${(error as Error).message})`)
+  }
+}
+
+async function readStatus(job: string, path: string, size: number, modified: number): Promise<JobStatus> {
+  const { spec, started, fetched } = await readConfig(path)
+  const submitted = Date.parse(started ?? fetched ?? '') || modified
+  const zeros = { generation: 0, step: 0, epoch: 0, samples: 0, epochSize: 0, deviceSeconds: 0, preempted: 0 }
+  const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros }
+  let testLoss: number | undefined
+  let reportedAt = modified
+  for await (const events of readEvents(path, { offset: Math.max(0, size - TAIL_BYTES), skipped: 0 })) {
+    for (const event of events) {
+      if (event.type === 'metrics') {
+        Object.assign(status, { step: event.step, epoch: event.epoch, samples: event.samples, loss: event.loss })
+        reportedAt = event.time
+      } else if (event.type === 'evaluation') {
+        status.accuracy = event.accuracy
+        testLoss = event.loss
+      } else if (event.type === 'state') Object.assign(status, { state: event.state, message: event.message })
+      else if (event.type === 'generation') status.generation = event.generation
+      else if (event.type === 'epoch') status.epochSize = event.committed
+    }
+  }
+  if (status.state === 'done') status.loss = testLoss ?? status.loss
+  // A folder that was fetched later has only the time of the download.
+  return isFinal(status.state) ? { ...status, submitted: Math.min(submitted, reportedAt), finished: reportedAt } : status
+}
+
+/** Yields batches of the events after the cursor, and advances it. Damaged lines are counted in the cursor. */
+async function* readEvents(path: string, cursor: Cursor, signal?: AbortSignal): AsyncGenerator<JobEvent[]> {
+  const file = join(path, METRICS)
+  if (!existsSync(file)) return
+  const parse = (lines: Buffer): JobEvent[] => {
+    cursor.offset += lines.length
+    const events: JobEvent[] = []
+    for (const line of lines.toString('utf8').split('\n')) {
+      const event = line.trim() === '' ? null : parseEvent(line)
+      if (event === undefined) cursor.skipped++
+      else if (event !== null) events.push(event)
+    }
+    return events
+  }
+  let rest = Buffer.alloc(0)
+  for await (const chunk of createReadStream(file, { start: cursor.offset, highWaterMark: 2 ** 20, signal })) {
+    const bytes = Buffer.concat([rest, chunk])
+    const end = bytes.lastIndexOf(NEWLINE) + 1
+    rest = bytes.subarray(end)
+    yield parse(bytes.subarray(0, end))
+  }
+  // An incomplete last line may be in the middle of being written, so it is damaged only once the file has stopped growing.
+  if (rest.length > 0 && (parseEvent(rest.toString('utf8')) || Date.now() - (await stat(file)).mtimeMs > POLL_MS)) yield parse(rest)
+}
+
+function parseEvent(line: string): JobEvent | undefined {
+  try {
+    const event = JSON.parse(line)
+    const fields = REQUIRED_FIELDS[event.type]
+    for (const name in fields) if (typeof event[name] !== fields[name]) return undefined
+    if (event.type === 'generation' && !Array.isArray(event.members)) return undefined
+    return typeof event.type === 'string' ? event : undefined
+  } catch {
+    // The caller counts the line as damaged.
+    return undefined
+  }
+}

@@ -1,0 +1,178 @@
+import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import { mkdtemp, rm } from 'node:fs/promises'
+import type { Server } from 'node:http'
+import { type AddressInfo, isIPv6 } from 'node:net'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import type { Hono } from 'hono'
+import type { ContentfulStatusCode } from 'hono/utils/http-status'
+import { version } from '../actors/jobs/version.ts'
+import type { NodeService } from '../actors/training/service-types.ts'
+import { InUseError, InvalidParametersError, type Logger, NotFoundError, TooLargeError, UnreachableError } from '../common/index.ts'
+import { checkHostAndOrigin, isLoopback, requireToken } from './access.ts'
+import type { ServerInfo } from './api-types.ts'
+import { assetRoutes } from './assets.ts'
+import { type ControlServer, serveControl } from './control-socket.ts'
+import { Histories, meshFeed } from './history/histories.ts'
+import { closeServer, createApp, createHttpServer, type Env, errorStatus } from './http.ts'
+import { API, DEFAULT_HTTP_PORT } from './protocol.ts'
+import { commandRoutes } from './routes/commands.ts'
+import { folderRoutes } from './routes/folders.ts'
+import { historyRoutes } from './routes/history.ts'
+import { jobRoutes, nodeRoutes } from './routes/node.ts'
+import { RunFolders } from './run-folders.ts'
+
+/** The options of {@link serveHttp}. */
+export interface HttpOptions {
+  /** The TCP port. 0 selects a free one. @default 8470, or a free port if that is taken */
+  port?: number
+  /** The address to listen on. The connection is not encrypted, so prefer an SSH tunnel to a public address. @default 127.0.0.1 */
+  host?: string
+  /** Further host names that requests may use, such as that of a reverse proxy. */
+  allowedHosts?: string[]
+  /** The token that clients must send, with at least 16 characters. @default GRADMESH_HTTP_TOKEN, or else a random one */
+  token?: string
+  logger?: Logger
+}
+
+/** A running server of the HTTP API and the dashboard. */
+export interface HttpServer {
+  /** The base URL, such as `http://127.0.0.1:8470`. */
+  url: string
+  token: string
+  /** The URL to open in a browser. It contains the token. */
+  dashboard: string
+  /** Ends the requests in flight, deletes the uploads and stops listening. The node keeps running. */
+  close(): Promise<void>
+}
+
+/** Returns the node for the next request, and the folder of its control socket if it has one. @throws UnreachableError */
+export type NodeConnector = () => Promise<{ service: NodeService; folder?: string }>
+
+/** Adds a server's routes, and returns a function that releases what they hold. */
+type Routes = (app: Hono<Env>) => () => Promise<void>
+
+/**
+ * Serves the dashboard and the HTTP API of a node over TCP. docs/http-api.md lists the routes.
+ *
+ * @throws InUseError if the port is taken, or InvalidParametersError if the address or the token is invalid
+ */
+export function serveHttp(node: NodeService, options: HttpOptions = {}): Promise<HttpServer> {
+  return serveNode(async () => ({ service: node }), options)
+}
+
+/** Like {@link serveHttp}, for a node that may change between requests. */
+export function serveNode(connect: NodeConnector, options: HttpOptions): Promise<HttpServer> {
+  return serve('node', options, app => {
+    const histories = new Histories(
+      meshFeed(async () => (await connect()).service),
+      options.logger
+    )
+    let scratch: Promise<string> | undefined
+    let control: Promise<ControlServer> | undefined
+    const scratchFolder = () => (scratch ??= mkdtemp(join(tmpdir(), 'gradmesh-')))
+    // Commands reach a node through a control socket, which a node that a program has started does not have yet.
+    const socketFolder = async () => {
+      const { service, folder } = await connect()
+      if (folder !== undefined) return folder
+      control ??= scratchFolder().then(folder => serveControl({ folder, service }))
+      await control
+      return await scratchFolder()
+    }
+    app.route(API, folderRoutes(scratchFolder))
+    app.route(API, commandRoutes(socketFolder))
+    app.use(async (c, next) => {
+      c.set('node', (await connect()).service)
+      await next()
+    })
+    app.route(API, nodeRoutes())
+    app.route(
+      API,
+      historyRoutes(c => c.var.node, histories)
+    )
+    app.get('/metrics', async c => {
+      const { prometheusMetrics } = await import('./prometheus.ts')
+      const { type, text } = await prometheusMetrics(await c.var.node.status({ signal: c.var.signal }))
+      return c.body(text, 200, { 'content-type': type })
+    })
+    return async () => {
+      histories.close()
+      // If either could not be created, the request that needed it has reported the error.
+      const [socket, folder] = await Promise.allSettled([control, scratch])
+      if (socket.status === 'fulfilled') await socket.value?.close()
+      if (folder.status === 'fulfilled' && folder.value !== undefined) await rm(folder.value, { recursive: true, force: true })
+    }
+  })
+}
+
+/**
+ * Serves the dashboard and the read-only part of the HTTP API for run folders, with no node.
+ *
+ * @param paths - run folders, or folders that contain run folders
+ * @throws InvalidParametersError if a path is neither
+ */
+export async function serveRuns(paths: string[], options: HttpOptions = {}): Promise<HttpServer> {
+  const runs = await RunFolders.open(paths, options.logger)
+  const reader = () => runs
+  return await serve('runs', options, app => {
+    const histories = new Histories(runs.feed, options.logger)
+    app.route(API, jobRoutes(reader))
+    app.route(API, historyRoutes(reader, histories))
+    return async () => histories.close()
+  })
+}
+
+async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: Routes): Promise<HttpServer> {
+  const { host = '127.0.0.1', allowedHosts = [] } = options
+  const token = options.token ?? (process.env['GRADMESH_HTTP_TOKEN'] || randomBytes(24).toString('hex'))
+  if (!/^[\x21-\x7e]{16,}$/.test(token))
+    throw new InvalidParametersError('the HTTP token (GRADMESH_HTTP_TOKEN) must have at least 16 ASCII characters and no spaces')
+  // Node.js would listen on every interface.
+  if (host === '') throw new InvalidParametersError('the address to listen on is empty; give one such as 127.0.0.1')
+  const closing = new AbortController()
+  const app = createApp(closing.signal, statusOf)
+  checkHostAndOrigin(app, host, allowedHosts)
+  app.route('/', assetRoutes())
+  requireToken(app, token)
+  app.get(`${API}/server`, c => c.json({ version, mode } satisfies ServerInfo))
+  const release = addRoutes(app)
+  app.all('*', c => {
+    const server = mode === 'runs' ? 'a server of run folders' : 'this server'
+    throw new NotFoundError(`${server} has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/http-api.md lists the routes`)
+  })
+  // An upload may take any time.
+  const server = createHttpServer(app, { requestTimeout: 0, headersTimeout: 60_000 })
+  const port = await listen(server, host, options.port)
+  if (!isLoopback(host)) options.logger?.warn(`the HTTP server on ${host} is not encrypted, and its token permits running code here`)
+  const name = host === '0.0.0.0' || host === '::' ? '127.0.0.1' : isIPv6(host) ? `[${host}]` : host
+  const url = `http://${name}:${port}`
+  return {
+    url,
+    token,
+    dashboard: `${url}/#token=${encodeURIComponent(token)}`,
+    async close() {
+      closing.abort()
+      await closeServer(server)
+      await release()
+    }
+  }
+}
+
+/** Starts listening and returns the port. */
+async function listen(server: Server, host: string, port: number | undefined): Promise<number> {
+  try {
+    await once(server.listen(port ?? DEFAULT_HTTP_PORT, host), 'listening')
+    return (server.address() as AddressInfo).port
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE')
+      throw new InvalidParametersError(`cannot serve HTTP on ${host}: ${(error as Error).message}`, { cause: error })
+    if (port === undefined) return await listen(server, host, 0)
+    throw new InUseError(`port ${port} of ${host} is in use; choose another port, or 0 for a free one`, { cause: error })
+  }
+}
+
+/** The control socket keeps the status codes of its first release. Over TCP, two kinds of errors have more specific ones. */
+function statusOf(error: unknown): ContentfulStatusCode {
+  return error instanceof TooLargeError ? 413 : error instanceof UnreachableError ? 503 : errorStatus(error)
+}
