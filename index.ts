@@ -95,6 +95,7 @@ export {
   type Tensor,
   type TensorSpec
 } from './datasets/index.ts'
+export * from './library/index.ts'
 export {
   buildModel,
   exportModel,

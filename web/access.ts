@@ -5,20 +5,12 @@ import { hostname } from 'node:os'
 import type { Hono } from 'hono'
 import { getCookie, setCookie } from 'hono/cookie'
 import { AdmissionError, toWireError } from '../common/index.ts'
+import { CONTENT_SECURITY_POLICY } from './dashboard/assets.ts'
 import { type Env, isSecret, type RequestContext } from './http.ts'
 import { API } from './protocol.ts'
 
 const SECURITY_HEADERS = {
-  'content-security-policy': [
-    "default-src 'none'",
-    "script-src 'self'",
-    "style-src 'self'",
-    "connect-src 'self'",
-    "img-src 'self' data: blob:",
-    "base-uri 'none'",
-    "form-action 'none'",
-    "frame-ancestors 'none'"
-  ].join('; '),
+  'content-security-policy': CONTENT_SECURITY_POLICY,
   'x-content-type-options': 'nosniff',
   'cross-origin-resource-policy': 'same-origin',
   'cross-origin-opener-policy': 'same-origin',

@@ -70,7 +70,7 @@ export interface SeriesResponse {
 /** A trainer that has taken part in a job. */
 export interface TrainerSummary {
   trainer: string
-  /** The peer id of its node. `NodeStatus.members` has the node's host name. */
+  /** The peer id of its node, or '' for a trainer of an earlier release. `NodeStatus.members` has the node's host name. */
   peer: string
   rank: number
   step: number

@@ -30,7 +30,7 @@ export const METRICS: Metric[] = [...TRAINER_METRICS, ...TEST_METRICS]
 /** The limit on the timeline and on the log. */
 const MAX_ENTRIES = 2000
 
-type MetricsEvent = Extract<JobEvent, { type: 'metrics' }>
+type MetricsEvent = Extract<JobEvent, { type: 'metrics' }> & { lr?: number; node?: string; links?: Record<string, string> }
 
 interface Trainer {
   index: number
@@ -112,7 +112,7 @@ export class JobHistory {
       const { rank, step, time, channels } = last
       const latest = Object.fromEntries(TRAINER_METRICS.map(name => [name, last[name]]))
       const mean = Object.fromEntries(TRAINER_METRICS.flatMap((name, i) => (counts[i] > 0 ? [[name, sums[i] / counts[i]]] : [])))
-      return { trainer, peer: peerOf(trainer), rank, step, active: !this.#departed.has(trainer), time, latest, mean, channels, links }
+      return { trainer, peer: last.node ?? '', rank, step, active: !this.#departed.has(trainer), time, latest, mean, channels, links }
     })
     const metrics = [...TRAINER_METRICS.filter(name => this.#training.has(name)), ...TEST_METRICS.filter(name => this.#tests.has(name))]
     return { events: this.#events, skipped: this.skipped, metrics, trainers, timeline: this.#timeline }
@@ -140,12 +140,13 @@ export class JobHistory {
   links(job: string): Link[] {
     const links = new Map<string, Link>()
     const counted = new Set<string>()
-    for (const [trainer, { links: channels = {} }] of this.#trainers) {
+    for (const [trainer, { last, links: channels = {} }] of this.#trainers) {
       for (const [other, transport] of Object.entries(channels)) {
         // Both ends report a channel.
         if (this.#departed.has(trainer) || this.#departed.has(other) || counted.has(`${other} ${trainer}`)) continue
         counted.add(`${trainer} ${other}`)
-        const [from, to] = [peerOf(trainer), peerOf(other)].sort()
+        const [from, to] = [last.node ?? '', this.#trainers.get(other)?.last.node ?? ''].sort()
+        if (from === '') continue
         const key = `${from} ${to} ${transport}`
         links.set(key, { job, from, to, transport, channels: (links.get(key)?.channels ?? 0) + 1 })
       }
@@ -203,9 +204,4 @@ export class JobHistory {
     const routine = this.#timeline.findIndex(({ type }) => type === 'epoch' || type === 'checkpoint')
     this.#timeline.splice(Math.max(routine, 0), 1)
   }
-}
-
-/** A trainer's id begins with the peer id of its node. */
-function peerOf(trainer: string): string {
-  return trainer.split('/', 1)[0]
 }
