@@ -33,8 +33,10 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  web: ['actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
+  library: ['common', 'common/text', 'mesh', 'actors/jobs', 'actors/training', 'actors/inference', 'models', 'datasets'],
+  web: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
   cli: [
+    'library',
     'actors/inference',
     'web',
     'common',
@@ -49,6 +51,7 @@ const modules: Record<string, string[]> = {
     'datasets'
   ],
   '.': [
+    'library',
     'actors/inference',
     'web',
     'common',
@@ -74,6 +77,11 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
   },
   { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
+  { from: 'cli/', to: 'library/', reason: 'the same' },
+  { from: 'library/', to: 'actors/', reason: 'the same' },
+  { from: 'library/', to: 'datasets/', reason: 'the same' },
+  { from: 'library/', to: 'mesh/state/index.ts', reason: 'the same' },
+  { from: 'web/', to: 'actors/inference/', reason: 'the same' },
   { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
   { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
   { from: 'cli/', to: 'web/', reason: 'the same; they need only the client of the control socket' },

@@ -64,9 +64,9 @@ export class ActorClient implements ActorService {
     return this.#node.json({ method: 'GET', path: '/deployments', signal })
   }
 
-  async call(address: string, method: string, argument: unknown, { deadline, signal }: ActorCallOptions = {}): Promise<unknown> {
+  async call(address: string, method: string, argument: unknown, { deadline, signal, node }: ActorCallOptions = {}): Promise<unknown> {
     const path = `/actors/${encodeURIComponent(address)}/call`
-    return (await this.#node.json<{ value: unknown }>({ method: 'POST', path, body: { method, argument, deadline }, signal })).value
+    return (await this.#node.json<{ value: unknown }>({ method: 'POST', path, body: { method, argument, deadline, node }, signal })).value
   }
 
   actors({ signal }: { signal?: AbortSignal } = {}): Promise<ActorStatus[]> {

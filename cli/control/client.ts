@@ -46,9 +46,9 @@ export class ControlClient implements NodeService {
     return restoreNaN(await this.#node.json<JobStatus>({ method: 'GET', path: `/jobs/${encodeURIComponent(id)}`, ...options }))
   }
 
-  async *follow(id: string, options: CallOptions & { from?: number; live?: boolean } = {}): AsyncGenerator<JobEvent> {
+  async *follow(id: string, options: CallOptions & { from?: number; live?: boolean; times?: boolean } = {}): AsyncGenerator<JobEvent> {
     const { from = 0, live = true, signal } = options
-    const path = `/jobs/${encodeURIComponent(id)}/events?from=${from}&live=${live}`
+    const path = `/jobs/${encodeURIComponent(id)}/events?from=${from}&live=${live}${options.times ? '&times=true' : ''}`
     for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
   }
 

@@ -88,8 +88,7 @@ export function meshFeed(connect: () => Promise<NodeService>): HistoryFeed {
         added.set(key, count)
         return false
       }
-      const options = { live, signal, times: true }
-      for await (const event of (await connect()).follow(job, options)) if (!isRepeat(event)) history.add(event)
+      for await (const event of (await connect()).follow(job, { live, signal, times: true })) if (!isRepeat(event)) history.add(event)
     }
     const hasEnded = () => history.state !== undefined && isFinal(history.state)
     await read(false)

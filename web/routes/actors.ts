@@ -33,9 +33,12 @@ export function actorRoutes(): Hono<Env> {
     return sendResult(c, c.var.node.actors.setState(c.req.param('address'), stateFromJson(state), { version, signal: c.var.signal }))
   })
   app.post('/actors/:address/call', async c => {
-    const { method, argument, deadline } = await jsonBody<{ method?: unknown; argument?: unknown; deadline?: number }>(c, MAX_CALL_BYTES)
+    const { method, argument, deadline, node } = await jsonBody<{ method?: unknown; argument?: unknown; deadline?: number; node?: string }>(
+      c,
+      MAX_CALL_BYTES
+    )
     if (typeof method !== 'string') throw new InvalidParametersError('the request must have the name of a method under the key "method"')
-    const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, signal: c.var.signal })
+    const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, node, signal: c.var.signal })
     return sendResult(c, { value: printable(value ?? null) })
   })
   app.get('/actors/:address/log', c =>

@@ -9,7 +9,7 @@ import { fileURLToPath, pathToFileURL } from 'node:url'
 const modules = join(dirname(fileURLToPath(import.meta.url)), '..', '..', '..')
 const built = basename(modules) === 'dist'
 const root = built ? dirname(modules) : modules
-const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'experiments', 'mesh', 'models', 'native', 'web']
+const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'experiments', 'library', 'mesh', 'models', 'native', 'web']
 let folder
 
 /**
