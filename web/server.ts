@@ -160,7 +160,7 @@ async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: 
 }
 
 /** Starts listening and returns the port. */
-async function listen(server: Server, host: string, port: number | undefined): Promise<number> {
+export async function listen(server: Server, host: string, port: number | undefined): Promise<number> {
   try {
     await once(server.listen(port ?? DEFAULT_HTTP_PORT, host), 'listening')
     return (server.address() as AddressInfo).port
@@ -173,6 +173,6 @@ async function listen(server: Server, host: string, port: number | undefined): P
 }
 
 /** The control socket keeps the status codes of its first release. Over TCP, two kinds of errors have more specific ones. */
-function statusOf(error: unknown): ContentfulStatusCode {
+export function statusOf(error: unknown): ContentfulStatusCode {
   return error instanceof TooLargeError ? 413 : error instanceof UnreachableError ? 503 : errorStatus(error)
 }
