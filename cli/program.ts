@@ -29,7 +29,6 @@ import { statusCommand } from './commands/status.ts'
 import { stopCommand } from './commands/stop.ts'
 import { topCommand } from './commands/top.ts'
 import { trainCommand } from './commands/train.ts'
-import { uiCommand } from './commands/ui.ts'
 import { undeployCommand } from './commands/undeploy.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
@@ -39,7 +38,6 @@ import { Output } from './terminal/output.ts'
 const commands = [
   joinCommand,
   trainCommand,
-  uiCommand,
   statusCommand,
   jobsCommand,
   logsCommand,
