@@ -10,6 +10,7 @@ import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { doctorCommand } from './commands/doctor.ts'
 import { eraseCommand } from './commands/erase.ts'
+import { featuresCommand } from './commands/features.ts'
 import { fetchCommand } from './commands/fetch.ts'
 import { inviteCommand } from './commands/invite.ts'
 import { jobsCommand } from './commands/jobs.ts'
@@ -20,6 +21,7 @@ import { leaveCommand } from './commands/leave.ts'
 import { logsCommand } from './commands/logs.ts'
 import { modelCommand } from './commands/model.ts'
 import { policyCommand } from './commands/policy.ts'
+import { predictCommand } from './commands/predict.ts'
 import { psCommand } from './commands/ps.ts'
 import { recoverCommand } from './commands/recover.ts'
 import { revokeCommand } from './commands/revoke.ts'
@@ -27,6 +29,7 @@ import { simulateCommand } from './commands/simulate.ts'
 import { stateCommand } from './commands/state.ts'
 import { statusCommand } from './commands/status.ts'
 import { stopCommand } from './commands/stop.ts'
+import { testCommand } from './commands/test.ts'
 import { topCommand } from './commands/top.ts'
 import { trainCommand } from './commands/train.ts'
 import { undeployCommand } from './commands/undeploy.ts'
@@ -38,6 +41,9 @@ import { Output } from './terminal/output.ts'
 const commands = [
   joinCommand,
   trainCommand,
+  testCommand,
+  predictCommand,
+  featuresCommand,
   statusCommand,
   jobsCommand,
   logsCommand,

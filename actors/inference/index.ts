@@ -3,6 +3,13 @@
  *
  * Uses a trained model: in this process with a {@link Predictor}, or on all devices of a mesh as an inference job.
  */
+export * from './client.ts'
+export { feedsOf } from './feeds.ts'
 export { OnnxModel } from './onnx-model.ts'
+export { writeOutput } from './output-file.ts'
+export { type PredictFilesOptions, predictFiles } from './predict-files.ts'
 export { Predictor, type PredictorOptions } from './predictor.ts'
-export type * from './types.ts'
+export { type Interpretation, interpret, predictionsOf } from './scores.ts'
+export { openTrainedModel, type TrainedModel, type TrainedModelOptions } from './trained-model.ts'
+export * from './types.ts'
+export { cellOf } from './writers.ts'

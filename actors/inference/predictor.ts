@@ -18,6 +18,8 @@ const ARRAYS: Record<string, Float32ArrayConstructor | undefined> = {
 export interface PredictorOptions {
   /** The layers whose outputs {@link Predictor.run} returns, by these names. @default none, and it returns the model's outputs */
   layers?: string[]
+  /** The outputs of the model that {@link Predictor.run} returns if no layers are given. @default all */
+  outputs?: string[]
   /** Whether to remove a final softmax or sigmoid, so that the model's scores are logits. @default false */
   logits?: boolean
   /** The ONNX Runtime execution provider: `cpu`, `cuda` or `webgpu`. @default cpu */
@@ -56,7 +58,9 @@ export class Predictor {
     const { layers, logits = false, provider = 'cpu', threads = 1, signal } = options
     const read = typeof source === 'string' ? await OnnxModel.read(source, { signal }) : source
     const model = read instanceof OnnxModel ? read : new OnnxModel(read)
-    const fetched = layers?.map((name): [string, string] => [name, model.layerValue(name)]) ?? model.outputs.map(({ name }) => [name, name])
+    const fetched =
+      layers?.map((name): [string, string] => [name, model.layerValue(name)]) ??
+      (options.outputs ?? model.outputs.map(({ name }) => name)).map(name => [name, name])
     try {
       const session = await ort.InferenceSession.create(model.edited({ values: fetched.map(([, value]) => value), logits }), {
         executionProviders: [provider],

@@ -1,5 +1,5 @@
 // The public types of inference. This file has only type imports, so that commands which only talk to a node start quickly.
-import type { CommonSpec } from '../jobs/index.ts'
+import type { AnyJobStatus, CommonSpec } from '../jobs/index.ts'
 
 /** Describes an inference job. */
 export interface InferenceSpec extends CommonSpec {
@@ -11,8 +11,8 @@ export interface InferenceSpec extends CommonSpec {
   weights?: string
   /** The URI of the data. @default the data that the model was trained on */
   data?: string
-  /** `all` is the training split followed by the test split. @default test if the data has a test split, otherwise train */
-  split?: 'train' | 'test' | 'all'
+  /** @default test if the data has a test split, otherwise train */
+  split?: 'train' | 'test'
   /** For `features`: the layers whose outputs are extracted. */
   layers?: string[]
   /** The loss that the model was trained with, which determines how its output is interpreted. @default the one in its description */
@@ -23,6 +23,29 @@ export interface InferenceSpec extends CommonSpec {
   topK?: number
   /** Whether the submitting node serves the local files of `data` to the other nodes while the job runs. @default false */
   shareData?: boolean
+}
+
+/** Whether a status belongs to an inference job. Such a job has processed `samples` of its `epochSize` samples. */
+export function isInferenceJob<Status extends AnyJobStatus>(status: Status): status is Status & { spec: InferenceSpec } {
+  return status.kind === 'inference'
+}
+
+/** One column of a {@link ResultBatch}. */
+export interface ResultColumn {
+  name: string
+  /** The number of values in each row. It is absent if a row has a single value rather than a list. */
+  width?: number
+  /** The values, row after row. `null` stands for a missing label. */
+  values: (string | number | null)[] | Float32Array | Float64Array | Int32Array
+  type: 'string' | 'integer' | 'float'
+}
+
+/** Consecutive rows of a job's results. */
+export interface ResultBatch {
+  count: number
+  columns: ResultColumn[]
+  /** One line for each sample that has no row because it could not be read and `skip-bad` is set. */
+  skipped?: string[]
 }
 
 /** A tensor with any numeric element type. Its first axis is the batch. */

@@ -58,6 +58,8 @@ export interface JobOutline {
   inputs?: Block[]
   /** The number of parts, if the workers claim independent parts of the job and offer one file for each (see coordinator/parts.ts). */
   parts?: number
+  /** Set it if the workers wait for requests, so that a job without steps has not stalled. */
+  idles?: boolean
   /** The manifest of the checkpoint from which the job starts, until it has written its own. */
   initialManifest?: Block
   /** Set it if the workers act in lockstep, so that every change of their group must be decided by a vote. */

@@ -64,6 +64,8 @@ export type JobEvent =
       type: 'metrics'
       job: string
       trainer: string
+      /** The peer id of the trainer's node. Nodes of release 0.1.0 do not report it. */
+      node?: string
       rank: number
       step: number
       epoch: number

@@ -1,24 +1,59 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
+import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
 import { causeOf } from '../../actors/training/service-types.ts'
+import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
+import { outputPath, resultOptions, showWritten } from '../inference-run.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { RunFolder } from '../run-folder.ts'
+import { showReport } from './test.ts'
 
 export function fetchCommand(context: Context): Command {
-  return nodeCommand('fetch', "download a job's configuration, metrics, checkpoints and model into a folder")
+  return nodeCommand(
+    'fetch',
+    "download a job's configuration, metrics, checkpoints and model into a folder, or the results of an inference job"
+  )
     .argument('<job>', "the job's id, as listed by mesh jobs")
-    .requiredOption('--out <dir>', 'the destination folder or URL, which must not contain another run')
+    .requiredOption(
+      '--out <dir>',
+      'the destination folder or URL, which must not contain another run; for predictions and features, also a file'
+    )
     .action(async (name, { node, out }) => {
       const { client } = await context.node(node, { job: name })
+      const status = await client.job(name)
+      if (isInferenceJob(status)) return await abortable(context, signal => fetchResults(context, client, status, out, signal))
+      if (status.kind !== undefined)
+        throw new InvalidParametersError(`job ${status.job} is a ${status.kind} job, which has no run to fetch`)
       const fetch = (local: { out: string }, remote: RemoteRun) =>
         abortable(context, signal => download(context, client, name, resolve(context.cwd, local.out), remote, signal))
-      await withRemoteFiles(context, { out }, fetch, (await client.job(name)).job)
+      await withRemoteFiles(context, { out }, fetch, status.job)
     })
+}
+
+/** Waits for an inference job and writes its results. A folder gets `test.json`, `predictions.parquet` or `features.parquet`. */
+async function fetchResults(
+  context: Context,
+  client: ControlClient,
+  { job, spec: { task } }: { job: string; spec: Pick<InferenceSpec, 'task'> },
+  given: string,
+  signal: AbortSignal
+): Promise<void> {
+  const { readTestReport, writeFileAt, writeResults } = await import('../../actors/inference/client.ts')
+  const options = resultOptions(context, signal)
+  const type = task === 'predict' ? 'predictions' : task
+  const named = outputPath(context, given)
+  const isFile = task === 'test' ? /\.json$/i.test(named) : /\.(parquet|csv|jsonl|ndjson|npy)$/i.test(named)
+  const out = isFile ? named : `${named.replace(/\/+$/, '')}/${type}.${task === 'test' ? 'json' : 'parquet'}`
+  if (task !== 'test') return showWritten(context, type, { job, out, ...(await writeResults(client, job, out, options)) })
+  const report = { job, ...(await readTestReport(client, job, options)) }
+  await writeFileAt(out, file => file.writeFile(`${JSON.stringify(report)}\n`), { signal })
+  showReport(context, report)
+  context.output.line(`\nwrote ${out}`)
 }
 
 async function download(

@@ -1,4 +1,5 @@
 import type { Command } from 'commander'
+import { isInferenceJob } from '../../actors/inference/types.ts'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
 import { count, percent, plain, significant, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -17,10 +18,9 @@ export function jobsCommand(context: Context): Command {
 export function jobTable(jobs: JobStatus[], columns: number): string[] {
   const rows = jobs.map(job => [
     plain(job.job),
-    plain(job.spec.name ?? `${job.spec.model} on ${job.spec.data}`),
+    plain(job.spec.name ?? defaultName(job)),
     job.state,
-    job.spec.steps === undefined ? `${Math.min(job.epoch + 1, job.spec.epochs)}/${job.spec.epochs}` : String(job.epoch + 1),
-    job.spec.steps === undefined ? count(job.step) : `${count(job.step)}/${count(job.spec.steps)}`,
+    ...progress(job),
     job.loss === undefined ? '-' : significant(job.loss),
     job.accuracy === undefined ? '-' : percent(job.accuracy),
     job.samplesPerSecond === undefined ? '-' : count(job.samplesPerSecond),
@@ -31,6 +31,19 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
   ])
   const head = ['JOB', 'NAME', 'STATE', 'EPOCH', 'STEP', 'LOSS', 'ACCURACY', 'SAMPLES/S', 'TRAINERS', 'PRIORITY', 'DEVICE TIME', '']
   return table(head, rows, { columns, fold: ['', 'DEVICE TIME', 'PRIORITY', 'TRAINERS', 'EPOCH', 'LOSS'] })
+}
+
+function defaultName(job: JobStatus): string {
+  const { model, data } = job.spec
+  if (isInferenceJob(job)) return `${job.spec.task} ${model} on ${data}`
+  return job.kind === undefined ? `${model} on ${data}` : `${job.kind} ${model ?? ''}`.trim()
+}
+
+/** Returns the cells for the epoch and the step. Only training has those, so an inference job shows how much of its data is done. */
+function progress({ kind, spec, epoch, step, samples, epochSize }: JobStatus): [string, string] {
+  if (kind !== undefined) return ['-', kind === 'inference' ? percent(samples / epochSize, 0) : '-']
+  if (spec.steps === undefined) return [`${Math.min(epoch + 1, spec.epochs)}/${spec.epochs}`, count(step)]
+  return [String(epoch + 1), `${count(step)}/${count(spec.steps)}`]
 }
 
 function trainers({ trainers }: JobSpec): string {

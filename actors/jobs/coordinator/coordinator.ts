@@ -92,6 +92,7 @@ export class JobCoordinator implements LocalCoordinator {
     const fresh = !job.coordinatedElsewhere && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
     this.#state = createCoordinator(record, outline.generations !== undefined, fresh, this.#env())
     this.#state.waitForSlowNodes = outline.generations?.waitForSlowNodes ?? false
+    this.#state.idles = outline.idles
     this.#state.group = job.group
   }
 

@@ -298,7 +298,7 @@ function begin(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   // If every trainer that held the model state is gone, the live ones restart from the last checkpoint.
   const lost = running.length === 0 && s.initial?.every(t => !s.trainers.has(t))
   if (s.initial !== undefined && !lost) {
-    return [...enter(s, 'running', stallMessage(s.pace, training(s), s.trainers, env.now), []), ...reportMembers(s)]
+    return [...enter(s, 'running', s.idles ? '' : stallMessage(s.pace, training(s), s.trainers, env.now), []), ...reportMembers(s)]
   }
   if (running.length > 0) {
     // An earlier coordinator started the job, so the trainers that are not training yet join it.

@@ -79,6 +79,8 @@ export interface CoordinatorState {
   synchronous: boolean
   /** Whether the first generation also waits for nodes that are slow to start their workers. */
   waitForSlowNodes: boolean
+  /** Whether the workers wait for requests, so that they may make no steps. */
+  idles?: boolean
   /** Until this time a new coordinator only collects heartbeats, unless the whole group has sent one. */
   listenUntil: number
   phase: 'waiting' | 'starting' | 'running' | 'paused'

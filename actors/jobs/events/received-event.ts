@@ -19,6 +19,7 @@ const eventSchema = z.discriminatedUnion('type', [
     type: z.literal('metrics'),
     job: id,
     trainer: id,
+    node: id.optional(),
     rank: z.number().int(),
     step: count,
     epoch: count,

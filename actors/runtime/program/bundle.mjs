@@ -14,6 +14,8 @@ const entries = [
   'cli/main',
   'datasets/loader/thread',
   'experiments/compare/worker',
+  'actors/inference/job/process',
+  'actors/inference/job/thread',
   'actors/training/model/prepare-worker',
   'actors/training/engines/engine-worker',
   'actors/training/engines/probe-process',

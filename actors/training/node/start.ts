@@ -20,6 +20,7 @@ import {
   usable
 } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
+import { inferenceKind } from '../../inference/job/kind.ts'
 import { featuresOf, type JobKind, NodeAgent, version } from '../../jobs/index.ts'
 import {
   Actors,
@@ -147,6 +148,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const shared = new SharedData(data)
   const kinds = [
     trainingKind({ data, shared, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
+    inferenceKind(shared),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

@@ -1,0 +1,18 @@
+import type { DataFolders } from '../../../datasets/index.ts'
+import type { Remedy, WorkerInit } from '../../jobs/worker.ts'
+
+/** The arguments of an inference worker and of its compute thread. */
+export interface InferenceInit extends WorkerInit {
+  /** The ONNX Runtime execution provider of the device. */
+  provider: string
+  /** The vendor's UUID of the device, if it is a GPU. */
+  gpu?: string
+  data: DataFolders
+}
+
+/** A message from the compute thread. The answer to `next` is the number of a part. */
+export type ThreadMessage =
+  | { type: 'next' }
+  | { type: 'computed'; samples: number }
+  | { type: 'written'; part: number }
+  | { type: 'failed'; message: string; mends: Remedy }

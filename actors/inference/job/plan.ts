@@ -1,0 +1,22 @@
+import type { ModelDescription, OpenOptions } from '../../../datasets/index.ts'
+import type { Interpretation } from '../scores.ts'
+import type { InferenceSpec } from '../types.ts'
+
+export const MODEL_FILE = 'model/model.onnx'
+export const PLAN_FILE = 'model/plan.json'
+/** Begins the message of a job that failed because of its model or its data. */
+export const INVALID_INPUT = 'invalid input: '
+
+/** The content of {@link PLAN_FILE}, which holds what may be too large for the job's record. */
+export interface Plan {
+  interpretation: Interpretation
+  description?: ModelDescription
+  parts: number
+}
+
+/** Returns the options with which every node opens the data for a model. */
+export function dataOptions(description: ModelDescription | undefined, { task, loss }: Pick<InferenceSpec, 'task' | 'loss'>): OpenOptions {
+  if (description === undefined) return { labelsOptional: true, model: { loss } }
+  // Only a test needs labels that the model knows. Features are often extracted for other classes.
+  return { describedBy: description, ...(task !== 'test' && { labels: task === 'predict' ? 'none' : 'own' }) }
+}

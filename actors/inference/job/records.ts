@@ -1,0 +1,39 @@
+import { z } from 'zod'
+import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
+import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../../jobs/records.ts'
+
+const path = z.string().min(1).max(4096)
+const split = z.enum(['train', 'test'])
+const batch = z.int().min(1).max(1_000_000)
+
+export const specSchema = z.strictObject({
+  ...commonSpecFields,
+  task: z.enum(['test', 'predict', 'features']),
+  model: path,
+  weights: path.optional(),
+  data: path.optional(),
+  split: split.optional(),
+  layers: z.array(z.string().min(1).max(1024)).max(256).optional(),
+  loss: z.string().max(256).optional(),
+  batch: batch.optional(),
+  topK: z.int().min(1).optional(),
+  shareData: z.boolean().optional()
+})
+
+const recordSchema = z.object({
+  ...jobRecordFields,
+  spec: specSchema,
+  /** The number of samples in the split, and in each part but the last. */
+  samples: z.int().positive(),
+  partSize: z.int().positive(),
+  /** The digest of the data on the submitting node. */
+  digest: z.string().max(128),
+  inputs: z.array(blockSchema).max(2)
+})
+
+/** The record of an inference job. Its specification always has `data`, `split` and `batch`. */
+export type InferenceRecord = z.infer<typeof recordSchema>
+
+export const inferenceRecord = jobRecordCodec(
+  recordSchema.refine(({ spec, samples, partSize }) => spec.data && spec.split && spec.batch && samples / partSize <= MAX_PARTS)
+)

@@ -1,0 +1,144 @@
+/** The compute thread of an inference worker. A batch blocks its thread, which would otherwise delay the worker's heartbeats. */
+import { once } from 'node:events'
+import { createWriteStream, readFileSync } from 'node:fs'
+import { mkdir, rename } from 'node:fs/promises'
+import { join } from 'node:path'
+import { Readable } from 'node:stream'
+import { finished } from 'node:stream/promises'
+import { parentPort, workerData } from 'node:worker_threads'
+import { GradmeshError, MalformedError, NotFoundError } from '../../../common/index.ts'
+import { type DataBatch, type Dataset, openInBackground, type Split } from '../../../datasets/index.ts'
+import { partName } from '../../jobs/coordinator/parts.ts'
+import { startOf } from '../../runtime/index.ts'
+import { feedsOf } from '../feeds.ts'
+import { measure } from '../metrics.ts'
+import { OnnxModel } from '../onnx-model.ts'
+import { Predictor } from '../predictor.ts'
+import { classColumn, floatsOf, predictionsOf, widthOf } from '../scores.ts'
+import type { ResultBatch, ResultColumn } from '../types.ts'
+import { encodeFrame } from './frames.ts'
+import type { InferenceInit, ThreadMessage } from './messages.ts'
+import { dataOptions, INVALID_INPUT, MODEL_FILE, PLAN_FILE, type Plan } from './plan.ts'
+import { inferenceRecord } from './records.ts'
+
+/** The number of batches that are loaded while one is computed. */
+const BATCHES_AHEAD = 2
+
+const { job, folder, provider, data } = workerData as InferenceInit
+const { spec, samples, partSize, digest } = inferenceRecord.decode(job)
+const { description, interpretation }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
+
+function post(message: ThreadMessage): void {
+  parentPort!.postMessage(message)
+}
+
+interface Loading {
+  part: number
+  size: number
+  isLast: boolean
+  loaded: Promise<Loaded>
+}
+
+/** A batch without the samples that could not be read. It is absent if none could be read. */
+interface Loaded {
+  batch?: DataBatch
+  ids: (string | number)[]
+  skipped?: string[]
+}
+
+/** Requests one part after another, and starts to load each of their batches. */
+async function* batchesOf(split: Split): AsyncGenerator<Loading> {
+  for (;;) {
+    post({ type: 'next' })
+    const [part] = (await once(parentPort!, 'message')) as [number]
+    const end = Math.min(samples, (part + 1) * partSize)
+    for (let start = part * partSize; start < end; start += spec.batch!) {
+      const indices = Array.from({ length: Math.min(spec.batch!, end - start) }, (_, i) => start + i)
+      const loaded = load(split, indices)
+      // The error is thrown when this batch's turn comes.
+      loaded.catch(() => {})
+      yield { part, size: indices.length, isLast: start + indices.length === end, loaded }
+    }
+  }
+}
+
+async function load(split: Split, indices: number[]): Promise<Loaded> {
+  if (indices.length === 0) return { ids: [] }
+  const [batch, ids] = await Promise.all([split.load(indices), spec.task === 'test' ? [] : split.ids(indices)])
+  if (!batch.skipped?.length) return { batch, ids }
+  const readable: number[] = []
+  for (const index of indices) if (!(await split.load([index])).skipped?.length) readable.push(index)
+  if (readable.length === indices.length) throw new GradmeshError(`a sample could be read only at times: ${batch.skipped[0]}`)
+  return { ...(await load(split, readable)), skipped: batch.skipped }
+}
+
+async function compute(predictor: Predictor, dataset: Dataset, { batch, ids, skipped }: Loaded): Promise<ResultBatch> {
+  if (batch === undefined) return { count: 0, columns: [], skipped }
+  const { count, labels } = batch
+  const outputs = await predictor.run(feedsOf(predictor.model, dataset, batch))
+  for (const [name, { shape }] of Object.entries(outputs)) {
+    if (shape[0] !== count)
+      throw new MalformedError(`'${name}' has the shape [${shape.join(', ')}], which has no row for each of ${count} samples`)
+  }
+  const result = (columns: ResultColumn[]): ResultBatch => ({ count, columns, ...(skipped && { skipped }) })
+  const [scores] = Object.values(outputs)
+  if (spec.task === 'test') return result(measure(scores!, labels, interpretation))
+  const id: ResultColumn = { name: 'id', type: typeof ids[0] === 'string' ? 'string' : 'integer', values: ids }
+  if (spec.task === 'predict') return result([id, ...predictionsOf(scores!, interpretation)])
+  const layers = spec.layers!.map((name): ResultColumn => {
+    const values = floatsOf(outputs[name]!)
+    return { name, type: 'float', width: values.length / count, values }
+  })
+  if (!dataset.labelled) return result([id, ...layers])
+  const label: ResultColumn =
+    labels.data instanceof Int32Array
+      ? classColumn('label', labels.data, count, dataset.classNames)
+      : { name: 'label', type: 'float', ...widthOf(labels.data, count), values: labels.data }
+  return result([id, ...layers, label])
+}
+
+async function openData(): Promise<Dataset> {
+  const dataset = await openInBackground(spec.data!, { ...data, ...dataOptions(description, spec), locate: startOf })
+  if (await dataset.matches(digest)) return dataset
+  throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)
+}
+
+async function openPredictor(): Promise<Predictor> {
+  const model = await OnnxModel.read(join(folder, MODEL_FILE), { name: spec.model })
+  const logits = spec.task === 'test' && interpretation.activated
+  return await Predictor.load(model, { provider, logits, layers: spec.layers, outputs: [model.scores.name] })
+}
+
+async function work(dataset: Dataset, predictor: Predictor): Promise<void> {
+  await mkdir(join(folder, 'parts'), { recursive: true })
+  const queue = Readable.from(batchesOf(dataset[spec.split!]), { highWaterMark: BATCHES_AHEAD })
+  const temporary = join(folder, 'parts', `${process.pid}.part`)
+  let file: ReturnType<typeof createWriteStream> | undefined
+  for await (const { part, size, isLast, loaded } of queue as AsyncIterable<Loading>) {
+    const frame = encodeFrame(await compute(predictor, dataset, await loaded))
+    file ??= createWriteStream(temporary, { highWaterMark: 2 ** 22 }).on('error', error => fail(error, 'restart'))
+    if (!file.write(Buffer.concat(frame))) await once(file, 'drain')
+    post({ type: 'computed', samples: size })
+    if (!isLast) continue
+    await finished(file.end())
+    file = undefined
+    await rename(temporary, join(folder, partName(part)))
+    post({ type: 'written', part })
+  }
+}
+
+function fail(error: unknown, mends: 'restart' | 'elsewhere' | 'nothing'): void {
+  const { message } = error as Error
+  post({ type: 'failed', message: mends === 'nothing' ? `${INVALID_INPUT}${message}` : message, mends })
+}
+
+function isInvalidInput(error: unknown): boolean {
+  return error instanceof GradmeshError && error.exitCode === 2 && !(error instanceof NotFoundError)
+}
+
+// Data that cannot be opened is this node's problem, because the submitting node has opened it.
+const [dataset, predictor] = await Promise.all([
+  openData().catch(error => fail(error, 'elsewhere')),
+  openPredictor().catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'elsewhere'))
+])
+if (dataset && predictor) await work(dataset, predictor).catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'restart'))

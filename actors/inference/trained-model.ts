@@ -1,0 +1,91 @@
+import { readFile, stat } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { DESCRIPTION_KEY, describeDataset, type ModelDescription, openInBackground, parseDescription } from '../../datasets/index.ts'
+import type { CaffeInput } from '../../models/index.ts'
+import { OnnxModel } from './onnx-model.ts'
+
+export interface TrainedModel {
+  onnx: OnnxModel
+  /** How the model's data is preprocessed and what its classes are called. It is absent if gradmesh 0.1.0 or another tool wrote the model. */
+  description?: ModelDescription
+  /** The URI of the data that the model was trained on, if it is known. */
+  data?: string
+  /** The loss that the model was trained with, if it is known. */
+  loss?: string
+}
+
+export interface TrainedModelOptions {
+  /** The path of the `.caffemodel` file of a Caffe net. */
+  weights?: string
+  /** The samples that a Caffe net will receive. @default unscaled samples of the shape that the net declares */
+  input?: Pick<CaffeInput, 'shape' | 'scaling'>
+  signal?: AbortSignal
+}
+
+export function isCaffeNet(path: string): boolean {
+  return /\.prototxt$/i.test(path)
+}
+
+/**
+ * Reads the model of a run folder, an ONNX file, or a Caffe net with its weights.
+ *
+ * @throws NotFoundError, InvalidParametersError or MalformedError that names the file
+ */
+export async function openTrainedModel(path: string, options: TrainedModelOptions = {}): Promise<TrainedModel> {
+  const { weights, input, signal } = options
+  if (isCaffeNet(path)) {
+    if (weights === undefined) throw new InvalidParametersError(`${path} is a Caffe net without weights; pass --weights FILE.caffemodel`)
+    const { caffeToOnnx } = await import('./caffe-model.ts')
+    return { onnx: new OnnxModel(await caffeToOnnx(path, weights, input, signal), path) }
+  }
+  if (weights !== undefined) throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), not ${path}; remove the flag`)
+  const file = await onnxFileOf(path)
+  const onnx = await OnnxModel.read(file, { signal })
+  const json = onnx.metadata[DESCRIPTION_KEY]
+  if (json === undefined) return { onnx, data: onnx.metadata['data'], loss: await lossOfRun(dirname(file), onnx.metadata['job']) }
+  const description = parseDescription(json, `the description in ${file}`)
+  return { onnx, description, data: description.data, loss: description.loss }
+}
+
+/** Returns a model's description. For a model of release 0.1.0 it is derived from the training data, if that can still be read. */
+export async function recoverDescription(
+  { description, data, loss }: TrainedModel,
+  options: NonNullable<Parameters<typeof openInBackground>[1]>,
+  warn: (message: string) => void
+): Promise<ModelDescription | undefined> {
+  if (description !== undefined || data === undefined) return description
+  try {
+    const dataset = await openInBackground(data, { ...options, model: { loss } })
+    await dataset.close()
+    return describeDataset(dataset, loss)
+  } catch (error) {
+    if (!(error instanceof GradmeshError) || options.signal?.aborted) throw error
+    warn(`the model's training data cannot be read to recover its preprocessing: ${error.message}`)
+    return undefined
+  }
+}
+
+export function undescribedWarning(model: string): string {
+  return `${model} does not describe its preprocessing, so the data is scaled and its classes are numbered as they would be for training`
+}
+
+async function onnxFileOf(path: string): Promise<string> {
+  // A path that cannot be examined is reported when it is read.
+  const isFolder = (await stat(path).catch(() => undefined))?.isDirectory()
+  if (!isFolder) return path
+  const file = join(path, 'model.onnx')
+  if (await stat(file).catch(() => undefined)) return file
+  throw new NotFoundError(`${path} has no model.onnx; give the folder of a run that is done, or finish this one with mesh train --resume`)
+}
+
+/** Returns the loss in the configuration of a run of release 0.1.0, whose model does not name it. */
+async function lossOfRun(folder: string, job: string | undefined): Promise<string | undefined> {
+  try {
+    const config = JSON.parse(await readFile(join(folder, 'config.json'), 'utf8'))
+    return config.job === job ? config.spec.loss : undefined
+  } catch {
+    // The model is not in a run folder.
+    return undefined
+  }
+}

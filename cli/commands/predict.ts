@@ -1,0 +1,66 @@
+import { existsSync } from 'node:fs'
+import type { Command } from 'commander'
+import type { Interpretation } from '../../actors/inference/index.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { percent, plain, significant } from '../../common/text/index.ts'
+import type { Context } from '../context.ts'
+import { findNode } from '../control/discover.ts'
+import {
+  hasDataFlags,
+  type InferenceFlags,
+  inferenceCommand,
+  OUT_HELP,
+  outputPath,
+  runInference,
+  showWritten,
+  withModelPaths
+} from '../inference-run.ts'
+
+/** For a single file, this many classes are printed. */
+const SHOWN_CLASSES = 3
+
+export function predictCommand(context: Context): Command {
+  return inferenceCommand('predict', "write a trained model's predictions for a dataset, or print them for single files")
+    .argument('[files...]', 'single files, such as images, which are predicted on this machine instead of --data')
+    .option('--out <file>', OUT_HELP)
+    .action(async (model: string, files: string[], flags: InferenceFlags) => {
+      if (files.length > 0) return await predictSingleFiles(context, model, files, flags)
+      const out = flags.detach ? '' : outputPath(context, flags.out)
+      await runInference(context, 'predict', model, flags, async ({ runPredict }, service, options) =>
+        showWritten(context, 'predictions', await runPredict(service, { ...options, out }))
+      )
+    })
+}
+
+async function predictSingleFiles(context: Context, given: string, files: string[], flags: InferenceFlags): Promise<void> {
+  if (flags.data !== undefined || flags.split !== undefined || flags.detach || hasDataFlags(flags)) {
+    throw new InvalidParametersError(`'${files[0]}' is a single file, which cannot be combined with --data, its flags, --split or --detach`)
+  }
+  const { output, cwd } = context
+  const { cellOf, checkNotInput, predictFiles, withModelFile, writeOutput } = await import('../../actors/inference/index.ts')
+  await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
+    const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
+    await withModelFile(node?.client, model, async path => {
+      const batches = predictFiles(path, files, { weights, loss: flags.loss, cwd, signal, onWarning: message => output.warn(message) })
+      if (flags.out !== undefined) {
+        const out = outputPath(context, flags.out)
+        for (const file of files) checkNotInput(out, outputPath(context, file))
+        return showWritten(context, 'predictions', { out, ...(await writeOutput(out, batches, { signal })) })
+      }
+      for await (const { count, columns, interpretation } of batches) {
+        for (let row = 0; row < count; row++) {
+          const [id, prediction, scores] = columns.map(column => cellOf(column, row))
+          output.record({ type: 'prediction', id, prediction, scores })
+          output.line(plain(`${id}: ${describe(prediction, scores as number[], interpretation)}`))
+        }
+      }
+    })
+  })
+}
+
+function describe(prediction: unknown, scores: number[], { kind, loss, classNames }: Interpretation): string {
+  if (kind === 'regression') return scores.map(significant).join(', ')
+  if (Array.isArray(prediction) || ['mse', 'l1', 'huber'].includes(loss)) return [prediction].flat().join(' ')
+  const ranked = [...scores.keys()].sort((a, b) => scores[b]! - scores[a]!).slice(0, SHOWN_CLASSES)
+  return ranked.map(index => `${classNames?.[index] ?? index} (${percent(scores[index]!, 1)})`).join(', ')
+}

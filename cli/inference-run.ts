@@ -1,0 +1,171 @@
+// What `mesh test`, `mesh predict` and `mesh features` share: their flags, the choice of a node, and the progress line.
+import { existsSync } from 'node:fs'
+import { resolve } from 'node:path'
+import type { Command } from 'commander'
+import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../actors/inference/client.ts'
+import type { InferenceSpec } from '../actors/inference/types.ts'
+import { DEFAULT_PRIORITY, MAX_PRIORITY } from '../actors/training/service-types.ts'
+import { InvalidParametersError } from '../common/index.ts'
+import { count, percent, plain } from '../common/text/index.ts'
+import { isRemote } from '../datasets/storage/location.ts'
+import type { Context } from './context.ts'
+import { findNode, otherNode } from './control/discover.ts'
+import { serveEmbedded } from './control/embedded.ts'
+import { addDataOptions, DATA_HELP, type DataFlags, dataUri } from './data-options.ts'
+import { abortable } from './interrupt.ts'
+import { atNode, dataRoots, flag, list, nodeCommand, text } from './options.ts'
+import { after, integer, oneOf, trainers, where } from './parse.ts'
+import { withRemoteFiles } from './remote-run.ts'
+import { nodeLogger } from './terminal/logger.ts'
+
+export interface InferenceFlags extends DataFlags, Partial<Omit<InferenceSpec, 'kind' | 'task' | 'model'>> {
+  out?: string
+  detach?: boolean
+  embedded?: boolean
+  dataRoot?: string[]
+  node?: string
+}
+
+/** Every job waits for a moment before it gets its devices, so the reason is printed only after this long. */
+const WAITING_DELAY_MS = 1500
+
+export const OUT_HELP = 'the output file or URL, whose extension chooses the format: .parquet, .csv, .jsonl or .npy'
+
+/** Creates a command with the argument and the flags of an inference job. */
+export function inferenceCommand(name: InferenceSpec['task'], description: string): Command {
+  const command = nodeCommand(name, description)
+    .argument('<model>', "a run folder, a job's id, an ONNX file, or a Caffe net (.prototxt) with --weights")
+    .addOption(flag('--weights <file>', 'the weights of a Caffe net, as a .caffemodel file', text))
+    .addOption(flag('--data <uri>', `${DATA_HELP}; the default is the data that the model was trained on`, text))
+    .addOption(flag('--split <name>', 'the split to use: train or test (default: test, if the data has one)', oneOf('train', 'test')))
+  return addDataOptions(command)
+    .addOption(flag('--loss <name>', 'the loss that the model was trained with, if the model does not say so', text))
+    .addOption(flag('--batch <n>', 'batch size per device (default: up to 256, depending on the size of a sample)', integer(1, 1_000_000)))
+    .addOption(flag('--trainers <n|min..max|all>', 'number of devices; a range uses as many as are available (default: all)', trainers))
+    .addOption(
+      flag('--priority <n>', `scheduling priority from 0 to ${MAX_PRIORITY} (default: ${DEFAULT_PRIORITY})`, integer(0, MAX_PRIORITY))
+    )
+    .addOption(flag('--where <labels>', 'use only nodes with these labels, such as gpu=h200; device=cpu selects CPUs', where))
+    .addOption(flag('--after <job>', 'start after this job succeeds; JOB:failed and JOB:any work too; may be repeated', after))
+    .addOption(flag('--name <text>', 'a display name for the job', text))
+    .option('--wait', 'wait for devices or labels that the mesh does not have yet, instead of failing')
+    .option('--share-data', 'serve the files of --data from this node to the other nodes (docs/storage.md)')
+    .option('--detach', 'submit the job and exit; mesh fetch gets its results (requires a running node)')
+    .option('--embedded', "use this machine's devices directly even if a node runs on it")
+    .addOption(list('--data-root <dir>', 'without a node, allow --data to read only from this folder or URL prefix; may be repeated', text))
+}
+
+type Client = typeof import('../actors/inference/client.ts')
+
+/** Calls `run` with a node and the options that the flags describe, or only submits the job if `--detach` is given. */
+export async function runInference(
+  context: Context,
+  task: InferenceSpec['task'],
+  given: string,
+  flags: InferenceFlags,
+  run: (client: Client, service: InferenceService, options: InferenceOptions) => Promise<void>
+): Promise<void> {
+  const { output, mesh } = context
+  if (flags.detach && flags.out !== undefined) {
+    throw new InvalidParametersError('--out cannot be combined with --detach; write the results later with mesh fetch JOB --out FILE')
+  }
+  if (flags.embedded && (flags.detach || flags.node !== undefined)) {
+    throw new InvalidParametersError('--embedded runs the job inside this command, so it cannot be combined with --detach or --node')
+  }
+  const { split, layers, loss, batch, topK, trainers, priority, where, after, name, wait, shareData } = flags
+  const settings = { split, layers, loss, batch, topK, trainers, priority, where, after, name, wait, shareData }
+  const data = dataOf(context, flags)
+  const client = await import('../actors/inference/client.ts')
+  await withModelPaths(context, given, flags, (paths, signal) =>
+    withNode(context, flags, signal, async service => {
+      const onSubmitted = (job: string) => output.record({ type: 'submitted', job })
+      const options = { ...settings, ...paths, data, onSubmitted, ...resultOptions(context, signal) }
+      if (!flags.detach) return await run(client, service, options).finally(() => output.endLive())
+      const { job } = await client.submitInference(service, { ...options, task })
+      output.line(
+        `job ${job} is queued; get its results: ${mesh} fetch ${job}${atNode(flags.node)} --out ${task === 'test' ? 'DIR' : 'FILE'}`
+      )
+    })
+  )
+}
+
+/** Calls `use` with local paths for the model and its weights. A model that is no file stays as it is, because it may name a job. */
+export async function withModelPaths(
+  context: Context,
+  given: string,
+  { weights }: InferenceFlags,
+  use: (paths: { model: string; weights?: string }, signal: AbortSignal) => Promise<void>
+): Promise<void> {
+  const isRun = isRemote(given) && !/\.(onnx|prototxt)([?#]|$)/i.test(given)
+  await withRemoteFiles(context, { model: isRun ? `${given.replace(/\/+$/, '')}/model.onnx` : given, weights }, ({ model, weights }) => {
+    const path = resolve(context.cwd, model)
+    const paths = { model: model !== '' && existsSync(path) ? path : model, weights: weights && resolve(context.cwd, weights) }
+    return abortable(context, signal => use(paths, signal))
+  })
+}
+
+/** Returns the options with which a command shows its progress and warnings while it reads a job's results. */
+export function resultOptions(context: Context, signal: AbortSignal): ResultOptions {
+  const { output } = context
+  let waiting: { message?: string; printAt: number } = { printAt: 0 }
+  return {
+    signal,
+    failover: job => otherNode(context, job),
+    onWarning: message => output.warn(message),
+    onProgress({ done, total, message }) {
+      if (message !== waiting.message) waiting = { message, printAt: context.now() + WAITING_DELAY_MS }
+      if (message !== undefined && context.now() > waiting.printAt) {
+        output.line(`waiting: ${plain(message)}`)
+        waiting.printAt = Number.POSITIVE_INFINITY
+      }
+      output.setLive(`${count(done)} of ${count(total)} samples  ${percent(done / total, 0)}`)
+    }
+  }
+}
+
+/** Resolves `--out` against the working directory. @throws InvalidParametersError if it is missing */
+export function outputPath({ cwd }: Context, out: string | undefined): string {
+  if (out === undefined) throw new InvalidParametersError('--out is required; name a file that ends in .parquet, .csv, .jsonl or .npy')
+  return /^[a-z][a-z\d+.-]*:\/\//i.test(out) ? out : resolve(cwd, out)
+}
+
+export function showWritten({ output }: Context, type: string, written: Omit<WrittenResults, 'job'> & { job?: string }): void {
+  output.endLive()
+  output.record({ type, ...written })
+  output.line(`wrote ${count(written.samples)} row${written.samples === 1 ? '' : 's'} to ${written.out}`)
+}
+
+/** Whether any flag says how to read `--data`. */
+export function hasDataFlags(flags: DataFlags): boolean {
+  const { label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption } = flags
+  return [label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption].some(value => value !== undefined)
+}
+
+function dataOf(context: Context, flags: InferenceFlags): string | undefined {
+  if (flags.data !== undefined) return dataUri(flags.data, flags, context.cwd)
+  if (hasDataFlags(flags)) throw new InvalidParametersError('flags such as --label and --skip-bad apply to --data; pass --data too')
+  return undefined
+}
+
+/** Calls `use` with the node that runs on this machine, or else with an embedded node. */
+async function withNode(context: Context, flags: InferenceFlags, signal: AbortSignal, use: (service: InferenceService) => Promise<void>) {
+  const { output, stateBase: base } = context
+  const found = flags.embedded ? undefined : await findNode({ base, node: flags.node, embedded: flags.node !== undefined, signal })
+  if (found !== undefined) return await use(found.client)
+  if (flags.detach) throw new InvalidParametersError(`--detach needs a running node to keep the job; start one with ${context.mesh} join`)
+  const roots = dataRoots(flags.dataRoot, context.cwd)
+  const node = await context.startEmbedded({
+    trainers: flags.trainers ?? 'all',
+    dataRoots: roots,
+    logger: nodeLogger(output, 'warn'),
+    signal
+  })
+  for (const warning of node.warnings) output.warn(warning)
+  const control = await serveEmbedded(base, node).catch(error => output.warn(`mesh jobs and stop will not find this job: ${error.message}`))
+  try {
+    await use(node)
+  } finally {
+    await control?.close()
+    await node.close()
+  }
+}
