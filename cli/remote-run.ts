@@ -9,6 +9,7 @@ import { refuseCredentials } from '../datasets/storage/credentials.ts'
 import { isHttp, isRemote, joinLocation, schemeOf, toPath } from '../datasets/storage/location.ts'
 import type { RemoteStorage } from '../datasets/storage/remote/storage.ts'
 import type { FileEntry } from '../datasets/storage/types.ts'
+import { TENSORBOARD } from '../library/tracking/tensorboard.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { Context } from './context.ts'
 import { abortable } from './interrupt.ts'
@@ -190,7 +191,7 @@ export class RemoteRun {
       const version = await versionOf(join(folder, name))
       if (this.#transferred.get(name) !== version) changed.set(name, version)
     }
-    if (changed.size === 1 && changed.has(METRICS) && !withMetrics) return
+    if (!withMetrics && [...changed.keys()].every(name => name === METRICS || dirname(name) === TENSORBOARD)) return
     for (const [name, version] of [...changed].sort(([a], [b]) => (uploadOrder(a) < uploadOrder(b) ? -1 : 1))) {
       await this.#storage?.upload(join(folder, name), joinLocation(url, name), { signal: this.#closing.signal })
       this.#transferred.set(name, version)

@@ -68,7 +68,8 @@ export class MlflowClient {
   /** Uploads a file through the server. @param root - the run's `artifact_uri` */
   async upload(root: string, name: string, file: string): Promise<void> {
     const path = /^mlflow-artifacts:(?:\/\/[^/]*)?\/(.*)$/.exec(root)?.[1]
-    if (path === undefined) throw new GradmeshError(`it stores artifacts at ${root} and does not accept uploads; start it with --serve-artifacts`)
+    if (path === undefined)
+      throw new GradmeshError(`it stores artifacts at ${root} and does not accept uploads; start it with --serve-artifacts`)
     await this.#request('PUT', `mlflow-artifacts/artifacts/${path}/${name}`, await openAsBlob(file))
   }
 

@@ -40,7 +40,8 @@ export class TensorBoardWriter {
       if (this.#bytes === 0) events.push(eventAt({ ...scalars, step: 0 }, EVENT.fileVersion).string('brain.Event:2'))
       // This marker makes TensorBoard discard the steps that an earlier job trained after the checkpoint that this job resumes from.
       const starts = !this.#started && scalars.values.some(([name]) => name === 'train/loss')
-      if (starts) events.push(eventAt(scalars, EVENT.sessionLog).fork().tag(SESSION_LOG.status, WireType.Varint).int32(SESSION_START).join())
+      if (starts)
+        events.push(eventAt(scalars, EVENT.sessionLog).fork().tag(SESSION_LOG.status, WireType.Varint).int32(SESSION_START).join())
       events.push(summaryOf(scalars))
       this.#append(file, Buffer.concat(events.map(writer => frame(writer.finish()))))
       this.#started ||= starts
