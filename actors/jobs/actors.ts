@@ -110,6 +110,8 @@ export type NodeCalls = {
   checkpoint(request: { job: string; slot: string }): LastCheckpoint
   /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */
   locate(request: { job: string; checkpoint: string }): { state: string; manifest: string }
+  /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */
+  checkpoints(request: { job: string }): string[]
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Delivers a notice from one of the node's own trainers. */

@@ -156,6 +156,10 @@ export interface JobSpec extends CommonSpec {
   evaluateFirst?: boolean
   /** Limits each evaluation to this many samples from the start of the test set. @default all */
   evaluateSamples?: number
+  /** Exports the model with the best value of this metric on the test set, instead of the last one. */
+  keepBest?: 'loss' | 'accuracy'
+  /** Ends the job after this many evaluations in a row without improvement, and exports the best model. The metric defaults to `loss`. */
+  earlyStop?: number
   /** Whether the submitting node serves the local files of `data` to trainers on other nodes while the job runs. @default false */
   shareData?: boolean
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */

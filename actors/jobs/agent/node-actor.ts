@@ -2,6 +2,7 @@ import { NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import type { Files } from '../files/file-exchange.ts'
+import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
@@ -52,6 +53,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       locate: ({ from }, { job, checkpoint }) => {
         checkLocal(from)
         return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint)
+      },
+      checkpoints: ({ from }, { job }) => {
+        checkLocal(from)
+        return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
       stays: () => !stopping.aborted,
       notice: ({ from }, { job, slot, notice }) => {
