@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { DataBatch, DatasetInfo, Scaling, Tensor } from '../../datasets/index.ts'
-import { sizeOf } from '../../models/graph/tensors.ts'
+import { sampleSize } from '../../datasets/splits.ts'
 import { fitted } from '../training/engines/feeds.ts'
 import { isJoinedRow, matchInputs } from '../training/model/inputs.ts'
 import type { OnnxModel } from './onnx-model.ts'
@@ -32,7 +32,7 @@ function reshaped(tensor: Tensor, input: TensorInfo, source: DatasetInfo['inputs
   if (wanted.length === given.length && wanted.every(fits)) return fitted(tensor, { ...input, shape: wanted }, source.padding ?? 0)
   // Dimensions of 1 do not change the layout, and a model may take flattened samples.
   const long = (shape: number[]) => shape.filter(size => size !== 1)
-  const sameLayout = long(wanted).join() === long(given).join() || (long(wanted).length === 1 && sizeOf(wanted) === sizeOf(given))
+  const sameLayout = long(wanted).join() === long(given).join() || (long(wanted).length === 1 && sampleSize(wanted) === sampleSize(given))
   if (sameLayout) return { data: tensor.data, shape: [count, ...wanted] }
   throw mismatch(model, `[${wanted.join(', ')}]`, given)
 }
@@ -41,19 +41,19 @@ function reshaped(tensor: Tensor, input: TensorInfo, source: DatasetInfo['inputs
 function splitRows({ data, shape: [count = 0, ...given] }: Tensor, inputs: TensorInfo[], model: string): Record<string, InputTensor> {
   const shapes = inputs.map(input => input.shape.slice(1))
   const dynamic = shapes.filter(shape => shape.includes(-1))
-  const total = (some: number[][]) => some.reduce((sum, shape) => sum + Math.abs(sizeOf(shape)), 0)
+  const total = (some: number[][]) => some.reduce((sum, shape) => sum + Math.abs(sampleSize(shape)), 0)
   // The inputs may share one dynamic size, such as the length of a sequence.
-  const shared = dynamic.length === 0 ? 1 : (sizeOf(given) - total(shapes) + total(dynamic)) / total(dynamic)
+  const shared = dynamic.length === 0 ? 1 : (sampleSize(given) - total(shapes) + total(dynamic)) / total(dynamic)
   const resolved = shapes.map(shape => shape.map(size => (size === -1 ? shared : size)))
-  if (!Number.isInteger(shared) || shared < 1 || total(resolved) !== sizeOf(given)) {
+  if (!Number.isInteger(shared) || shared < 1 || total(resolved) !== sampleSize(given)) {
     throw mismatch(model, inputs.map(({ name }, i) => `[${shapes[i]!.join(', ')}] in '${name}'`).join(' and '), given)
   }
   const feeds: Record<string, InputTensor> = {}
   let offset = 0
   for (const [i, shape] of resolved.entries()) {
-    const size = sizeOf(shape)
+    const size = sampleSize(shape)
     const values = new Float64Array(count * size)
-    for (let row = 0, at = offset; row < count; row++, at += sizeOf(given)) values.set(data.subarray(at, at + size), row * size)
+    for (let row = 0, at = offset; row < count; row++, at += sampleSize(given)) values.set(data.subarray(at, at + size), row * size)
     feeds[inputs[i]!.name] = { data: values, shape: [count, ...shape] }
     offset += size
   }
@@ -61,7 +61,7 @@ function splitRows({ data, shape: [count = 0, ...given] }: Tensor, inputs: Tenso
 }
 
 function toBytes({ data, shape }: Tensor, { mean, scale }: Scaling): Tensor {
-  const plane = sizeOf(shape.slice(1)) / mean.length
+  const plane = sampleSize(shape.slice(1)) / mean.length
   const bytes = new Int32Array(data.length)
   for (let i = 0; i < bytes.length; i++) bytes[i] = Math.round(data[i]! / scale + mean[Math.floor(i / plane) % mean.length]!)
   return { data: bytes, shape }

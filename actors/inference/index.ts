@@ -2,6 +2,12 @@
  * @packageDocumentation
  *
  * Uses a trained model: in this process with a {@link Predictor}, or on all devices of a mesh as an inference job.
+ *
+ * @example
+ * const node = await startEmbedded({ trainers: 'all' })
+ * const { accuracy } = await runTest(node, { model: 'runs/lenet', data: 'digits' })
+ * await runPredict(node, { model: 'runs/lenet', data: 'scans/', out: 'predictions.parquet' })
+ * await node.close()
  */
 export * from './client.ts'
 export { feedsOf } from './feeds.ts'

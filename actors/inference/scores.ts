@@ -1,7 +1,7 @@
 /** Interprets a model's scores as classes, probabilities or quantities. */
 import { InvalidParametersError } from '../../common/index.ts'
 import type { DatasetInfo } from '../../datasets/index.ts'
-import { sizeOf } from '../../models/graph/tensors.ts'
+import { sampleSize } from '../../datasets/splits.ts'
 import type { OnnxModel } from './onnx-model.ts'
 import type { OutputTensor, ResultColumn } from './types.ts'
 
@@ -32,12 +32,12 @@ export function interpret(
   data: Partial<Pick<DatasetInfo, 'targets' | 'labels' | 'classNames'>>,
   given?: string
 ): Interpretation {
-  const single = model.scores.shape.length > 0 && sizeOf(model.scores.shape.slice(1)) === 1
+  const single = model.scores.shape.length > 0 && sampleSize(model.scores.shape.slice(1)) === 1
   const usual = model.activation === 'Sigmoid' ? 'bce' : data.targets || single ? 'mse' : 'softmax-ce'
   // A model that computes its own loss has no known activation either.
   const loss = LOSSES.find(name => name === (given === undefined || given.startsWith('output:') ? usual : given))
   if (loss === undefined) throw new InvalidParametersError(`unknown loss '${given}'; choose one of ${LOSSES.join(', ')}`)
-  const hasOneClass = !data.targets && sizeOf(data.labels?.shape ?? []) === 1 && !single
+  const hasOneClass = !data.targets && sampleSize(data.labels?.shape ?? []) === 1 && !single
   const other = loss === 'bce' ? (single ? 'binary' : 'multi-label') : 'regression'
   const softmax = loss.startsWith('soft')
   return {
@@ -57,7 +57,7 @@ export function classRows(output: OutputTensor): { rows: Float32Array; classes: 
   const { shape } = output
   const values = floatsOf(output)
   const classes = shape[shape.length === 3 ? 2 : 1] ?? 1
-  const positions = sizeOf(shape.slice(1)) / classes
+  const positions = sampleSize(shape.slice(1)) / classes
   if (shape.length < 4 || positions === 1) return { rows: values, classes, positions }
   const rows = new Float32Array(values.length)
   for (let i = 0; i < values.length; i++) {

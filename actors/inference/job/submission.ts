@@ -2,7 +2,7 @@ import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, openInBackground } from '../../../datasets/index.ts'
-import { sizeOf } from '../../../models/graph/tensors.ts'
+import { sampleSize } from '../../../datasets/splits.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
@@ -51,8 +51,8 @@ export async function prepareJob(given: Spec, submission: Submission, folders: D
     }
 
     const sampleValues = Math.max(
-      sizeOf(dataset.shape),
-      Math.abs(sizeOf(onnx.scores.shape.slice(1))),
+      sampleSize(dataset.shape),
+      Math.abs(sampleSize(onnx.scores.shape.slice(1))),
       dataset.classes * (dataset.positions ?? 1)
     )
     const batch = given.batch ?? Math.max(1, Math.min(MAX_BATCH, Math.floor(MAX_BATCH_VALUES / sampleValues), Math.ceil(samples / workers)))
