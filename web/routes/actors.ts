@@ -5,6 +5,10 @@ import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { type Env, jsonBody, rawBody, sendLines, sendResult } from '../http.ts'
 import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES } from '../protocol.ts'
 
+// A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
+const ACTOR = '/actors/:address{[^/]*}'
+const DEPLOYMENT = '/deployments/:name{[^/]*}'
+
 /** Returns the routes for actors, deployments and the policy. */
 export function actorRoutes(): Hono<Env> {
   const app = new Hono<Env>()
@@ -14,25 +18,28 @@ export function actorRoutes(): Hono<Env> {
     const options = { name, now: now === 'true', api: api === undefined ? undefined : Number(api), signal: c.var.signal }
     return sendResult(c, c.var.node.actors.deploy(await rawBody(c, MAX_BUNDLE_BYTES), options))
   })
-  app.post('/deployments/:name/rollback', async c => {
+  app.post(`${DEPLOYMENT}/rollback`, async c => {
     const { to, now } = await jsonBody<{ to?: string; now?: boolean }>(c)
     return sendResult(c, c.var.node.actors.rollBack(c.req.param('name'), { to, now: now === true, signal: c.var.signal }))
   })
-  app.post('/deployments/:name/undeploy', c => sendResult(c, c.var.node.actors.undeploy(c.req.param('name'), { signal: c.var.signal })))
+  app.post(`${DEPLOYMENT}/undeploy`, c => sendResult(c, c.var.node.actors.undeploy(c.req.param('name'), { signal: c.var.signal })))
   app.get('/actors', c => sendResult(c, c.var.node.actors.actors({ signal: c.var.signal })))
-  app.post('/actors/:address/erase', c => sendResult(c, c.var.node.actors.erase(c.req.param('address'), { signal: c.var.signal })))
-  app.post('/actors/:address/kill', c => sendResult(c, c.var.node.actors.kill(c.req.param('address'), { signal: c.var.signal })))
-  app.get('/actors/:address/state', async c => {
+  app.post(`${ACTOR}/erase`, c => sendResult(c, c.var.node.actors.erase(c.req.param('address'), { signal: c.var.signal })))
+  app.post(`${ACTOR}/kill`, c => sendResult(c, c.var.node.actors.kill(c.req.param('address'), { signal: c.var.signal })))
+  app.post(`${ACTOR}/recover`, async c =>
+    sendResult(c, c.var.node.recover(c.req.param('address'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
+  )
+  app.get(`${ACTOR}/state`, async c => {
     const stored = await c.var.node.actors.getState(c.req.param('address'), { signal: c.var.signal })
     return sendResult(c, { ...stored, state: stateToJson(stored.state) })
   })
-  app.post('/actors/:address/state', async c => {
+  app.post(`${ACTOR}/state`, async c => {
     // Whatever the GET route can return must fit.
     const { state, version } = await jsonBody<{ state?: unknown; version?: number }>(c, MAX_RESPONSE_BYTES)
     if (state === undefined) throw new InvalidParametersError('the request must have the new state under the key "state"')
     return sendResult(c, c.var.node.actors.setState(c.req.param('address'), stateFromJson(state), { version, signal: c.var.signal }))
   })
-  app.post('/actors/:address/call', async c => {
+  app.post(`${ACTOR}/call`, async c => {
     const { method, argument, deadline, node } = await jsonBody<{ method?: unknown; argument?: unknown; deadline?: number; node?: string }>(
       c,
       MAX_CALL_BYTES
@@ -41,7 +48,7 @@ export function actorRoutes(): Hono<Env> {
     const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, node, signal: c.var.signal })
     return sendResult(c, { value: printable(value ?? null) })
   })
-  app.get('/actors/:address/log', c =>
+  app.get(`${ACTOR}/log`, c =>
     sendLines(c, c.var.node.actors.logs(c.req.param('address'), { live: c.req.query('live') === 'true', signal: c.var.signal }))
   )
   app.get('/processes', c => sendResult(c, c.var.node.actors.processes({ signal: c.var.signal })))

@@ -4,6 +4,10 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendDownload, sendLines, sendResult } from '../http.ts'
 import { actorRoutes } from './actors.ts'
 
+// A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
+const JOB = '/jobs/:job{[^/]*}'
+const MEMBER = '/members/:member{[^/]*}'
+
 /** The operations that read jobs. Both a node and a set of run folders have them. */
 export type JobReader = Pick<NodeService, 'jobs' | 'job' | 'follow' | 'files' | 'file'>
 
@@ -11,10 +15,10 @@ export type JobReader = Pick<NodeService, 'jobs' | 'job' | 'follow' | 'files' | 
 export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env> {
   return new Hono<Env>()
     .get('/jobs', c => sendResult(c, readerOf(c).jobs({ signal: c.var.signal })))
-    .get('/jobs/:job', c => sendResult(c, readerOf(c).job(c.req.param('job'), { signal: c.var.signal })))
-    .get('/jobs/:job/events', c => sendEvents(c, readerOf(c), c.req.param('job')))
-    .get('/jobs/:job/files', c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
-    .get('/jobs/:job/files/:name', c => {
+    .get(JOB, c => sendResult(c, readerOf(c).job(c.req.param('job'), { signal: c.var.signal })))
+    .get(`${JOB}/events`, c => sendEvents(c, readerOf(c), c.req.param('job')))
+    .get(`${JOB}/files`, c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
+    .get(`${JOB}/files/:name{[^/]*}`, c => {
       const { job, name } = c.req.param()
       return sendDownload(c, name, readerOf(c).file(job, name, { signal: c.var.signal }))
     })
@@ -22,7 +26,6 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
 
 /** Returns the routes for all operations of a node. */
 export function nodeRoutes(): Hono<Env> {
-  const recoverOptions = async (c: RequestContext) => ({ force: (await jsonBody(c)).force === true, signal: c.var.signal })
   const app = new Hono<Env>()
   app.route(
     '/',
@@ -32,15 +35,16 @@ export function nodeRoutes(): Hono<Env> {
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
   app.post('/jobs', async c => sendResult(c, c.var.node.submit(await jsonBody<JobSpec>(c), { signal: c.var.signal })))
-  app.post('/jobs/:job/stop', c => sendResult(c, c.var.node.stop(c.req.param('job'), { signal: c.var.signal })))
-  app.post('/jobs/:job/recover', async c => sendResult(c, c.var.node.recoverJob(c.req.param('job'), await recoverOptions(c))))
-  app.post('/actors/:address/recover', async c => sendResult(c, c.var.node.recover(c.req.param('address'), await recoverOptions(c))))
+  app.post(`${JOB}/stop`, c => sendResult(c, c.var.node.stop(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/recover`, async c =>
+    sendResult(c, c.var.node.recoverJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
+  )
   app.post('/invite', async c => {
     const { ttl } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
     return c.json({ invite: await c.var.node.invite({ ttl, signal: c.var.signal }) })
   })
-  app.post('/members/:member/revoke', async c => c.json({ peer: await c.var.node.revoke(c.req.param('member'), { signal: c.var.signal }) }))
+  app.post(`${MEMBER}/revoke`, async c => c.json({ peer: await c.var.node.revoke(c.req.param('member'), { signal: c.var.signal }) }))
   // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
   app.post('/leave', c => sendResult(c, c.var.node.leave()))
   return app

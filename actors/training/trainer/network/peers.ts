@@ -63,13 +63,20 @@ export class Peers extends EventEmitter<PeerEvents> {
     return [...this.#open].reduce((sum, peer) => sum + (this.channel(peer)?.statistics.payloadBytesReceived ?? 0), 0)
   }
 
+  /** Returns the transport of each open channel, by the trainer at its other end. */
+  transports(): Record<string, string> {
+    const transports: Record<string, string> = {}
+    for (const peer of this.#open) {
+      const kind = this.channel(peer)?.kind
+      if (kind !== undefined) transports[peer] = kind
+    }
+    return transports
+  }
+
   /** Returns the number of open channels for each transport. */
   transportCounts(): Record<string, number> {
     const counts: Record<string, number> = {}
-    for (const peer of this.#open) {
-      const kind = this.channel(peer)?.kind
-      if (kind !== undefined) counts[kind] = (counts[kind] ?? 0) + 1
-    }
+    for (const kind of Object.values(this.transports())) counts[kind] = (counts[kind] ?? 0) + 1
     return counts
   }
 
