@@ -6,6 +6,7 @@ import { calledAs } from './called-as.ts'
 import { actorsCommand } from './commands/actors.ts'
 import { callCommand } from './commands/call.ts'
 import { compareCommand } from './commands/compare.ts'
+import { completionCommand } from './commands/completion.ts'
 import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { doctorCommand } from './commands/doctor.ts'
@@ -32,6 +33,7 @@ import { stopCommand } from './commands/stop.ts'
 import { testCommand } from './commands/test.ts'
 import { topCommand } from './commands/top.ts'
 import { trainCommand } from './commands/train.ts'
+import { uiCommand } from './commands/ui.ts'
 import { undeployCommand } from './commands/undeploy.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
@@ -44,6 +46,7 @@ const commands = [
   testCommand,
   predictCommand,
   featuresCommand,
+  uiCommand,
   statusCommand,
   jobsCommand,
   logsCommand,
@@ -68,7 +71,8 @@ const commands = [
   dataCommand,
   modelCommand,
   simulateCommand,
-  doctorCommand
+  doctorCommand,
+  completionCommand
 ]
 
 /**

@@ -8,4 +8,5 @@
  * console.log(server.dashboard)
  */
 export type * from './api-types.ts'
-export { type HttpOptions, type HttpServer, serveHttp, serveRuns } from './server.ts'
+export type { HttpOptions } from './listen.ts'
+export { type HttpServer, serveHttp, serveRuns } from './server.ts'

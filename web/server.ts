@@ -1,40 +1,23 @@
-import { randomBytes } from 'node:crypto'
-import { once } from 'node:events'
 import { mkdtemp, rm } from 'node:fs/promises'
-import type { Server } from 'node:http'
-import { type AddressInfo, isIPv6 } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Hono } from 'hono'
-import type { ContentfulStatusCode } from 'hono/utils/http-status'
 import { version } from '../actors/jobs/version.ts'
 import type { NodeService } from '../actors/training/service-types.ts'
-import { InUseError, InvalidParametersError, type Logger, NotFoundError, TooLargeError, UnreachableError } from '../common/index.ts'
+import { NotFoundError } from '../common/index.ts'
 import { checkHostAndOrigin, isLoopback, requireToken } from './access.ts'
 import type { ServerInfo } from './api-types.ts'
 import { type ControlServer, serveControl } from './control-socket.ts'
 import { Histories, meshFeed } from './history/histories.ts'
-import { closeServer, createApp, createHttpServer, type Env, errorStatus } from './http.ts'
-import { API, DEFAULT_HTTP_PORT } from './protocol.ts'
+import { closeServer, createApp, createHttpServer, type Env } from './http.ts'
+import { accessOf, type HttpOptions, listen, statusOf } from './listen.ts'
+import { API } from './protocol.ts'
 import { assetRoutes } from './routes/assets.ts'
 import { commandRoutes } from './routes/commands.ts'
 import { folderRoutes } from './routes/folders.ts'
 import { historyRoutes } from './routes/history.ts'
 import { jobRoutes, nodeRoutes } from './routes/node.ts'
 import { RunFolders } from './run-folders.ts'
-
-/** The options of {@link serveHttp}. */
-export interface HttpOptions {
-  /** The TCP port. 0 selects a free one. @default 8470, or a free port if that is taken */
-  port?: number
-  /** The address to listen on. The connection is not encrypted, so prefer an SSH tunnel to a public address. @default 127.0.0.1 */
-  host?: string
-  /** Further host names that requests may use, such as that of a reverse proxy. */
-  allowedHosts?: string[]
-  /** The token that clients must send, with at least 16 characters. @default GRADMESH_HTTP_TOKEN, or else a random one */
-  token?: string
-  logger?: Logger
-}
 
 /** A running server of the HTTP API and the dashboard. */
 export interface HttpServer {
@@ -124,12 +107,7 @@ export async function serveRuns(paths: string[], options: HttpOptions = {}): Pro
 }
 
 async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: Routes): Promise<HttpServer> {
-  const { host = '127.0.0.1', allowedHosts = [] } = options
-  const token = options.token ?? (process.env['GRADMESH_HTTP_TOKEN'] || randomBytes(24).toString('hex'))
-  if (!/^[\x21-\x7e]{16,}$/.test(token))
-    throw new InvalidParametersError('the HTTP token (GRADMESH_HTTP_TOKEN) must have at least 16 ASCII characters and no spaces')
-  // Node.js would listen on every interface.
-  if (host === '') throw new InvalidParametersError('the address to listen on is empty; give one such as 127.0.0.1')
+  const { host, allowedHosts, token } = accessOf(options)
   const closing = new AbortController()
   const app = createApp(closing.signal, statusOf)
   checkHostAndOrigin(app, host, allowedHosts)
@@ -143,10 +121,8 @@ async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: 
   })
   // An upload may take any time.
   const server = createHttpServer(app, { requestTimeout: 0, headersTimeout: 60_000 })
-  const port = await listen(server, host, options.port)
+  const url = await listen(server, host, options.port)
   if (!isLoopback(host)) options.logger?.warn(`the HTTP server on ${host} is not encrypted, and its token permits running code here`)
-  const name = host === '0.0.0.0' || host === '::' ? '127.0.0.1' : isIPv6(host) ? `[${host}]` : host
-  const url = `http://${name}:${port}`
   return {
     url,
     token,
@@ -157,22 +133,4 @@ async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: 
       await release()
     }
   }
-}
-
-/** Starts listening and returns the port. */
-export async function listen(server: Server, host: string, port: number | undefined): Promise<number> {
-  try {
-    await once(server.listen(port ?? DEFAULT_HTTP_PORT, host), 'listening')
-    return (server.address() as AddressInfo).port
-  } catch (error) {
-    if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE')
-      throw new InvalidParametersError(`cannot serve HTTP on ${host}: ${(error as Error).message}`, { cause: error })
-    if (port === undefined) return await listen(server, host, 0)
-    throw new InUseError(`port ${port} of ${host} is in use; choose another port, or 0 for a free one`, { cause: error })
-  }
-}
-
-/** The control socket keeps the status codes of its first release. Over TCP, two kinds of errors have more specific ones. */
-export function statusOf(error: unknown): ContentfulStatusCode {
-  return error instanceof TooLargeError ? 413 : error instanceof UnreachableError ? 503 : errorStatus(error)
 }

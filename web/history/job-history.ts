@@ -30,7 +30,7 @@ export const METRICS: Metric[] = [...TRAINER_METRICS, ...TEST_METRICS]
 /** The limit on the timeline and on the log. */
 const MAX_ENTRIES = 2000
 
-type MetricsEvent = Extract<JobEvent, { type: 'metrics' }> & { node?: string }
+type MetricsEvent = Extract<JobEvent, { type: 'metrics' }>
 
 interface Trainer {
   index: number

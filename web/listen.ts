@@ -1,0 +1,51 @@
+import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import type { Server } from 'node:http'
+import { type AddressInfo, isIPv6 } from 'node:net'
+import type { ContentfulStatusCode } from 'hono/utils/http-status'
+import { InUseError, InvalidParametersError, type Logger, TooLargeError, UnreachableError } from '../common/index.ts'
+import { errorStatus } from './http.ts'
+import { DEFAULT_HTTP_PORT } from './protocol.ts'
+
+/** The options of an HTTP server. */
+export interface HttpOptions {
+  /** The TCP port. 0 selects a free one. @default 8470, or a free port if that is taken */
+  port?: number
+  /** The address to listen on. The connection is not encrypted, so prefer an SSH tunnel to a public address. @default 127.0.0.1 */
+  host?: string
+  /** Further host names that requests may use, such as that of a reverse proxy. */
+  allowedHosts?: string[]
+  /** The token that clients must send, with at least 16 characters. @default GRADMESH_HTTP_TOKEN, or else a random one */
+  token?: string
+  logger?: Logger
+}
+
+/** Applies the defaults of the options that control access. @throws InvalidParametersError */
+export function accessOf(options: HttpOptions): { host: string; allowedHosts: string[]; token: string } {
+  const { host = '127.0.0.1', allowedHosts = [] } = options
+  const token = options.token ?? (process.env['GRADMESH_HTTP_TOKEN'] || randomBytes(24).toString('hex'))
+  if (!/^[\x21-\x7e]{16,}$/.test(token))
+    throw new InvalidParametersError('the HTTP token (GRADMESH_HTTP_TOKEN) must have at least 16 ASCII characters and no spaces')
+  // Node.js would listen on every interface.
+  if (host === '') throw new InvalidParametersError('the address to listen on is empty; give one such as 127.0.0.1')
+  return { host, allowedHosts, token }
+}
+
+/** Starts listening and returns the base URL. Without `port`, it takes a free port if `defaultPort` is in use. */
+export async function listen(server: Server, host: string, port: number | undefined, defaultPort = DEFAULT_HTTP_PORT): Promise<string> {
+  try {
+    await once(server.listen(port ?? defaultPort, host), 'listening')
+    const name = host === '0.0.0.0' || host === '::' ? '127.0.0.1' : isIPv6(host) ? `[${host}]` : host
+    return `http://${name}:${(server.address() as AddressInfo).port}`
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE')
+      throw new InvalidParametersError(`cannot serve HTTP on ${host}: ${(error as Error).message}`, { cause: error })
+    if (port === undefined) return await listen(server, host, 0)
+    throw new InUseError(`port ${port} of ${host} is in use; choose another port, or 0 for a free one`, { cause: error })
+  }
+}
+
+/** The control socket keeps the status codes of its first release. Over TCP, two kinds of errors have more specific ones. */
+export function statusOf(error: unknown): ContentfulStatusCode {
+  return error instanceof TooLargeError ? 413 : error instanceof UnreachableError ? 503 : errorStatus(error)
+}
