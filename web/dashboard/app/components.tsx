@@ -1,0 +1,213 @@
+// The building blocks that all pages share.
+import type { ComponentChildren, VNode } from 'preact'
+import { useState } from 'preact/hooks'
+import type { Polled } from './client.ts'
+import { count, percent } from './format.ts'
+
+interface Parent {
+  children?: ComponentChildren
+}
+
+const PALETTE = ['#4a72f0', '#ee7d22', '#17a589', '#d6489c', '#9465e0', '#c2a000', '#1fa3d6', '#e5484d', '#6fa82e', '#a1785c']
+
+/** Returns the color of a curve. The colors are legible in both themes. */
+export function colorOf(index: number): string {
+  return PALETTE[index % PALETTE.length]
+}
+
+export function Swatch({ color }: { color: string }): VNode {
+  return <span class="swatch" style={{ background: color }} />
+}
+
+export function Card({ title, aside, children }: Parent & { title: string; aside?: ComponentChildren }): VNode {
+  return (
+    <section class="card" aria-label={title}>
+      <header>
+        <h2>{title}</h2>
+        {aside}
+      </header>
+      {children}
+    </section>
+  )
+}
+
+export function Empty({ title, children }: Parent & { title: string }): VNode {
+  return (
+    <div class="empty">
+      <strong>{title}</strong>
+      <p>{children}</p>
+    </div>
+  )
+}
+
+export function Notice({ tone = 'warning', children }: Parent & { tone?: 'warning' | 'bad' | 'neutral' }): VNode {
+  return (
+    <p class={`notice ${tone}`} role={tone === 'bad' ? 'alert' : 'status'}>
+      {children}
+    </p>
+  )
+}
+
+/** Shows the answer to a request, or that it is loading or has failed. The page's banner already reports a lost connection. */
+export function Loaded<T>({ from: { value, error }, children }: { from: Polled<T>; children: (value: T) => ComponentChildren }): VNode {
+  if (value === undefined && error !== undefined) return <Empty title="This cannot be loaded now">{error.message} Trying again…</Empty>
+  if (value === undefined)
+    return (
+      <div class="empty loading" role="status">
+        Loading…
+      </div>
+    )
+  return (
+    <>
+      {error !== undefined && !error.disconnected && <Notice>This view may be out of date: {error.message}</Notice>}
+      {children(value)}
+    </>
+  )
+}
+
+const TONES = {
+  good: ['done', 'alive'],
+  active: ['running', 'starting', 'busy'],
+  warning: ['paused', 'stopping', 'suspect'],
+  bad: ['failed', 'dead']
+}
+
+export function toneOf(state: string): string {
+  return Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? 'neutral'
+}
+
+/** Shows the state of a job, node or actor. */
+export function Badge({ state }: { state: string }): VNode {
+  return <span class={`badge ${toneOf(state)}`}>{state}</span>
+}
+
+export function Progress({ value }: { value: number | undefined }): VNode {
+  return <progress value={value ?? 0} aria-label="Progress" title={percent(value)} />
+}
+
+/** Shows a row of headline figures. Those without a value are left out. */
+export function Stats({ items }: { items: [label: string, value: string | false, note?: string][] }): VNode {
+  return (
+    <dl class="stats">
+      {items
+        .filter(([, value]) => value !== false && value !== '–')
+        .map(([label, value, note]) => (
+          <div key={label}>
+            <dt>{label}</dt>
+            <dd>
+              {value} {note && <small>{note}</small>}
+            </dd>
+          </div>
+        ))}
+    </dl>
+  )
+}
+
+interface ChoiceProps<T> {
+  label: string
+  value: T
+  options: [value: T, text: string][]
+  onChange: (value: T) => void
+}
+
+/** A row of buttons of which one is selected. */
+export function Choice<T extends string>({ label, value, options, onChange }: ChoiceProps<T>): VNode {
+  return (
+    <fieldset class="choice" aria-label={label}>
+      {options.map(([option, text]) => (
+        <button key={option} type="button" aria-pressed={option === value} onClick={() => onChange(option)}>
+          {text}
+        </button>
+      ))}
+    </fieldset>
+  )
+}
+
+export function Search({ label, value, onChange }: { label: string; value: string; onChange: (value: string) => void }): VNode {
+  return <input type="search" aria-label={label} placeholder={label} value={value} onInput={event => onChange(event.currentTarget.value)} />
+}
+
+/** Returns whether each word of a search occurs in one of the texts. */
+export function matches(search: string, ...texts: (string | undefined)[]): boolean {
+  const text = texts.join(' ').toLowerCase()
+  return search
+    .toLowerCase()
+    .split(/\s+/)
+    .every(word => text.includes(word))
+}
+
+export interface Column<T> {
+  title: string
+  cell: (row: T) => ComponentChildren
+  /** The value to sort by. A column without it cannot be sorted. */
+  sort?: (row: T) => string | number | null | undefined
+  /** `number` aligns to the right, `wide` wraps its text, `tight` is as narrow as possible, and `minor` is hidden on a narrow screen. */
+  class?: string
+}
+
+export function numberColumn<T>(title: string, get: (row: T) => number | null | undefined, format = count, extraClass = ''): Column<T> {
+  return { title, cell: row => format(get(row)), sort: get, class: `number ${extraClass}` }
+}
+
+export function textColumn<T>(title: string, get: (row: T) => string | undefined, className?: string): Column<T> {
+  return { title, cell: row => get(row) || '–', sort: get, class: className }
+}
+
+const PAGE_ROWS = 100
+const collator = new Intl.Collator('en', { numeric: true })
+
+/** A sortable table. It renders a long list in parts, so that the page stays responsive. A column may be false to leave it out. */
+export function Table<T>(props: { rows: T[]; columns: (Column<T> | false)[]; rowKey?: (row: T) => string }): VNode {
+  const [order, setOrder] = useState<{ title: string; sign: number }>()
+  const [limit, setLimit] = useState(PAGE_ROWS)
+  const columns = props.columns.filter(column => column !== false)
+  const sort = columns.find(column => column.title === order?.title)?.sort
+  const compare = (a: T, b: T): number => {
+    const [x, y] = [sort?.(a), sort?.(b)]
+    // Rows without a value come last in both directions.
+    if (x === undefined || x === null || y === undefined || y === null)
+      return Number(y !== undefined && y !== null) - Number(x !== undefined && x !== null)
+    return (order?.sign ?? 1) * (typeof x === 'number' && typeof y === 'number' ? x - y : collator.compare(String(x), String(y)))
+  }
+  const rows = sort === undefined ? props.rows : props.rows.toSorted(compare)
+  return (
+    <div class="scroll">
+      <table>
+        <thead>
+          <tr>
+            {columns.map(({ title, sort, class: className }) => {
+              const sign = order?.title === title ? order.sign : 0
+              return (
+                <th key={title} scope="col" class={className} aria-sort={sign === 0 ? undefined : sign > 0 ? 'ascending' : 'descending'}>
+                  {sort === undefined ? (
+                    title
+                  ) : (
+                    <button type="button" onClick={() => setOrder({ title, sign: -sign || 1 })}>
+                      {title}
+                    </button>
+                  )}
+                </th>
+              )
+            })}
+          </tr>
+        </thead>
+        <tbody>
+          {rows.slice(0, limit).map((row, index) => (
+            <tr key={props.rowKey?.(row) ?? index}>
+              {columns.map(column => (
+                <td key={column.title} class={column.class}>
+                  {column.cell(row)}
+                </td>
+              ))}
+            </tr>
+          ))}
+        </tbody>
+      </table>
+      {rows.length > limit && (
+        <button type="button" class="more" onClick={() => setLimit(limit * 3)}>
+          Show more ({count(limit)} of {count(rows.length)})
+        </button>
+      )}
+    </div>
+  )
+}

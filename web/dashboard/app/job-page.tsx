@@ -1,0 +1,237 @@
+// One job: its headline figures, its stop button, and its tabs.
+import type { VNode } from 'preact'
+import { useRef, useState } from 'preact/hooks'
+import type { JobFile, JobLogs, JobStatus, JobSummary } from '../../api-types.ts'
+import { jobPath, type PollOptions, request, usePoll } from './client.ts'
+import { Badge, Card, Empty, Loaded, Notice, numberColumn, Progress, Stats, Table, textColumn } from './components.tsx'
+import {
+  bytes,
+  count,
+  dateTime,
+  duration,
+  elapsedOf,
+  type HostName,
+  isFinished,
+  jobName,
+  number,
+  percent,
+  plural,
+  progressOf,
+  taskOf
+} from './format.ts'
+import { describeJob } from './jobs-page.tsx'
+import { LogView } from './log-view.tsx'
+import { MetricCharts } from './metric-charts.tsx'
+import { link } from './route.ts'
+import { settingsOf } from './settings.ts'
+import { TestResults } from './test-results.tsx'
+import { Timeline } from './timeline.tsx'
+import { Trainers, trainerIdentities } from './trainers.tsx'
+
+interface Props {
+  job: JobStatus
+  tab: string | undefined
+  query: URLSearchParams
+  hasNode: boolean
+  hostName: HostName
+}
+
+export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
+  const live = !isFinished(job)
+  const training = taskOf(job) === 'train'
+  const [loading, setLoading] = useState(true)
+  const summary = usePoll<JobSummary>(jobPath(job.job, 'summary'), { everyMs: live || loading ? 1000 : 5000 })
+  if (summary.value !== undefined && summary.value.loading !== loading) setLoading(summary.value.loading)
+  const poll = live || loading ? { everyMs: 1500 } : { revision: summary.value?.events }
+  const tabs = [
+    ...(training ? ['Charts', 'Trainers'] : []),
+    ...(taskOf(job) === 'test' || summary.value?.test !== undefined ? ['Results'] : []),
+    ...['Timeline', 'Logs', 'Files', 'Settings']
+  ]
+  const current = tabs.find(name => name.toLowerCase() === tab) ?? tabs[0]
+
+  const content = (summary: JobSummary): VNode => {
+    const trainers = trainerIdentities(summary, hasNode ? hostName : undefined)
+    if (current === 'Charts') return <MetricCharts {...{ query, poll, trainers }} jobs={[job.job]} timeline={summary.timeline} />
+    if (current === 'Trainers') return <Trainers {...{ summary, trainers, live, query }} />
+    if (current === 'Results') return <TestResults report={summary.test} query={query} />
+    if (current === 'Timeline') return <Timeline {...{ summary, trainers, query }} lastStep={job.step} />
+    if (current === 'Logs') return <Logs {...{ job, poll, query, hostName, hasNode }} />
+    if (current === 'Files') return <Files job={job} />
+    return (
+      <Card title="Settings">
+        <Table<[string, string]>
+          rows={[...settingsOf(job)]}
+          columns={[textColumn('Name', ([name]) => name, 'code'), textColumn('Value', ([, value]) => value, 'code wide')]}
+        />
+      </Card>
+    )
+  }
+
+  return (
+    <>
+      <div class="heading">
+        <div>
+          <h1>
+            {jobName(job)} <Badge state={job.state} />
+          </h1>
+          <small>
+            {[describeJob(job), jobName(job) !== job.job && job.job, job.submitted && dateTime(job.submitted)].filter(Boolean).join(' · ')}
+          </small>
+        </div>
+        <span class="end" />
+        {live && (
+          <span class="progress">
+            <Progress value={progressOf(job)} /> <small>{Math.floor((progressOf(job) ?? 0) * 100)}%</small>
+          </span>
+        )}
+        {live && hasNode && <StopButton job={job} />}
+      </div>
+      {job.message && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{job.message}</Notice>}
+      {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
+      {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}
+      {summary.value?.test === undefined || training ? <Headline job={job} hasNode={hasNode} /> : null}
+      <nav class="tabs underlined" aria-label="Views of the job">
+        {tabs.map(name => (
+          <a key={name} href={link(['jobs', job.job, name.toLowerCase()])} aria-current={name === current ? 'page' : undefined}>
+            {name}
+          </a>
+        ))}
+      </nav>
+      <Loaded from={summary}>{content}</Loaded>
+    </>
+  )
+}
+
+function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode {
+  const training = taskOf(job) === 'train'
+  const running = hasNode && !isFinished(job)
+  const { epochs, steps } = job.spec
+  return (
+    <Stats
+      items={[
+        ['Loss', number(job.loss)],
+        ['Test accuracy', percent(job.accuracy)],
+        ['Step', training && count(job.step), steps === undefined ? undefined : `of ${count(steps)}`],
+        ['Epoch', training && count(Math.min(job.epoch + 1, epochs)), steps === undefined ? `of ${count(epochs)}` : undefined],
+        ['Samples', !running || !training ? count(job.samples) : false, training ? undefined : `of ${count(job.epochSize)}`],
+        ['Throughput', running && count(job.samplesPerSecond), 'samples/s'],
+        [training ? 'Trainers' : 'Workers', job.members.length > 0 && count(job.members.length)],
+        [running ? 'Elapsed' : 'Duration', (hasNode || isFinished(job)) && duration(elapsedOf(job))]
+      ]}
+    />
+  )
+}
+
+function StopButton({ job }: { job: JobStatus }): VNode {
+  const dialog = useRef<HTMLDialogElement>(null)
+  const [pending, setPending] = useState(false)
+  const [failure, setFailure] = useState<string>()
+  const stop = async (): Promise<void> => {
+    setPending(true)
+    setFailure(undefined)
+    try {
+      await request('POST', jobPath(job.job, 'stop'))
+      dialog.current?.close()
+    } catch (error) {
+      setFailure((error as Error).message)
+      dialog.current?.showModal()
+    }
+    setPending(false)
+  }
+  return (
+    <>
+      <button type="button" class="danger" disabled={job.state === 'stopping'} onClick={() => dialog.current?.showModal()}>
+        Stop
+      </button>
+      <dialog ref={dialog} aria-labelledby="stop-title">
+        <h2 id="stop-title">Stop {jobName(job)}?</h2>
+        <p>
+          {job.state === 'waiting'
+            ? 'The job is removed from the queue.'
+            : taskOf(job) === 'train'
+              ? 'The job writes a checkpoint and releases its devices. You can resume it later from that checkpoint.'
+              : 'The job releases its devices, and its results remain incomplete.'}
+        </p>
+        {failure !== undefined && <Notice tone="bad">The request failed: {failure}</Notice>}
+        <footer>
+          <button type="button" onClick={() => dialog.current?.close()}>
+            {pending ? 'Close' : 'Cancel'}
+          </button>
+          <button type="button" class="primary danger" disabled={pending} onClick={stop}>
+            {pending ? 'Stopping…' : 'Stop job'}
+          </button>
+        </footer>
+      </dialog>
+    </>
+  )
+}
+
+function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab'> & { poll: PollOptions }): VNode {
+  const logs = usePoll<JobLogs>(jobPath(job.job, 'logs'), poll)
+  return (
+    <Loaded from={logs}>
+      {({ lines, total }) =>
+        total === 0 ? (
+          <Empty title="No log lines">
+            {hasNode ? 'Warnings and errors of this job appear here.' : 'A run folder does not store log lines.'}
+          </Empty>
+        ) : (
+          <LogView
+            title="Logs"
+            query={query}
+            total={total}
+            lines={lines.map(line => ({ ...line, source: line.host ?? hostName(line.node), text: line.message }))}
+          />
+        )
+      }
+    </Loaded>
+  )
+}
+
+function Files({ job }: { job: JobStatus }): VNode {
+  const files = usePoll<JobFile[]>(jobPath(job.job, 'files'), { everyMs: 5000 })
+  const [failure, setFailure] = useState<string>()
+  const url = (name: string): string => `v1/${jobPath(job.job, `files/${encodeURIComponent(name)}`)}`
+  // A link cannot send the token, so the server first sets a cookie that permits downloads.
+  const download = async (event: Event, name: string): Promise<void> => {
+    event.preventDefault()
+    try {
+      await request('POST', 'session')
+      Object.assign(document.createElement('a'), { href: url(name), download: name.split('/').at(-1) }).click()
+      setFailure(undefined)
+    } catch (error) {
+      setFailure(`${name} cannot be downloaded: ${(error as Error).message}`)
+    }
+  }
+  const nested = ({ name }: JobFile): number => Number(name.includes('/'))
+  return (
+    <Loaded from={files}>
+      {files =>
+        files.length === 0 ? (
+          <Empty title="No files yet">Checkpoints and results appear here when the job has written them.</Empty>
+        ) : (
+          <Card title="Files" aside={<small>{bytes(files.reduce((sum, file) => sum + file.bytes, 0))}</small>}>
+            {failure !== undefined && <Notice tone="bad">{failure}</Notice>}
+            <Table<JobFile>
+              rows={files.toSorted((a, b) => nested(a) - nested(b))}
+              columns={[
+                {
+                  title: 'Name',
+                  class: 'wide',
+                  sort: ({ name }) => name,
+                  cell: ({ name }) => (
+                    <a href={url(name)} onClick={event => download(event, name)}>
+                      {name}
+                    </a>
+                  )
+                },
+                numberColumn('Size', file => file.bytes, bytes)
+              ]}
+            />
+          </Card>
+        )
+      }
+    </Loaded>
+  )
+}
