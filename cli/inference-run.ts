@@ -148,7 +148,12 @@ function dataOf(context: Context, flags: InferenceFlags): string | undefined {
 }
 
 /** Calls `use` with the node that runs on this machine, or else with an embedded node. */
-async function withNode(context: Context, flags: InferenceFlags, signal: AbortSignal, use: (service: InferenceService) => Promise<void>) {
+export async function withNode(
+  context: Context,
+  flags: InferenceFlags,
+  signal: AbortSignal,
+  use: (service: InferenceService) => Promise<void>
+) {
   const { output, stateBase: base } = context
   const found = flags.embedded ? undefined : await findNode({ base, node: flags.node, embedded: flags.node !== undefined, signal })
   if (found !== undefined) return await use(found.client)
