@@ -4,7 +4,7 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../actors/inference/client.ts'
 import type { InferenceSpec } from '../actors/inference/types.ts'
-import { DEFAULT_PRIORITY, MAX_PRIORITY } from '../actors/training/service-types.ts'
+import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
 import { isRemote } from '../datasets/storage/location.ts'
@@ -148,12 +148,7 @@ function dataOf(context: Context, flags: InferenceFlags): string | undefined {
 }
 
 /** Calls `use` with the node that runs on this machine, or else with an embedded node. */
-export async function withNode(
-  context: Context,
-  flags: InferenceFlags,
-  signal: AbortSignal,
-  use: (service: InferenceService) => Promise<void>
-) {
+export async function withNode(context: Context, flags: InferenceFlags, signal: AbortSignal, use: (service: NodeService) => Promise<void>) {
   const { output, stateBase: base } = context
   const found = flags.embedded ? undefined : await findNode({ base, node: flags.node, embedded: flags.node !== undefined, signal })
   if (found !== undefined) return await use(found.client)
