@@ -1,0 +1,290 @@
+"""The client of the HTTP API."""
+
+import os
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Any, TypeAlias, overload
+from urllib.parse import parse_qs, quote
+
+import pandas as pd
+
+from ._data import Data, read_table, table_format, write_data
+from ._errors import GradmeshError, GradmeshWarning, InvalidParametersError, JobError, UnreachableError, error_from
+from ._http import Http, Record
+from ._progress import Progress, is_interactive
+from ._results import JobStatus, Report, Run, Split, metrics_table
+from ._server import Server
+
+Location: TypeAlias = "str | os.PathLike[str]"
+Model: TypeAlias = "Run | Location"
+"""A run, a run folder, a job's id, an ONNX file, or a Caffe net together with the option `weights`."""
+Job: TypeAlias = "Run | JobStatus | str"
+
+_POLL_INTERVAL_S = 0.25
+
+
+def start(trainers: int | None = None, *, progress: bool | None = None) -> "Client":
+    """Starts a private node on this machine, which ends when the client is closed or this process ends.
+
+    `trainers` is its number of devices (default: all GPUs, or all cores).
+    """
+    server = Server(["--embedded"] if trainers is None else ["--embedded", f"--trainers={trainers}"])
+    return Client(Http(server.url, server.token), server, progress)
+
+
+def connect(url: str | None = None, token: str | None = None, *, progress: bool | None = None) -> "Client":
+    """Connects to the server at `url`, or without it to the node that runs on this machine.
+
+    The token defaults to the one in the dashboard's link, if `url` is that link, and otherwise to GRADMESH_HTTP_TOKEN.
+    """
+    if url is None:
+        server = Server([])
+        return Client(Http(server.url, server.token), server, progress)
+    token = token or parse_qs(url.partition("#")[2]).get("token", [""])[0] or os.environ.get("GRADMESH_HTTP_TOKEN")
+    if not token:
+        raise InvalidParametersError("a token is required; pass the one that mesh ui prints, or set GRADMESH_HTTP_TOKEN")
+    http = Http(url, token.strip())
+    http.json("GET", "server")
+    return Client(http, None, progress)
+
+
+class Client:
+    """Runs jobs on a mesh. Create one with `start` or `connect`.
+
+    Keyword options are the flags of the command of the same name, with underscores: `global_batch=256` is `--global-batch 256`. Paths
+    are those of the server's machine. Errors are subclasses of `GradmeshError`, and warnings have the category `GradmeshWarning`.
+    """
+
+    def __init__(self, http: Http, server: Server | None, progress: bool | None) -> None:
+        self._http = http
+        self._server = server
+        self._training_uploads = ExitStack()
+        self.progress = is_interactive() if progress is None else progress
+        """Whether calls show their progress. By default they do in a notebook or a terminal."""
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<gradmesh.Client {self._http.url}>"
+
+    def close(self) -> None:
+        """Deletes the uploaded training data, and ends the server if this client started it."""
+        self._training_uploads.close()
+        if self._server is not None:
+            self._server.close()
+
+    @property
+    def dashboard(self) -> str:
+        """The link to the dashboard. It contains the token, so keep it out of notebooks that you share."""
+        return f"{self._http.url}/#token={quote(self._http.token, safe='')}"
+
+    def train(
+        self,
+        model: "Location | None" = None,
+        data: "Data | None" = None,
+        *,
+        test_data: "Data | None" = None,
+        on_event: Callable[[Record], object] | None = None,
+        **options: Any,
+    ) -> Run:
+        """Trains a model and waits for it. `on_event` receives each record that `mesh train --json` prints.
+
+        An interrupt or an exception in `on_event` stops the job with a checkpoint. Raises JobError if the job fails or is stopped.
+        """
+        _refuse_detach(options)
+        # The uploads are kept, because `test` and `resume` read the run's data again.
+        options = self._with_data(self._training_uploads, {**options, "model": model}, data=data, test_data=test_data)
+        result = self._command("train", [], options, on_event)["result"]
+        return Run(result["job"], result["out"], result["model"], result["step"], result["accuracy"])
+
+    def submit(
+        self, model: "Location | None" = None, data: "Data | None" = None, *, test_data: "Data | None" = None, **options: Any
+    ) -> str:
+        """Submits a training job and returns its id at once. Uploaded data stays on the server until the server stops."""
+        with ExitStack() as uploads:
+            options = self._with_data(uploads, {**options, "model": model, "detach": True}, data=data, test_data=test_data)
+            job: str = self._command("train", [], options)["submitted"]["job"]
+            uploads.pop_all()
+        return job
+
+    def test(self, model: Model, data: "Data | None" = None, **options: Any) -> Report:
+        """Evaluates a model on labelled data, by default on the test split of the data that it was trained on."""
+        _refuse_detach(options)
+        with ExitStack() as uploads:
+            return Report.from_record(self._command("test", [_path_of(model)], self._with_data(uploads, options, data=data))["test"])
+
+    @overload
+    def predict(self, model: Model, data: "Data | None" = None, *, out: None = None, **options: Any) -> pd.DataFrame: ...
+    @overload
+    def predict(self, model: Model, data: "Data | None" = None, *, out: Location, **options: Any) -> str: ...
+    def predict(self, model: Model, data: "Data | None" = None, *, out: "Location | None" = None, **options: Any) -> "pd.DataFrame | str":
+        """Returns the columns `id`, `prediction` and `scores` in input order. With `out`, writes that file and returns its path."""
+        return self._infer("predict", model, data, out, options)
+
+    @overload
+    def features(
+        self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: None = None, **options: Any
+    ) -> pd.DataFrame: ...
+    @overload
+    def features(self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: Location, **options: Any) -> str: ...
+    def features(
+        self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: "Location | None" = None, **options: Any
+    ) -> "pd.DataFrame | str":
+        """Like `predict`, but the columns are `id`, one per layer, and `label`. `numpy.stack(table[layer])` gives a layer's matrix."""
+        return self._infer("features", model, data, out, {**options, "layers": layers if isinstance(layers, str) else ",".join(layers)})
+
+    def jobs(self) -> list[JobStatus]:
+        """Returns all jobs of the mesh, oldest first."""
+        return [JobStatus.from_record(record) for record in self._http.json("GET", "jobs")]
+
+    def job(self, job: Job) -> JobStatus:
+        """Returns the status of a job, given its id, a unique prefix of it, or its name."""
+        return JobStatus.from_record(self._http.json("GET", _route_of(job)))
+
+    def stop(self, job: Job) -> None:
+        """Checkpoints a job and stops it."""
+        self._http.json("POST", f"{_route_of(job)}/stop", {})
+
+    def wait(self, job: Job, timeout: float | None = None) -> JobStatus:
+        """Waits until a job has ended in any state. After `timeout` seconds it raises TimeoutError, and the job continues."""
+        started = time.monotonic()
+        status = self.job(job)
+        with ExitStack() as stack:
+            self._show_progress(stack, status.job)
+            while not status.finished:
+                if timeout is not None and time.monotonic() - started >= timeout:
+                    raise TimeoutError(f"job {status.job} is still {status.state} after {timeout} s")
+                time.sleep(_POLL_INTERVAL_S)
+                status = self.job(status)
+        return status
+
+    def fetch(self, job: Job, out: Location) -> None:
+        """Saves a job's metrics, checkpoints and model in the run folder `out`."""
+        self._command("fetch", [_id_of(job)], {"out": out})
+
+    def events(self, job: Job, *, live: bool = False) -> Iterator[Record]:
+        """Yields a job's events so far, or with `live` until the job ends."""
+        with self._http.open("GET", f"{_route_of(job)}/events?live={str(live).lower()}", slow=live) as response:
+            for record in self._http.records(response):
+                if record["type"] == "error":
+                    raise error_from(record["error"])
+                if record["type"] == "log" and "absent" in record:
+                    warnings.warn(record["message"], GradmeshWarning, stacklevel=2)
+                yield record
+
+    def metrics(self, job: Job, split: Split = "train") -> pd.DataFrame:
+        """Returns a job's metrics so far: a row for each report of each trainer, or with `split="test"` for each evaluation."""
+        return metrics_table(self.events(job), split)
+
+    def _infer(self, command: str, model: Model, data: "Data | None", out: "Location | None", options: Record) -> "pd.DataFrame | str":
+        _refuse_detach(options)
+        with ExitStack() as folders:
+            options = self._with_data(folders, options, data=data)
+            if out is not None:
+                written = self._command(command, [_path_of(model)], {**options, "out": out})
+                return str(written["predictions" if command == "predict" else command]["out"])
+            folder, extension = self._folder(folders), table_format()
+            self._command(command, [_path_of(model)], {**options, "out": f"{folder['path']}/result.{extension}"})
+            with tempfile.TemporaryFile() as file:
+                self._http.download(f"folders/{folder['id']}/result.{extension}", file)
+                table = read_table(file, extension)
+        inputs = data[0] if isinstance(data, tuple) else data
+        if isinstance(inputs, pd.DataFrame) and len(inputs) == len(table):
+            table.index = inputs.index
+        return table
+
+    def _with_data(self, folders: ExitStack, options: Record, **datasets: "Data | None") -> Record:
+        """Uploads the datasets that are in memory, and returns the options with all datasets added."""
+        options = dict(options)
+        for option, data in datasets.items():
+            if data is None or isinstance(data, str | os.PathLike):
+                options[option] = data
+                continue
+            with tempfile.TemporaryFile() as file:
+                extension, labels = write_data(data, file)
+                options[option] = self._http.json("PUT", f"folders/{self._folder(folders)['id']}/data.{extension}", file)["path"]
+            if labels is not None:
+                options.setdefault("label", labels)
+            if "share_data" not in options:
+                # Other machines can get an upload only from the server's node.
+                options["share_data"] = len(self._http.json("GET", "status")["members"]) > 1
+        return options
+
+    def _folder(self, folders: ExitStack) -> Record:
+        """Creates a temporary folder on the server, which is deleted when `folders` closes."""
+        folder: Record = self._http.json("POST", "folders", {})
+
+        @folders.callback
+        def delete() -> None:
+            with suppress(GradmeshError):  # The server also deletes its folders when it stops.
+                self._http.json("DELETE", f"folders/{folder['id']}")
+
+        return folder
+
+    def _show_progress(self, stack: ExitStack, job: str) -> None:
+        if self.progress:
+            stack.enter_context(closing(Progress(lambda: self.job(job))))
+
+    def _command(
+        self, name: str, arguments: list[str], options: Record, on_event: Callable[[Record], object] | None = None
+    ) -> dict[str, Record]:
+        """Runs a command to its end, and returns its last record of each type."""
+        # Only a server that this client started is known to share its file system.
+        request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server else {})}
+        last: dict[str, Record] = {}
+        job: str | None = None
+        with ExitStack() as stack:
+            response = stack.enter_context(self._http.open("POST", f"commands/{name}", request, slow=True))
+            try:
+                for record in self._http.records(response):
+                    last[record["type"]] = record
+                    if record["type"] == "submitted" and not options.get("detach"):
+                        job = str(record["job"])
+                        self._show_progress(stack, job)
+                    if record["type"] == "warning" or (record["type"] == "log" and record["level"] in ("warn", "error")):
+                        warnings.warn(record["message"], GradmeshWarning, stacklevel=3)
+                    if on_event is not None:
+                        on_event(record)
+            except UnreachableError:
+                raise
+            except BaseException:
+                if job is not None:
+                    # The original exception is the one to report.
+                    with suppress(GradmeshError):
+                        self.stop(job)
+                        # The command saves the last checkpoint in the run folder before it ends.
+                        self._http.drain(response)
+                raise
+        if "error" in last:
+            raise error_from(last["error"]["error"], job=job)
+        if "exit" not in last:
+            raise UnreachableError(f"the server ended mesh {name} early; check that mesh ui is running")
+        if last["exit"]["code"] != 0:
+            state = last.get("result", {}).get("state")
+            reason = f"job {job} was {state}" if state else f"mesh {name} ended with code {last['exit']['code']}"
+            raise GradmeshError(reason) if job is None else JobError(reason, job=job)
+        return last
+
+
+def _refuse_detach(options: Record) -> None:
+    if options.get("detach"):
+        raise InvalidParametersError("this call waits for its result, so it has no option detach; use submit() to train in the background")
+
+
+def _path_of(model: Model) -> str:
+    return model.out if isinstance(model, Run) else os.fspath(model)
+
+
+def _id_of(job: Job) -> str:
+    return job if isinstance(job, str) else job.job
+
+
+def _route_of(job: Job) -> str:
+    return f"jobs/{quote(_id_of(job), safe='')}"

@@ -1,0 +1,127 @@
+"""The requests of the HTTP API. They use `http.client`, so that neither a proxy variable nor a redirect can send the token elsewhere."""
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from typing import IO, Any
+from urllib.parse import urlsplit
+
+import numpy as np
+
+from ._errors import GradmeshError, InvalidParametersError, UnreachableError, error_from
+
+Record = dict[str, Any]
+
+_CONNECT_TIMEOUT_S = 10
+_RESPONSE_TIMEOUT_S = 120
+_CHUNK_BYTES = 2**20
+
+
+class Http:
+    """Sends requests to one server. Each request has its own connection, so threads may share an instance."""
+
+    def __init__(self, url: str, token: str) -> None:
+        try:
+            parts = urlsplit(url)
+            host, port = parts.hostname, parts.port
+        except ValueError as error:
+            raise InvalidParametersError(f"the URL is invalid: {error}") from None
+        if parts.scheme not in ("http", "https") or not host:
+            raise InvalidParametersError(f"the URL must look like http://127.0.0.1:8470, not {url.partition('#')[0]!r}")
+        if not (token.isascii() and token.isprintable()):
+            raise InvalidParametersError("the token may contain only printable ASCII characters; copy it again from the output of mesh ui")
+        self.url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
+        self.token = token
+        self._prefix = f"{parts.path.rstrip('/')}/v1/"
+        self._connection_class = HTTPSConnection if parts.scheme == "https" else HTTPConnection
+        self._address = (host, port or self._connection_class.default_port)
+
+    def json(self, method: str, route: str, body: Record | IO[bytes] | None = None) -> Any:
+        with self.open(method, route, body) as response, self._network():
+            text = response.read()
+        try:
+            return json.loads(text)
+        except ValueError:
+            raise GradmeshError(f"{self.url} is not a gradmesh server: it did not answer with JSON") from None
+
+    def download(self, route: str, file: IO[bytes]) -> None:
+        with self.open("GET", route) as response:
+            while True:
+                with self._network():
+                    chunk = response.read(_CHUNK_BYTES)
+                if not chunk:
+                    return
+                file.write(chunk)
+
+    def drain(self, response: HTTPResponse) -> None:
+        """Waits for the end of a stream, and discards the rest of it."""
+        with self._network():
+            while response.read1(_CHUNK_BYTES):
+                pass
+
+    def records(self, response: HTTPResponse) -> Iterator[Record]:
+        """Yields the objects of a stream. It raises UnreachableError if the connection is cut."""
+        rest = b""
+        while True:
+            # `readline` would take a cut connection for the end of the stream.
+            with self._network():
+                chunk = response.read1(_CHUNK_BYTES)
+            if not chunk:
+                return
+            *lines, rest = (rest + chunk).split(b"\n")
+            yield from (json.loads(line) for line in lines if line.strip())
+
+    @contextmanager
+    def open(self, method: str, route: str, body: Record | IO[bytes] | None = None, *, slow: bool = False) -> Iterator[HTTPResponse]:
+        """Sends a request and yields its successful response. With `slow`, the server may be silent for any length of time."""
+        headers = {"Authorization": f"Bearer {self.token}"}
+        content: bytes | IO[bytes] | None = None
+        if isinstance(body, dict):
+            content = _encode(body)
+            headers["Content-Type"] = "application/json"
+        elif body is not None:
+            content = body
+            headers["Content-Length"] = str(body.seek(0, os.SEEK_END))
+            body.seek(0)
+        with closing(self._connection_class(*self._address, timeout=_CONNECT_TIMEOUT_S, blocksize=_CHUNK_BYTES)) as connection:
+            with self._network():
+                connection.connect()
+                connection.sock.settimeout(None if slow else _RESPONSE_TIMEOUT_S)
+                # The server may refuse a body before it has all of it, and its response then says why.
+                with suppress(BrokenPipeError, ConnectionResetError):
+                    connection.request(method, self._prefix + route, content, headers)
+                response = connection.getresponse()
+                refusal = None if response.status == 200 else response.read()
+            with response:
+                if refusal is not None:
+                    raise self._refusal(response, refusal)
+                yield response
+
+    def _refusal(self, response: HTTPResponse, body: bytes) -> GradmeshError:
+        try:
+            return error_from(json.loads(body)["error"], response.status)
+        except (ValueError, KeyError, TypeError):
+            return GradmeshError(f"{self.url} answered with HTTP {response.status} {response.reason}; check that it is a gradmesh server")
+
+    @contextmanager
+    def _network(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, HTTPException) as error:
+            raise UnreachableError(f"the connection to {self.url} failed: {error}; check that mesh ui is running") from None
+
+
+def _encode(body: Record) -> bytes:
+    def convert(value: object) -> object:
+        if isinstance(value, os.PathLike):
+            return os.fspath(value)
+        if isinstance(value, np.generic | np.ndarray):
+            return value.tolist()
+        raise TypeError(f"a value of type {type(value).__name__} is not supported")
+
+    try:
+        return json.dumps(body, default=convert, allow_nan=False).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidParametersError(f"options must be strings, paths, finite numbers, booleans, lists or dicts: {error}") from None

@@ -1,0 +1,97 @@
+"""Runs `mesh ui` as a child process."""
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import tempfile
+import warnings
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from ._errors import GradmeshError, GradmeshWarning, NotFoundError, error_from
+
+_EXIT_TIMEOUT_S = 30
+_ADVICE = "install it with npm install gradmesh, or set GRADMESH_COMMAND to the command that runs it"
+
+
+class Server:
+    """A server that ends with `close`, or else with this process, even if this process is killed."""
+
+    def __init__(self, flags: Sequence[str]) -> None:
+        command = [*_find_command(), "ui", "--json", "--port=0", "--until-stdin-closes", *flags]
+        # A pipe that nobody reads would block the node once it is full.
+        with tempfile.TemporaryFile("a+", errors="replace") as log:
+            try:
+                # Its own session keeps Ctrl-C and a notebook's interrupt from ending the node along with the current call.
+                process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
+            except OSError as error:
+                raise NotFoundError(f"cannot run {command[0]}: {error.strerror}; {_ADVICE}") from None
+            self.close = weakref.finalize(self, _end, process, os.getpid())
+            try:
+                assert process.stdout is not None
+                ready = next((record for line in process.stdout if (record := _parse(line)).get("type") == "http"), None)
+                log.seek(0)
+                lines = log.read().splitlines()
+                for record in map(_parse, lines):
+                    if record.get("type") == "warning":
+                        warnings.warn(record["message"], GradmeshWarning, stacklevel=3)
+                    if record.get("type") == "error":
+                        raise error_from(record)
+                if ready is None:
+                    raise GradmeshError(
+                        f"{shlex.join(command)} ended before it was ready: {' '.join(lines)[-500:] or 'it printed nothing'}"
+                    )
+            except BaseException:
+                self.close()
+                raise
+        self.url: str = ready["url"]
+        self.token: str = ready["token"]
+
+
+def _parse(line: str | bytes) -> dict[str, str]:
+    try:
+        record = json.loads(line)
+    except ValueError:
+        return {}  # Native libraries and package managers print plain text.
+    return record if isinstance(record, dict) else {}
+
+
+def _end(process: "subprocess.Popen[bytes]", owner: int) -> None:
+    if os.getpid() != owner:
+        return  # A forked process must leave its parent's server running.
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.close()
+    # Closing the pipe is not enough while a forked process holds it open.
+    process.terminate()
+    try:
+        process.wait(_EXIT_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+    process.stdout.close()
+
+
+def _find_command() -> list[str]:
+    """Prefers the npm package that this package was installed from, because their versions match."""
+    if named := os.environ.get("GRADMESH_COMMAND"):
+        return shlex.split(named)
+    sources = [Path(__file__).parents[1]]
+    with suppress(metadata.PackageNotFoundError):  # The package may be imported from its folder without being installed.
+        origin = urlsplit(json.loads(metadata.distribution("gradmesh").read_text("direct_url.json") or "{}").get("url", ""))
+        if origin.scheme == "file":
+            sources.append(Path(unquote(origin.path)))
+    packages = [source.parent for source in sources if source.name == "python"]
+    packages += [folder / "node_modules" / "gradmesh" for folder in (Path.cwd(), *Path.cwd().parents)]
+    for package in packages:
+        if (launcher := package / "cli" / "launcher.mjs").is_file():
+            return ["node", str(launcher)]
+    if found := shutil.which("mesh"):
+        return [found]
+    raise NotFoundError(f"the mesh command was not found; {_ADVICE}")
