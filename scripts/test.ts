@@ -32,7 +32,7 @@ const all = globSync('test/**/*.test.ts', { cwd: root }).sort()
 const files = paths.length === 0 ? all.filter(suite.includes) : [...new Set(paths.flatMap(filesUnder))]
 if (name === 'default' && paths.length === 0) {
   step(biome, ['check', '--error-on-warnings', '.'])
-  step(tsc, ['--noEmit', '-p', 'tsconfig.json'])
+  for (const project of ['tsconfig.json', 'web/dashboard/app/tsconfig.json']) step(tsc, ['--noEmit', '-p', project])
 }
 process.exitCode = (await runTests(files, { jobs, retry: values.retry, allowSkips: !values['no-skips'] })) ? 0 : 1
 
