@@ -1,10 +1,11 @@
 name: bitfusion
-title: One process, two synchronous trainers, two asynchronous ones
-question: "Bitfusion set a single process, synchronous and asynchronous training
-  side by side: images a second, and the time to a fixed accuracy, averaged over
-  ten runs. What do two trainers gain over one here, with each kind, on drawn
-  shapes of 32 × 32 pixels in colour? Nobody has momentum, so that late
-  gradients are all that sets them apart."
+title: "One process, two synchronous trainers, two asynchronous ones"
+question: "Bitfusion compared single-process, synchronous and asynchronous
+  training by images per second and by the time to a fixed accuracy, averaged
+  over ten runs. How much do two synchronous or asynchronous trainers gain over
+  one trainer here, on synthetic 32 × 32 colour images of shapes? No variant
+  uses momentum, so stale gradients are the only difference between the two
+  kinds."
 mode: simulated
 model: lenet
 data: shapes32?train=2400&test=200

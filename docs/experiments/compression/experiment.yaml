@@ -1,8 +1,8 @@
 name: compression
-title: Codecs of allreduce over 1 Gbit/s
-question: What do the codecs cost in accuracy after the same samples, and what
-  do they save in bytes and in time, with four trainers on a network of one
-  gigabit a second? What does error feedback do for the sparse ones?
+title: "Allreduce with gradient compression at 1 Gbit/s"
+question: "With four trainers on a 1 Gbit/s network, how much accuracy does each
+  codec lose after the same number of samples, and how much traffic and time
+  does it save? How much does error feedback help the sparse codecs?"
 mode: simulated
 model: mlp?hidden=64
 data: digits?train=4000&test=1000

@@ -1,9 +1,9 @@
 name: scaling
-title: Strong and weak scaling of allreduce, simulated
-question: How does throughput grow from 1 to 32 trainers when the total batch
-  stays 256 (strong scaling), and when each trainer keeps a batch of 32 (weak
-  scaling)? What does the larger total batch cost in loss after the same
-  samples?
+title: "Strong and weak scaling of allreduce, simulated"
+question: "How does throughput grow from 1 to 32 trainers when the total batch
+  size stays at 256 (strong scaling), and when each trainer keeps a batch size
+  of 32 (weak scaling)? How much does the larger total batch raise the loss
+  after the same number of samples?"
 mode: simulated
 model: mlp?hidden=64
 data: digits?train=4000&test=1000

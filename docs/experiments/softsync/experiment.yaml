@@ -1,11 +1,12 @@
 name: softsync
-title: "n-softsync with 30 trainers: rates by staleness against a fixed rate"
-question: Zhang et al. 2015 (arXiv 1511.05950) found with 30 trainers that 15-
-  and 30-softsync stay at chance with a fixed rate, and that dividing the rate
-  by the staleness brings every n to the accuracy of synchronous training. Does
-  the same show here, at a rate that suits the synchronous baseline? Nobody has
-  momentum, which on gradients that are an update old would ask for a tenth of
-  the rate.
+title: "n-softsync with 30 trainers: staleness-aware and fixed learning rates"
+question: "Zhang et al. 2015 (arXiv 1511.05950) found that with 30 trainers,
+  15-softsync and 30-softsync stay at chance accuracy with a fixed learning
+  rate, and that dividing the learning rate by the staleness lets every n match
+  the accuracy of synchronous training. Does this hold here, at a learning rate
+  that suits the synchronous baseline? No variant uses momentum, because
+  momentum on gradients that are one update old would require a tenth of the
+  learning rate."
 mode: simulated
 model: mlp?hidden=64
 data: digits?train=4000&test=1000

@@ -1,8 +1,8 @@
 name: straggler
 title: "One straggler: synchronous and asynchronous training"
-question: How long does each strategy take to the same test loss when all 8
-  trainers are equally fast, and when one of them is five times as slow? What
-  does not waiting cost in accuracy?
+question: "How long does each strategy take to reach the same test loss when all
+  8 trainers are equally fast, and when one of them is five times slower? How
+  much accuracy is lost by not waiting for the straggler?"
 mode: simulated
 model: mlp?hidden=64
 data: digits?train=4000&test=1000
