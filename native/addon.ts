@@ -30,7 +30,7 @@ interface Core extends Partial<Record<CoreClass, unknown>> {
 }
 
 /** The names that native/src/core gives to the classes that exist only on some systems. */
-type CoreClass = 'Session' | 'Cipher' | 'HostSum' | 'LaneSum'
+type CoreClass = 'Session' | 'Cipher' | 'ShmAllreduce' | 'TcpAllreduce'
 
 export interface MappedArena {
   buffer: ArrayBuffer

@@ -39,13 +39,13 @@ export {
   MAX_ALLREDUCE_RANKS,
   type ShmAllreduce,
   type ShmAllreduceDetails,
-  type SumSlice,
+  type ShmSlice,
   shmAllreduceAvailable
 } from './shm-allreduce.ts'
 export {
   createTcpAllreduce,
-  type LaneAction,
-  type LaneSlice,
+  type TcpAction,
+  type TcpSlice,
   type TcpAllreduce,
   type TcpAllreduceFailure,
   tcpAllreduceAvailable

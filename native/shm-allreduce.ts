@@ -3,11 +3,11 @@ import { FencedError, GradmeshError, InvalidParametersError, UnreachableError } 
 import { coreClass, type Level, nativeReport } from './addon.ts'
 import { arenaOf, type SharedArena } from './arena.ts'
 
-/** The operator in a {@link SumSlice}'s `order`: it adds the two preceding terms. */
+/** The operator in a {@link ShmSlice}'s `order`: it adds the two preceding terms. */
 export const ADD = -1
 
 /** A slice of an allreduce that one rank reduces for all. */
-export interface SumSlice {
+export interface ShmSlice {
   /** The rank that reduces the slice. */
   owner: number
   /** Floats [start, end) of each rank's array. */
@@ -45,16 +45,16 @@ export interface ShmAllreduce {
    * @param ended - called once, during this call or later, but not after `close`. On success, the array holds the sum and no rank reads it.
    * @throws InvalidParametersError if not all ranks are attached, an allreduce is in progress, or the slices are invalid
    */
-  run(slices: readonly SumSlice[], ended: (error?: Error) => void): void
+  run(slices: readonly ShmSlice[], ended: (error?: Error) => void): void
   /** Aborts and releases everything. Afterwards the array is no longer written, and its later content never enters another rank's sum. */
   close(): void
 }
 
-/** The interface of native/src/core/host-sum-binding.cc. */
+/** The interface of native/src/core/shm-allreduce-binding.cc. */
 interface Binding {
   readonly fd: number
   attach(rank: number, pid: number, descriptor: number, token: Uint8Array, arena: number, arenaBytes: number, arenaId: string): void
-  plan(slices: readonly SumSlice[]): number
+  plan(slices: readonly ShmSlice[]): number
   begin(plan: number): number
   close(): void
 }
@@ -71,7 +71,7 @@ const Binding =
       token: Uint8Array,
       onEnd: (outcome: number) => void
     ) => Binding
-  >('HostSum')
+  >('ShmAllreduce')
 
 const IN_PROGRESS = 0
 const COMPLETE = 1
@@ -100,7 +100,7 @@ export function createShmAllreduce(array: Float32Array, rank: number, world: num
   }
   if (!shmAllreduceAvailable) throw new GradmeshError('the shared-memory allreduce requires Linux and the native addon')
   const token = randomBytes(16)
-  const plans = new WeakMap<readonly SumSlice[], number>()
+  const plans = new WeakMap<readonly ShmSlice[], number>()
   let waiting: ((error?: Error) => void) | undefined
   const end = (outcome: number) => {
     const ended = waiting

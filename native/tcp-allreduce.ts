@@ -5,7 +5,7 @@ import { arenaOf } from './arena.ts'
 import { REKEY_MESSAGES } from './cipher.ts'
 
 /** One operation on a slice: send it to `peer`, add the peer's slice to it, or replace it with the peer's slice. */
-export interface LaneAction {
+export interface TcpAction {
   kind: 'send' | 'reduce' | 'place'
   peer: number
   /** The algorithm's step, which is the same at both ends of a transfer. Steps never decrease, and they increase after a receive. */
@@ -13,10 +13,10 @@ export interface LaneAction {
 }
 
 /** Floats [start, end) of the array, and this rank's schedule for them. */
-export interface LaneSlice {
+export interface TcpSlice {
   start: number
   end: number
-  actions: readonly LaneAction[]
+  actions: readonly TcpAction[]
 }
 
 /** Why an allreduce failed. */
@@ -59,7 +59,7 @@ export interface TcpAllreduce {
    * has been handed to the kernel. After a failure, the array's content is undefined and no further allreduce can run.
    * @throws InvalidParametersError if an allreduce is in progress or has failed, a connection is missing, or the slices are invalid
    */
-  run(slices: readonly LaneSlice[], ended: (broken?: TcpAllreduceFailure) => void): void
+  run(slices: readonly TcpSlice[], ended: (broken?: TcpAllreduceFailure) => void): void
   /** Returns the traffic of each connection, in the order of `attach`. It may be called at any time before `close`. */
   traffic(): ConnectionTraffic[]
   /** Stops permanently. Afterwards the array is no longer touched. The other ranks are not notified and keep waiting. */
@@ -68,10 +68,10 @@ export interface TcpAllreduce {
   close(): void
 }
 
-/** The interface of native/src/core/lane-sum-binding.cc. */
+/** The interface of native/src/core/tcp-allreduce-binding.cc. */
 interface Binding {
   attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number): void
-  plan(slices: readonly LaneSlice[]): number
+  plan(slices: readonly TcpSlice[]): number
   begin(plan: number): void
   traffic(): ConnectionTraffic[]
   stop(): void
@@ -81,7 +81,7 @@ interface Binding {
 /** The addon's class, which exists only on Linux and only if the addon has its cipher. */
 const Binding =
   coreClass<new (arena: object, level: Level, floats: number, onEnd: (sent: number, problem: string, peer: number) => void) => Binding>(
-    'LaneSum'
+    'TcpAllreduce'
   )
 
 /** Whether {@link createTcpAllreduce} works here. */
@@ -99,7 +99,7 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
     throw new InvalidParametersError('the array of an allreduce must start at the beginning of an open arena')
   }
   if (!tcpAllreduceAvailable) throw new GradmeshError('the native TCP allreduce requires Linux and the native addon')
-  const plans = new WeakMap<readonly LaneSlice[], number>()
+  const plans = new WeakMap<readonly TcpSlice[], number>()
   let waiting: ((broken?: TcpAllreduceFailure) => void) | undefined
   let bytesSent = 0
   const native = new Binding!(arena.handle, nativeReport().level, array.length, (sent, problem, peer) => {

@@ -57,7 +57,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   await b.client.stop(job)
   await watch.over
   t.equal((await d.client.job(job)).state, 'stopped')
-  t.equal(d.output().includes('sums gradients natively over encrypted lanes'), flags.length > 0 && tcpAllreduceAvailable)
+  t.equal(d.output().includes('allreduce runs natively over encrypted data connections'), flags.length > 0 && tcpAllreduceAvailable)
 
   const manifest = await lastManifest(b.client, job)
   const told = [...watch.epochs()].filter(([epoch]) => epoch < manifest.epoch)

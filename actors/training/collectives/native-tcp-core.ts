@@ -1,11 +1,11 @@
-import type { LaneSlice } from '../../../native/index.ts'
+import type { TcpSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
 
 /** One rank's work in the native allreduce of the floats [from, end). */
 export interface NativeBucket {
   from: number
   end: number
-  slices: LaneSlice[]
+  slices: TcpSlice[]
 }
 
 /** Identifies the schedules of one rank for an array of `length` floats. */

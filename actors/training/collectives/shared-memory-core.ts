@@ -1,11 +1,11 @@
-import { ADD, type SumSlice } from '../../../native/index.ts'
+import { ADD, type ShmSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
 
 /** A shared-memory sum of the floats [from, end). The ranks in its slices are indices among those that share memory. */
 export interface SharedMemorySum {
   from: number
   end: number
-  slices: SumSlice[]
+  slices: ShmSlice[]
 }
 
 /** Splits an allreduce by bucket and divides each bucket evenly among the ranks. Every float keeps its order of additions. */
@@ -25,7 +25,7 @@ export function sharedMemorySums(algorithm: Algorithm, world: number, length: nu
  * Returns the order in which `algorithm` adds up each slice, by running its schedules symbolically. Adding in this order gives the same
  * bits as running the schedules. Rank r is responsible for slice r.
  */
-export function sumOrder(algorithm: Algorithm, world: number, length: number): SumSlice[] {
+export function sumOrder(algorithm: Algorithm, world: number, length: number): ShmSlice[] {
   return Array.from({ length: world }, (_, slice) => {
     const [start, end] = sliceBounds(slice, world, length)
     return { owner: slice, start, end, order: follow(algorithm, slice, world)[slice]! }

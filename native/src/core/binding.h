@@ -10,10 +10,10 @@ GradmeshArena* arenaOf(const Napi::Value& handle);
 
 void exportArenas(Napi::Env env, Napi::Object exports);
 void exportKernels(Napi::Env env, Napi::Object exports);
-void exportHostSum(Napi::Env env, Napi::Object exports);
+void exportShmAllreduce(Napi::Env env, Napi::Object exports);
 void exportCipher(Napi::Env env, Napi::Object exports);
 /** These are only available on Linux. */
-void exportLaneSum(Napi::Env env, Napi::Object exports);
+void exportTcpAllreduce(Napi::Env env, Napi::Object exports);
 void exportSession(Napi::Env env, Napi::Object exports);
 
 }  // namespace gradmesh

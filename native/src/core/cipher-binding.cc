@@ -14,10 +14,10 @@ namespace {
 constexpr size_t TAG = Aead::TAG;
 /** The size of the length prefix of each message. */
 constexpr size_t PREFIX = 2;
-constexpr size_t MOST_TEXT = 65535 - TAG;
+constexpr size_t MAX_TEXT = 65535 - TAG;
 /** The maximum size of one call to OpenSSL. */
-constexpr double MOST_BYTES = 1 << 30;
-constexpr double MOST_NONCES = 9007199254740991;
+constexpr double MAX_BYTES = 1 << 30;
+constexpr double MAX_NONCES = 9007199254740991;
 
 struct Bytes {
   uint8_t* data;
@@ -47,7 +47,7 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
   explicit Cipher(const Napi::CallbackInfo& info) : Napi::ObjectWrap<Cipher>(info) {
     const Bytes key = bytesOf(info[0]);
     if (key.length != Aead::KEY) throw Napi::TypeError::New(info.Env(), "a key has 32 bytes");
-    const auto rekey = static_cast<uint64_t>(natural(info[1], MOST_NONCES));
+    const auto rekey = static_cast<uint64_t>(natural(info[1], MAX_NONCES));
     if (rekey == 0) throw Napi::TypeError::New(info.Env(), "rekey must be at least 1 message");
     aead_.emplace(key.data, rekey);
   }
@@ -57,14 +57,14 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
   Napi::Value seal(const Napi::CallbackInfo& info) {
     const Bytes text = bytesOf(info[0]);
     const Bytes into = bytesOf(info[1]);
-    const auto at = static_cast<size_t>(natural(info[2], MOST_BYTES));
-    const size_t messages = text.length == 0 ? 1 : (text.length + MOST_TEXT - 1) / MOST_TEXT;
-    if (text.length > MOST_BYTES || at > into.length || into.length - at < text.length + messages * (PREFIX + TAG))
+    const auto at = static_cast<size_t>(natural(info[2], MAX_BYTES));
+    const size_t messages = text.length == 0 ? 1 : (text.length + MAX_TEXT - 1) / MAX_TEXT;
+    if (text.length > MAX_BYTES || at > into.length || into.length - at < text.length + messages * (PREFIX + TAG))
       throw Napi::RangeError::New(info.Env(), "no room for the messages");
     uint8_t* out = into.data + at;
     for (size_t message = 0; message < messages; message++) {
-      const size_t start = message * MOST_TEXT;
-      const size_t bytes = std::min(text.length - start, MOST_TEXT);
+      const size_t start = message * MAX_TEXT;
+      const size_t bytes = std::min(text.length - start, MAX_TEXT);
       *out++ = static_cast<uint8_t>((bytes + TAG) >> 8);
       *out++ = static_cast<uint8_t>(bytes + TAG);
       if (!aead_->seal(text.data + start, bytes, out)) throw Napi::Error::New(info.Env(), "OpenSSL failed to encrypt a message");
@@ -76,24 +76,24 @@ class Cipher : public Napi::ObjectWrap<Cipher> {
   /** open(data, from, to, into, at) returns whether the messages are authentic. */
   Napi::Value open(const Napi::CallbackInfo& info) {
     const Bytes data = bytesOf(info[0]);
-    const auto from = static_cast<size_t>(natural(info[1], MOST_BYTES));
-    const auto to = static_cast<size_t>(natural(info[2], MOST_BYTES));
+    const auto from = static_cast<size_t>(natural(info[1], MAX_BYTES));
+    const auto to = static_cast<size_t>(natural(info[2], MAX_BYTES));
     const Bytes into = bytesOf(info[3]);
-    const auto at = static_cast<size_t>(natural(info[4], MOST_BYTES));
+    const auto at = static_cast<size_t>(natural(info[4], MAX_BYTES));
     if (from > to || to > data.length) throw Napi::RangeError::New(info.Env(), "no messages in the given range");
-    bool genuine = true;
+    bool authentic = true;
     size_t textAt = at;
-    for (size_t start = from; start < to && genuine;) {
+    for (size_t start = from; start < to && authentic;) {
       const size_t left = to - start;
       const size_t length = left < PREFIX ? 0 : static_cast<size_t>(data.data[start] << 8 | data.data[start + 1]);
       if (length < TAG || length > left - PREFIX) return Napi::Boolean::New(info.Env(), false);
       const size_t bytes = length - TAG;
       if (textAt > into.length || into.length - textAt < bytes) throw Napi::RangeError::New(info.Env(), "no room for the plaintext");
-      genuine = aead_->open(data.data + start + PREFIX, bytes, into.data + textAt);
+      authentic = aead_->open(data.data + start + PREFIX, bytes, into.data + textAt);
       textAt += bytes;
       start += PREFIX + length;
     }
-    return Napi::Boolean::New(info.Env(), genuine);
+    return Napi::Boolean::New(info.Env(), authentic);
   }
 
   std::optional<Aead> aead_;

@@ -23,8 +23,8 @@ static Napi::Object init(Napi::Env env, Napi::Object exports) {
   gradmesh::exportKernels(env, exports);
   gradmesh::exportCipher(env, exports);
 #if defined(__linux__)
-  gradmesh::exportHostSum(env, exports);
-  gradmesh::exportLaneSum(env, exports);
+  gradmesh::exportShmAllreduce(env, exports);
+  gradmesh::exportTcpAllreduce(env, exports);
   gradmesh::exportSession(env, exports);
 #endif
   return exports;

@@ -7,7 +7,7 @@ namespace gradmesh {
 static_assert(sizeof(RingHeader) <= RING_START, "layout");
 
 bool ringSized(double bytes) {
-  return bytes >= LEAST_RING && bytes <= MOST_RING && (static_cast<size_t>(bytes) & (static_cast<size_t>(bytes) - 1)) == 0;
+  return bytes >= LEAST_RING && bytes <= MAX_RING && (static_cast<size_t>(bytes) & (static_cast<size_t>(bytes) - 1)) == 0;
 }
 
 std::string RingLink::create(size_t ringBytes, const uint8_t* token) {

@@ -28,7 +28,7 @@ struct RingHeader {
 /** The offset of a ring's data. */
 constexpr size_t RING_START = 4096;
 constexpr size_t LEAST_RING = 64 * 1024;
-constexpr size_t MOST_RING = 1u << 30;
+constexpr size_t MAX_RING = 1u << 30;
 
 /** Returns whether a ring size is valid: a power of two within the limits. */
 bool ringSized(double bytes);

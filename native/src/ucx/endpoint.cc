@@ -135,7 +135,7 @@ void Worker::received(const Packet& packet) {
       link->progress = Clock::now();
       break;
     case Kind::ask:
-      send(*link, Kind::got, link->landed);
+      send(*link, Kind::got, link->receivedUpTo);
       break;
     case Kind::consumed:
       link->peerConsumed.store(packet.position);
@@ -182,7 +182,7 @@ bool Worker::arrived(Link& link, const Packet& packet) {
   const bool probe = static_cast<Kind>(packet.kind) == Kind::probe;
   const uint32_t at = probe ? 0 : (packet.position - packet.length) & (size - 1);
   const bool sound = packet.length > 0 && packet.length % 8 == 0 && packet.length <= size && at + packet.length <= size &&
-                     (probe ? !link.probeSeen : packet.position - packet.length == link.landed && link.probeSeen);
+                     (probe ? !link.probeSeen : packet.position - packet.length == link.receivedUpTo && link.probeSeen);
   if (!sound) {
     fail(link, "rdma: the peer announced bytes outside of its receive buffer");
     return true;
@@ -196,9 +196,9 @@ bool Worker::arrived(Link& link, const Packet& packet) {
     maybeOpen(link);
     return true;
   }
-  link.landed = packet.position;
-  link.peerHead.store(link.landed);
-  send(link, Kind::got, link.landed);
+  link.receivedUpTo = packet.position;
+  link.peerHead.store(link.receivedUpTo);
+  send(link, Kind::got, link.receivedUpTo);
   if (!link.moved.exchange(true)) tell_(link.id, Event::moved, "");
   return true;
 }

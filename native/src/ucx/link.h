@@ -142,7 +142,7 @@ struct Link {
   /** The position up to which `out` has been written to the peer, and the position that the peer has confirmed. */
   uint32_t sent = 0, confirmed = 0;
   /** The position up to which `in` has been received completely. */
-  uint32_t landed = 0;
+  uint32_t receivedUpTo = 0;
   bool probeConfirmed = false, probeSeen = false;
   /** Whether a request for the peer's position is unanswered. */
   bool asked = false;

@@ -1,6 +1,6 @@
 import { type Clock, invariant, UnreachableError } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
-import type { LaneSlice, TcpAllreduce } from '../../../../native/index.ts'
+import type { TcpSlice, TcpAllreduce } from '../../../../native/index.ts'
 import type { AllreduceSpec } from '../../strategies/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
@@ -79,7 +79,7 @@ export class NativeBackend implements CollectiveBackend {
       throw error
     }
     if (this.#shm !== undefined) logger.info(describeSharedMemory(this.#shm.ranks, world, spec.algorithm))
-    if (this.#tcp !== undefined) logger.info('sums gradients natively over encrypted lanes')
+    if (this.#tcp !== undefined) logger.info('allreduce runs natively over encrypted data connections')
     if (this.#tcp?.sum === undefined) return
     this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
       const { trainer } = members[peer]!
@@ -142,7 +142,7 @@ export class NativeBackend implements CollectiveBackend {
     return bucketCollective(buckets, ({ slices }, done) => this.#reduceOverTcp(slices, done), listener)
   }
 
-  #reduceOverTcp(slices: LaneSlice[], done: () => void): void {
+  #reduceOverTcp(slices: TcpSlice[], done: () => void): void {
     const { members, clock, observer } = this.#init
     const sum = this.#tcp?.sum
     invariant(sum !== undefined, 'a rank with partners has connections to them')

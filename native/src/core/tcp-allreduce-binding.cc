@@ -5,39 +5,40 @@
 
 #include "../calls.h"
 #include "binding.h"
-#include "lane-sum.h"
-#include "sum-binding.h"
+#include "tcp-allreduce.h"
+#include "allreduce-binding.h"
 
 namespace gradmesh {
 
 namespace {
 
-LaneAction actionOf(const Napi::Value& value) {
+TcpAction actionOf(const Napi::Value& value) {
   if (!value.IsObject()) throw Napi::TypeError::New(value.Env(), "not an action");
   auto action = value.As<Napi::Object>();
   const std::string kind = static_cast<Napi::Value>(action["kind"]).ToString();
   if (kind != "send" && kind != "reduce" && kind != "place") throw Napi::TypeError::New(value.Env(), "not an action");
-  return {kind == "send" ? LaneAction::send : kind == "reduce" ? LaneAction::reduce : LaneAction::place,
-          static_cast<uint32_t>(natural(action["peer"], UINT_MAX, "a rank")), static_cast<uint32_t>(natural(action["step"], UINT_MAX, "a step"))};
+  return {kind == "send" ? TcpAction::send : kind == "reduce" ? TcpAction::reduce : TcpAction::place,
+          static_cast<uint32_t>(natural(action["peer"], UINT_MAX, "a rank")), static_cast<uint32_t>(natural(action["step"], UINT_MAX,
+          "a step"))};
 }
 
-class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
+class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
  public:
   static Napi::Function define(Napi::Env env) {
-    return DefineClass(env, "LaneSum",
-                       {InstanceMethod<&LaneSumObject::attach>("attach"), InstanceMethod<&LaneSumObject::plan>("plan"),
-                        InstanceMethod<&LaneSumObject::begin>("begin"), InstanceMethod<&LaneSumObject::stop>("stop"),
-                        InstanceMethod<&LaneSumObject::traffic>("traffic"), InstanceMethod<&LaneSumObject::close>("close")});
+    return DefineClass(env, "TcpAllreduce",
+                       {InstanceMethod<&TcpAllreduceObject::attach>("attach"), InstanceMethod<&TcpAllreduceObject::plan>("plan"),
+                        InstanceMethod<&TcpAllreduceObject::begin>("begin"), InstanceMethod<&TcpAllreduceObject::stop>("stop"),
+                        InstanceMethod<&TcpAllreduceObject::traffic>("traffic"), InstanceMethod<&TcpAllreduceObject::close>("close")});
   }
 
-  /** new LaneSum(arena, level, floats, onEnd) */
-  explicit LaneSumObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<LaneSumObject>(info) {
+  /** new TcpAllreduce(arena, level, floats, onEnd) */
+  explicit TcpAllreduceObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<TcpAllreduceObject>(info) {
     const Kernels& kernels = kernelsNamed(info[1]);
-    const uint64_t floats = natural(info[2], MOST_FLOATS, "a number of floats");
+    const uint64_t floats = natural(info[2], MAX_FLOATS, "a number of floats");
     if (!info[3].IsFunction()) throw Napi::TypeError::New(info.Env(), "not a function");
     GradmeshArena* arena = arenaOf(info[0]);
     calls_.begin(info.Env(), info[3].As<Napi::Function>(), "gradmesh TCP allreduce", [this] { sum_.reset(); });
-    sum_ = std::make_unique<LaneSum>(kernels, arena, floats, [this](LaneSum::Outcome outcome) {
+    sum_ = std::make_unique<TcpAllreduce>(kernels, arena, floats, [this](TcpAllreduce::Outcome outcome) {
       calls_.call([outcome](Napi::Env env) {
         return std::vector<napi_value>{Napi::Number::New(env, static_cast<double>(outcome.sent)), Napi::String::New(env, outcome.problem),
                                        Napi::Number::New(env, outcome.peer)};
@@ -45,10 +46,10 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
     });
   }
 
-  ~LaneSumObject() override { end(); }
+  ~TcpAllreduceObject() override { end(); }
 
  private:
-  LaneSum& sum(Napi::Env env) const {
+  TcpAllreduce& sum(Napi::Env env) const {
     if (!sum_) throw Napi::Error::New(env, "the allreduce is closed");
     return *sum_;
   }
@@ -68,12 +69,12 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
 
   /** plan([{ start, end, actions }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
-    std::vector<LaneSlice> slices;
+    std::vector<TcpSlice> slices;
     eachSlice(info[0], "actions", [&](const Napi::Object&, uint64_t start, uint64_t end, const Napi::Array& actions) {
       slices.push_back({start, end, {}});
       for (uint32_t k = 0; k < actions.Length(); k++) slices.back().actions.push_back(actionOf(actions[k]));
     });
-    LaneSum& own = sum(info.Env());
+    TcpAllreduce& own = sum(info.Env());
     require(info.Env(), own.plan(std::move(slices)));
     return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));
   }
@@ -88,11 +89,11 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
   /** traffic() returns [{ peer, bytes, retransmitting }]. */
   Napi::Value traffic(const Napi::CallbackInfo& info) {
     auto all = Napi::Array::New(info.Env());
-    for (const LaneSum::Traffic& lane : sum(info.Env()).traffic()) {
+    for (const TcpAllreduce::Traffic& connection : sum(info.Env()).traffic()) {
       auto entry = Napi::Object::New(info.Env());
-      entry.Set("peer", lane.peer);
-      entry.Set("bytes", static_cast<double>(lane.bytes));
-      entry.Set("retransmitting", lane.retransmitting);
+      entry.Set("peer", connection.peer);
+      entry.Set("bytes", static_cast<double>(connection.bytes));
+      entry.Set("retransmitting", connection.retransmitting);
       all.Set(all.Length(), entry);
     }
     return all;
@@ -114,13 +115,13 @@ class LaneSumObject : public Napi::ObjectWrap<LaneSumObject> {
   }
 
   Calls calls_;
-  std::unique_ptr<LaneSum> sum_;
+  std::unique_ptr<TcpAllreduce> sum_;
 };
 
 }  // namespace
 
-void exportLaneSum(Napi::Env env, Napi::Object exports) {
-  if (Aead::available()) exports["LaneSum"] = LaneSumObject::define(env);
+void exportTcpAllreduce(Napi::Env env, Napi::Object exports) {
+  if (Aead::available()) exports["TcpAllreduce"] = TcpAllreduceObject::define(env);
 }
 
 }  // namespace gradmesh

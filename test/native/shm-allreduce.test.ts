@@ -10,7 +10,7 @@ import {
   createShmAllreduce,
   liveMappings,
   type ShmAllreduce,
-  type SumSlice,
+  type ShmSlice,
   shmAllreduceAvailable
 } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
@@ -33,7 +33,7 @@ function group(world: number, floats: number) {
 const bytesOf = (array: Float32Array) => new Uint8Array(array.buffer, 0, array.byteLength)
 
 /** An ended sum; the timer keeps the process alive, which a sum does not. */
-function run(sum: ShmAllreduce, slices: SumSlice[]): Promise<void> {
+function run(sum: ShmAllreduce, slices: ShmSlice[]): Promise<void> {
   const timer = setInterval(() => {}, 1000)
   return new Promise<void>((resolve, reject) => {
     sum.run(slices, error => (error === undefined ? resolve() : reject(error)))

@@ -9,7 +9,7 @@ import { sumOrder } from '../../actors/training/collectives/shared-memory-core.t
 import {
   createArena,
   createTcpAllreduce,
-  type LaneSlice,
+  type TcpSlice,
   liveMappings,
   type TcpAllreduce,
   type TcpAllreduceFailure,
@@ -45,9 +45,9 @@ async function link(sums: TcpAllreduce[], from: number, to: number, key: Uint8Ar
 
 const arrayOf = (floats: number) => createArena(Math.max(1, floats) * 4).floats(0, floats)
 const same = (a: Float32Array, b: Float32Array) => Buffer.from(a.buffer, 0, a.byteLength).equals(Buffer.from(b.buffer, 0, b.byteLength))
-const run = (sum: TcpAllreduce, slices: LaneSlice[]) => new Promise<TcpAllreduceFailure | undefined>(resolve => sum.run(slices, resolve))
+const run = (sum: TcpAllreduce, slices: TcpSlice[]) => new Promise<TcpAllreduceFailure | undefined>(resolve => sum.run(slices, resolve))
 const ringOf = (rank: number, length: number) => nativeBuckets({ algorithm: ring, rank, world: 2, length })[0].slices
-const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): LaneSlice[] => [
+const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): TcpSlice[] => [
   { start: 0, end, actions: [{ kind, peer, step: 0 }] }
 ]
 
@@ -162,7 +162,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   const [near, far] = await connection()
   t.throws(() => sum.attach(2, 'send', near.destroy(), null), /not a descriptor/)
   far.destroy()
-  const refused = (slices: unknown, message: RegExp) => t.throws(() => sum.run(slices as LaneSlice[], () => t.fail('ended')), message)
+  const refused = (slices: unknown, message: RegExp) => t.throws(() => sum.run(slices as TcpSlice[], () => t.fail('ended')), message)
   const send = (step: number) => ({ kind: 'send', peer: 1, step })
   refused(whole('send', 1, 9), /outside the array/)
   refused([...whole('send', 1, 5), { start: 4, end: 8, actions: [] }], /overlaps another slice/)

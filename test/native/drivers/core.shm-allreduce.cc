@@ -1,4 +1,4 @@
-// Runs native/src/core/host-sum.cc without JavaScript, for sanitizers: sums of 2 to 5 ranks on threads, whose order of additions is checked
+// Runs native/src/core/shm-allreduce.cc without JavaScript, for sanitizers: sums of 2 to 5 ranks on threads, whose order of additions is checked
 // bit by bit, and groups of which a rank gives up at any moment. It stands still where a wake-up is lost. Exits 1 on a difference.
 #include <condition_variable>
 #include <cstdio>
@@ -7,7 +7,7 @@
 #include <random>
 #include <unistd.h>
 
-#include "core/host-sum.h"
+#include "core/shm-allreduce.h"
 
 using namespace gradmesh;
 
@@ -20,7 +20,7 @@ int failures = 0;
 struct Rank {
   Mapping* arena = nullptr;
   std::string id;
-  std::unique_ptr<HostSum> sum;
+  std::unique_ptr<ShmAllreduce> sum;
   std::mutex mutex;
   std::condition_variable ended;
   int outcome = 0;
@@ -28,12 +28,12 @@ struct Rank {
   float* floats() { return reinterpret_cast<float*>(arena->address); }
 
   /** @returns how the next sum ended */
-  HostSum::Outcome run(size_t plan) {
-    const HostSum::Outcome at = sum->begin(plan);
-    if (at != HostSum::Outcome::working) return at;
+  ShmAllreduce::Outcome run(size_t plan) {
+    const ShmAllreduce::Outcome at = sum->begin(plan);
+    if (at != ShmAllreduce::Outcome::working) return at;
     std::unique_lock<std::mutex> lock(mutex);
     ended.wait(lock, [this] { return outcome != 0; });
-    const auto result = static_cast<HostSum::Outcome>(outcome);
+    const auto result = static_cast<ShmAllreduce::Outcome>(outcome);
     outcome = 0;
     return result;
   }
@@ -42,10 +42,10 @@ struct Rank {
 /** A chain that begins behind the owner, and a tree: two orders that differ in their bits. */
 std::vector<int32_t> orderOf(uint32_t owner, uint32_t world, bool tree) {
   std::vector<int32_t> order;
-  if (tree && world == 4) return {0, 1, SumSlice::ADD, 2, 3, SumSlice::ADD, SumSlice::ADD};
+  if (tree && world == 4) return {0, 1, ShmSlice::ADD, 2, 3, ShmSlice::ADD, ShmSlice::ADD};
   for (uint32_t k = 1; k <= world; k++) {
     order.push_back(static_cast<int32_t>((owner + k) % world));
-    if (k > 1) order.push_back(SumSlice::ADD);
+    if (k > 1) order.push_back(ShmSlice::ADD);
   }
   return order;
 }
@@ -73,7 +73,7 @@ std::vector<std::unique_ptr<Rank>> group(uint32_t world, uint64_t floats) {
     Rank& rank = *ranks.back();
     rank.id = std::to_string(rng()) + "-" + std::to_string(r);
     if (!create(floats * 4 + 4, rank.id, false, &rank.arena).empty()) std::exit(1);
-    rank.sum = std::make_unique<HostSum>(*levels[rng() % static_cast<uint32_t>(count)], rank.arena, floats, r, world, [&rank](HostSum::Outcome outcome) {
+    rank.sum = std::make_unique<ShmAllreduce>(*levels[rng() % static_cast<uint32_t>(count)], rank.arena, floats, r, world, [&rank](ShmAllreduce::Outcome outcome) {
       std::lock_guard<std::mutex> lock(rank.mutex);
       rank.outcome = static_cast<int>(outcome);
       rank.ended.notify_one();
@@ -96,9 +96,9 @@ void release(std::vector<std::unique_ptr<Rank>>& ranks) {
 
 void sums(uint32_t world, uint64_t floats, bool tree) {
   auto ranks = group(world, floats);
-  std::vector<SumSlice> slices;
+  std::vector<ShmSlice> slices;
   for (uint32_t r = 0; r < world; r++) slices.push_back({r, r * floats / world, (r + 1) * floats / world, orderOf(r, world, tree)});
-  std::vector<SumSlice> spread = {{1, 0, floats, {1}}};
+  std::vector<ShmSlice> spread = {{1, 0, floats, {1}}};
   for (auto& rank : ranks) failures += !rank->sum->plan(slices).empty() || !rank->sum->plan(spread).empty();
   for (int round = 0; round < 4; round++) {
     std::vector<std::vector<float>> before(world, std::vector<float>(floats));
@@ -110,13 +110,13 @@ void sums(uint32_t world, uint64_t floats, bool tree) {
     const bool spreads = round == 3;
     std::vector<std::thread> threads;
     std::atomic<int> wrong{0};
-    for (auto& rank : ranks) threads.emplace_back([&rank, &wrong, spreads] { wrong += rank->run(spreads ? 1 : 0) != HostSum::Outcome::whole; });
+    for (auto& rank : ranks) threads.emplace_back([&rank, &wrong, spreads] { wrong += rank->run(spreads ? 1 : 0) != ShmAllreduce::Outcome::whole; });
     for (auto& thread : threads) thread.join();
     failures += wrong;
     const uint64_t step = floats > 5000 ? 127 : 1;
     for (uint64_t i = 0; i < floats; i += step) {
       float expected = before[1][i];
-      for (const SumSlice& slice : slices) if (!spreads && i >= slice.start && i < slice.end) expected = evaluate(slice.order, before, i);
+      for (const ShmSlice& slice : slices) if (!spreads && i >= slice.start && i < slice.end) expected = evaluate(slice.order, before, i);
       for (auto& rank : ranks) if (std::memcmp(&rank->floats()[i], &expected, 4) != 0) failures++;
     }
   }
@@ -126,7 +126,7 @@ void sums(uint32_t world, uint64_t floats, bool tree) {
 /** One rank gives up at some moment; the others end, whole or not, and a rank that holds the whole sum holds the right one. */
 void givesUp(uint32_t world, uint64_t floats) {
   auto ranks = group(world, floats);
-  std::vector<SumSlice> slices;
+  std::vector<ShmSlice> slices;
   for (uint32_t r = 0; r < world; r++) slices.push_back({r, r * floats / world, (r + 1) * floats / world, orderOf(r, world, false)});
   for (uint32_t r = 0; r < world; r++) {
     failures += !ranks[r]->sum->plan(slices).empty();
@@ -138,7 +138,7 @@ void givesUp(uint32_t world, uint64_t floats) {
   std::atomic<int> wrong{0};
   for (uint32_t r = 1; r < world; r++) {
     threads.emplace_back([&, r] {
-      if (ranks[r]->run(0) != HostSum::Outcome::whole) return;
+      if (ranks[r]->run(0) != ShmAllreduce::Outcome::whole) return;
       for (uint64_t i = 0; i < floats; i++) wrong += ranks[r]->floats()[i] != static_cast<float>((1u << world) - 1);
     });
   }
@@ -160,18 +160,18 @@ int main(int argc, char** argv) {
   rng.seed(seed);
   std::printf("seed %u\n", seed);
   for (uint32_t world = 2; world <= 5; world++)
-    for (const uint64_t floats : {uint64_t{1}, uint64_t{5}, uint64_t{1000}, SUM_SMALL + 1, SUM_CHUNK * 3 + 17, SUM_AT_ONCE + 5}) sums(world, floats, world == 4);
+    for (const uint64_t floats : {uint64_t{1}, uint64_t{5}, uint64_t{1000}, SMALL_FLOATS + 1, CHUNK_FLOATS * 3 + 17, INLINE_FLOATS + 5}) sums(world, floats, world == 4);
   std::printf("sums of 2 to 5 ranks, %d wrong\n", failures);
-  for (int i = 0; i < 200; i++) givesUp(2 + rng() % 3, 1 + rng() % (SUM_CHUNK * 8));
+  for (int i = 0; i < 200; i++) givesUp(2 + rng() % 3, 1 + rng() % (CHUNK_FLOATS * 8));
   std::printf("200 groups given up, %d mappings left\n", liveMappings());
   failures += liveMappings() != 0;
   {
     auto ranks = group(2, 100);
-    HostSum& sum = *ranks[0]->sum;
+    ShmAllreduce& sum = *ranks[0]->sum;
     failures += sum.plan({{0, 0, 60, {1, 0, -1}}, {1, 50, 100, {0, 1, -1}}}).empty();
     failures += sum.plan({{0, 0, 101, {1, 0, -1}}}).empty() || sum.plan({{2, 0, 10, {1, 0, -1}}}).empty();
     failures += sum.plan({{0, 0, 10, {1, -1}}}).empty() || sum.plan({{0, 0, 10, {}}}).empty() || sum.plan({{0, 0, 10, {1, 2, -1}}}).empty();
-    HostSum other(*availableKernels()[0], ranks[0]->arena, 100, 0, 2, [](HostSum::Outcome) {});
+    ShmAllreduce other(*availableKernels()[0], ranks[0]->arena, 100, 0, 2, [](ShmAllreduce::Outcome) {});
     failures += !other.create(TOKEN).empty();
     const int fd = ranks[1]->sum->descriptor(), arena = ranks[1]->arena->fd;
     const uint64_t bytes = ranks[1]->arena->bytes;

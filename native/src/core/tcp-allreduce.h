@@ -17,10 +17,10 @@
 namespace gradmesh {
 
 /** The number of floats in a message. */
-constexpr uint64_t LANE_PIECE = 16 * 1024;
+constexpr uint64_t PIECE_FLOATS = 16 * 1024;
 
 /** An operation of a rank on a slice. native/tcp-allreduce.ts describes the requirements for `step`. */
-struct LaneAction {
+struct TcpAction {
   enum Kind { send, reduce, place };
   Kind kind;
   uint32_t peer;
@@ -28,14 +28,14 @@ struct LaneAction {
 };
 
 /** The range [start, end) of the array, and the operations on it in order. */
-struct LaneSlice {
+struct TcpSlice {
   uint64_t start;
   uint64_t end;
-  std::vector<LaneAction> actions;
+  std::vector<TcpAction> actions;
 };
 
 /** One rank's side of a group's allreduces. Call it from one thread. All ranks must run the same allreduces in the same order. */
-class LaneSum {
+class TcpAllreduce {
  public:
   /** The outcome of an allreduce. It succeeded if `problem` is empty, and otherwise failed because of `peer`. */
   struct Outcome {
@@ -49,8 +49,8 @@ class LaneSum {
    * @param floats - the length of the array at the start of the arena
    * @param done - called on a background thread when an allreduce has ended
    */
-  LaneSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, std::function<void(Outcome)> done);
-  ~LaneSum();
+  TcpAllreduce(const Kernels& kernels, GradmeshArena* own, uint64_t floats, std::function<void(Outcome)> done);
+  ~TcpAllreduce();
 
   /**
    * Duplicates the descriptor of a connected socket, and uses it to send to `peer` or to receive from it.
@@ -64,7 +64,7 @@ class LaneSum {
    *
    * @returns an error message, or an empty string
    */
-  Problem plan(std::vector<LaneSlice> slices);
+  Problem plan(std::vector<TcpSlice> slices);
   size_t plans() const { return plans_.size(); }
 
   /** Starts the next allreduce. This rank's input must be in the arena. No allreduce can start after one has failed. */
@@ -88,18 +88,18 @@ class LaneSum {
  private:
   /** The progress of an action through the pieces of its slice. The flows of one slice are adjacent in memory. */
   struct Flow {
-    LaneAction action;
+    TcpAction action;
     uint64_t start, end;
     bool first;
     /** The number of completed pieces. */
     uint64_t done = 0;
 
-    uint64_t at() const { return start + done * LANE_PIECE; }
+    uint64_t at() const { return start + done * PIECE_FLOATS; }
     size_t bytes() const;
     /** Returns whether the preceding action has completed this flow's next piece. */
     bool ready() const { return first || this[-1].done > done; }
   };
-  struct Lane {
+  struct Connection {
     uint32_t peer;
     bool sends;
     int socket;
@@ -122,23 +122,23 @@ class LaneSum {
   };
   enum Duty { nothing, working, broken, ending };
 
-  Lane* laneOf(const LaneAction& action);
+  Connection* connectionOf(const TcpAction& action);
   void work();
   /** Runs the current allreduce to its end. @returns false if it was stopped */
   bool run();
   /** @returns whether any progress was made */
-  bool send(Lane& lane);
-  bool receive(Lane& lane);
+  bool send(Connection& connection);
+  bool receive(Connection& connection);
   /** Sleeps until a blocked connection is ready or another thread signals. @param timeout - in milliseconds, as for `poll` */
   void await(int timeout);
-  bool fail(const Lane& lane, Problem problem);
+  bool fail(const Connection& connection, Problem problem);
   float* floats() const { return reinterpret_cast<float*>(own_->address); }
 
   const Kernels& kernels_;
   GradmeshArena* const own_;
   const uint64_t floats_;
   const std::function<void(Outcome)> done_;
-  std::vector<Lane> lanes_;
+  std::vector<Connection> connections_;
   std::vector<std::vector<Flow>> plans_;
   size_t plan_ = 0;
   Outcome outcome_;

@@ -1,4 +1,4 @@
-// Runs native/src/core/lane-sum.cc without JavaScript, for sanitizers: rings and butterflies of ranks on threads, over sockets that buffer next to nothing,
+// Runs native/src/core/tcp-allreduce.cc without JavaScript, for sanitizers: rings and butterflies of ranks on threads, over sockets that buffer next to nothing,
 // and groups of which a rank gives up at any moment. It stands still where a sum waits for itself. Exits 1 on a difference.
 #include <dlfcn.h>
 #include <sys/socket.h>
@@ -11,7 +11,7 @@
 #include <random>
 #include <utility>
 
-#include "core/lane-sum.h"
+#include "core/tcp-allreduce.h"
 
 using namespace gradmesh;
 
@@ -25,7 +25,7 @@ struct Rank {
   std::mutex mutex;
   std::condition_variable ended;
   std::optional<bool> whole;
-  std::unique_ptr<LaneSum> sum;
+  std::unique_ptr<TcpAllreduce> sum;
 
   ~Rank() {
     sum.reset();
@@ -46,14 +46,14 @@ struct Rank {
 using Ranks = std::vector<std::unique_ptr<Rank>>;
 
 /** Of a ring; or, for four ranks, of recursive doubling, where two that swap each wait to add until they have sent. */
-std::vector<LaneAction> programOf(uint32_t slice, uint32_t rank, uint32_t world) {
-  if (world == 4) return {{LaneAction::send, rank ^ 1, 0}, {LaneAction::reduce, rank ^ 1, 0}, {LaneAction::send, rank ^ 2, 1}, {LaneAction::reduce, rank ^ 2, 1}};
+std::vector<TcpAction> programOf(uint32_t slice, uint32_t rank, uint32_t world) {
+  if (world == 4) return {{TcpAction::send, rank ^ 1, 0}, {TcpAction::reduce, rank ^ 1, 0}, {TcpAction::send, rank ^ 2, 1}, {TcpAction::reduce, rank ^ 2, 1}};
   const uint32_t left = (rank + world - 1) % world, right = (rank + 1) % world, hop = (rank + 2 * world - slice - 1) % world;
-  std::vector<LaneAction> actions;
-  if (hop > 0) actions.push_back({LaneAction::reduce, left, hop - 1});
-  actions.push_back({LaneAction::send, right, hop});
-  if (rank != slice) actions.push_back({LaneAction::place, left, world - 1 + hop});
-  if (rank != slice && right != slice) actions.push_back({LaneAction::send, right, world + hop});
+  std::vector<TcpAction> actions;
+  if (hop > 0) actions.push_back({TcpAction::reduce, left, hop - 1});
+  actions.push_back({TcpAction::send, right, hop});
+  if (rank != slice) actions.push_back({TcpAction::place, left, world - 1 + hop});
+  if (rank != slice && right != slice) actions.push_back({TcpAction::send, right, world + hop});
   return actions;
 }
 
@@ -62,7 +62,7 @@ Ranks group(uint32_t world, uint64_t floats) {
   for (uint32_t r = 0; r < world; r++) {
     Rank* rank = ranks.emplace_back(std::make_unique<Rank>()).get();
     failures += !create(floats * sizeof(float), "lanes", false, &rank->arena).empty();
-    rank->sum = std::make_unique<LaneSum>(*availableKernels()[0], rank->arena, floats, [rank](LaneSum::Outcome outcome) {
+    rank->sum = std::make_unique<TcpAllreduce>(*availableKernels()[0], rank->arena, floats, [rank](TcpAllreduce::Outcome outcome) {
       std::lock_guard<std::mutex> lock(rank->mutex);
       rank->whole = outcome.problem.empty();
       rank->ended.notify_one();
@@ -82,7 +82,7 @@ Ranks group(uint32_t world, uint64_t floats) {
     }
   }
   for (uint32_t r = 0; r < world; r++) {
-    std::vector<LaneSlice> slices;
+    std::vector<TcpSlice> slices;
     for (uint32_t s = 0; s < world; s++) slices.push_back({s * floats / world, (s + 1) * floats / world, programOf(s, r, world)});
     failures += !ranks[r]->sum->plan(slices).empty();
   }
@@ -141,9 +141,9 @@ int main(int argc, char** argv) {
   dlopen("libcrypto.so.3", RTLD_NOW | RTLD_GLOBAL);
   std::printf("seed %u; %s\n", seed, Aead::available() ? "encrypted and plain" : "plain alone: libcrypto.so.3 is not here");
   for (uint32_t world = 2; world <= 5; world++)
-    for (const uint64_t floats : {uint64_t{1}, uint64_t{1000}, LANE_PIECE * 3 + 17, LANE_PIECE * 70 + rng() % LANE_PIECE}) sums(world, floats);
+    for (const uint64_t floats : {uint64_t{1}, uint64_t{1000}, PIECE_FLOATS * 3 + 17, PIECE_FLOATS * 70 + rng() % PIECE_FLOATS}) sums(world, floats);
   std::printf("sums of 2 to 5 ranks, %d wrong\n", failures.load());
-  for (int i = 0; i < 100; i++) givesUp(2 + rng() % 3, 1 + rng() % (LANE_PIECE * 8));
+  for (int i = 0; i < 100; i++) givesUp(2 + rng() % 3, 1 + rng() % (PIECE_FLOATS * 8));
   std::printf("100 groups given up, %d mappings left\n", liveMappings());
   return failures + liveMappings() == 0 ? 0 : 1;
 }

@@ -1,5 +1,5 @@
 #if defined(__linux__)
-#include "host-sum.h"
+#include "shm-allreduce.h"
 
 #include <sched.h>
 #include <unistd.h>
@@ -38,7 +38,7 @@ constexpr int NAP_MS = 1000;
 /** Encodes a rank and a value of its change counter for `sleepsOn`. The result is never 0. */
 uint64_t napOn(uint32_t rank, uint32_t word) { return (uint64_t{rank} + 1) << 32 | word; }
 
-uint64_t chunksOf(uint64_t floats) { return (floats + SUM_CHUNK - 1) / SUM_CHUNK; }
+uint64_t chunksOf(uint64_t floats) { return (floats + CHUNK_FLOATS - 1) / CHUNK_FLOATS; }
 
 void relax() {
 #if defined(__x86_64__)
@@ -50,33 +50,33 @@ void relax() {
 
 }  // namespace
 
-static_assert(sizeof(SumBoard) <= SUM_BOARD_BYTES, "layout");
+static_assert(sizeof(ProgressBoard) <= BOARD_BYTES, "layout");
 
-HostSum::HostSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, uint32_t rank, uint32_t world,
+ShmAllreduce::ShmAllreduce(const Kernels& kernels, GradmeshArena* own, uint64_t floats, uint32_t rank, uint32_t world,
                  std::function<void(Outcome)> done)
     : kernels_(kernels), own_(own), floats_(floats), rank_(rank), world_(world), crowded_(std::thread::hardware_concurrency() < world),
-      small_(floats <= SUM_SMALL), peers_(world), done_(std::move(done)) {
+      small_(floats <= SMALL_FLOATS), peers_(world), done_(std::move(done)) {
   own_->retain(own_);
 }
 
-HostSum::~HostSum() {
+ShmAllreduce::~ShmAllreduce() {
   stop();
   for (Peer& peer : peers_) if (peer.arena != nullptr) peer.arena->release(peer.arena);
   own_->release(own_);
 }
 
-Problem HostSum::create(const uint8_t* token) {
-  if (world_ < 2 || world_ > MOST_RANKS || rank_ >= world_) return "an allreduce needs 2 to " + std::to_string(MOST_RANKS) + " ranks";
+Problem ShmAllreduce::create(const uint8_t* token) {
+  if (world_ < 2 || world_ > MAX_RANKS || rank_ >= world_) return "an allreduce needs 2 to " + std::to_string(MAX_RANKS) + " ranks";
   if (floats_ > own_->bytes / sizeof(float)) return "the arena is smaller than the array to reduce";
-  return createSealed(SUM_SHARED_BYTES, token, &descriptor_, &board_);
+  return createSealed(SHARED_BYTES, token, &descriptor_, &board_);
 }
 
-Problem HostSum::attach(uint32_t rank, int pid, int descriptor, const uint8_t* token, int arena, uint64_t arenaBytes,
+Problem ShmAllreduce::attach(uint32_t rank, int pid, int descriptor, const uint8_t* token, int arena, uint64_t arenaBytes,
                         const std::string& arenaId) {
   if (rank >= world_ || rank == rank_ || peers_[rank].board) return "the rank is invalid or already attached";
   if (floats_ > arenaBytes / sizeof(float)) return "the peer's arena is smaller than the array to reduce";
   Peer& peer = peers_[rank];
-  Problem problem = attachSealed(pid, descriptor, SUM_SHARED_BYTES, token, &peer.board);
+  Problem problem = attachSealed(pid, descriptor, SHARED_BYTES, token, &peer.board);
   if (!problem.empty()) return problem;
   const std::string path = "/proc/" + std::to_string(pid) + "/fd/" + std::to_string(arena);
   problem = open(path, arenaBytes, arenaId, false, &peer.arena);
@@ -85,20 +85,20 @@ Problem HostSum::attach(uint32_t rank, int pid, int descriptor, const uint8_t* t
   return problem;
 }
 
-bool HostSum::complete() const {
+bool ShmAllreduce::complete() const {
   for (uint32_t r = 0; r < world_; r++) if (r != rank_ && !peers_[r].board) return false;
   return true;
 }
 
-Problem HostSum::plan(std::vector<SumSlice> slices) {
+Problem ShmAllreduce::plan(std::vector<ShmSlice> slices) {
   // The background thread reads the plans.
   if (busy()) return "a plan cannot be added while an allreduce is in progress";
-  std::sort(slices.begin(), slices.end(), [](const SumSlice& a, const SumSlice& b) { return a.start < b.start; });
+  std::sort(slices.begin(), slices.end(), [](const ShmSlice& a, const ShmSlice& b) { return a.start < b.start; });
   Plan plan;
   plan.parts.resize(world_);
   plan.chunks.resize(world_);
   uint64_t last = 0;
-  for (const SumSlice& slice : slices) {
+  for (const ShmSlice& slice : slices) {
     if (slice.owner >= world_ || slice.start < last || slice.end < slice.start || slice.end > floats_)
       return "an allreduce slice lies outside the array or overlaps another slice";
     last = slice.end;
@@ -113,7 +113,7 @@ Problem HostSum::plan(std::vector<SumSlice> slices) {
         stack.push_back(static_cast<uint32_t>(item));
         continue;
       }
-      if (item != SumSlice::ADD || stack.size() < 2) return "the order of an allreduce slice is not a valid expression";
+      if (item != ShmSlice::ADD || stack.size() < 2) return "the order of an allreduce slice is not a valid expression";
       const uint32_t right = stack.back(), left = stack[stack.size() - 2];
       stack.resize(stack.size() - 2);
       for (const uint32_t operand : {left, right}) if (operand >= world_) spare.push_back(operand);
@@ -132,7 +132,7 @@ Problem HostSum::plan(std::vector<SumSlice> slices) {
   return {};
 }
 
-HostSum::Outcome HostSum::begin(size_t plan) {
+ShmAllreduce::Outcome ShmAllreduce::begin(size_t plan) {
   plan_ = &plans_[plan];
   round_++;
   arrivedAll_ = finished_ = false;
@@ -140,9 +140,9 @@ HostSum::Outcome HostSum::begin(size_t plan) {
   for (Peer& peer : peers_) peer.taken = 0;
   if (small_) std::memcpy(copyIn(board_), own_->address, floats_ * sizeof(float));
   board()->arrived.store(round_);
-  tell();
+  notify();
   moved_ = Clock::now();
-  if (plan_->work <= SUM_AT_ONCE) {
+  if (plan_->work <= INLINE_FLOATS) {
     const Progress progress = advanceUntil(moved_ + AT_ONCE);
     if (progress == Progress::whole || progress == Progress::gone) {
       end(progress);
@@ -159,7 +159,7 @@ HostSum::Outcome HostSum::begin(size_t plan) {
  * Ends a round. The next round's counters continue from this round's. An aborted round is the last one, and is announced because other
  * ranks may be waiting for this rank's part of it.
  */
-void HostSum::end(Progress progress) {
+void ShmAllreduce::end(Progress progress) {
   ownBefore_ += plan_->chunks[rank_];
   for (uint32_t r = 0; r < world_; r++) peers_[r].before += plan_->chunks[r];
   if (progress == Progress::whole) {
@@ -167,17 +167,17 @@ void HostSum::end(Progress progress) {
     return;
   }
   board()->gone.store(1);
-  tell();
+  notify();
 }
 
-HostSum::Progress HostSum::waitFor(uint32_t rank, uint32_t seen) {
+ShmAllreduce::Progress ShmAllreduce::waitFor(uint32_t rank, uint32_t seen) {
   if (board(rank)->gone.load() != 0) return Progress::gone;
   waitsFor_ = rank;
   seen_ = seen;
   return Progress::waits;
 }
 
-HostSum::Progress HostSum::advance() {
+ShmAllreduce::Progress ShmAllreduce::advance() {
   if (!arrivedAll_) {
     for (uint32_t r = 0; r < world_; r++) {
       if (r == rank_) continue;
@@ -195,7 +195,7 @@ HostSum::Progress HostSum::advance() {
     reduce(part, ownDone_ - part.firstChunk);
     ownDone_++;
     board()->reduced.store(ownBefore_ + ownDone_);
-    tell();
+    notify();
     return Progress::made;
   }
   // Gathering starts only after this rank's own chunks are done. Overwriting cache lines that another core has just read makes the
@@ -208,7 +208,7 @@ HostSum::Progress HostSum::advance() {
  * Computes a small allreduce entirely on this rank, from the copies. This round's copies are not overwritten until two rounds later, when
  * every rank has started the next round.
  */
-HostSum::Progress HostSum::addUpAll() {
+ShmAllreduce::Progress ShmAllreduce::addUpAll() {
   for (uint32_t r = 0; r < world_; r++) {
     for (const Part& part : plan_->parts[r]) {
       const uint64_t chunks = chunksOf(part.end - part.start);
@@ -222,7 +222,7 @@ HostSum::Progress HostSum::addUpAll() {
 }
 
 /** Copies the next few chunks that each of the other ranks has reduced. */
-HostSum::Progress HostSum::gather() {
+ShmAllreduce::Progress ShmAllreduce::gather() {
   Progress result = Progress::whole;
   bool made = false;
   for (uint32_t r = 0; r < world_; r++) {
@@ -240,11 +240,11 @@ HostSum::Progress HostSum::gather() {
 }
 
 /** Once this rank has its whole result, waits until no other rank needs its data. */
-HostSum::Progress HostSum::finish() {
+ShmAllreduce::Progress ShmAllreduce::finish() {
   if (!finished_) {
     finished_ = true;
     board()->finished.store(round_);
-    tell();
+    notify();
   }
   for (uint32_t r = 0; r < world_; r++) {
     if (r == rank_) continue;
@@ -259,7 +259,7 @@ HostSum::Progress HostSum::finish() {
   return Progress::whole;
 }
 
-HostSum::Progress HostSum::advanceUntil(Clock::time_point limit) {
+ShmAllreduce::Progress ShmAllreduce::advanceUntil(Clock::time_point limit) {
   for (;;) {
     const Progress progress = advance();
     if (progress == Progress::whole || progress == Progress::gone) return progress;
@@ -272,18 +272,18 @@ HostSum::Progress HostSum::advanceUntil(Clock::time_point limit) {
   }
 }
 
-float* HostSum::copyIn(const SharedSealed& board) const {
-  return reinterpret_cast<float*>(board->base + SUM_BOARD_BYTES) + (round_ & 1) * SUM_SMALL;
+float* ShmAllreduce::copyIn(const SharedSealed& board) const {
+  return reinterpret_cast<float*>(board->base + BOARD_BYTES) + (round_ & 1) * SMALL_FLOATS;
 }
 
-const float* HostSum::floatsOf(uint32_t rank) const {
+const float* ShmAllreduce::floatsOf(uint32_t rank) const {
   if (small_) return copyIn(rank == rank_ ? board_ : peers_[rank].board);
   return reinterpret_cast<const float*>(rank == rank_ ? own_->address : peers_[rank].arena->address);
 }
 
-void HostSum::reduce(const Part& part, uint64_t chunk) {
+void ShmAllreduce::reduce(const Part& part, uint64_t chunk) {
   auto* own = reinterpret_cast<float*>(own_->address);
-  const uint64_t from = part.start + chunk * SUM_CHUNK, to = std::min(from + SUM_CHUNK, part.end);
+  const uint64_t from = part.start + chunk * CHUNK_FLOATS, to = std::min(from + CHUNK_FLOATS, part.end);
   for (uint64_t at = from; at < to; at += BLOCK) {
     const uint64_t n = std::min(BLOCK, to - at);
     auto read = [&](uint32_t operand) { return operand < world_ ? floatsOf(operand) + at : temporaries_[operand - world_].data(); };
@@ -295,12 +295,12 @@ void HostSum::reduce(const Part& part, uint64_t chunk) {
   }
 }
 
-void HostSum::take(uint32_t from, const Part& part, uint64_t chunk) {
-  const uint64_t start = part.start + chunk * SUM_CHUNK, end = std::min(start + SUM_CHUNK, part.end);
+void ShmAllreduce::take(uint32_t from, const Part& part, uint64_t chunk) {
+  const uint64_t start = part.start + chunk * CHUNK_FLOATS, end = std::min(start + CHUNK_FLOATS, part.end);
   kernels_.copy(reinterpret_cast<float*>(own_->address) + start, floatsOf(from) + start, end - start, floats_ > UNCACHED);
 }
 
-void HostSum::tell() {
+void ShmAllreduce::notify() {
   const uint32_t before = board()->word.fetch_add(1);
   for (uint32_t r = 0; r < world_; r++) {
     // Wake a rank only for the exact change that it waits for. A wake-up costs as much as reducing a chunk, and several more changes happen
@@ -311,7 +311,7 @@ void HostSum::tell() {
   }
 }
 
-void HostSum::work() {
+void ShmAllreduce::work() {
   while (duty_.load() != ENDING) {
     if (duty_.load() == NOTHING) {
       sleepOn(&duty_, NOTHING, -1);
@@ -327,7 +327,7 @@ void HostSum::work() {
   left_.store(true);
 }
 
-void HostSum::sleep() {
+void ShmAllreduce::sleep() {
   // Publish this before reading the counter again, so that a rank that changes the counter later knows that it must wake this one.
   board()->sleepsOn.store(napOn(waitsFor_, seen_));
   if (board(waitsFor_)->word.load() == seen_ && duty_.load() == WORKING) sleepOn(&board(waitsFor_)->word, seen_, NAP_MS);
@@ -335,16 +335,16 @@ void HostSum::sleep() {
   moved_ = Clock::now();
 }
 
-void HostSum::stop() {
+void ShmAllreduce::stop() {
   if (!board_) return;
   board()->gone.store(1);
-  tell();
+  notify();
   if (thread_.joinable()) {
     duty_.store(ENDING);
     // Repeat the wake-up, because one that arrives just before the thread sleeps is lost.
     while (!left_.load()) {
       wakeAll(&duty_);
-      for (const Peer& peer : peers_) if (peer.board) wakeAll(&reinterpret_cast<SumBoard*>(peer.board->base)->word);
+      for (const Peer& peer : peers_) if (peer.board) wakeAll(&reinterpret_cast<ProgressBoard*>(peer.board->base)->word);
       std::this_thread::yield();
     }
     thread_.join();

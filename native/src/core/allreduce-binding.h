@@ -2,11 +2,11 @@
 // Parses the JavaScript arguments that both allreduce implementations share. Each function throws if its argument is invalid.
 #include <napi.h>
 
-#include "host-sum.h"
+#include "shm-allreduce.h"
 
 namespace gradmesh {
 
-constexpr double MOST_FLOATS = 1e13;
+constexpr double MAX_FLOATS = 1e13;
 
 inline uint64_t natural(const Napi::Value& value, double most, const char* what) {
   const double number = value.IsNumber() ? value.As<Napi::Number>().DoubleValue() : -1;
@@ -39,9 +39,10 @@ void eachSlice(const Napi::Value& plan, const std::string& name, Take take) {
     auto slice = item.As<Napi::Object>();
     Napi::Value items = slice[name];
     if (!items.IsArray()) throw Napi::TypeError::New(env, "the " + name + " of an allreduce slice must be an array");
-    if (items.As<Napi::Array>().Length() > 2 * MOST_RANKS + 4) throw Napi::TypeError::New(env, "the " + name + " of an allreduce slice is too long");
-    const uint64_t start = natural(slice["start"], MOST_FLOATS, "an offset");
-    take(slice, start, natural(slice["end"], MOST_FLOATS, "an offset"), items.As<Napi::Array>());
+    if (items.As<Napi::Array>().Length() > 2 * MAX_RANKS + 4)
+      throw Napi::TypeError::New(env, "the " + name + " of an allreduce slice is too long");
+    const uint64_t start = natural(slice["start"], MAX_FLOATS, "an offset");
+    take(slice, start, natural(slice["end"], MAX_FLOATS, "an offset"), items.As<Napi::Array>());
   }
 }
 

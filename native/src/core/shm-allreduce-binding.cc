@@ -5,8 +5,8 @@
 
 #include "../calls.h"
 #include "binding.h"
-#include "host-sum.h"
-#include "sum-binding.h"
+#include "shm-allreduce.h"
+#include "allreduce-binding.h"
 
 namespace gradmesh {
 
@@ -14,30 +14,30 @@ namespace {
 
 const uint8_t* tokenOf(const Napi::Value& value) { return bytesOf(value, SEALED_TOKEN, "a token has 16 bytes"); }
 
-class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
+class ShmAllreduceObject : public Napi::ObjectWrap<ShmAllreduceObject> {
  public:
   static Napi::Function define(Napi::Env env) {
-    return DefineClass(env, "HostSum",
-                       {InstanceAccessor<&HostSumObject::fd>("fd"), InstanceMethod<&HostSumObject::attach>("attach"),
-                        InstanceMethod<&HostSumObject::plan>("plan"), InstanceMethod<&HostSumObject::begin>("begin"),
-                        InstanceMethod<&HostSumObject::close>("close")});
+    return DefineClass(env, "ShmAllreduce",
+                       {InstanceAccessor<&ShmAllreduceObject::fd>("fd"), InstanceMethod<&ShmAllreduceObject::attach>("attach"),
+                        InstanceMethod<&ShmAllreduceObject::plan>("plan"), InstanceMethod<&ShmAllreduceObject::begin>("begin"),
+                        InstanceMethod<&ShmAllreduceObject::close>("close")});
   }
 
-  /** new HostSum(arena, level, floats, rank, world, token, onEnd) */
-  explicit HostSumObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<HostSumObject>(info) {
+  /** new ShmAllreduce(arena, level, floats, rank, world, token, onEnd) */
+  explicit ShmAllreduceObject(const Napi::CallbackInfo& info) : Napi::ObjectWrap<ShmAllreduceObject>(info) {
     Napi::Env env = info.Env();
     const Kernels& kernels = kernelsNamed(info[1]);
     const auto rank = static_cast<uint32_t>(natural(info[3], UINT_MAX, "a rank"));
-    const auto world = static_cast<uint32_t>(natural(info[4], MOST_RANKS, "a number of ranks"));
-    const uint64_t floats = natural(info[2], MOST_FLOATS, "a number of floats");
+    const auto world = static_cast<uint32_t>(natural(info[4], MAX_RANKS, "a number of ranks"));
+    const uint64_t floats = natural(info[2], MAX_FLOATS, "a number of floats");
     const uint8_t* token = tokenOf(info[5]);
     if (!info[6].IsFunction()) throw Napi::TypeError::New(env, "not a function");
     GradmeshArena* arena = arenaOf(info[0]);
     calls_.begin(env, info[6].As<Napi::Function>(), "gradmesh sum", [this] { sum_.reset(); });
-    auto done = [this](HostSum::Outcome outcome) {
+    auto done = [this](ShmAllreduce::Outcome outcome) {
       calls_.call([outcome](Napi::Env env) { return std::vector<napi_value>{Napi::Number::New(env, static_cast<int>(outcome))}; });
     };
-    sum_ = std::make_unique<HostSum>(kernels, arena, floats, rank, world, done);
+    sum_ = std::make_unique<ShmAllreduce>(kernels, arena, floats, rank, world, done);
     const Problem problem = sum_->create(token);
     if (!problem.empty()) {
       end();
@@ -45,10 +45,10 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
     }
   }
 
-  ~HostSumObject() override { end(); }
+  ~ShmAllreduceObject() override { end(); }
 
  private:
-  HostSum& sum(Napi::Env env) const {
+  ShmAllreduce& sum(Napi::Env env) const {
     if (!sum_) throw Napi::Error::New(env, "the allreduce is closed");
     return *sum_;
   }
@@ -61,28 +61,29 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
     const auto pid = static_cast<int>(natural(info[1], INT_MAX, "a process"));
     const auto fd = static_cast<int>(natural(info[2], INT_MAX, "a descriptor"));
     const auto arena = static_cast<int>(natural(info[4], INT_MAX, "a descriptor"));
-    const uint64_t bytes = natural(info[5], 4 * MOST_FLOATS, "a size");
+    const uint64_t bytes = natural(info[5], 4 * MAX_FLOATS, "a size");
     require(info.Env(), sum(info.Env()).attach(rank, pid, fd, tokenOf(info[3]), arena, bytes, info[6].ToString()));
     return info.Env().Undefined();
   }
 
   /** plan([{ owner, start, end, order }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
-    std::vector<SumSlice> slices;
+    std::vector<ShmSlice> slices;
     eachSlice(info[0], "order", [&](const Napi::Object& slice, uint64_t start, uint64_t end, const Napi::Array& order) {
       slices.push_back({static_cast<uint32_t>(natural(slice["owner"], UINT_MAX, "a rank")), start, end, {}});
       for (uint32_t k = 0; k < order.Length(); k++) slices.back().order.push_back(order[k].ToNumber().Int32Value());
     });
-    HostSum& own = sum(info.Env());
+    ShmAllreduce& own = sum(info.Env());
     require(info.Env(), own.plan(std::move(slices)));
     return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));
   }
 
   /** begin(plan) returns 0 if the allreduce is in progress, 1 if it is complete, and 2 if a rank has aborted. */
   Napi::Value begin(const Napi::CallbackInfo& info) {
-    HostSum& own = sum(info.Env());
+    ShmAllreduce& own = sum(info.Env());
     const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
-    if (plan >= own.plans() || !own.complete() || own.busy()) throw Napi::Error::New(info.Env(), "an allreduce cannot start in the current state");
+    if (plan >= own.plans() || !own.complete() || own.busy())
+      throw Napi::Error::New(info.Env(), "an allreduce cannot start in the current state");
     return Napi::Number::New(info.Env(), static_cast<int>(own.begin(plan)));
   }
 
@@ -97,12 +98,12 @@ class HostSumObject : public Napi::ObjectWrap<HostSumObject> {
   }
 
   Calls calls_;
-  std::unique_ptr<HostSum> sum_;
+  std::unique_ptr<ShmAllreduce> sum_;
 };
 
 }  // namespace
 
-void exportHostSum(Napi::Env env, Napi::Object exports) { exports["HostSum"] = HostSumObject::define(env); }
+void exportShmAllreduce(Napi::Env env, Napi::Object exports) { exports["ShmAllreduce"] = ShmAllreduceObject::define(env); }
 
 }  // namespace gradmesh
 #endif

@@ -18,21 +18,21 @@
 namespace gradmesh {
 
 /** The maximum number of ranks in an allreduce. */
-constexpr uint32_t MOST_RANKS = 256;
+constexpr uint32_t MAX_RANKS = 256;
 /** The number of floats that a rank reduces before it makes them available to the others. */
-constexpr uint64_t SUM_CHUNK = 16 * 1024;
+constexpr uint64_t CHUNK_FLOATS = 16 * 1024;
 /**
  * Arrays of up to this many floats are shared as copies. For them, waiting costs more than having every rank copy and reduce everything.
  */
-constexpr uint64_t SUM_SMALL = 8 * 1024;
+constexpr uint64_t SMALL_FLOATS = 8 * 1024;
 /** An allreduce of up to this many floats takes a few milliseconds, and is first attempted on the calling thread. */
-constexpr uint64_t SUM_AT_ONCE = 4 * 1024 * 1024;
+constexpr uint64_t INLINE_FLOATS = 4 * 1024 * 1024;
 
 /**
  * A slice that one rank reduces. `order` is an expression in reverse Polish notation: a rank stands for its data, and ADD adds the two
  * preceding operands. The caller thus chooses the order of the additions, which determines the exact result.
  */
-struct SumSlice {
+struct ShmSlice {
   static constexpr int32_t ADD = -1;
   uint32_t owner;
   /** The range [start, end) of every rank's array. */
@@ -42,7 +42,7 @@ struct SumSlice {
 };
 
 /** A rank's progress through an allreduce. Only that rank writes to it, and the others read it. */
-struct SumBoard {
+struct ProgressBoard {
   SealedHeader sealed;
   /** The change counter, on which other ranks sleep. */
   alignas(64) std::atomic<uint32_t> word;
@@ -63,14 +63,14 @@ struct SumBoard {
   alignas(64) std::atomic<uint64_t> whole;
 };
 /** The board is followed by two copies of a small array: one for this round, and one for the previous round, which may still be read. */
-constexpr size_t SUM_BOARD_BYTES = 4096;
-constexpr size_t SUM_SHARED_BYTES = SUM_BOARD_BYTES + 2 * SUM_SMALL * sizeof(float);
+constexpr size_t BOARD_BYTES = 4096;
+constexpr size_t SHARED_BYTES = BOARD_BYTES + 2 * SMALL_FLOATS * sizeof(float);
 
 /**
  * One rank's side of a group's allreduces. All methods must be called from one thread, which can be any thread. Each rank counts rounds by
  * itself, so all ranks must run the same allreduces in the same order.
  */
-class HostSum {
+class ShmAllreduce {
  public:
   /** The status of a round. */
   enum class Outcome { working, whole, gone };
@@ -80,8 +80,9 @@ class HostSum {
    * @param floats - the length of the array at the start of each rank's arena
    * @param done - called on a background thread with the outcome of a round that had not ended when `begin` returned
    */
-  HostSum(const Kernels& kernels, GradmeshArena* own, uint64_t floats, uint32_t rank, uint32_t world, std::function<void(Outcome)> done);
-  ~HostSum();
+  ShmAllreduce(const Kernels& kernels, GradmeshArena* own, uint64_t floats, uint32_t rank, uint32_t world,
+      std::function<void(Outcome)> done);
+  ~ShmAllreduce();
 
   /** Creates this rank's board. @returns an error message for the user, or an empty string */
   Problem create(const uint8_t* token);
@@ -95,7 +96,7 @@ class HostSum {
    *
    * @returns an error message, or an empty string
    */
-  Problem plan(std::vector<SumSlice> slices);
+  Problem plan(std::vector<ShmSlice> slices);
   size_t plans() const { return plans_.size(); }
 
   /** Whether every other rank is attached. */
@@ -161,11 +162,11 @@ class HostSum {
   Progress waitFor(uint32_t rank, uint32_t seen);
   void end(Progress progress);
   /** Notifies the other ranks of the preceding stores. */
-  void tell();
+  void notify();
   void work();
   void sleep();
-  SumBoard* board() const { return reinterpret_cast<SumBoard*>(board_->base); }
-  SumBoard* board(uint32_t rank) const { return reinterpret_cast<SumBoard*>(peers_[rank].board->base); }
+  ProgressBoard* board() const { return reinterpret_cast<ProgressBoard*>(board_->base); }
+  ProgressBoard* board(uint32_t rank) const { return reinterpret_cast<ProgressBoard*>(peers_[rank].board->base); }
 
   const Kernels& kernels_;
   GradmeshArena* const own_;
