@@ -44,7 +44,7 @@ interface Check {
  * Finds MTU black holes and keeps the affected hosts out of the mesh until they are repaired.
  *
  * A host that drops only large packets still answers heartbeats, so it looks alive and keeps its actors, its votes and its place in jobs.
- * But each of its TCP connections hangs as soon as somebody sends a large message, so it fails at random. This class turns that fault into
+ * But each of its TCP connections hangs as soon as a peer sends a large message, so it fails at random. This class turns that fault into
  * an ordinary partition, which every protocol already handles:
  *
  * 1. Every tick, the node sends a large echo request over one of its connections. In a black hole this blocks the connection, heartbeats

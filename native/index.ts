@@ -45,9 +45,9 @@ export {
 export {
   createTcpAllreduce,
   type TcpAction,
-  type TcpSlice,
   type TcpAllreduce,
   type TcpAllreduceFailure,
+  type TcpSlice,
   tcpAllreduceAvailable
 } from './tcp-allreduce.ts'
 export { createUcxNode, MAX_RAILS, type UcxEvent, type UcxNode, type UcxOptions, ucxReport } from './ucx.ts'

@@ -71,7 +71,7 @@ function paths(flag: string, text: string): PathGrant[] {
   return split(text, /,(?=[^=,/]+=|\s*(?:,|$))/).map(item => {
     const [, name, path] = /^([^=]+)=(.+)$/.exec(item) ?? []
     if (name !== undefined && path !== undefined) return { name, path }
-    throw new InvalidParametersError(`${flag} takes NAME=PATH, such as thumbnails=/data/pictures, not ${JSON.stringify(item)}`)
+    throw new InvalidParametersError(`${flag} takes NAME=PATH, such as thumbnails=/data/images, not ${JSON.stringify(item)}`)
   })
 }
 

@@ -7,12 +7,12 @@
  * @example
  * import { createIdentity } from './mesh/identity/index.ts'
  * import { createAuthority, createMesh, parseInvite } from './mesh/admission/index.ts'
- * const founder = createMesh(createIdentity())
- * const token = founder.invite(['/ip4/127.0.0.1/tcp/4001/p2p/' + founder.identity.peer])
+ * const creator = createMesh(createIdentity())
+ * const token = creator.invite(['/ip4/127.0.0.1/tcp/4001/p2p/' + creator.identity.peer])
  * const invite = parseInvite(token, Date.now())
  * const joiner = createAuthority({ identity: createIdentity(), mesh: invite.mesh, invite })
  * const { grant, proof } = joiner.credentials().claim!
- * joiner.adopt(founder.admit(grant, proof, joiner.identity.peer).bytes)
+ * joiner.adopt(creator.admit(grant, proof, joiner.identity.peer).bytes)
  */
 export { type Authority, createAuthority, createMesh, keyAuthority, savedAuthority } from './authority.ts'
 export {

@@ -17,7 +17,7 @@ export type Fault =
   /** Ends cuts and clogs. */
   | { type: 'heal' }
   /** Repairs the links among these nodes and makes them reliable. Other links are not affected. */
-  | { type: 'mend'; nodes: string[] }
+  | { type: 'repair'; nodes: string[] }
   /** `fill` makes the node's disk reject writes, and `space` reverses that. */
   | { type: 'fill'; node: string }
   | { type: 'space'; node: string }
@@ -58,8 +58,8 @@ export function applyFault(world: World, fault: Fault): void {
     case 'heal':
       world.network.heal(world.now)
       break
-    case 'mend':
-      world.network.mend(fault.nodes, world.now)
+    case 'repair':
+      world.network.repair(fault.nodes, world.now)
       break
     case 'fill':
     case 'space':
@@ -120,7 +120,7 @@ export function drawFaults(
 ): ScheduledFault[] {
   const drawn = drawTransient(random, nodes, troubles, from, until, maxDown)
   const lasting = drawn.filter(({ at, fault }) => at < until || !('node' in fault) || core.includes(fault.node))
-  lasting.push({ at: until, fault: { type: 'mend', nodes: [...core] } })
+  lasting.push({ at: until, fault: { type: 'repair', nodes: [...core] } })
   const draw = random.fork('lasting')
   for (const node of nodes.filter(n => !core.includes(n))) lasting.push(...drawLasting(draw, node, nodes, troubles, until))
   return lasting.sort((a, b) => a.at - b.at)

@@ -92,7 +92,7 @@ export class Network {
   }
 
   /** Repairs the links among `nodes` and makes them reliable. Links to and from other nodes are not affected. */
-  mend(nodes: readonly string[], now: number): void {
+  repair(nodes: readonly string[], now: number): void {
     this.#mended = new Set(nodes)
     for (const from of nodes) {
       for (const to of nodes) {

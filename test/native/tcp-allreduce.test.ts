@@ -9,10 +9,10 @@ import { sumOrder } from '../../actors/training/collectives/shared-memory-core.t
 import {
   createArena,
   createTcpAllreduce,
-  type TcpSlice,
   liveMappings,
   type TcpAllreduce,
   type TcpAllreduceFailure,
+  type TcpSlice,
   tcpAllreduceAvailable
 } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'

@@ -53,8 +53,8 @@ t.test('a mailbox that takes calls as they come is seen', async t => {
 
 t.test('a caller that takes each refusal for one of another node is seen', async t => {
   const callers: typeof callerStep = (state, event, env) => {
-    const call = event.type === 'refused' ? state.lanes.get(state.laneOf.get(event.id) ?? '')?.calls.get(event.id) : undefined
-    if (call !== undefined) call.choice = state.lanes.get(state.laneOf.get(call.id)!)!.choice
+    const call = event.type === 'refused' ? state.sessions.get(state.sessionNames.get(event.id) ?? '')?.calls.get(event.id) : undefined
+    if (call !== undefined) call.choice = state.sessions.get(state.sessionNames.get(call.id)!)!.choice
     return callerStep(state, event, env)
   }
   caught(t, callsUnderFaults({ callers }), 10, 'no node of a placement is passed over')

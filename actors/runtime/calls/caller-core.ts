@@ -53,8 +53,8 @@ interface Session {
 
 /** The outgoing calls of one node. This is a pure state machine: the router supplies placement, the network and the clock. */
 export interface CallerState {
-  lanes: Map<string, Session>
-  laneOf: Map<number, string>
+  sessions: Map<string, Session>
+  sessionNames: Map<number, string>
   generations: number
 }
 
@@ -94,12 +94,12 @@ export type CallerEffect =
   | CancelTimer
 
 export function createCallers(): CallerState {
-  return { lanes: new Map(), laneOf: new Map(), generations: 0 }
+  return { sessions: new Map(), sessionNames: new Map(), generations: 0 }
 }
 
 /** Whether a session has no calls in flight, so that a call can bypass routing without overtaking another. */
 export function sessionIsIdle(s: CallerState, session: string): boolean {
-  return (s.lanes.get(session)?.calls.size ?? 0) === 0
+  return (s.sessions.get(session)?.calls.size ?? 0) === 0
 }
 
 /**
@@ -109,24 +109,24 @@ export function sessionIsIdle(s: CallerState, session: string): boolean {
 export function callerStep(s: CallerState, event: CallerEvent, env: Env): CallerEffect[] {
   const out: CallerEffect[] = []
   if (event.type === 'timer') {
-    const session = s.lanes.get(event.id)
+    const session = s.sessions.get(event.id)
     if (session === undefined) return out
     session.pausing = false
     flush(session, out)
     return out
   }
   if (event.type === 'tick') {
-    for (const [id, name] of s.laneOf) {
-      if (s.lanes.get(name)!.calls.get(id)!.until > env.now) continue
+    for (const [id, name] of s.sessionNames) {
+      if (s.sessions.get(name)!.calls.get(id)!.until > env.now) continue
       out.push({ type: 'fail', id, reason: 'late' }, ...callerStep(s, { type: 'ended', id }, env))
     }
     return out
   }
   if (event.type === 'call') {
-    if (s.laneOf.size >= MAX_CALLS) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
+    if (s.sessionNames.size >= MAX_CALLS) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
     const session = open(s, event.session)
     if (session.calls.size >= MAX_SESSION_CALLS) return [{ type: 'fail', id: event.id, reason: 'overloaded' }]
-    s.laneOf.set(event.id, event.session)
+    s.sessionNames.set(event.id, event.session)
     const { id, idempotent } = event
     const until = env.now + event.deadline
     const call: SessionCall = {
@@ -144,8 +144,8 @@ export function callerStep(s: CallerState, event: CallerEvent, env: Env): Caller
     flush(session, out)
     return out
   }
-  const name = s.laneOf.get(event.id)
-  const session = name === undefined ? undefined : s.lanes.get(name)
+  const name = s.sessionNames.get(event.id)
+  const session = name === undefined ? undefined : s.sessions.get(name)
   const call = session?.calls.get(event.id)
   if (name === undefined || session === undefined || call === undefined) return out
   switch (event.type) {
@@ -217,9 +217,9 @@ export function callerStep(s: CallerState, event: CallerEvent, env: Env): Caller
 const MAX_SESSIONS = 2 * MAX_CALLS
 
 function open(s: CallerState, name: string): Session {
-  const known = s.lanes.get(name)
+  const known = s.sessions.get(name)
   if (known !== undefined) return known
-  if (s.lanes.size >= MAX_SESSIONS) forgetIdle(s)
+  if (s.sessions.size >= MAX_SESSIONS) forgetIdle(s)
   const session: Session = {
     calls: new Map(),
     queue: [],
@@ -232,16 +232,16 @@ function open(s: CallerState, name: string): Session {
     attempts: 0,
     hops: 0
   }
-  s.lanes.set(name, session)
+  s.sessions.set(name, session)
   return session
 }
 
 /** Evicts up to half of the sessions, oldest first, skipping those that are in use. */
 function forgetIdle(s: CallerState): void {
   let spare = MAX_SESSIONS / 2
-  for (const [name, session] of s.lanes) {
+  for (const [name, session] of s.sessions) {
     if (session.calls.size > 0 || session.pausing) continue
-    s.lanes.delete(name)
+    s.sessions.delete(name)
     if (--spare <= 0) return
   }
 }
@@ -253,7 +253,7 @@ function queue(session: Session, call: SessionCall): void {
 
 function end(s: CallerState, session: Session, call: SessionCall): void {
   session.calls.delete(call.id)
-  s.laneOf.delete(call.id)
+  s.sessionNames.delete(call.id)
   // A node that refused the actor may have capacity by the time of the next call.
   if (session.calls.size === 0) session.choice = 0
 }

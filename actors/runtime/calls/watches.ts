@@ -91,15 +91,15 @@ export class Watches {
       if (linked !== undefined) own.push([target, linked])
       if (watched.watchers.delete(name) && watched.watchers.size === 0) this.#watched.delete(target)
     }
-    const tie = async (watcher: string, ties: [string, boolean][]) => {
+    const rewatch = async (watcher: string, watches: [string, boolean][]) => {
       try {
-        await this.#init.callable.call(parseAddress(watcher), REWATCH, ties, { idempotent: true, deadline: HANDOVER_TIMEOUT_MS })
+        await this.#init.callable.call(parseAddress(watcher), REWATCH, watches, { idempotent: true, deadline: HANDOVER_TIMEOUT_MS })
       } catch (error) {
-        this.#init.logger.warn(`${watcher} no longer monitors ${ties.map(([target]) => target).join(', ')}: ${(error as Error).message}`)
+        this.#init.logger.warn(`${watcher} no longer monitors ${watches.map(([target]) => target).join(', ')}: ${(error as Error).message}`)
       }
     }
-    if (own.length > 0) await tie(name, own)
-    await Promise.all([...watchers].map(([watcher, linked]) => tie(watcher, [[name, linked]])))
+    if (own.length > 0) await rewatch(name, own)
+    await Promise.all([...watchers].map(([watcher, linked]) => rewatch(watcher, [[name, linked]])))
   }
 
   /** Handles a `$watch`, `$down` or `$ties` call for an actor on this node. @returns this node's peer id */
@@ -112,10 +112,10 @@ export class Watches {
   }
 
   /** Sets up monitors again because the watcher or its target has moved. */
-  async #onRewatch(watcher: string, ties: unknown): Promise<void> {
-    if (!Array.isArray(ties) || ties.length > MAX_WATCHES || !ties.every(Array.isArray))
+  async #onRewatch(watcher: string, watches: unknown): Promise<void> {
+    if (!Array.isArray(watches) || watches.length > MAX_WATCHES || !watches.every(Array.isArray))
       throw new MalformedError('malformed list of monitors')
-    await Promise.all(ties.map(([target, linked]) => this.change(watcher, parseAddress(String(target)), linked === true, true)))
+    await Promise.all(watches.map(([target, linked]) => this.change(watcher, parseAddress(String(target)), linked === true, true)))
   }
 
   /** Records that an actor starts or stops monitoring `target`, which is on this node. */

@@ -24,7 +24,7 @@ const MAX_FIRST_VOTERS = 15
 export interface Elector {
   peer: string
   alive: boolean
-  /** When its process started, in milliseconds since 1970. It is 0 if unknown, so that nobody wins a tie against an unknown node. */
+  /** When its process started, in milliseconds since 1970. It is 0 if unknown, so that no node wins a tie against an unknown node. */
   started: number
   excluded: boolean
 }

@@ -164,8 +164,8 @@ export class Fenced {
   ): Promise<void> {
     const before = this.#epochs.get(name)
     const replicas = kind === undefined ? Math.max(REPLICAS, before?.voters.length ?? 0) : (kind.definition.replicas ?? REPLICAS)
-    // A loop that ended by itself stays asleep, and any other loop is woken afterwards.
-    const asleep = this.#resting.has(name) && !this.#failed.has(name)
+    // A loop that ended by itself stays passivated, and any other loop is woken afterwards.
+    const passivated = this.#resting.has(name) && !this.#failed.has(name)
     const owner = this.#own(name, replicas, kind?.traits.runs ?? before?.runs ?? false)
     let erased = false
     try {
@@ -175,7 +175,7 @@ export class Fenced {
       const absent = (before === undefined || before.erased === true) && owner.epoch === (before?.epoch ?? 0) + 1
       erased = erase || (absent && patch === undefined)
     } finally {
-      owner.close(erased, !asleep)
+      owner.close(erased, !passivated)
     }
     if (kind === undefined) this.#epochs.giveUp(name)
   }
@@ -230,8 +230,8 @@ export class Fenced {
         )
       left = mine.length
       // When an actor wakes, its owner notices that it needs other voters.
-      const asleep = mine.filter(([name]) => now - (woken.get(name) ?? Number.NEGATIVE_INFINITY) > WAKE_STAGGER_MS)
-      for (const [name] of asleep.slice(0, WAKE_BATCH_SIZE)) {
+      const passivated = mine.filter(([name]) => now - (woken.get(name) ?? Number.NEGATIVE_INFINITY) > WAKE_STAGGER_MS)
+      for (const [name] of passivated.slice(0, WAKE_BATCH_SIZE)) {
         woken.set(name, now)
         wake(name)
       }

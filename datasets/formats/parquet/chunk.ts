@@ -2,6 +2,7 @@
 import { readOffsetIndex } from 'hyparquet'
 import { parquetHeader } from 'hyparquet/src/column.js'
 import type { PageHeader } from 'hyparquet/src/types.js'
+import pLimit from 'p-limit'
 import type { NumberArray } from '../types.ts'
 import { type Chunk, check, type Leaf } from './footer.ts'
 import {
@@ -53,7 +54,7 @@ export class ChunkReader {
   readonly #end: number
   /** The pages found so far. The last entry is the next page to look at, or the end of the chunk. */
   #pages: PageLocation[]
-  #search: Promise<unknown> = Promise.resolve()
+  readonly #searches = pLimit(1)
 
   constructor(chunk: Chunk, leaf: Leaf, rows: number) {
     this.#chunk = chunk
@@ -140,10 +141,7 @@ export class ChunkReader {
   /** Finds the pages up to the one in which `row` starts. Calls take turns, so that each page is visited once. */
   #locate(read: ReadBytes, row: number): Promise<void> {
     const search = () => (this.#chunk.offsetIndex ? this.#readPageIndex(read, this.#chunk.offsetIndex) : this.#walkPages(read, row))
-    // An earlier search that failed has reported its error to its own caller.
-    const result = this.#search.then(search, search)
-    this.#search = result
-    return result
+    return this.#searches(search)
   }
 
   async #readPageIndex(read: ReadBytes, index: { offset: number; length: number }): Promise<void> {

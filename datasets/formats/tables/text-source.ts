@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { pipeline, Readable } from 'node:stream'
 import { TextDecoder } from 'node:util'
 import { createGunzip } from 'node:zlib'
+import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
 import type { UriOptions } from '../../options.ts'
 import type { FileEntry, Storage } from '../../storage/types.ts'
@@ -151,7 +152,7 @@ export class TextRanges {
   readonly #starts = new Map<string, number>()
   #temporary: FileHandle | undefined
   #size = 0
-  #queue: Promise<unknown> = Promise.resolve()
+  readonly #queue = pLimit(1)
 
   constructor(storage: Storage) {
     this.#storage = storage
@@ -168,10 +169,7 @@ export class TextRanges {
       const { buffer, bytesRead } = await this.#temporary.read(Buffer.alloc(end - start), 0, end - start, position + start)
       return buffer.subarray(0, bytesRead)
     }
-    // An earlier read that failed has reported its error to its own caller.
-    const result = this.#queue.then(read, read)
-    this.#queue = result
-    return result
+    return this.#queue(read)
   }
 
   async #convert(file: FileEntry, form: TextForm, temporary: FileHandle, signal: AbortSignal | undefined): Promise<number> {
@@ -185,7 +183,8 @@ export class TextRanges {
   }
 
   async close(): Promise<void> {
-    await Promise.allSettled([this.#queue])
+    // This waits for the reads in progress.
+    await this.#queue(() => {})
     await this.#temporary?.close()
   }
 }

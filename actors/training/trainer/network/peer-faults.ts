@@ -39,7 +39,7 @@ export interface PeerFaultsInit {
  *
  * Both ends of a broken connection see the same symptom, so neither report identifies the broken host. This trainer therefore sends large
  * packets to the suspect and to trainers on other hosts. If the others answer, the suspect is at fault. If none does, this host is. If the
- * suspect answers too, the fault has passed or affected one connection only, and nobody is evicted unless it happens again.
+ * suspect answers too, the fault has passed or affected one connection only, and no trainer is evicted unless it happens again.
  *
  * A probe alone never evicts anybody, because it can time out on a link that is merely slow.
  */
