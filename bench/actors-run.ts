@@ -1,5 +1,5 @@
-// The other process of bench/actors.ts. `--serve FOLDER INVITE`: a node of its mesh. `--echo`: a raw libp2p echo. `--actor`: the process
-// of an actor.
+// The second process of bench/actors.ts. With `--serve FOLDER INVITE` it is a node of the mesh, with `--echo` a raw libp2p echo server, and
+// with `--actor` an actor's process.
 import { noise } from '@chainsafe/libp2p-noise'
 import type { Stream } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
@@ -35,7 +35,7 @@ export async function startBenchNode(folder: string, invite: string) {
   return { mesh, runtime }
 }
 
-/** libp2p as a mesh has it, without anything above. */
+/** Creates a libp2p host with a mesh's settings, but without the layers above it. */
 export function rawNode(listen: string[]) {
   return createLibp2p({ addresses: { listen }, transports: [tcp()], connectionEncrypters: [noise()], streamMuxers: [yamux()] })
 }

@@ -1,5 +1,5 @@
-// Calls between actors within a process, between two, and over the mesh beside a raw libp2p echo of the same run; activation from cold and
-// elsewhere after a kill; memory of idle actors.
+// Measures actor calls within a process, between two processes, and over the mesh next to a raw libp2p echo. It also measures cold
+// activation, failover after a kill, and the memory of idle actors.
 // npm run bench -- actors [CALLS] [--sleepers N] [--rounds N] [--parts calls,memory,kills,cold]
 import { type ChildProcess, fork } from 'node:child_process'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
@@ -16,7 +16,7 @@ import { Apart, Echo, Kept, RAW, rawNode, Sleeper, startBenchNode } from './acto
 
 const BYTES = 100
 const IN_FLIGHT = 64
-/** A mesh has at most 8,000. */
+/** A mesh can have at most 8,000. */
 const FENCED = 7000
 const program = new URL('./actors-run.ts', import.meta.url)
 
@@ -32,7 +32,7 @@ function milliseconds(name: string, times: number[]): void {
   console.log(`${name}: median ${median} ms, p99 ${p99} ms, longest ${longest} ms of ${times.length}`)
 }
 
-/** Median and p99 with one call in flight, then calls/s with 64. @returns the rate */
+/** Prints the median and p99 latency with one call in flight, then the calls per second with 64 in flight. Returns that rate. */
 async function measure(name: string, call: () => Promise<unknown>, count: number): Promise<number> {
   for (let i = 0; i < count / 10; i++) await call()
   const times: number[] = []
@@ -49,17 +49,17 @@ async function measure(name: string, call: () => Promise<unknown>, count: number
   await Promise.all(Array.from({ length: IN_FLIGHT }, caller))
   const rate = (count * 4) / ((performance.now() - started) / 1000)
   const [median, p99] = [0.5, 0.99].map(share => (quantile(times, share) * 1000).toFixed(1))
-  console.log(`${name}: median ${median} µs, p99 ${p99} µs; ${rate.toFixed(0)} a second with ${IN_FLIGHT} in flight`)
+  console.log(`${name}: median ${median} µs, p99 ${p99} µs; ${rate.toFixed(0)} calls/s with ${IN_FLIGHT} in flight`)
   return rate
 }
 
-/** Starts the other process. @returns what it says first */
+/** Starts the second process and returns its first message. */
 async function start(...args: string[]): Promise<{ child: ChildProcess; said: string }> {
   const child = fork(program, args)
   return { child, said: await new Promise<string>(resolve => child.once('message', text => resolve(String(text)))) }
 }
 
-/** A raw echo of 100 bytes on one stream. */
+/** Measures a raw echo of 100 bytes on one stream. */
 async function echo(count: number): Promise<number> {
   const { child, said } = await start('--echo')
   const host = await rawNode([])
@@ -84,7 +84,7 @@ async function echo(count: number): Promise<number> {
   return rate
 }
 
-/** Until actors may be placed on a node that has just been started. */
+/** Waits until actors can be placed on a node that has just started. */
 async function known(mesh: Mesh, peer: string): Promise<void> {
   while (!mesh.alive().includes(peer) || mesh.capabilities(peer)?.actors === undefined)
     await new Promise(resolve => setTimeout(resolve, 20))
@@ -107,7 +107,7 @@ async function calls(mesh: Mesh, runtime: Runtime, peer: string, count: number):
   console.log(`over the mesh: ${((100 * over) / raw).toFixed(0)} % of the raw echo's rate`)
 }
 
-/** How long callers wait when the node of a fenced actor is killed. */
+/** Measures how long callers wait when the node of a fenced actor is killed. */
 async function killed(folder: string, mesh: Mesh, runtime: Runtime, rounds: number): Promise<void> {
   const times: number[] = []
   const nodes = new Map<string, { child: ChildProcess; folder: string }>()
@@ -128,11 +128,11 @@ async function killed(folder: string, mesh: Mesh, runtime: Runtime, rounds: numb
     times.push(performance.now() - started)
     await add(owner.folder)
   }
-  milliseconds('activation elsewhere after kill -9, as a caller sees it', times)
+  milliseconds('failover after kill -9, as seen by a caller', times)
   for (const { child } of nodes.values()) child.kill('SIGKILL')
 }
 
-/** The first call of an actor whose code was deployed: the process of its code starts with it. */
+/** Measures the first call to a deployed actor, which includes starting the process for its code. */
 async function cold(folder: string, rounds: number): Promise<void> {
   const node = await startNode({ stateDir: join(folder, 'cold'), gpus: 0, cpus: 1, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false })
   const times: number[] = []
@@ -144,7 +144,7 @@ async function cold(folder: string, rounds: number): Promise<void> {
     await node.at({ name: `cold-${i}` }, 'x').call('hello', null, { deadline: 60_000 })
     times.push(performance.now() - started)
   }
-  milliseconds('activation from cold of a deployed bundle', times)
+  milliseconds('cold activation of a deployed bundle', times)
   await node.close()
 }
 
@@ -154,7 +154,7 @@ async function memory(mesh: Mesh, runtime: Runtime, kind: string, actor: typeof 
     return process.memoryUsage().heapUsed
   }
   const touch = (i: number) => (runtime.at(actor, `s${i}`, { node: mesh.peer }) as Handle<any>).call('add')
-  // What is compiled and made once is there before it is measured.
+  // Warm up, so that one-time compilation and allocation are not measured.
   for (let i = -100; i < 0; i++) await touch(i)
   for (let i = -100; i < 0; i++) await runtime.deactivate(actor, `s${i}`)
   const before = used()
@@ -169,7 +169,7 @@ async function memory(mesh: Mesh, runtime: Runtime, kind: string, actor: typeof 
   const seconds = ((performance.now() - started) / 1000).toFixed(1)
   const each = (used() - before) / sleepers
   console.log(
-    `${sleepers} ${kind} actors, awakened and passivated in ${seconds} s: ${each.toFixed(0)} bytes each asleep, ${awake.toFixed(0)} awake`
+    `${sleepers} ${kind} actors, activated and passivated in ${seconds} s: ${each.toFixed(0)} bytes each when passivated, ${awake.toFixed(0)} when active`
   )
 }
 

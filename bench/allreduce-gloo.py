@@ -1,4 +1,4 @@
-"""Peer of bench/allreduce.ts: RANKS REPEATS BYTES...; rank 0 prints "result BYTES MILLISECONDS" with the median of each size."""
+"""Gloo baseline. Arguments: RANKS REPEATS BYTES... Rank 0 prints "result BYTES MILLISECONDS" with the median of each size."""
 import os
 import sys
 import tempfile

@@ -1,4 +1,4 @@
-/* Peer of bench/allreduce.ts: REPEATS BYTES...; rank 0 prints "result BYTES MILLISECONDS" with the median of each size. */
+/* OpenMPI baseline. Arguments: REPEATS BYTES... Rank 0 prints "result BYTES MILLISECONDS" with the median of each size. */
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -53,7 +53,7 @@ interface Row {
   bytes: number
   milliseconds: number
   gigabytesPerSecond: number
-  /** Event-loop delay at p99 on the worst rank, ms. */
+  /** The p99 event-loop delay of the worst rank, in milliseconds. */
   delayP99?: number
 }
 
@@ -70,7 +70,7 @@ type Order =
   | { peers: { peer: string; endpoints: string[] }[]; over: string }
   | { bytes: number; rounds: number; warm: number; generation: number }
 
-/** Time of sealing and opening what a rank sends and receives in an allreduce. */
+/** Measures the time to encrypt and decrypt the bytes that a rank sends and receives in an allreduce. */
 function cipher(ranks: number): Row[] {
   const [sender, receiver] = [createCipher(new Uint8Array(CIPHER_KEY_BYTES)), createCipher(new Uint8Array(CIPHER_KEY_BYTES))]
   const text = new Uint8Array(4 * MAX_TEXT_BYTES)
@@ -144,7 +144,7 @@ async function serve(): Promise<void> {
 function ask(child: ChildProcess, order: Order): Promise<any> {
   return new Promise((resolve, reject) => {
     child.once('message', resolve)
-    child.once('exit', code => reject(new Error(`a rank ended with ${code}`)))
+    child.once('exit', code => reject(new Error(`a rank exited with ${code}`)))
     child.send(order)
   })
 }
@@ -196,7 +196,7 @@ async function compareOnLink(delayMs: number, scratch: string): Promise<void> {
 function mpi(ranks: number, scratch: string): Row[] | string {
   const program = join(scratch, 'mpi')
   if (spawnSync('mpicc', ['-O2', join(import.meta.dirname, 'allreduce-mpi.c'), '-o', program]).status !== 0) {
-    return 'OpenMPI is not here: apt-get install openmpi-bin libopenmpi-dev'
+    return 'OpenMPI is not installed: apt-get install openmpi-bin libopenmpi-dev'
   }
   const rows: Row[] = []
   for (const [name, transports] of [

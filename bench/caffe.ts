@@ -1,4 +1,4 @@
-// Caffe's large nets: time to read one and build its training graph, and a few steps of SGD on one batch of random images.
+// Measures the time to read a large Caffe net and build its training graph, then runs a few SGD steps on one batch of random images.
 // npm run bench -- caffe [googlenet|alexnet|FILE.prototxt] [--batch N] [--steps N] [--size SIDE] [--threads N] [--rate R]
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
@@ -19,7 +19,7 @@ const { values, positionals } = parseArgs({
   }
 })
 const MEAN = 118
-// The zoo's nets have Caffe's first values and no transformation of their data.
+// The zoo's nets use Caffe's weight initialization and do not transform their data.
 const ofZoo = (name: string) => printText(toCaffeNet(describeModel(name, modelInput(name))))
 const known: Record<string, { batch: number; size: number }> = { googlenet: { batch: 32, size: 224 }, alexnet: { batch: 64, size: 227 } }
 const name = positionals[0] ?? 'googlenet'

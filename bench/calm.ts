@@ -1,5 +1,5 @@
-// `npm run bench -- calm [--seconds N]`: five nodes in processes of their own on loopback, two of them with a trainer each, train LeNet by
-// allreduce on all cores. Whether anybody is taken for dead meanwhile, and how long the event loops of nodes and trainers stand still.
+// `npm run bench -- calm [--seconds N]` starts five node processes on loopback. Two of them have a trainer each, and train LeNet with
+// allreduce on all cores. It reports false suspicions and the event-loop delays of the nodes and trainers.
 import { type ChildProcess, fork } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -10,7 +10,7 @@ import { defaults } from '../test/processes/embedded.ts'
 
 const NODES = 5
 const TRAINERS = 2
-/** Between two looks at who is thought to be alive, ms. */
+/** The interval between membership checks, in milliseconds. */
 const LOOK = 250
 
 const spec = {
@@ -24,7 +24,7 @@ const spec = {
   logEvery: 100
 }
 
-interface Told {
+interface NodeReport {
   invite: string
   suspected: number
   status: NodeStatus
@@ -41,17 +41,17 @@ async function node(stateDir: string, invite: string, cpus: number): Promise<voi
   process.on('message', async (request: 'tell' | 'train' | 'stop') => {
     if (request === 'train') await own.submit(spec)
     if (request === 'stop') for (const { job } of await own.jobs()) await own.stop(job)
-    process.send!({ invite: await own.invite({ ttl: 3_600_000 }), suspected, status: await own.status() } satisfies Told)
+    process.send!({ invite: await own.invite({ ttl: 3_600_000 }), suspected, status: await own.status() } satisfies NodeReport)
   })
-  process.send!({ invite: await own.invite({ ttl: 3_600_000 }), suspected, status: await own.status() } satisfies Told)
+  process.send!({ invite: await own.invite({ ttl: 3_600_000 }), suspected, status: await own.status() } satisfies NodeReport)
 }
 
-const answer = (child: ChildProcess) => new Promise<Told>(resolve => child.once('message', told => resolve(told as Told)))
+const answer = (child: ChildProcess) => new Promise<NodeReport>(resolve => child.once('message', reports => resolve(reports as NodeReport)))
 
-async function ask(child: ChildProcess, request: string): Promise<Told> {
-  const told = answer(child)
+async function ask(child: ChildProcess, request: string): Promise<NodeReport> {
+  const reports = answer(child)
   child.send(request)
-  return await told
+  return await reports
 }
 
 async function main(seconds: number): Promise<void> {
@@ -68,13 +68,13 @@ async function main(seconds: number): Promise<void> {
     const [first] = children as [ChildProcess]
     await ask(first, 'train')
     await new Promise(resolve => setTimeout(resolve, seconds * 1000))
-    const told = await Promise.all(children.map(child => ask(child, 'tell')))
-    const job = told[0]!.status.jobs[0]!
-    console.log(`${seconds} s, ${job.step} steps, generation ${job.generation}; moments in which a node took another for dead or doubtful:`)
-    console.log(told.map(t => t.suspected).join(' '))
+    const reports = await Promise.all(children.map(child => ask(child, 'tell')))
+    const job = reports[0]!.status.jobs[0]!
+    console.log(`${seconds} s, ${job.step} steps, generation ${job.generation}; checks in which each node saw a peer as suspect or dead:`)
+    console.log(reports.map(t => t.suspected).join(' '))
     const row = (name: string, { p50, p99, max }: { p50: number; p99: number; max: number }) =>
       console.log(`${name.padEnd(28)} p50 ${p50.toFixed(1)} ms, p99 ${p99.toFixed(1)} ms, longest ${max.toFixed(0)} ms`)
-    for (const [i, { status }] of told.entries()) {
+    for (const [i, { status }] of reports.entries()) {
       row(`node ${i}`, status.eventLoopDelay)
       for (const trainer of status.trainers)
         if (trainer.eventLoopDelay !== undefined) row(`  its trainer's main thread`, trainer.eventLoopDelay)

@@ -1,11 +1,11 @@
 /**
- * Speed and latency of the bulk channel between two processes of this machine, each a libp2p host of its own as a trainer has, by each way
- * that it may travel.
+ * Measures the throughput and latency of a bulk channel over each transport, between two processes of this machine. Each process has its
+ * own libp2p host, as a trainer does.
  *
  *   npm run bench -- channels [--sizes 1,4,26,100] [--repeats 9] [--over shm,rdma,lane,libp2p] [--json]
  *
- * One way: A sends. Both ways: each sends to the other, as in a ring; the figure is the sum. GB are 10⁹ bytes. CPU is user and system
- * time of both processes together. Delay is the event loop's, the worse of the two processes, at a resolution of 1 ms.
+ * "One way" means that only A sends. "Both ways" means that each sends to the other, as in a ring, and the rates are added. A GB is 10⁹
+ * bytes. CPU is the user and system time of both processes. Delay is the larger of their event-loop delays, at a resolution of 1 ms.
  */
 import { type ChildProcess, fork } from 'node:child_process'
 import { availableParallelism, cpus } from 'node:os'
@@ -29,9 +29,9 @@ const { values } = parseArgs({
   }
 })
 
-const COMPARABLE = `Bitfusion published 1-3 µs for a small message by RDMA and 100-200 µs for one by gRPC. Its RDMA figure is the fabric's own, from
-memory to memory of two hosts; those above are between two JavaScript callers on one machine, callbacks of the event loop included, so that
-they compare with the gRPC figure and not with the RDMA one.`
+const COMPARABLE = `Bitfusion published 1-3 µs for a small message by RDMA and 100-200 µs for one by gRPC. Its RDMA figure is measured from
+memory to memory between two hosts. The figures above are for two JavaScript callers on one machine and include event-loop callbacks, so
+they are comparable with the gRPC figure and not with the RDMA one.`
 
 const consoleLogger: Logger = {
   debug() {},
@@ -41,7 +41,7 @@ const consoleLogger: Logger = {
   child: () => consoleLogger
 }
 
-/** What the parent tells the peer process to do. */
+/** A command from the parent to the peer process. */
 type Order =
   | { do: 'hello'; peer: string; endpoints: string[] }
   | { do: 'run'; name: string; bytes: number; send: boolean; receive: boolean }
@@ -65,7 +65,7 @@ function createHost(): Promise<Libp2p> {
   })
 }
 
-/** An endpoint whose channels travel by `over`, and what tells that one does. */
+/** Creates an endpoint whose channels use the transport `over`, and a check that a channel really does. */
 async function endpointOver(host: Libp2p, over: string): Promise<{ endpoint: BulkEndpoint; there(channel: BulkChannel): boolean }> {
   const fast = over === 'shm' || over === 'rdma'
   const endpoint = createBulkEndpoint(host, {
@@ -105,7 +105,7 @@ function buffer(kind: string, bytes: number): Uint8Array {
   return found.subarray(0, bytes)
 }
 
-/** One measurement at this end; `name` is the same at the other. */
+/** Runs this side of one measurement. The other side uses the same `name`. */
 async function run(channel: BulkChannel, name: string, bytes: number, send: boolean, receive: boolean): Promise<void> {
   const work: Promise<void>[] = []
   const [out, back] = values.peer ? ['b', 'a'] : ['a', 'b']
@@ -171,7 +171,7 @@ async function measure(over: string): Promise<void> {
       const both = way === 'both ways'
       const total = bytes * (both ? 2 : 1)
       const seconds: number[] = []
-      // warm up by time, not by count: the compiler needs some hundred chunks
+      // The warm-up is timed instead of counted, because the JIT compiler needs a few hundred chunks.
       const rounds = Math.max(2, Math.ceil(100e6 / bytes))
       for (let i = 0; i < rounds + repeats; i++) {
         if (i === rounds) {
@@ -216,7 +216,7 @@ function report(row: Record<string, string | number>): void {
   console.log(shown.join('  '))
 }
 
-/** Time of an echoed message of 8 bytes, one in flight. */
+/** Measures the latency of an echoed 8-byte message, with one message in flight. */
 async function messages(child: ChildProcess, channel: BulkChannel, over: string): Promise<void> {
   await ask(child, { do: 'messages' })
   let next = () => {}
@@ -239,14 +239,14 @@ async function messages(child: ChildProcess, channel: BulkChannel, over: string)
   )
 }
 
-/** Time of a transfer of 1 MiB from the call to its resolved promise, the peer's region named before. */
+/** Measures a 1 MiB transfer from the call until its promise resolves. The peer has already posted its receive. */
 async function transfers(child: ChildProcess, channel: BulkChannel, over: string): Promise<void> {
   const bytes = 2 ** 20
   const samples: number[] = []
   for (let i = 0; i < 220; i++) {
     const name = `latency${i}`
     const landed = ask(child, { do: 'run', name, bytes, send: false, receive: true })
-    // its grant is here long before
+    // The peer's grant has arrived well before this point.
     await new Promise(resolve => setTimeout(resolve, 2))
     const started = performance.now()
     await run(channel, name, bytes, true, false)

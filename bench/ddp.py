@@ -1,7 +1,7 @@
-"""PyTorch DistributedDataParallel over Gloo on synthetic batches: the yardstick of bench/training.ts.
+"""PyTorch DistributedDataParallel over Gloo on synthetic batches: the baseline for bench/training.ts.
 
 usage: ddp.py MODEL WORLD BATCH STEPS
-One thread a rank. Prints samples a second of all ranks together, warm-up excluded.
+Each rank has one thread. Prints the samples per second of all ranks together, excluding the warm-up.
 """
 import os
 import sys

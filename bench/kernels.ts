@@ -1,13 +1,14 @@
 /**
- * The kernels against memory: GB/s of each, for every level that this machine can run, beside the bandwidth of copying and adding taken
- * in the same run, and each kernel's own rate on arrays that stay in the cache.
+ * Measures each kernel in GB/s at every SIMD level that this machine supports. It also measures the memory bandwidth of copying and adding,
+ * and each kernel's rate on arrays that fit in the cache.
  *
  *   node bench/kernels.ts [--floats 16777216] [--repeats 9] [--levels avx512,typescript] [--only sgd,adam] [--json]
  *
- * Bytes are those that a kernel must read and write, what the cache fetches before a write not counted. GB are 10⁹ bytes; medians. A kernel's
- * roof is the lower of the bandwidth of a yardstick, taken in turns with it, and of what it does in the cache, where only arithmetic limits it. The
- * yardstick is the best of the three; for a kernel that only reads it is the C library's reading, since writing has a way of its own to memory. The last
- * column is its roof over its rate: 1.5 and less is what is aimed at where memory is the limit.
+ * Bytes are those that a kernel must read and write, excluding cache lines fetched before a write. A GB is 10⁹ bytes, and values are
+ * medians. A kernel's roof is the lower of a baseline's bandwidth, measured alternately with the kernel, and its own in-cache rate, which
+ * only arithmetic limits. The baseline is the fastest of the three. For a kernel that only reads, it is the C library's read rate, because
+ * writes take a different path to memory. The last column is the roof divided by the rate; the target for memory-bound kernels is at most
+ * 1.5.
  */
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
@@ -32,18 +33,18 @@ interface Row {
   kernel: string
   ms: number
   gigabytesASecond: number
-  /** On arrays that stay in the cache. */
+  /** The rate on arrays that fit in the cache. */
   inCache: number
   bound: 'memory' | 'arithmetic'
   timesRoof: number
 }
 
-type Yardstick = [bytes: number, run: () => void]
+type Baseline = [bytes: number, run: () => void]
 
-/** Floats of arrays that stay in the caches of a core. */
+/** The length of arrays that fit in a core's caches, in floats. */
 const CACHED = 32_768
 
-// Rates so small, and shares such, that the thousandth call computes on numbers like the first.
+// The learning rates and factors are chosen so that the values have a similar magnitude after a thousand calls.
 const scalars = {
   sgd: Float32Array.of(1e-3, 1e-4, 0, 1e-6, 0.9, 1.9),
   adagrad: Float32Array.of(1e-3, 1e-4, 0, 1e-6, 1e-8),
@@ -55,14 +56,14 @@ const scalars = {
 
 type Case = [bytes: number, run: (kernels: Kernels) => void]
 
-/** Kernels that write next to nothing. */
+/** Kernels that write almost nothing. */
 const READERS = ['sumSquares', 'sumAbs', 'maxAbs', 'dot', 'topK of 0.1 %', 'encodeThreshold', 'checksum']
 
-/** Bytes a float, and the call on arrays of n floats. */
+/** For each kernel, the bytes moved per float and a call on arrays of n floats. */
 function casesOf(n: number): Record<string, Case> {
   const rng = createRng(1)
   const draw = (scale: number) => {
-    // One drawn piece again and again: drawing all would take longer than the benchmark.
+    // One random block is repeated, because generating all values would take longer than the benchmark.
     const piece = Float32Array.from({ length: 4096 }, () => rng.normal() * scale)
     const all = new Float32Array(n)
     for (let at = 0; at < n; at += piece.length) all.set(piece, at)
@@ -109,7 +110,7 @@ function casesOf(n: number): Record<string, Case> {
   }
 }
 
-/** Median time of a call of each, ms. They take turns, of `calls` calls each. */
+/** Returns the median time per call of each function, in milliseconds. The functions alternate, with `calls` calls per turn. */
 function medians(runs: (() => void)[], calls = 1): number[] {
   for (const run of runs) run()
   const turns = Array.from({ length: repeats }, () =>
@@ -128,8 +129,8 @@ const best = kernelLevels()[0]![1]
 const cases = casesOf(n)
 const cached = casesOf(CACHED)
 const [from, into] = [new Float32Array(n).fill(1), new Float32Array(n).fill(1)]
-const reading: Yardstick = [4, () => Buffer.from(from.buffer).indexOf(1)]
-const yardsticks: Record<string, Yardstick> = {
+const reading: Baseline = [4, () => Buffer.from(from.buffer).indexOf(1)]
+const yardsticks: Record<string, Baseline> = {
   'copy (memcpy)': [8, () => into.set(from)],
   'read (memchr)': reading,
   'add (a += b)': [12, () => best.add(into, from)]
@@ -141,10 +142,10 @@ const rows: Row[] = []
 for (const [level, kernels] of levels as [Level, Kernels][]) {
   for (const [kernel, [bytes, run]] of Object.entries(cases)) {
     if (only !== undefined && !only.some(name => kernel.startsWith(name))) continue
-    const [yardBytes, yardstick] = READERS.includes(kernel) ? reading : fastest
-    // In turns: the bandwidth that neighbours leave to a virtual machine changes by half within a minute.
-    const [ms, yardMs] = medians([() => run(kernels), yardstick]) as [number, number]
-    const [gigabytesASecond, bandwidth] = [rate(bytes, ms), rate(yardBytes, yardMs)]
+    const [baselineBytes, baseline] = READERS.includes(kernel) ? reading : fastest
+    // The two alternate, because the bandwidth available to a virtual machine can change by half within a minute.
+    const [ms, baselineMs] = medians([() => run(kernels), baseline]) as [number, number]
+    const [gigabytesASecond, bandwidth] = [rate(bytes, ms), rate(baselineBytes, baselineMs)]
     const inCache = rate(bytes, medians([() => cached[kernel]![1](kernels)], 50)[0]!, CACHED)
     const roof = Math.min(bandwidth, inCache)
     const bound = inCache < bandwidth ? 'arithmetic' : 'memory'

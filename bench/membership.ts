@@ -1,6 +1,6 @@
-// `npm run bench -- membership [--rounds N] [--calm SECONDS]`: five nodes in processes of their own on loopback while both cores are
-// busy. How long until every survivor declares a node that was killed (SIGKILL) or frozen (SIGSTOP), and whether anybody is declared
-// falsely in quiet times.
+// `npm run bench -- membership [--rounds N] [--calm SECONDS]` starts five node processes on loopback while both cores are busy. It measures
+// how long each survivor takes to declare a killed (SIGKILL) or frozen (SIGSTOP) node dead, and counts false declarations while no node
+// fails.
 import { type ChildProcess, fork, spawn } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { availableParallelism, tmpdir } from 'node:os'
@@ -60,7 +60,7 @@ class Nodes {
     })
   }
 
-  /** Resolves when every node sees all of them. */
+  /** Resolves when every node sees all the others. */
   async whole(): Promise<void> {
     while (!this.alive.every(n => n === NODES)) await new Promise(resolve => setTimeout(resolve, 20))
   }
@@ -71,7 +71,7 @@ class Nodes {
   }
 }
 
-/** Takes the node down and brings it back. @returns for each survivor the time until it declared the node, ms */
+/** Takes a node down and brings it back. Returns the time that each survivor took to declare it dead, in milliseconds. */
 async function round(nodes: Nodes, victim: number, signal: 'SIGKILL' | 'SIGSTOP'): Promise<number[]> {
   const times = new Map<number, number>()
   const child = nodes.processes[victim]!
@@ -111,7 +111,7 @@ async function main(rounds: number, calm: number): Promise<void> {
       if (change === 'dead') dead++
     })
     await new Promise(resolve => setTimeout(resolve, calm * 1000))
-    console.log(`${calm} s in which nobody went: ${suspected} suspicions, ${dead} declarations`)
+    console.log(`${calm} s without failures: ${suspected} suspicions, ${dead} declarations`)
     const times: Record<'SIGKILL' | 'SIGSTOP', number[]> = { SIGKILL: [], SIGSTOP: [] }
     for (let i = 0; i < rounds; i++) {
       for (const signal of ['SIGKILL', 'SIGSTOP'] as const) {

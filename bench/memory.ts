@@ -1,10 +1,10 @@
 /**
- * Memory of a trainer beside its engine: two processes of this machine with arenas of so many megabytes of parameters, as many gradients and momentum,
- * exchange and apply some steps by the trainers' own strategy, driver and channels.
+ * Measures a trainer's memory, excluding its engine. Two processes hold parameters, gradients and momentum of the given size each. They
+ * exchange and apply a few steps with the trainers' own strategy, executor and channels.
  *
  *   npm run bench -- memory [--megabytes 500] [--steps 3] [--over shm,stream]
  *
- * Memory is the process's proportional set (what it maps alone, and its share of what others map too), above what it was before the arenas were made.
+ * The result is the growth of the proportional set size (private memory plus a share of shared memory) since the arenas were allocated.
  */
 import { type ChildProcess, fork } from 'node:child_process'
 import { once } from 'node:events'
@@ -26,7 +26,7 @@ const { values } = parseArgs({
   }
 })
 
-/** Proportional set size of this process, bytes. */
+/** Returns this process's proportional set size in bytes. */
 function memory(): number {
   return Number(/^Pss:\s+(\d+) kB/m.exec(readFileSync('/proc/self/smaps_rollup', 'utf8'))?.[1]) * 1024
 }

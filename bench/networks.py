@@ -1,4 +1,4 @@
-"""The zoo's models in PyTorch: the yardsticks of step.py and ddp.py."""
+"""The zoo's models in PyTorch: the baselines for step.py and ddp.py."""
 import math
 import sys
 

@@ -1,9 +1,9 @@
 /**
- * Where a step's time goes inside onnxruntime: the training graph of a model, operator by operator, from onnxruntime's own profile.
+ * Breaks down the time of a model's training step by operator, using ONNX Runtime's own profiler.
  *
  *   npm run bench -- operators [--model cifar10-quick] [--threads 1] [--batch 64] [--steps 20] [--top 25] [--by operator|shape|node]
  *
- * Each node counts with the least of its times over the steps, which other work on the machine disturbs least.
+ * Each node's time is its minimum over the steps, which is the value least affected by other load on the machine.
  */
 import { mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -99,7 +99,7 @@ function report(events: Event[]): void {
     const row = rows.get(key) ?? { time: 0, count: 0 }
     rows.set(key, { time: row.time + least, count: row.count + 1 })
   }
-  console.log('| ms | share | what |')
+  console.log('| ms | share | item |')
   console.log('| --- | --- | --- |')
   for (const [key, { time, count }] of [...rows].sort((a, b) => b[1].time - a[1].time).slice(0, Number(values.top))) {
     console.log(`| ${(time / 1000).toFixed(2)} | ${((100 * time) / total).toFixed(1)} % | ${key}${count > 1 ? ` (${count})` : ''} |`)

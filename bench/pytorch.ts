@@ -1,13 +1,13 @@
 /**
- * A residual network with batch normalisation, exported by PyTorch and trained for an epoch by both sides on the same batches: how far the
- * losses of the first ten steps are apart, and the test accuracy.
+ * Trains a residual network with batch normalization, exported from PyTorch, for one epoch in both gradmesh and PyTorch on the same
+ * batches. It reports the difference between the losses of the first ten steps, and the test accuracy.
  *
  *   npm run bench -- pytorch [--data URI] [--widths 8,16] [--blocks 1] [--batch 32] [--lr 0.1] [--gamma 0.1] [--step-size 250]
  *     [--seeds 1,2,3] [--json]
  *
- * The rate falls to a tenth after each third of the epoch: kept high to the end it makes the accuracy of the last moment a matter of chance by
- * several points, from one seed or one order of additions to the next. `--widths 16,32,64 --blocks 3` is ResNet-20. Needs PyTorch (Debian: python3-torch,
- * libopenblas0-pthread), in `python3` or where GRADMESH_PYTHON says.
+ * The learning rate falls tenfold after each third of the epoch. With a constant rate, the final accuracy varies by several points with the
+ * seed or the order of additions. `--widths 16,32,64 --blocks 3` is ResNet-20. It needs PyTorch (Debian: python3-torch,
+ * libopenblas0-pthread) in `python3` or in the interpreter that GRADMESH_PYTHON names.
  */
 import { parseArgs } from 'node:util'
 import { findPython } from '../test/interop/programs.ts'
@@ -60,8 +60,8 @@ for (const seed of values.seeds.split(',').map(Number)) {
   differences.push(here.accuracy - there.accuracy)
   if (values.json) console.log(JSON.stringify(row))
   else {
-    console.log(`seed ${seed}: ${row.steps} steps, losses of the first ten within ${row.apart.toExponential(1)} of each other`)
-    console.log(`  from PyTorch's in double precision: ${row.error.toExponential(1)} here, ${row.itsError.toExponential(1)} in PyTorch`)
+    console.log(`seed ${seed}: ${row.steps} steps, the first ten losses differ by at most ${row.apart.toExponential(1)}`)
+    console.log(`  error against double precision: ${row.error.toExponential(1)} here, ${row.itsError.toExponential(1)} in PyTorch`)
     console.log(`  test accuracy ${percent(row.here)} here, ${percent(row.there)} in PyTorch, ${percent(row.exact)} in double precision`)
   }
 }

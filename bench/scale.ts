@@ -1,5 +1,6 @@
-// Membership of simulated meshes of growing size, in virtual time: how long until all see all, how many messages a node sends a second once
-// they do, and how long until a tenth that is killed at once is declared by all. npm run bench -- scale [--sizes 10,32,…] [--svg FILE]
+// Simulates the membership protocol in meshes of increasing size. It measures the virtual time until all nodes see each other, the messages
+// per second per node after that, and the time until all nodes detect the simultaneous failure of a tenth of the mesh.
+// npm run bench -- scale [--sizes 10,32,…] [--svg FILE]
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { renderSvg } from '../experiments/compare/report/render.ts'
@@ -13,7 +14,7 @@ interface Row {
   declared: number
 }
 
-/** Longest time that is waited for anything, ms of virtual time. */
+/** The limit on every wait, in milliseconds of virtual time. */
 const BOUND = 60_000
 
 function measure(nodes: number): Row {
@@ -34,7 +35,7 @@ function figure(rows: Row[]): Record<string, unknown> {
   const scale = { type: 'log', nice: false }
   return {
     $schema: 'https://vega.github.io/schema/vega-lite/v6.json',
-    title: { text: 'Messages of membership a node sends in a second', fontSize: 14, anchor: 'start' },
+    title: { text: 'Membership messages sent per node per second', fontSize: 14, anchor: 'start' },
     background: 'white',
     padding: 8,
     width: 420,
@@ -42,7 +43,7 @@ function figure(rows: Row[]): Record<string, unknown> {
     data: { values },
     mark: { type: 'line', strokeWidth: 2, point: { size: 40, filled: true } },
     encoding: {
-      x: { field: 'nodes', type: 'quantitative', title: 'nodes of the mesh', scale, axis: { values: rows.map(r => r.nodes), format: 'd' } },
+      x: { field: 'nodes', type: 'quantitative', title: 'nodes in the mesh', scale, axis: { values: rows.map(r => r.nodes), format: 'd' } },
       y: { field: 'value', type: 'quantitative', title: 'messages/s', scale: { zero: true } },
       color: { field: 'node', type: 'nominal', title: 'node', scale: { range: ['#0072B2', '#D55E00'] } }
     }
@@ -58,7 +59,7 @@ for (const nodes of values.sizes.split(',').map(Number)) {
   rows.push(row)
   const { together, mean, busiest, declared } = row
   console.log(
-    `${nodes} nodes: all see all ${together} ms after the last start; ${mean.toFixed(1)} messages/s a node, ${busiest.toFixed(1)} at most; a tenth declared by all after ${declared} ms`
+    `${nodes} nodes: converged ${together} ms after the last start; ${mean.toFixed(1)} messages/s per node, ${busiest.toFixed(1)} at most; failure of a tenth detected by all after ${declared} ms`
   )
 }
 if (values.svg !== undefined) await writeFile(values.svg, await renderSvg(figure(rows)))

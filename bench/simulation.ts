@@ -1,5 +1,6 @@
-// `npm run bench -- simulation [--messages N] [--batch N] [--samples N] [--strategy NAME]`: what simulated training costs. 1,000 trainers with
-// modelled gradients until so many messages have been sent, and 64 trainers with a real MLP: which share of the time the engine has.
+// `npm run bench -- simulation [--messages N] [--batch N] [--samples N] [--strategy NAME]` measures the cost of simulated training. It runs
+// 1,000 trainers with modelled gradients until N messages have been sent, then 64 trainers with a real MLP, and reports the fraction of the
+// time spent in the engine.
 import { parseArgs } from 'node:util'
 import { strategyNamed } from '../actors/training/strategies/index.ts'
 import { openDataset } from '../datasets/index.ts'
@@ -19,7 +20,7 @@ const common = { seed: 1, delay: parseDelay('lognormal:0.5'), network: parseNetw
 
 {
   const trainers = 1000
-  // a gossip step sends a share, its offer, an acknowledgement and a confirmation
+  // A gossip step sends a push-sum message, its offer, an acknowledgement and a confirmation.
   const budget = Math.ceil(Number(values.messages) / 4) * 32
   const workload = modelledWorkload({ size: 1_000_000, samples: budget })
   const start = performance.now()
@@ -37,7 +38,7 @@ const common = { seed: 1, delay: parseDelay('lognormal:0.5'), network: parseNetw
   const batch = Number(values.batch)
   const data = 'digits?train=20000&test=1000'
   const dataset = rememberSamples(await openDataset(data))
-  // drawing the samples is no part of what is measured
+  // Generating the samples is excluded from the measurement.
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   for (const split of [dataset.train, dataset.test]) {
     const ids = Array.from({ length: split.count }, (_, i) => i)

@@ -1,5 +1,5 @@
 /**
- * One run of step.ts: `step-run.ts MODEL THREADS BATCH STEPS WARM_UP LR` trains a model of the zoo on one fixed batch and prints a line of JSON.
+ * One run of step.ts. `step-run.ts MODEL THREADS BATCH STEPS WARM_UP LR` trains a zoo model on one fixed batch and prints a JSON line.
  */
 
 import { channelBlockSize } from '../actors/training/engines/channel-block.ts'

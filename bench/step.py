@@ -1,6 +1,6 @@
 """One run of PyTorch's side of step.ts: step.py MODEL THREADS BATCH STEPS WARM_UP LR prints a line of JSON.
 
-The models are those of the zoo, the batch is fixed, the optimizer SGD with momentum. Memory is the largest resident set.
+It trains a zoo model on a fixed batch, using SGD with momentum. Memory is the peak resident set size.
 """
 import json
 import resource

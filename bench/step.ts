@@ -1,14 +1,17 @@
 /**
- * Time and memory of a full step (forward, backward, update), beside PyTorch on the same machine in the same run.
+ * Measures the time and memory of a full step (forward, backward, update), next to PyTorch on the same machine.
  *
  *   npm run bench -- step [--models mlp,lenet,cifar10-quick,resnet20,gpt-nano] [--threads 1,2] [--batch 64] [--steps 40] [--repeats 5] [--json]
  *
- * Runs of both sides alternate, each in a process of its own; medians are shown. Ours is a trainer's own engine and optimizer (SGD with
- * momentum), without exchange. `run` is the part of a step inside onnxruntime, `JS` the share of everything else: messages between the two
- * threads, feeds, the update. On a busy machine the shortest steps of both sides say more than the medians. Memory is the process's largest resident set. Without PyTorch (Debian: apt-get install python3-torch
- * libopenblas0-pthread; without the latter its reference BLAS is many times slower; GRADMESH_PYTHON names another python) only ours is measured.
+ * The two sides alternate, each run in its own process, and medians are shown. gradmesh uses a trainer's own engine and optimizer (SGD with
+ * momentum) without any exchange. `run` is the part of a step inside ONNX Runtime. `JS` is the fraction spent on everything else: messages
+ * between the two threads, feeds and the update. On a busy machine, the minimum step times are more reliable than the medians. Memory is
+ * the peak resident set size.
  *
- * Any model of the zoo goes, with its own input. Losses of the first and the last step are those of one fixed batch:
+ * Without PyTorch, only gradmesh is measured. On Debian, install python3-torch and libopenblas0-pthread; the reference BLAS is many times
+ * slower. GRADMESH_PYTHON selects another interpreter.
+ *
+ * Any zoo model works, with its own input. The losses of the first and last steps are on one fixed batch:
  *
  *   npm run bench -- step --models googlenet --batch 32 --threads 2 --steps 5 --warm-up 0 --repeats 1 --lr 0.001 --no-pytorch
  */
@@ -33,7 +36,7 @@ const { values } = parseArgs({
   }
 })
 
-/** What one run of either side prints: medians over its steps and the shortest one, ms; the largest resident set, bytes. */
+/** The output of one run: median and minimum step times in milliseconds, and the peak resident set size in bytes. */
 interface Measured {
   step: number
   least: number
@@ -45,7 +48,7 @@ interface Measured {
   last: number
 }
 
-/** Models that step.py has, too. */
+/** The models that step.py also implements. */
 const twins = ['mlp', 'lenet', 'cifar10-quick', 'resnet20', 'gpt-nano']
 
 const found = values.pytorch ? findPython('torch') : undefined
@@ -72,7 +75,7 @@ const megabytes = (bytes: number) => (bytes / 1e6).toFixed(0)
 
 console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch ${values.batch}, median of ${values.repeats} runs of ${values.steps} steps`)
 console.log(
-  '| model | threads | step ms | run ms | JS | samples/s | PyTorch ms | its samples/s | ratio | least ms | its least ms | MB | its MB | loss, first and last |'
+  '| model | threads | step ms | run ms | JS | samples/s | PyTorch ms | PyTorch samples/s | ratio | min ms | PyTorch min ms | MB | PyTorch MB | loss, first and last |'
 )
 console.log('| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |')
 for (const model of values.models.split(',')) {

@@ -1,10 +1,11 @@
 /**
- * Samples a second of 1 and 2 trainers beside PyTorch DistributedDataParallel over Gloo, in the same run.
+ * Measures the samples per second of 1 and 2 trainers, next to PyTorch DistributedDataParallel over Gloo.
  *
  *   npm run bench -- training [--models mlp,lenet,cifar10-quick] [--trainers 1,2] [--stages 1] [--fabric stream] [--repeats 3] [--batch 64] [--steps 60] [--json]
  *
- * Batch 64 a trainer, one thread a trainer, SGD with momentum. Runs of the two sides alternate; medians are shown. Without PyTorch
- * (Debian: python3-torch with libopenblas0-pthread; without the latter its reference BLAS is many times slower; GRADMESH_PYTHON names another python) only gradmesh runs.
+ * Each trainer has one thread and a batch size of 64, and uses SGD with momentum. The two sides alternate, and medians are shown. Without
+ * PyTorch, only gradmesh runs. On Debian, install python3-torch and libopenblas0-pthread; the reference BLAS is many times slower.
+ * GRADMESH_PYTHON selects another interpreter.
  */
 import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
@@ -16,9 +17,9 @@ const { values } = parseArgs({
   options: {
     models: { type: 'string', default: 'mlp,lenet,cifar10-quick' },
     trainers: { type: 'string', default: '1,2' },
-    /** Of the backward pass (docs/strategies.md). */
+    /** The number of gradient buckets in the backward pass (docs/strategies.md). */
     stages: { type: 'string', default: '1' },
-    /** What trainers exchange over, in place of the fastest. */
+    /** The transport to use instead of the fastest one. */
     fabric: { type: 'string' },
     repeats: { type: 'string', default: '3' },
     batch: { type: 'string', default: '64' },
@@ -42,7 +43,7 @@ function median(numbers: number[]): number {
   return sorted[Math.floor(sorted.length / 2)]!
 }
 
-/** One run of a job on an embedded mesh; the steps after the warm-up count. */
+/** Runs one job on an embedded mesh, and measures the steps after the warm-up. */
 async function ours(model: string, trainers: number, stages: number): Promise<Measured> {
   const node = await startEmbedded({ trainers, ...(values.fabric && { fabrics: [values.fabric as 'stream'] }) })
   try {
@@ -101,12 +102,12 @@ function theirs(model: string, world: number): number | undefined {
     encoding: 'utf8',
     env: { ...process.env, OMP_NUM_THREADS: '1', OPENBLAS_NUM_THREADS: '1', MKL_NUM_THREADS: '1' }
   })
-  if (run.status !== 0) throw new Error(`ddp.py ended with ${run.status}: ${run.stderr.slice(-500)}`)
+  if (run.status !== 0) throw new Error(`ddp.py exited with ${run.status}: ${run.stderr.slice(-500)}`)
   return Number(run.stdout.trim().split('\n').at(-1))
 }
 
 if (!torch.skip) console.log((await runPython(torch.path, 'import torch; print("PyTorch", torch.__version__)')).trim())
-console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch ${batch} a trainer, median of ${values.repeats} runs`)
+console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch size ${batch} per trainer, median of ${values.repeats} runs`)
 console.log('| model | trainers | stages | gradmesh samples/s | PyTorch DDP samples/s | ratio | compute ms | exchange ms | update ms |')
 console.log('| --- | --- | --- | --- | --- | --- | --- | --- | --- |')
 const numbers = (list: string) => list.split(',').map(Number)

@@ -1,10 +1,10 @@
-// `npm run test:accuracy`: nine trainings of LeNet, too long for `npm test`.
+// `npm run test:accuracy` trains LeNet nine times, which takes too long for `npm test`.
 import t from 'tap'
 import { embedded, train } from '../test/processes/embedded.ts'
 
 t.setTimeout(900_000)
 t.test(
-  '2 and 4 trainers reach the test accuracy of one after an epoch of 4,000 samples, within half a point over three seeds',
+  'after one epoch of 4,000 samples, 2 and 4 trainers are within half a point of the accuracy of one trainer, over three seeds',
   { timeout: 900_000 },
   async t => {
     const seeds = [1, 2, 3]

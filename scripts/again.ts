@@ -1,4 +1,4 @@
-// Runs a test file several times in one process, for repeat.ts: what it imports is loaded once, which takes longer than most tests.
+// Runs a test file several times in one process, for repeat.ts. This loads its imports only once, which saves most of the time.
 import { resolve } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import t from 'tap'
@@ -6,6 +6,6 @@ import t from 'tap'
 const [file, times] = process.argv.slice(2) as [string, string]
 for (let run = 1; run <= Number(times); run++) {
   await import(`${pathToFileURL(resolve(file))}?run=${run}`)
-  // Its folder is made anew by the next run, so this one's tests have to be over.
+  // The next run recreates the test folder, so this run's tests must finish first.
   await t.test(`run ${run} is over`, async () => {})
 }

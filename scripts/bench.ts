@@ -1,4 +1,4 @@
-// `npm run bench -- NAME [ARGS]`: bench/NAME.ts; without a name, lists them.
+// `npm run bench -- NAME [ARGS]` runs bench/NAME.ts. Without a name, it lists the benchmarks.
 import { existsSync, readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { pathToFileURL } from 'node:url'

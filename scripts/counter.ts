@@ -1,4 +1,4 @@
-// `npm run test:counter -- [INCREMENTS] [SEED]`: the counter of test/processes/counter.test.ts at its full length.
+// `npm run test:counter -- [INCREMENTS] [SEED]` runs the full-length version of test/processes/counter.test.ts.
 import { CounterCluster, type Outcome } from '../test/actors/runtime/counter/cluster.ts'
 
 const [increments = '10000', seed = '1'] = process.argv.slice(2)
@@ -17,13 +17,14 @@ try {
   if (count < acknowledged || count > acknowledged + unknown) {
     throw new Error(`${count} is not between ${acknowledged} and ${acknowledged + unknown}`)
   }
-  // Three of five: it stops and says so, and goes on when they are back.
-  const told = await cluster.stop()
-  const executed = told.filter(name => name === 'none').length
-  const maybe = told.filter(name => name !== 'none' && name !== 'NoQuorumError').length
+  // With three of five nodes down, calls fail with an error. They succeed again once the nodes are back.
+  const errorNames = await cluster.stop()
+  const executed = errorNames.filter(name => name === 'none').length
+  const maybe = errorNames.filter(name => name !== 'none' && name !== 'NoQuorumError').length
   const after = await cluster.count()
-  console.log(`three of five unavailable: ${[...new Set(told)].join(', ')}; then ${after} counted, ${seconds()} s`)
-  if (after < count + executed || after > count + executed + maybe) throw new Error(`${after} counted after ${count} and a halt`)
+  console.log(`three of five unavailable: ${[...new Set(errorNames)].join(', ')}; then ${after} counted, ${seconds()} s`)
+  if (after < count + executed || after > count + executed + maybe)
+    throw new Error(`the counter went from ${count} to ${after} across the outage`)
 } finally {
   await cluster.close()
 }

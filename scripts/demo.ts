@@ -1,5 +1,5 @@
-// `npm run demo [-- FLAGS]`: LeNet learns drawn digits in two trainer processes, with no node running beforehand. FLAGS are those of
-// `mesh train` and override what stands here.
+// `npm run demo [-- FLAGS]` trains LeNet on synthetic digits in two trainer processes, and needs no running node. FLAGS are passed to `mesh
+// train` and override the defaults below.
 import { main } from '../cli/main.ts'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 
@@ -19,5 +19,5 @@ const given = process.argv.slice(2)
 const flags = Object.entries(defaults)
   .filter(([name]) => !given.some(arg => arg === `--${name}` || arg.startsWith(`--${name}=`)))
   .flatMap(([name, value]) => [`--${name}`, value])
-// With a node running on this machine the job would go to that node's mesh; the demo shows that none is needed.
+// If a node were running on this machine, the job would go to its mesh. The demo shows that no node is needed.
 await main(['train', '--embedded', ...flags, ...given])

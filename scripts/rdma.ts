@@ -1,6 +1,6 @@
-// `npm run test:rdma [-- --require] [--minutes 12]`: the channel's tests and two trainers over UCX's TCP and shared memory, then a virtual machine whose kernel has Soft-RoCE, with this
-// very tree read-only, which runs test/rdma/inside.ts: over real verbs, in software. Where there is no qemu and no way to install it, it says so, and
-// that nothing is proven; --require makes that exit with 3.
+// `npm run test:rdma [-- --require] [--minutes 12]` first runs the channel tests and two trainers over UCX's TCP and shared-memory
+// transports. It then boots a virtual machine with Soft-RoCE, which mounts this tree read-only and runs test/rdma/inside.ts over software
+// verbs. If QEMU is missing and cannot be installed, the script reports that it was skipped; with --require it then exits with code 3.
 import { spawnSync } from 'node:child_process'
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
@@ -22,7 +22,7 @@ const packages = ['qemu-system-x86', 'busybox-static', 'libucx-dev', 'rdma-core'
 const cache = join(root, 'build', 'rdma')
 
 function skip(why: string): never {
-  console.log(`test:rdma skipped, and nothing is proven: ${why}`)
+  console.log(`test:rdma was skipped, so RDMA is untested: ${why}`)
   process.exit(values.require ? 3 : 0)
 }
 
@@ -31,7 +31,7 @@ function fail(why: string): never {
   process.exit(1)
 }
 
-/** @returns what the command printed, or, where it failed, an error with the last line it complained with */
+/** Returns the command's output. If the command fails, it returns an error with the last line of its stderr. */
 function run(command: string, args: string[], cwd?: string): string | Error {
   const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive' }
   const { status, stdout, stderr, error } = spawnSync(command, args, { cwd, encoding: 'utf8', env })
@@ -39,8 +39,8 @@ function run(command: string, args: string[], cwd?: string): string | Error {
   return error ?? new Error(stderr.trim().split('\n').at(-1))
 }
 
-/** Three times, since mirrors have bad moments. */
-function patiently(what: string, attempt: () => string | Error): string {
+/** Tries up to three times, because package mirrors sometimes fail briefly. */
+function withRetries(what: string, attempt: () => string | Error): string {
   for (let tries = 1; ; tries++) {
     const result = attempt()
     if (typeof result === 'string') return result
@@ -55,39 +55,39 @@ function install(): void {
   if (missing.length === 0) return
   const names = missing.join(' ')
   const sudo = process.getuid?.() === 0 ? [] : ['sudo', '-n']
-  if (sudo.length > 0 && run('sudo', ['-n', 'true']) instanceof Error) skip(`no root here, and no sudo; first: apt-get install ${names}`)
+  if (sudo.length > 0 && run('sudo', ['-n', 'true']) instanceof Error) skip(`it needs root or sudo; as root, run: apt-get install ${names}`)
   console.log(`installing ${names}`)
   const apt = (...args: string[]) => {
     const [command, ...rest] = [...sudo, 'apt-get', ...args]
     return run(command!, rest)
   }
-  patiently(`install ${names}`, () => {
+  withRetries(`install ${names}`, () => {
     apt('update', '-qq')
     return apt('install', '-y', '-qq', '--no-install-recommends', ...missing)
   })
 }
 
-/** Debian's kernel, unpacked beside the tree and not installed. */
+/** Unpacks Debian's kernel into the build folder without installing it. */
 function kernel(): Kernel {
   const there = () => existsSync(join(cache, 'lib/modules')) && readdirSync(join(cache, 'lib/modules'))[0]
   if (!there()) {
     const known = run('apt-cache', ['depends', 'linux-image-amd64'])
     const name = typeof known === 'string' && /Depends: (linux-image-\d\S+)/.exec(known)?.[1]
-    if (!name) skip('apt-get knows no package linux-image-amd64')
+    if (!name) skip('apt-get cannot find the package linux-image-amd64')
     mkdirSync(cache, { recursive: true })
     console.log(`unpacking ${name}, without installing it`)
-    patiently(`download ${name}`, () => run('apt-get', ['download', '-qq', name], cache))
+    withRetries(`download ${name}`, () => run('apt-get', ['download', '-qq', name], cache))
     const file = join(cache, readdirSync(cache).find(entry => entry.startsWith(name) && entry.endsWith('.deb'))!)
     const unpacked = run('dpkg-deb', ['-x', file, cache])
     rmSync(file)
     if (unpacked instanceof Error) fail(`${name} cannot be unpacked: ${unpacked.message}`)
   }
   const version = there()
-  if (!version) skip('the package linux-image-amd64 holds no kernel')
+  if (!version) skip('the package linux-image-amd64 contains no kernel')
   return { version, image: join(cache, 'boot', `vmlinuz-${version}`), modules: join(cache, 'lib/modules', version) }
 }
 
-/** The native layer, its own driver (test/native/drivers) as a program, and the tests as bundles: an emulated processor is slow to read modules. */
+/** Builds the addon and its test harness (test/native/drivers), and bundles the tests, because an emulated CPU loads modules slowly. */
 function build(): void {
   const compiler = findCompiler()
   if (compiler === undefined) skip('there is no C++ compiler; apt-get install g++')
@@ -107,17 +107,17 @@ function build(): void {
   }
 }
 
-/** What runs outside the machine too, over a transport of UCX's that needs no device. */
+/** Runs the tests that also work outside the virtual machine, over a UCX transport that needs no device. */
 async function testOver(transport: string, settings: NodeJS.ProcessEnv): Promise<void> {
   const env = { ...process.env, UCX_NET_DEVICES: 'lo', TAP_TIMEOUT: '300', ...settings }
   for (const name of ['channel', 'outside']) {
     console.log(`== ${name === 'channel' ? 'the channel' : 'two trainers'} over UCX's ${transport}`)
     const ended = await runDespiteUcx(process.execPath, [`test/rdma/${name}.ts`], { cwd: root, env })
-    if (ended !== 0) fail(`test/rdma/${name}.ts ended with ${ended} over UCX's ${transport}`)
+    if (ended !== 0) fail(`test/rdma/${name}.ts exited with ${ended} over UCX's ${transport}`)
   }
 }
 
-/** Ends meet over TCP, and UCX moves them to shared memory where that may report errors. Only its log tells whether it did. */
+/** Endpoints connect over TCP, and UCX moves them to shared memory if that supports error reporting. Only its log shows whether it did. */
 async function testOverSharedMemory(): Promise<void> {
   const logs = join(cache, 'logs')
   rmSync(logs, { recursive: true, force: true })
@@ -130,7 +130,7 @@ async function testOverSharedMemory(): Promise<void> {
     UCX_LOG_FILE: join(logs, '%p')
   })
   const stayed = readdirSync(logs).filter(name => !/ am\(posix\/memory/.test(readFileSync(join(logs, name), 'utf8')))
-  if (stayed.length > 0) fail(`UCX did not take shared memory: see ${join(logs, stayed[0]!)}`)
+  if (stayed.length > 0) fail(`UCX did not use shared memory: see ${join(logs, stayed[0]!)}`)
 }
 
 if (process.platform !== 'linux' || process.arch !== 'x64') skip('it needs Linux on x86-64')

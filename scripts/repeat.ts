@@ -1,5 +1,5 @@
-// `npm run test:repeat`: runs test files over and over, to find those that fail sometimes. Files that start processes run 30 times, each
-// time in a new process; the others 100 times, many in one process. It may be broken off: what a file has behind it stands until its code changes.
+// `npm run test:repeat` runs test files repeatedly to find flaky ones. Files that start processes run 30 times, each time in a new process.
+// The others run 100 times, with many runs per process. The script can be interrupted: a file's passed runs count until its code changes.
 import { spawn } from 'node:child_process'
 import { globSync, mkdirSync, writeFileSync } from 'node:fs'
 import { availableParallelism, cpus } from 'node:os'
@@ -12,13 +12,13 @@ import { root } from './steps.ts'
 import { startsProcesses } from './test-files.ts'
 
 const usage = `usage: npm run test:repeat -- [--times N] [--process-times N] [--jobs N] [--keep-going] [--anew] [--list] [PATTERN …]
-  PATTERN            only files whose path contains one of these, in their order
-  --times N          runs of a file that starts no process (100)
-  --process-times N  runs of a file that starts processes (30)
-  --jobs N           files that run side by side at most (8); beyond one a core, a file begins only while cores are idle
-  --keep-going       run a file to the end of its count although it failed
-  --anew             forget the runs that files have behind them
-  --list             print the files with the runs that each lacks, run nothing`
+  PATTERN            run only the files whose path contains a pattern, in the order of the patterns
+  --times N          the number of runs of a file that starts no process (100)
+  --process-times N  the number of runs of a file that starts processes (30)
+  --jobs N           the maximum number of concurrent files (8); more than one per core run only while cores are idle
+  --keep-going       continue to run a file after it has failed
+  --anew             discard the record of earlier runs
+  --list             only print each file and its number of remaining runs`
 
 interface Failure {
   file: string
@@ -31,13 +31,13 @@ const times = count('times', 100)
 const processTimes = count('process-times', 30)
 const jobs = count('jobs', 8)
 
-/** Runs that share the first process, where a file starts none itself. */
-const FIRST_TOGETHER = 5
-/** Later ones take as many as fit into this time, ms: loading modules takes longer than most files' tests. */
-const PROCESS_TIME = 150_000
-/** tap keeps all assertions of a process, and grows slow with them. */
-const MOST_TOGETHER = 20
-/** Many tests mostly wait for timeouts: where the cores were idle for this share of so many ms, a further file begins. */
+/** The number of runs in the first process, for a file that starts no processes itself. */
+const FIRST_PROCESS_RUNS = 5
+/** Later processes take as many runs as fit into this many milliseconds, because loading modules takes longer than most tests. */
+const PROCESS_TIME_MS = 150_000
+/** The limit on runs per process. tap keeps all assertions in memory and slows down as they accumulate. */
+const MAX_RUNS_PER_PROCESS = 20
+/** Many tests mostly wait for timeouts. Another file starts if the cores were idle for this fraction of the interval. */
 const IDLE = { share: 0.12, over: 4_000 }
 
 const repeated = new Repeated(values.anew)
@@ -59,11 +59,11 @@ if (values.list) {
 
 async function repeat(): Promise<void> {
   const failures: Failure[] = []
-  /** Runs that are over of the files that are at it. */
+  /** The number of completed runs of each file in progress. */
   const under = new Map<string, number>()
   for (const signal of ['SIGINT', 'SIGTERM'] as const) {
     process.on(signal, () => {
-      for (const [file, runs] of under) console.log(`broken off: ${file} after ${runs} runs`)
+      for (const [file, runs] of under) console.log(`interrupted: ${file} after ${runs} runs`)
       process.exit(130)
     })
   }
@@ -73,8 +73,8 @@ async function repeat(): Promise<void> {
     let runs = next.before
     while (runs < next.times && (failed === 0 || values['keep-going'])) {
       const done = runs - next.before
-      const fitting = done === 0 ? FIRST_TOGETHER : Math.ceil((done * PROCESS_TIME) / (performance.now() - started))
-      const together = next.alone ? 1 : Math.min(fitting, MOST_TOGETHER, next.times - runs)
+      const fitting = done === 0 ? FIRST_PROCESS_RUNS : Math.ceil((done * PROCESS_TIME_MS) / (performance.now() - started))
+      const together = next.alone ? 1 : Math.min(fitting, MAX_RUNS_PER_PROCESS, next.times - runs)
       runs += together
       const output = await run(next.file, together)
       under.set(next.file, runs)
@@ -82,7 +82,7 @@ async function repeat(): Promise<void> {
       if (output === undefined) continue
       failed++
       failures.push({ file: next.file, run: runs, output })
-      console.log(`\nnot ok ${next.file}, by run ${runs}\n${lastLines(output)}\nall that it printed: ${keep(next.file, runs, output)}\n`)
+      console.log(`\nnot ok ${next.file}, by run ${runs}\n${lastLines(output)}\nfull output: ${keep(next.file, runs, output)}\n`)
     }
     under.delete(next.file)
     const seconds = ((performance.now() - started) / 1000).toFixed(0)
@@ -101,7 +101,7 @@ async function repeat(): Promise<void> {
   process.exitCode = failures.length === 0 ? 0 : 1
 }
 
-/** @returns the share of the cores' time that nobody uses, from now until some seconds have passed or one of `running` is over */
+/** Returns the fraction of CPU time that is idle over the next few seconds, or until one of `running` ends. */
 async function idleShare(running: Iterable<Promise<unknown>>): Promise<number> {
   const idle = () => cpus().reduce((sum, { times }) => sum + times.idle, 0) / cpus().length
   const before = idle()
@@ -109,7 +109,7 @@ async function idleShare(running: Iterable<Promise<unknown>>): Promise<number> {
   return (idle() - before) / IDLE.over
 }
 
-/** Runs a file `times` times in one process. @returns what it printed when it failed, else undefined */
+/** Runs a file `times` times in one process. Returns its output if it failed, and otherwise undefined. */
 function run(file: string, times: number): Promise<string | undefined> {
   return new Promise((resolve, reject) => {
     // tap's default timeout of 30 s is too short on a busy machine.
@@ -127,7 +127,7 @@ function run(file: string, times: number): Promise<string | undefined> {
   })
 }
 
-/** What a process said as it crashed may stand far from any assertion, and may not come again for hours. @returns where it lies */
+/** Saves a failed run's output and returns its path. A crash message may be far from any assertion, and may not recur for hours. */
 function keep(file: string, run: number, output: string): string {
   const path = join(root, '.tap/repeat', `${file}.${run}.txt`)
   mkdirSync(dirname(path), { recursive: true })
@@ -141,7 +141,7 @@ function seeds(output: string): string {
 }
 
 function lastLines(output: string): string {
-  // The failed assertions with their diagnostics, wherever they stand; a file's end is its summary.
+  // This collects the failed assertions with their diagnostics, and the summary at the end of the output.
   const lines = output.split('\n')
   const failed = lines.flatMap((line, i) => (/^\s*not ok /.test(line) ? lines.slice(i, i + 30) : []))
   return [...failed.slice(0, 120), ...lines.slice(-20)].join('\n')
@@ -168,7 +168,7 @@ function parse() {
 function count(name: 'times' | 'process-times' | 'jobs', otherwise: number): number {
   const text = values[name]
   if (text === undefined) return otherwise
-  if (!/^[1-9]\d{0,5}$/.test(text)) fail(`--${name} takes a whole number from 1, not ${text}`)
+  if (!/^[1-9]\d{0,5}$/.test(text)) fail(`--${name} must be a positive integer, not ${text}`)
   return Number(text)
 }
 

@@ -3,20 +3,20 @@ import { existsSync, globSync, mkdirSync, readFileSync, renameSync, statSync, wr
 import { dirname, join, relative, resolve } from 'node:path'
 import { root } from './steps.ts'
 
-/** Goes with node_modules. */
+/** The record is deleted together with node_modules. */
 const STORE = join(root, 'node_modules/.cache/gradmesh/repeated.json')
-/** What every test is made of besides the modules that it names. */
+/** The files that every test depends on, in addition to the modules that it imports. */
 const ALWAYS = ['package-lock.json', ...globSync('native/src/**', { cwd: root }).sort()]
 
 interface Count {
-  /** Digest of what the file was made of. */
+  /** The digest of the file and its dependencies. */
   of: string
   runs: number
 }
 
 /**
- * The runs that test files have behind them without a failure. All together take hours, so that they may be broken off and go on later; what a
- * file has counts until something changes that it is made of: itself, the modules that it names, and so on from there.
+ * Records how many times each test file has passed in a row. Running all files takes hours, so the work can be interrupted and resumed. A
+ * file's count is valid until the file or one of its transitive imports changes.
  */
 export class Repeated {
   readonly #counts: Record<string, Count>
@@ -26,7 +26,7 @@ export class Repeated {
     this.#counts = !anew && existsSync(STORE) ? JSON.parse(readFileSync(STORE, 'utf8')) : {}
   }
 
-  /** @param also - modules that it runs in other processes without naming them */
+  /** @param also - modules that the file runs in other processes without importing them */
   of(file: string, also: readonly string[]): number {
     const known = this.#counts[file]
     const of = digest([file, ...also])
@@ -34,7 +34,7 @@ export class Repeated {
     return known?.of === of ? known.runs : 0
   }
 
-  /** Takes down how many runs a file has now; 0 after a failure. */
+  /** Records a file's current number of passed runs, which is 0 after a failure. */
   note(file: string, runs: number): void {
     this.#counts[file] = { of: this.#digests.get(file)!, runs }
     mkdirSync(dirname(STORE), { recursive: true })

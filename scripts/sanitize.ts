@@ -1,5 +1,5 @@
-// `npm run test:asan` and `npm run test:tsan` build the drivers in test/native/drivers (PART.cc or PART.what.cc) with the sources of their
-// part under a sanitizer, and run them. ASan comes with UBSan and the leak check. `-- --part core` selects one part.
+// `npm run test:asan` and `npm run test:tsan` build the harnesses in test/native/drivers (PART.cc or PART.topic.cc) with the sources of
+// their part under a sanitizer, and run them. ASan includes UBSan and the leak check. `-- --part core` selects one part.
 import { spawnSync } from 'node:child_process'
 import { mkdirSync, readdirSync, readFileSync } from 'node:fs'
 import { basename, join } from 'node:path'
@@ -32,7 +32,7 @@ for (const name of readdirSync(drivers).sort()) {
     console.log(`${kind}: ${part}: skipped: ${problem}`)
     continue
   }
-  // What binds a part to JavaScript stays out: it needs Node to run in.
+  // The JavaScript bindings are excluded, because they only run inside Node.js.
   const sources = sourcesOf(part).filter(file => file.endsWith('.cc') && !/<napi\.h>|"binding\.h"/.test(readFileSync(file, 'utf8')))
   const common = [...compiler.extra, ...sanitizers, '-fno-sanitize-recover=all', '-g', '-O1', `-I${join(root, 'native', 'src')}`]
   const objects = [join(drivers, name), ...sources].map(file => {
@@ -46,7 +46,7 @@ for (const name of readdirSync(drivers).sort()) {
   compile(compiler.command, [...objects, ...sanitizers, '-pthread', ...flags.filter(flag => flag.startsWith('-l')), '-o', program])
   if (values['prepare-only']) continue
   console.log(`${kind}: ${driver}`)
-  // The timeout ends a driver that waits for a wake-up that never comes.
+  // The timeout ends a harness that waits for a wake-up that never comes.
   const ended = await runDespiteUcx(program, args, { timeout: 10 * 60_000 })
   if (ended !== 0) {
     console.error(`${kind}: ${driver} ended with ${ended}`)

@@ -1,5 +1,6 @@
-// Brings a clone to the state in which everything runs: dependencies as package-lock.json names them, the `mesh` link, the
-// native layer where there is a compiler, the bundles that processes start from. Quick when nothing is missing. Plain JavaScript: the Node that runs this may be too old for the project itself.
+// Prepares a clone: installs the dependencies in package-lock.json, links `mesh`, builds the addon if there is a compiler, and builds the
+// bundles that processes start from. It is fast when nothing is missing. This is plain JavaScript, because the Node.js that runs it may be
+// too old for the project itself.
 import { spawnSync } from 'node:child_process'
 import { existsSync, lstatSync, mkdirSync, readFileSync, symlinkSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -11,12 +12,12 @@ import { parts } from '../native/build.mjs'
 
 export const root = dirname(dirname(fileURLToPath(import.meta.url)))
 
-/** The project's own Node, or the one that runs this where it will do: npm may have been told to run no install scripts. */
+/** Returns the project's own Node.js, or the current one if it is recent enough, because npm may have skipped the install scripts. */
 function nodeOf() {
   return projectNode(root) ?? (isNewEnough(process.versions.node) && process.features.typescript ? process.execPath : undefined)
 }
 
-/** @returns {string} path of the project's Node; ends the process with one line when it cannot be had */
+/** @returns {string} the path of the project's Node.js. If it is unavailable, the process prints one line and exits. */
 export function setup() {
   const stale = whyStale()
   if (stale !== undefined) install(stale)
@@ -25,18 +26,18 @@ export function setup() {
   if (absent) spawnSync(process.execPath, [join(root, 'native', 'build.mjs'), '--optional'], { stdio: ['ignore', 2, 2] })
   const node = nodeOf()
   if (node === undefined) fail('npm ran no install scripts (ignore-scripts in .npmrc?): run npm rebuild node --ignore-scripts=false')
-  // Made here once, and not by each of the processes that a test starts at the same time.
+  // Building once here saves the concurrent processes of a test from each doing it.
   if (!existsSync(programFolder())) spawnSync(node, [join(root, 'actors', 'runtime', 'program', 'bundle.mjs')], { stdio: ['ignore', 2, 2] })
   return node
 }
 
-/** Why the installed packages are not those of the lock file; undefined when they are. */
+/** Returns how the installed packages differ from the lock file, or undefined if they match. */
 function whyStale() {
   const installed = packagesOf(join(root, 'node_modules', '.package-lock.json'))
   if (installed === undefined) return 'no packages are installed'
   const locked = packagesOf(join(root, 'package-lock.json')) ?? {}
   for (const [path, { version, optional }] of Object.entries(locked)) {
-    // Optional packages are those of other platforms, too.
+    // Optional packages include those for other platforms, so they may be missing.
     if (path === '' || optional) continue
     if (installed[path]?.version !== version) return `${path.slice('node_modules/'.length)} is not at ${version}`
   }
@@ -54,7 +55,7 @@ function packagesOf(path) {
 function install(why) {
   console.error(`installing packages (${why})`)
   const npm = process.env.npm_execpath
-  // Whatever the user's own configuration says: there are tests to run, and a Node to run them with comes with the packages.
+  // These flags override the user's configuration, because the tests need the development packages, and Node.js is one of them.
   const args = ['ci', '--include=dev', '--engine-strict=false', '--no-audit', '--no-fund', '--loglevel=error']
   const [command, first] = npm?.endsWith('.js') ? [process.execPath, [npm]] : ['npm', []]
   const { status, error } = spawnSync(command, [...first, ...args], { cwd: root, stdio: ['ignore', 2, 2] })
@@ -62,7 +63,7 @@ function install(why) {
   if (status !== 0) fail('npm ci failed; its messages are above')
 }
 
-/** Makes `npx mesh` run this clone: npm links the commands of dependencies only. */
+/** Makes `npx mesh` run this clone. npm itself only links the commands of dependencies. */
 export function link() {
   const path = join(root, 'node_modules', '.bin', 'mesh')
   if (existsSync(path) || lstatSync(path, { throwIfNoEntry: false }) !== undefined) return

@@ -2,10 +2,10 @@ import { spawnSync } from 'node:child_process'
 import { dirname } from 'node:path'
 import { fileURLToPath } from 'node:url'
 
-/** The clone this file lies in. */
+/** The root of the clone that contains this file. */
 export const root = dirname(dirname(fileURLToPath(import.meta.url)))
 
-/** Runs a program of node_modules under this Node, on this terminal; ends this process with the same code when it fails. */
+/** Runs a program from node_modules with this Node.js and terminal. If it fails, this process exits with the same code. */
 export function step(program: string, args: string[]): void {
   const { status, signal, error } = spawnSync(process.execPath, [`${root}/node_modules/${program}`, ...args], {
     cwd: root,

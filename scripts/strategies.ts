@@ -12,6 +12,6 @@ const chosen = names.filter(name => name !== LEARNING).map(name => strategyNamed
 t.setTimeout(3_600_000)
 if (chosen.length > 0) await testKillAndJoin(t, chosen)
 if (names.includes(LEARNING)) {
-  t.test('top-k at 1 % recovers the dense result with error feedback, and without it does not', sparse)
-  t.test("a classifier's accuracy under the inner-product attack: centred clipping holds, Krum falls", robust)
+  t.test('top-k at 1 % recovers the dense result with error feedback, but not without it', sparse)
+  t.test('under the inner-product attack, a classifier keeps its accuracy with centred clipping but loses it with Krum', robust)
 }

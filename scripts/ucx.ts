@@ -1,11 +1,11 @@
 import { type SpawnOptions, spawn } from 'node:child_process'
 import { once } from 'node:events'
 
-/** UCX 1.13's connector over TCP ends a process now and then by this assertion of its own, when a connection is given up at once. */
+/** UCX 1.13's TCP connector sometimes aborts the process with this assertion when a connection is closed immediately. */
 const ASSERTION = 'tcp_sockcm_ep.c:'
 
 /**
- * Runs a program on this terminal that may use UCX over TCP. A run that ends by UCX's own assertion says nothing, and is made again, four times at most.
+ * Runs a program that may use UCX over TCP. A run that UCX's own assertion aborts is inconclusive, so it is retried, at most four times.
  *
  * @returns its exit code, or the signal that ended it
  */
@@ -21,6 +21,6 @@ export async function runDespiteUcx(command: string, args: string[], options: Sp
     child.stderr!.on('data', show(process.stderr))
     const [code, signal] = await once(child, 'close')
     if (code === 0 || !said.includes(ASSERTION) || attempt === 5) return code ?? signal
-    console.log('an assertion of UCX ended this, not the program: once more')
+    console.log('an assertion inside UCX aborted the program; retrying')
   }
 }

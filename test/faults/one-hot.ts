@@ -42,7 +42,7 @@ export interface Applied {
 export async function readApplied(service: NodeService, job: string, path: string): Promise<Applied> {
   const folder = RunFolder.create(path)
   const { state, checkpoint: last } = await service.job(job)
-  // The news of a job's end may arrive before that of its last files.
+  // The event for a job's end may arrive before the events for its last files.
   const awaited = state === 'done' ? 'model.onnx' : `checkpoints/${last}/manifest.json`
   await until(awaited, async () => (await service.files(job)).some(file => file.name === awaited))
   const files = await folder.sync(service, job).finally(() => folder.close())

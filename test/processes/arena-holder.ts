@@ -1,4 +1,4 @@
-// A process that makes an arena or opens one, writes its mark, and keeps it until it is killed.
+// A process that creates or opens an arena, writes a marker into it, and holds it until the process is killed.
 import { createArena, openArena, type SharedArena } from '../../native/index.ts'
 
 process.once('message', (shared: SharedArena | 'make') => {

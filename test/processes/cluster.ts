@@ -8,12 +8,12 @@ import { ControlClient } from '../../cli/control/client.ts'
 import { defaults } from './embedded.ts'
 
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname
-/** Bound of every wait, ms: far beyond what a busy machine needs, so that only a hang reaches it. */
+/** The timeout of every wait, in milliseconds. It is far more than a busy machine needs, so that only a hang reaches it. */
 const PATIENCE = 90_000
 /** The value of NODE_OPTIONS with which every batch takes at least 20 ms. slow-device.mjs explains why tests want that. */
 export const SLOW_DEVICE = `--import=${new URL('./slow-device.mjs', import.meta.url)}`
 
-/** The line a node says with `--json` once it is up. */
+/** The line that a node prints with `--json` once it has started. */
 interface Joined {
   peer: string
   mesh: string
@@ -41,7 +41,7 @@ export interface ClusterNode {
   process: ChildProcess
   /** Everything it printed. */
   output(): string
-  /** Ends the process at once, as a power cut would. */
+  /** Kills the process immediately, as a power cut would. */
   kill(): Promise<void>
 }
 
@@ -76,7 +76,7 @@ export class Cluster {
       host === undefined || this.nodes.some(n => n.name === name) ? [] : ['--invite', await host.client.invite({ ttl: 600_000 })]
     const before = this.nodes.findIndex(n => n.name === name)
     const place = before >= 0 ? before : this.nodes.length
-    // Keeps its place while others start beside it.
+    // This reserves the node's place while other nodes start concurrently.
     this.nodes[place] ??= { name } as ClusterNode
     const own = ['--json', '--state-dir', stateDir, '--cpus', '1', '--listen', `/ip4/${machine.address}/tcp/0`]
     const { child, output } = this.command(['join', ...own, ...invited, ...flags], machine.env, machine.enter, machine.launcher)
@@ -153,7 +153,7 @@ export function spec(overrides: Partial<JobSpec> = {}): JobSpec {
   return { ...defaults, ...small, lr: 0.002, trainers: 'all', epochs: 2, logEvery: 5, ...overrides }
 }
 
-/** Collects a job's events as one node tells them. */
+/** Collects a job's events as one node reports them. */
 export class Watch {
   readonly events: JobEvent[] = []
   readonly over: Promise<void>
@@ -165,7 +165,7 @@ export class Watch {
     this.over.catch(() => {})
   }
 
-  /** The first event that `test` holds for, waiting for it. */
+  /** Waits for the first event that satisfies `test`. */
   async event(what: string, test: (event: JobEvent) => boolean): Promise<JobEvent> {
     return await until(what, () => this.events.find(test))
   }
@@ -174,7 +174,7 @@ export class Watch {
     return Math.max(0, ...this.events.map(e => (e.type === 'metrics' ? e.step : 0)))
   }
 
-  /** Committed and duplicated samples by epoch: the last word on each. */
+  /** Returns the latest counts of committed and duplicated samples for each epoch. */
   epochs(): Map<number, { committed: number; duplicated: number }> {
     return new Map(this.events.flatMap(e => (e.type === 'epoch' ? [[e.epoch, { committed: e.committed, duplicated: e.duplicated }]] : [])))
   }
@@ -188,7 +188,7 @@ export function trainersOf(status: NodeStatus, job: string): string[] {
   return status.jobs.find(j => j.job === job)?.members.map(m => m.peer) ?? []
 }
 
-/** Waits for a condition, with a bound that only a hang reaches. */
+/** Waits for a condition, with a timeout that only a hang reaches. */
 export async function until<T>(what: string, condition: () => T | undefined | Promise<T | undefined>, patience = PATIENCE): Promise<T> {
   const deadline = performance.now() + patience
   for (;;) {
@@ -199,7 +199,7 @@ export async function until<T>(what: string, condition: () => T | undefined | Pr
   }
 }
 
-/** The JSON lines that a command has printed whole so far. */
+/** Returns the complete JSON lines that a command has printed so far. */
 export function jsonLines(output: string): any[] {
   return output
     .split('\n')

@@ -4,14 +4,14 @@ import { join } from 'node:path'
 import type { Test } from 'tap'
 import { type JobEvent, type JobSpec, type RunningNode, readSafetensors, startEmbedded } from '../../actors/training/index.ts'
 
-/** What a finished job left behind. */
+/** The results of a finished job. */
 export interface Run {
   job: string
   events: JobEvent[]
-  /** Mean loss of each step, from step 1. */
+  /** The mean loss of each step, starting at step 1. */
   losses: number[]
   accuracy: number
-  /** Content ids of the files, by name. */
+  /** The content ids of the files, by name. */
   files: Map<string, string>
 }
 
@@ -31,14 +31,14 @@ export const defaults: JobSpec = {
   scaleLr: false
 }
 
-/** An embedded mesh for the length of a test. */
+/** Starts an embedded mesh, which stops when the test ends. */
 export async function embedded(t: Test, trainers: number): Promise<RunningNode> {
   const node = await startEmbedded({ trainers })
   t.teardown(() => node.close())
   return node
 }
 
-/** Trains a job to its end. */
+/** Runs a job to completion. */
 export async function train(node: RunningNode, spec: Partial<JobSpec>): Promise<Run> {
   const { job } = await node.submit({ ...defaults, ...spec })
   const events: JobEvent[] = []
@@ -51,7 +51,7 @@ export async function train(node: RunningNode, spec: Partial<JobSpec>): Promise<
   return { job, events, losses, accuracy: status.accuracy!, files }
 }
 
-/** Parameters and optimizer state of a checkpoint of a run. */
+/** Reads the parameters and optimizer state from one of a run's checkpoints. */
 export async function checkpointOf(node: RunningNode, run: Run, step: number): Promise<Map<string, Float32Array>> {
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-test-'))
   try {

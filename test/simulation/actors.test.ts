@@ -1,4 +1,4 @@
-// The actors' cores under faults, and for each checker a variant broken in one place that it catches.
+// Runs the actor protocols under faults. Each checker is also shown to catch a variant with one deliberate bug.
 import t from 'tap'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { mailboxStep } from '../../actors/runtime/activation/mailbox-core.ts'
@@ -15,25 +15,28 @@ import { actorsOnTheMove } from './scenarios/placement.ts'
 import { processesThatEnd } from './scenarios/supervision.ts'
 import { trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
-t.test('calls are in order, executed once and end, whatever fails', async t => void passes(t, callsUnderFaults(), 25))
+t.test('under faults, calls stay in order, execute once and complete', async t => void passes(t, callsUnderFaults(), 25))
 
-t.test('one writer an epoch, and nothing acknowledged is lost, whatever fails', async t => void passes(t, ownersUnderFaults(), 15))
+t.test('under faults, each epoch has one writer and no acknowledged write is lost', async t => void passes(t, ownersUnderFaults(), 15))
 
-t.test('what is safe moves with the voters, whatever fails', async t => void passes(t, votersThatChange(), 15))
+t.test('under faults, committed state follows a change of voters', async t => void passes(t, votersThatChange(), 15))
 
-t.test('an actor that slept finds all that it wrote, whatever fails', async t => void passes(t, actorsThatSleep(), 15))
+t.test('under faults, a passivated actor recovers everything that it wrote', async t => void passes(t, actorsThatSleep(), 15))
 
-t.test('a majority that is gone for good is done without by force, whatever else fails', async t => void passes(t, forcedRecovery(), 15))
+t.test('under faults, forced recovery continues after a majority is permanently lost', async t => void passes(t, forcedRecovery(), 15))
 
-t.test('actors move with the mesh and are found in one place, whatever fails', async t => void passes(t, actorsOnTheMove(), 6))
+t.test(
+  'under faults, actors move as the membership changes and all callers find them on the same node',
+  async t => void passes(t, actorsOnTheMove(), 6)
+)
 
-t.test('processes are started again as their policy says', async t => void passes(t, processesThatEnd(), 20))
+t.test('processes are restarted according to their policy', async t => void passes(t, processesThatEnd(), 20))
 
-t.test('trainers of a job enrol, are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
+t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
 
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 3))
 
-t.test('a mailbox that forgets what it has executed is seen', async t => {
+t.test('the checkers catch a mailbox that forgets what it has executed', async t => {
   const mailbox: typeof mailboxStep = (state, event) => {
     if (event.type !== 'arrived' || event.numbered === undefined) return mailboxStep(state, event)
     state.callers.clear()
@@ -43,7 +46,7 @@ t.test('a mailbox that forgets what it has executed is seen', async t => {
   caught(t, callsUnderFaults({ mailbox }), 10, 'no request id executed twice in an activation')
 })
 
-t.test('a mailbox that takes calls as they come is seen', async t => {
+t.test('the checkers catch a mailbox that executes calls in arrival order', async t => {
   const mailbox: typeof mailboxStep = (state, event) => {
     if (event.type === 'arrived') state.callers.clear()
     return mailboxStep(state, event)
@@ -51,7 +54,7 @@ t.test('a mailbox that takes calls as they come is seen', async t => {
   caught(t, callsUnderFaults({ mailbox }), 10, 'calls of one caller to one actor are executed in order')
 })
 
-t.test('a caller that takes each refusal for one of another node is seen', async t => {
+t.test('the checkers catch a caller that attributes each refusal to the next node', async t => {
   const callers: typeof callerStep = (state, event, env) => {
     const call = event.type === 'refused' ? state.sessions.get(state.sessionNames.get(event.id) ?? '')?.calls.get(event.id) : undefined
     if (call !== undefined) call.choice = state.sessions.get(state.sessionNames.get(call.id)!)!.choice
@@ -60,16 +63,16 @@ t.test('a caller that takes each refusal for one of another node is seen', async
   caught(t, callsUnderFaults({ callers }), 10, 'no node of a placement is passed over')
 })
 
-t.test('a caller that takes no deadline for passed is seen', async t => {
+t.test('the checkers catch a caller that ignores deadlines', async t => {
   const callers: typeof callerStep = (state, event, env) => (event.type === 'tick' ? [] : callerStep(state, event, env))
   caught(t, callsUnderFaults({ callers }), 10, 'every call ends in a reply, an error or its deadline')
 })
 
-t.test('a node that takes another one’s epoch for its own is seen', async t => {
+t.test("the checkers catch a node that uses another node's epoch", async t => {
   caught(t, ownersUnderFaults({ owns: () => true }), 20, 'at most one writer an epoch')
 })
 
-t.test('a copy that forgets its fence is seen', async t => {
+t.test('the checkers catch a replica that forgets its fence', async t => {
   const replica: typeof replicaStep = (state, waiting, event) => {
     if (event.type === 'request') state.fence = 0
     return replicaStep(state, waiting, event)
@@ -77,7 +80,7 @@ t.test('a copy that forgets its fence is seen', async t => {
   caught(t, ownersUnderFaults({ replica }), 20, 'epochs never decrease')
 })
 
-t.test('an owner that takes one copy for a majority is seen', async t => {
+t.test('the checkers catch an owner that treats one replica as a majority', async t => {
   const owner: typeof ownerStep = (state, event, env) => {
     const effects = ownerStep(state, event, env)
     if (event.type !== 'reply' || event.reply.kind !== 'stored') return effects
@@ -86,15 +89,15 @@ t.test('an owner that takes one copy for a majority is seen', async t => {
   caught(t, ownersUnderFaults({ owner }), 40, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
-t.test('a copy that is dropped before the next owner has read it is seen', async t => {
+t.test('the checkers catch a replica that is dropped before the next owner has read it', async t => {
   caught(t, votersThatChange({ hasty: true }), 20, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
-t.test('an activation that takes answers which were meant for the one before it is seen', async t => {
+t.test('the checkers catch an activation that accepts replies meant for its predecessor', async t => {
   caught(t, actorsThatSleep({ forgetful: true }), 100, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
-t.test('an owner that writes before its voters have what was safe is seen', async t => {
+t.test('the checkers catch an owner that writes before its voters have the committed state', async t => {
   const owner: typeof ownerStep = (state, event, env) => {
     const effects = ownerStep(state, event, env)
     if (state.phase !== 'copying') return effects
@@ -105,12 +108,12 @@ t.test('an owner that writes before its voters have what was safe is seen', asyn
   caught(t, votersThatChange({ owner }), 150, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
-t.test('a recovery that goes on with any copy is seen', async t => {
+t.test('the checkers catch a recovery from an arbitrary replica', async t => {
   const newest: typeof newestOf = (epoch, reports) => newestOf(epoch, reports.slice(0, 1))
   caught(t, forcedRecovery({ newest }), 80, 'a forced recovery goes on with the newest copy that is left')
 })
 
-t.test('a copy that gives no promise for the epoch it holds is seen', async t => {
+t.test('the checkers catch a replica that makes no promise for the epoch it holds', async t => {
   const replica: typeof replicaStep = (state, waiting, event) => {
     if (event.type === 'promise' && event.epoch <= state.held.epoch) return [{ type: 'refused', id: event.id }]
     return replicaStep(state, waiting, event)
@@ -118,16 +121,16 @@ t.test('a copy that gives no promise for the epoch it holds is seen', async t =>
   caught(t, forcedRecovery({ replica }), 200, 'an actor goes on once a majority of its voters is whole')
 })
 
-t.test('a placement by the order in which members came is seen', async t => {
+t.test('the checkers catch a placement that depends on the order in which members joined', async t => {
   const order: typeof placementOrder = (_, __, members) => members.map(m => m.peer)
   caught(t, actorsOnTheMove({ order }), 5, 'equal views give equal owners')
 })
 
-t.test('nodes that keep actors which are not theirs any more are seen', async t => {
+t.test('the checkers catch nodes that keep actors they no longer own', async t => {
   caught(t, actorsOnTheMove({ stubborn: true }), 20, 'callers find an actor in one place after healing')
 })
 
-t.test('a supervisor that forgets its restarts, or does not restart, is seen', async t => {
+t.test('the checkers catch a supervisor that forgets its restarts or does not restart', async t => {
   const checker = 'a process that ends is started again, within the intensity of its policy'
   const forgetful: typeof supervisionStep = (state, event, env) => {
     if (event.type === 'exited') state.restarts = []
@@ -138,16 +141,16 @@ t.test('a supervisor that forgets its restarts, or does not restart, is seen', a
   caught(t, processesThatEnd({ step: idle }), 5, checker)
 })
 
-t.test('trainers that go on after their node has reported are seen', async t => {
+t.test('the checkers catch trainers that continue after their node has reported their state', async t => {
   caught(t, trainersComeAndGo({ unfrozen: true }), 20, 'no step is committed twice or by two generations')
 })
 
-t.test('a generation formed without asking those who hold the state is seen', async t => {
+t.test('the checkers catch a generation that is formed without asking the holders of the state', async t => {
   const compose: typeof composeGroup = ({ before: _, ...init }) => composeGroup(init)
   caught(t, trainersComeAndGo({ compose }), 40, 'no step is committed twice or by two generations')
 })
 
-t.test('a generation that waits for a state which nobody has is seen', async t => {
+t.test('the checkers catch a generation that waits for a state that no trainer has', async t => {
   const compose: typeof composeGroup = init => {
     const group = composeGroup(init)
     return { ...group, resume: { ...group.resume, from: ['nobody'] } }

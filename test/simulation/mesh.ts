@@ -2,10 +2,10 @@ import { World } from '../../mesh/simulation/index.ts'
 import { Views } from './checkers/views.ts'
 import { membershipProgram } from './programs/membership.ts'
 
-/** Between the starts of two nodes, ms. */
+/** The interval between the starts of two nodes, in milliseconds. */
 const PAUSE = 5
 
-/** A mesh of nodes that run membership alone, start one after the other and all join the first. */
+/** A mesh of nodes that run only the membership protocol. They start one after another, and all join the first. */
 export class SimulatedMesh {
   readonly names: string[]
   readonly world: World
@@ -23,18 +23,18 @@ export class SimulatedMesh {
     }
   }
 
-  /** ms of world time. */
+  /** The simulated time in milliseconds. */
   get lastStart(): number {
     return this.names.length * PAUSE
   }
 
-  /** Whether everybody who runs sees exactly those who run. */
+  /** Returns whether every running node sees exactly the running nodes. */
   readonly agree = (): boolean => {
     const up = this.names.filter(name => this.world.node(name).up)
     return up.every(name => this.#views.of(name).size === up.length - 1)
   }
 
-  /** Runs until `condition` holds. @returns how long that took, ms; Infinity when it takes over `bound` */
+  /** Runs until `condition` holds. Returns the elapsed milliseconds, or Infinity if that would exceed `bound`. */
   until(condition: () => boolean, bound: number): number {
     const from = this.world.now
     while (!condition()) {
@@ -44,7 +44,7 @@ export class SimulatedMesh {
     return this.world.now - from
   }
 
-  /** Messages a second and node over the next ten seconds: mean and the busiest node's. */
+  /** Measures the messages per second per node over the next ten seconds, as the mean and the maximum. */
   load(): { mean: number; most: number } {
     this.#sent.clear()
     this.world.run(this.world.now + 10_000)

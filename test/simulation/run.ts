@@ -1,5 +1,5 @@
-// `npm run simulate -- --seeds N`: draws N seeds over the scenarios, each run twice with --twice. A seed that fails prints the command
-// that runs it again with its trace.
+// `npm run simulate -- --seeds N` distributes N seeds over the scenarios. With --twice, each seed runs twice. For a failing seed, it prints
+// the command that replays it with a trace.
 import { parseArgs } from 'node:util'
 import { type Result, replayCommand, runScenario } from './scenario.ts'
 import { scenarios } from './scenarios/index.ts'
@@ -7,7 +7,7 @@ import { scenarios } from './scenarios/index.ts'
 const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--twice] | --scenario NAME --seed SEED
 scenarios: ${scenarios.map(s => s.scenario.name).join(', ')}`
 
-/** Failures after which a run ends. */
+/** The run stops after this many failures. */
 const MAX_FAILURES = 10
 
 function main(): number {

@@ -2,7 +2,7 @@ import t from 'tap'
 import { applyFault } from '../../mesh/simulation/index.ts'
 import { SimulatedMesh } from './mesh.ts'
 
-t.test('a mesh of 150 comes together, sees a tenth of it die, and costs each node no more than one of 10', async t => {
+t.test('a mesh of 150 converges, detects the failure of a tenth of its nodes, and loads each node no more than a mesh of 10', async t => {
   const small = new SimulatedMesh(10)
   const large = new SimulatedMesh(150)
   for (const mesh of [small, large]) {

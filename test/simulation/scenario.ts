@@ -11,27 +11,27 @@ import {
 } from '../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checkers/checker.ts'
 
-/** A scenario as data: who runs what, what goes wrong, what must hold. All that is drawn is drawn from the seed. */
+/** Describes a scenario: the nodes' programs, the faults and the invariants. All random choices come from the seed. */
 export interface Scenario {
   name: string
-  /** Fewest and most nodes. */
+  /** The minimum and maximum number of nodes. */
   nodes: [number, number]
-  /** The software of a node. */
+  /** The program that a node runs. */
   boot(names: string[]): Boot
-  /** The worst the links are: all figures are multiplied by one share drawn from the seed. */
+  /** The worst link conditions. All values are multiplied by one random fraction. */
   network: Partial<NetworkSettings>
-  /** The worst the disks are, likewise. */
+  /** The worst disk conditions, scaled in the same way. */
   disk?: Partial<DiskSettings>
-  /** Faults come after `from` ms. At `until` those of a random majority of the nodes are undone, all others last; the run ends at `end`. */
+  /** Faults begin at `from` ms. At `until`, those of a random majority end and the rest become permanent. The run ends at `end`. */
   from: number
   until: number
   end: number
   troubles: FaultRates
-  /** Nodes that may be down or frozen at a time; a minority by default. */
+  /** The number of nodes that may be down or frozen at once. The default is a minority. */
   maxDown?: (nodes: number) => number
-  /** Faults besides the drawn ones. */
+  /** Faults in addition to the random ones. */
   faults?(random: Rng, names: string[]): ScheduledFault[]
-  /** What the outside asks of the nodes. @param core - those whose faults end */
+  /** The external commands that the nodes receive. @param core - the nodes whose faults end */
   script?(world: World, random: Rng, names: string[], core: string[]): void
   checkers(): Checker[]
 }
@@ -39,11 +39,11 @@ export interface Scenario {
 export interface Result {
   scenario: string
   seed: number
-  /** Equal for two runs of the same seed. */
+  /** It is equal for two runs of the same seed. */
   hash: string
   events: number
   violation?: Violation
-  /** The last lines of what happened. */
+  /** The last lines of the trace. */
   trace: string[]
   checkers: Checker[]
 }
@@ -78,7 +78,7 @@ export function runScenario(scenario: Scenario, seed: number, keepTrace = 0): Re
   }
 }
 
-/** A random majority, or all. */
+/** Chooses a random majority of the nodes, or all of them. */
 function drawCore(random: Rng, names: string[]): string[] {
   const least = Math.floor(names.length / 2) + 1
   const size = least + random.int(names.length - least + 1)
@@ -91,7 +91,7 @@ function scaled<T extends object>(figures: T, share: number): T {
   return Object.fromEntries(Object.entries(figures).map(([name, value]) => [name, (value as number) * share])) as T
 }
 
-/** The command that runs one seed again, with its trace. */
+/** Returns the command that replays one seed with its trace. */
 export function replayCommand({ scenario, seed }: Pick<Result, 'scenario' | 'seed'>): string {
   return `npm run simulate -- --scenario ${scenario} --seed ${seed}`
 }

@@ -5,16 +5,16 @@ import { runScenario } from './scenario.ts'
 import { duellingProposers } from './scenarios/agreement.ts'
 import { busyForLong, healing, oneGoes } from './scenarios/membership.ts'
 
-t.test('registers keep one value and proposals end, whatever fails', async t => void passes(t, duellingProposers(), 120))
+t.test('under faults, each register keeps one value and proposals complete', async t => void passes(t, duellingProposers(), 120))
 
-t.test('members find each other after everything failed', async t => void passes(t, healing(), 20))
+t.test('members find each other again after all kinds of faults', async t => void passes(t, healing(), 20))
 
 t.test(
   'nobody is declared dead in ten minutes of busy event loops with stalls of up to 700 ms',
   async t => void passes(t, busyForLong(), 2)
 )
 
-t.test('in a busy mesh of five a member that goes is declared by all within 1.7 s at p99', async t => {
+t.test('in a busy mesh of five, all members detect a failure within 1.7 s at p99', async t => {
   const times: number[] = []
   for (const { checkers } of passes(t, oneGoes(), 75)) {
     for (const checker of checkers) if (checker instanceof DeclaredInTime) times.push(...checker.times)
@@ -26,7 +26,7 @@ t.test('in a busy mesh of five a member that goes is declared by all within 1.7 
   t.ok(p(0.99) <= 1700, `${p(0.99)} ms`)
 })
 
-t.test('two seeds do not leave the same trace', async t => {
+t.test('different seeds produce different traces', async t => {
   for (const scenario of [duellingProposers(), healing(), oneGoes()]) {
     const [first, other] = [1, 2].map(seed => runScenario(scenario, seed).hash)
     t.not(first, other, scenario.name)

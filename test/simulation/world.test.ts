@@ -11,7 +11,7 @@ import {
   type WorldOptions
 } from '../../mesh/simulation/index.ts'
 
-/** A world of `names` that all run `boot`, and what they observed. */
+/** Creates a world in which each of `names` runs `boot`, and collects their observations. */
 function worldOf(names: string[], boot: Boot, options: Partial<WorldOptions> = {}): { world: World; seen: Observation[] } {
   const world = new World({ seed: 1, ...options })
   const seen: Observation[] = []
@@ -21,7 +21,7 @@ function worldOf(names: string[], boot: Boot, options: Partial<WorldOptions> = {
   return { world, seen }
 }
 
-/** Sends a number every 10 ms to `to` (unless that is itself), and tells what arrives. */
+/** Sends a number to `to` every 10 ms, unless that is the node itself, and reports what it receives. */
 function counter(to: string): Boot {
   return host => {
     let n = 0
@@ -40,7 +40,7 @@ function counter(to: string): Boot {
 const numbers = (seen: Observation[], node: string) =>
   seen.filter(o => o.node === node && o.kind === 'got').map(o => o.details['n'] as number)
 
-t.test('the heap gives moments in the order of time, equal ones as they came', async t => {
+t.test('the heap returns events in time order, and simultaneous events in insertion order', async t => {
   const random = createRng(3)
   const heap = new Heap()
   const all = Array.from({ length: 500 }, (_, sequence) => ({ time: random.int(50), sequence, run() {} }))
@@ -53,7 +53,7 @@ t.test('the heap gives moments in the order of time, equal ones as they came', a
   t.equal(heap.pop(), undefined)
 })
 
-t.test('links keep their order and lose nothing unless told to', async t => {
+t.test('links preserve order and lose nothing by default', async t => {
   const { world, seen } = worldOf(['a', 'b'], counter('b'), { network: { meanDelay: 50 } })
   world.run(5000)
   const got = numbers(seen, 'b')
@@ -64,7 +64,7 @@ t.test('links keep their order and lose nothing unless told to', async t => {
   )
 })
 
-t.test('links lose, duplicate and reorder when told to', async t => {
+t.test('links can be configured to lose, duplicate and reorder messages', async t => {
   const { world, seen } = worldOf(['a', 'b'], counter('b'), { network: { meanDelay: 50, loss: 0.2, duplicate: 0.2, reorder: 0.5 } })
   world.run(5000)
   const got = numbers(seen, 'b')
@@ -77,7 +77,7 @@ t.test('links lose, duplicate and reorder when told to', async t => {
   )
 })
 
-t.test('a cut is one way; a clogged link gives what it held once healed', async t => {
+t.test('a cut affects one direction, and a clogged link delivers its backlog when it heals', async t => {
   const { world, seen } = worldOf(['a', 'b', 'c'], host => counter(host.name === 'b' ? 'a' : 'b')(host))
   world.run(1000)
   const before = numbers(seen, 'a').length
@@ -95,7 +95,7 @@ t.test('a cut is one way; a clogged link gives what it held once healed', async 
   t.ok(seen.filter(o => o.node === 'b' && o.details['from'] === 'a').length < 5, 'what a sent is lost')
 })
 
-t.test('a crash loses what was not durable, tells the others, and a restart finds the rest', async t => {
+t.test('a crash loses unsynced writes and notifies the peers, and a restart finds the durable ones', async t => {
   const store: Boot = (host: Host) => {
     host.observe('found', Object.fromEntries(host.entries()))
     if (host.life === 1) {
@@ -129,7 +129,7 @@ t.test('a crash loses what was not durable, tells the others, and a restart find
   )
 })
 
-t.test('a frozen node does nothing, then timers before inputs', async t => {
+t.test('a frozen node does nothing, and runs timers before inputs when it resumes', async t => {
   const order: string[] = []
   const { world } = worldOf(['a', 'b'], host => {
     if (host.name === 'a') host.setTimer('late', 50)
@@ -149,7 +149,7 @@ t.test('a frozen node does nothing, then timers before inputs', async t => {
   t.same(order, ['early', 'late', 'hello'])
 })
 
-t.test('a fast clock ends its timers sooner and does not jump', async t => {
+t.test('a fast clock fires its timers sooner and does not jump', async t => {
   const times: number[] = []
   const { world } = worldOf(['a'], host => {
     host.setTimer('x', 100)
@@ -164,14 +164,14 @@ t.test('a fast clock ends its timers sooner and does not jump', async t => {
   world.run(100)
   applyFault(world, { type: 'skew', node: 'a', rate: 2 })
   world.run(300)
-  // the timer that ran when the clock changed keeps its world time
+  // A timer that was running when the clock changed keeps its simulated deadline.
   t.same(
     times.map(x => Math.round(x)),
     [100, 300, 400, 500]
   )
 })
 
-t.test('drawn faults leave a majority and are all undone at the end', async t => {
+t.test('random faults spare a majority and are all repaired at the end', async t => {
   const names = ['a', 'b', 'c', 'd', 'e']
   for (let seed = 0; seed < 50; seed++) {
     const troubles = { crash: 300, downFor: 3000, freeze: 300, freezeFor: 3000, stall: 100, cut: 500, clog: 500, skew: 1000 }

@@ -1,11 +1,11 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Every later owner, and a later activation of the same one, finds what was acknowledged before it, as long as fewer than a quorum of copies are gone. */
+/** Every later owner or activation recovers all acknowledged writes, as long as fewer than a quorum of replicas are lost. */
 export class AcknowledgedSurvive implements Checker {
   readonly name = 'acknowledged writes survive fewer than a quorum of crashes'
   readonly #acknowledged = new Map<string, number>()
-  /** What the newest owner found, by epoch: what an older one is told late must be in it, too. */
+  /** The state that each epoch's owner recovered. It must also contain writes that are acknowledged late to an older owner. */
   readonly #found = new Map<number, Set<string>>()
 
   observe({ kind, details }: Observation): void {

@@ -1,14 +1,15 @@
 import type { Observer, World } from '../../../mesh/simulation/index.ts'
 
-/** One thing that must hold. `observe` and `sent` are called as it happens, `end` once the faults of a core of nodes are undone and time has
- * passed. */
+/**
+ * An invariant. `observe` and `sent` are called during the run. `end` is called some time after the faults of a core of nodes have ended.
+ */
 export interface Checker extends Observer {
   readonly name: string
-  /** @param core - the nodes whose faults have ended; those of the others last */
+  /** @param core - the nodes whose faults have ended; the faults of the other nodes are permanent */
   end?(world: World, core: readonly string[]): void
 }
 
-/** What must hold did not. */
+/** A violation of an invariant. */
 export class Violation extends Error {
   override name = 'Violation'
   readonly checker: string

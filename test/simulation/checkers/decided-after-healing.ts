@@ -1,7 +1,7 @@
 import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Proposals and questions of the core's nodes end once its faults do, where it holds a majority of the voters. */
+/** If the core holds a majority of the voters, its proposals and queries complete once its faults have ended. */
 export class DecidedAfterHealing implements Checker {
   readonly name = 'proposals end after healing'
   readonly #open = new Map<string, { node: string; key: string; voters: string[] }>()

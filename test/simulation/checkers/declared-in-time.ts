@@ -2,13 +2,10 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 import { Views } from './views.ts'
 
-/**
- * Within `bound` ms of a crash or freeze that lasts, every node that runs holds the member for dead. (For scenarios whose links stay
- * whole.)
- */
+/** Every running node declares a crashed or frozen member dead within `bound` ms. Use it only in scenarios without link faults. */
 export class DeclaredInTime implements Checker {
   readonly name = 'crashed members are declared within the bound'
-  /** How long each declaration took, ms, for statistics. */
+  /** The time that each declaration took in milliseconds, for statistics. */
   readonly times: number[] = []
   readonly #bound: number
   readonly #views = new Views()

@@ -1,7 +1,7 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** A copy that is on disk with an epoch never goes back to an older one, in this life of its node or a later, unless it was dropped. */
+/** The epoch of a replica on disk never decreases, even across restarts, unless the replica was dropped. */
 export class EpochsRise implements Checker {
   readonly name = 'epochs never decrease'
   readonly #copies = new Map<string, { fence: number; epoch: number }>()

@@ -1,7 +1,7 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Whoever sees the same members finds the same owner for an actor, in whatever order they came. */
+/** Nodes that see the same members choose the same owner for an actor, regardless of the order in which the members joined. */
 export class EqualViews implements Checker {
   readonly name = 'equal views give equal owners'
   readonly #owners = new Map<string, { owner: string; node: string }>()

@@ -1,13 +1,13 @@
 import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Once a majority of the voters is whole again, somebody owns the actor and has writes acknowledged. */
+/** Once a majority of the voters has recovered, some node owns the actor and its writes are acknowledged. */
 export class GoesOn implements Checker {
   readonly name = 'an actor goes on once a majority of its voters is whole'
   readonly #from: number
   #last = 0
 
-  /** @param from - an acknowledgement after this moment shows that it goes on, ms */
+  /** @param from - an acknowledgement after this time, in milliseconds, counts as progress */
   constructor(from: number) {
     this.#from = from
   }

@@ -1,7 +1,7 @@
 import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Nobody that runs is declared dead, whatever stalls there are. (For scenarios whose links stay whole.) */
+/** No running node is declared dead, despite stalls. Use it only in scenarios without link faults. */
 export class NoFalseDeath implements Checker {
   readonly name = 'no member that lives is declared dead'
   readonly #frozen = new Set<string>()

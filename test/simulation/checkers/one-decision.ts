@@ -1,7 +1,7 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Every register has one decided value, for all nodes and all their lives, and somebody chose it. */
+/** Every register has one decided value across all nodes and restarts, and some proposer chose that value. */
 export class OneDecision implements Checker {
   readonly name = 'one decided value a register'
   readonly #decided = new Map<string, { value: string; node: string }>()

@@ -1,15 +1,15 @@
 import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Some time after their faults ended, all nodes of the core reach each actor that lives among them, and all in the same place. */
+/** Some time after their faults end, all core nodes reach each actor that a core node hosts, and agree on its location. */
 export class OneHome implements Checker {
   readonly name = 'callers find an actor in one place after healing'
   readonly #from: number
   readonly #ended: { node: string; key: string; how: string; by: string }[] = []
-  /** By key, then by node: the owners in its view when the calls begin, and all since. */
+  /** By key and then by node, the owners in that node's view since the calls began. */
   readonly #owners = new Map<string, Map<string, Set<string>>>()
 
-  /** @param from - calls that end after this moment are looked at, ms */
+  /** @param from - only calls that end after this time, in milliseconds, are checked */
   constructor(from: number) {
     this.#from = from
   }
@@ -26,7 +26,7 @@ export class OneHome implements Checker {
   end(_: World, core: readonly string[]): void {
     const homes = new Map<string, { node: string; by: string }>()
     for (const { node, key, how, by } of this.#ended) {
-      // What is wrong with the others lasts: an actor that lives there is reached or not.
+      // The faults of the other nodes are permanent, so an actor that they host may be unreachable.
       const owners = core.flatMap(name => [...(this.#owners.get(key)?.get(name) ?? [])])
       if (!core.includes(node) || owners.some(owner => !core.includes(owner))) continue
       if (how !== 'done') throw new Violation(this, `${node} called ${key}, and that ended by ${how}`)

@@ -1,7 +1,7 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Whoever writes in an epoch is the only one that ever does. */
+/** At most one node ever writes in an epoch. */
 export class OneWriter implements Checker {
   readonly name = 'at most one writer an epoch'
   readonly #writers = new Map<number, string>()

@@ -1,7 +1,7 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** What one caller asks of one activation is executed in the order of its numbers. */
+/** An activation executes the calls of one caller in the order of their sequence numbers. */
 export class PairOrder implements Checker {
   readonly name = 'calls of one caller to one actor are executed in order'
   readonly #last = new Map<string, number>()

@@ -3,8 +3,8 @@ import type { AgreementMessage } from '../../../mesh/agreement/state.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /**
- * An acceptor never goes back on a promise, crashes or not: once it said that it promised or voted at a ballot, it promises and votes
- * at none below, and every later promise names its vote or a later one.
+ * An acceptor keeps its promises, even across crashes. Once it has reported a promise or vote at a ballot, it neither promises nor votes at
+ * a lower one, and every later promise reports that vote or a later one.
  */
 export class PromisesKept implements Checker {
   readonly name = 'an acceptor never goes back on a promise'

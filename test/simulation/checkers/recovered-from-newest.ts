@@ -6,7 +6,7 @@ interface Position {
   seq: number
 }
 
-/** A forced recovery loses only what no survivor holds: it goes on with the newest of the copies that are left. */
+/** A forced recovery continues from the newest surviving replica, so it loses only the writes that no survivor holds. */
 export class RecoveredFromNewest implements Checker {
   readonly name = 'a forced recovery goes on with the newest copy that is left'
   readonly #copies = new Map<string, Position>()

@@ -2,7 +2,7 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 import { Views } from './views.ts'
 
-/** Some time after their faults ended, the nodes of the core hold one another for alive, and nobody who does not run. */
+/** Some time after their faults end, the core nodes consider each other alive, and consider every stopped node dead. */
 export class Recovered implements Checker {
   readonly name = 'live members find each other after healing'
   readonly #views = new Views()

@@ -1,14 +1,14 @@
 import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
-/** Supervised processes of one node in one life. */
+/** The supervised processes of one node between two of its restarts. */
 interface Supervised {
-  /** When it was started again, by the node's clock. */
+  /** The times of the restarts, by the node's clock. */
   restarts: number[]
   state: 'up' | 'down' | 'given-up'
 }
 
-/** A process that ends is started again, or given up when that was needed too often: never more often than its policy allows. */
+/** A process that exits is restarted, or abandoned after too many restarts. It never restarts more often than its policy allows. */
 export class Restarts implements Checker {
   readonly name = 'a process that ends is started again, within the intensity of its policy'
   readonly #intensity: number
@@ -34,7 +34,7 @@ export class Restarts implements Checker {
     if (kind !== 'started') return
     if (supervised.state === 'down') supervised.restarts.push(clock)
     supervised.state = 'up'
-    // A restart is counted when it is decided, up to a backoff before it comes: so much the window may be shorter.
+    // A restart is counted when it is decided, up to one backoff before it happens, so the window may be that much shorter.
     const recent = supervised.restarts.filter(t => clock - t < this.#window / 2).length
     if (recent > this.#intensity) throw new Violation(this, `${recent} restarts on ${node} within ${this.#window / 2} ms`)
   }

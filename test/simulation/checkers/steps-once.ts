@@ -2,18 +2,18 @@ import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /**
- * A step that was committed is that of one generation for all trainers, and nobody goes back behind it: it is never done again. Only when
- * every trainer of the generation before that had applied it is gone does a job begin anew.
+ * All trainers commit a step in the same generation, and a committed step is never repeated. A job starts over only if every trainer that
+ * had applied the step in the previous generation is gone.
  */
 export class StepsOnce implements Checker {
   readonly name = 'no step is committed twice or by two generations'
-  /** By step: the generation in which it was applied. */
+  /** The generation in which each step was applied. */
   #committed: number[] = []
   #begun = 0
   #newest = 0
-  /** Trainers, by generation. */
+  /** The trainers of each generation. */
   readonly #members = new Map<number, string[]>()
-  /** Steps applied, by trainer. */
+  /** The steps that each trainer has applied. */
   readonly #applied = new Map<string, number>()
 
   observe({ kind, details }: Observation): void {
@@ -40,7 +40,7 @@ export class StepsOnce implements Checker {
       members: string[]
     }
     const steps = this.#committed.length
-    // Who stood still enters old generations late, and does nothing in them.
+    // A trainer that was frozen enters old generations late, and does nothing in them.
     if (generation < this.#newest) return
     this.#newest = generation
     if (generation <= this.#begun || step >= steps) return

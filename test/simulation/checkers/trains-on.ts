@@ -2,8 +2,8 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /**
- * Once a majority of the last generation's voters and all that host its trainers are whole, it commits steps. (Two trainers that reach the
- * watcher and not each other stop a job: that is not looked at.)
+ * The job commits steps once a majority of its last generation's voters and all hosts of its trainers have recovered. This does not cover
+ * two trainers that can reach the coordinator but not each other, which stalls the simulated job.
  */
 export class TrainsOn implements Checker {
   readonly name = 'a job goes on once its voters are whole'
@@ -13,7 +13,7 @@ export class TrainsOn implements Checker {
   #voters: string[] = []
   #members: string[] = []
 
-  /** @param from - a commit after this moment shows that it goes on, ms */
+  /** @param from - a commit after this time, in milliseconds, counts as progress */
   constructor(from: number) {
     this.#from = from
   }

@@ -1,8 +1,8 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 
-/** Whom each node holds for alive, rebuilt from the changes it told its application. */
+/** The peers that each node considers alive, rebuilt from the membership changes that it reported. */
 export class Views {
-  /** By node, then by peer: when this opinion was formed. */
+  /** By node and then by peer, the time of the last change. */
   readonly #views = new Map<string, Set<string>>()
 
   observe({ node, kind, details }: Observation): void {
@@ -14,7 +14,7 @@ export class Views {
     else view.add(peer)
   }
 
-  /** Peers that `node` holds for alive, itself not among them. */
+  /** Returns the peers that `node` considers alive, excluding itself. */
   of(node: string): ReadonlySet<string> {
     return this.#views.get(node) ?? new Set()
   }

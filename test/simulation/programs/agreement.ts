@@ -3,11 +3,11 @@ import { type AgreementEvent, type AgreementMessage, majority, type Register } f
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface AgreementProgramOptions {
-  /** In the place of the real step: a broken variant for a checker to catch. */
+  /** A broken variant that replaces the real step, for a checker to catch. */
   step?: typeof agreementStep
-  /** Voters counted as enough; a majority by default. */
+  /** The quorum size. The default is a majority. */
   quorum?: (voters: number) => number
-  /** Whether `persisted` is said before the disk has it: a broken variant. */
+  /** A broken variant, which reports `persisted` before the data is on disk. */
   lie?: boolean
 }
 
@@ -17,7 +17,7 @@ export interface Proposal {
   learners: string[]
 }
 
-/** A node that runs the agreement core alone; says `propose`, `choose`, `decided` and `done`, values as text. */
+/** A node that runs only the consensus core. The checkers observe `propose`, `choose`, `decided` and `done`, with values as strings. */
 export function agreementProgram({ step = agreementStep, quorum = majority, lie = false }: AgreementProgramOptions = {}): Boot {
   return host => {
     const registers = host.entries() as [string, Register][]
@@ -48,13 +48,13 @@ export function agreementProgram({ step = agreementStep, quorum = majority, lie 
           case 'erase':
             break
           case 'report':
-            // the application takes its time, now and then much of it
+            // The application takes a while to choose, and sometimes a long while.
             host.later(host.random.float() < 0.1 ? 2000 * host.random.float() : host.random.float() * 20, () =>
               run({ type: 'reported', id: effect.id, report: new TextEncoder().encode(`${host.name} in life ${host.life}`) })
             )
             break
           case 'view':
-            // who is alive is not known here: the grace decides
+            // This program has no membership view, so the grace period decides.
             break
           case 'choose': {
             const value = `${host.name}/${host.life}/${calls++}`

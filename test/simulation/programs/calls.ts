@@ -3,16 +3,16 @@ import { type CallerEvent, callerStep, createCallers } from '../../../actors/run
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface CallsProgramOptions {
-  /** In the place of the real steps: broken variants for a checker to catch. */
+  /** Broken variants that replace the real steps, for a checker to catch. */
   callers?: typeof callerStep
   mailbox?: typeof mailboxStep
 }
 
 /** Milliseconds until a caller gives up. */
 export const DEADLINE = 4000
-/** Between two looks for late calls, ms. */
+/** The interval between checks for overdue calls, in milliseconds. */
 const TICK = 100
-/** Share of the calls that a node has no room for. */
+/** The fraction of calls that a node refuses for lack of capacity. */
 const REFUSED = 0.1
 
 type Message =
@@ -21,9 +21,9 @@ type Message =
   | { kind: 'refused'; id: number; attempt: number }
 
 /**
- * A node that calls one actor on each other node, and hosts one itself: the caller's and the mailbox's cores with nothing between them
- * but the simulated links. Where a node has no room, the next one is asked. Says `called`, `executed` and `ended`, and `asked` and
- * `refused` with the choice of the placement.
+ * A node that hosts one actor and calls one on each other node. Only the simulated links separate the caller's core from the mailbox's. If
+ * a node is full, the caller tries the next one. The checkers observe `called`, `executed` and `ended`, and also `asked` and `refused` with
+ * the position in the placement order.
  */
 export function callsProgram(names: string[], { callers = callerStep, mailbox = mailboxStep }: CallsProgramOptions = {}): Boot {
   return host => {

@@ -17,27 +17,27 @@ import type { AgreementEvent, AgreementMessage, Register } from '../../../mesh/a
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface FencedProgramOptions {
-  /** In the place of the real steps: broken variants for a checker to catch. */
+  /** Broken variants that replace the real steps, for a checker to catch. */
   replica?: typeof replicaStep
   owner?: typeof ownerStep
-  /** Whose epoch it is. */
+  /** Decides which node owns an epoch. */
   owns?: typeof isOwner
-  /** Drops its copy as soon as it is no voter, though the next owner may still have to read it. */
+  /** A node drops its replica as soon as it stops being a voter, although the next owner may still need to read it. */
   hasty?: boolean
-  /** The next activation within an epoch counts its questions anew. */
+  /** The next activation within an epoch restarts its request numbers. */
   forgetful?: boolean
-  /** Whose copy a forced recovery goes on with. */
+  /** Chooses the replica from which a forced recovery continues. */
   newest?: typeof newestOf
-  /** Voters of an epoch: each gives its place to another node now and then. @default all nodes, always */
+  /** The number of voters of an epoch, each of which is occasionally replaced. By default, all nodes are always voters. */
   replicas?: number
 }
 
-/** Changes after which a log is folded into its snapshot. */
+/** The number of changes after which a log is compacted into its snapshot. */
 const FOLD = 6
 
-/** Between two writes of an owner, ms. */
+/** The interval between an owner's writes, in milliseconds. */
 const WRITE = 40
-/** The longest that an actor sleeps which ended in order, ms. */
+/** The maximum time for which an actor stays passivated, in milliseconds. */
 const SLEEP = 20
 const NAME = 'actor/x'
 const encode = (value: unknown) => new TextEncoder().encode(JSON.stringify(value))
@@ -52,9 +52,9 @@ type Message =
   | { kind: 'answer'; reply: ReplicaReply }
 
 /**
- * A node that keeps a copy of one fenced actor, on command becomes its owner, and on another has it sleep for a moment: registers, copies and owner, the real cores. Says
- * `wrote`, `acked` and `recovered`, with the values written, `copy` when its own is on disk, and `forced` for a recovery without a
- * majority.
+ * A node that holds a replica of one fenced actor, using the real register, replica and owner cores. Commands make it the owner, or
+ * passivate the actor briefly. The checkers observe `wrote`, `acked` and `recovered` with the written values, `copy` when its replica is on
+ * disk, and `forced` for a recovery without a majority.
  */
 export function fencedProgram(names: string[], options: FencedProgramOptions = {}): Boot {
   const {
@@ -78,9 +78,9 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
     const waiting: ReplicaWaiting = { next: 1, after: new Map() }
     let record: EpochRecord | undefined
     let owner: OwnerState | undefined
-    /** It writes no more, and ends once all that it wrote is safe. */
+    /** The activation has stopped writing, and ends once all its writes are committed. */
     let ending = false
-    /** The epoch in which the last activation ended in order, and its last question. */
+    /** The epoch in which the last activation ended cleanly, and its last request number. */
     let resting: { epoch: number; round: number } | undefined
     const first = names.slice(0, replicas)
     let calls = 0
@@ -122,8 +122,8 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
     const write = (key: string, value: unknown, done: () => void, failed: () => void) => {
       const since = failures
       host.write(key, value, done, () => {
-        // What is not on disk must not be spoken of: the copy is what the disk says. Writes that fail with the first one change nothing
-        // any more: others may have been asked for in between.
+        // A replica must only report what is on disk, so it reverts to the disk's contents. Writes that fail along with the first one must
+        // not revert it again, because new writes may have been requested since.
         if (since === failures) {
           failures++
           Object.assign(copy, stored())
@@ -159,13 +159,13 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
       stepOwner(current, { type: 'folded', base: fold(current.base, current.log.slice(0, entries)), entries }, { now: host.now() })
     }
     const activate = (decided: EpochRecord, round = 0) => {
-      // Nothing is written before the state is there.
+      // Nothing is written until the state has been recovered.
       host.cancelTimer('write')
       ending = false
       owner = createOwner(NAME, decided, round)
       runOwner({ type: 'begin' })
     }
-    /** Some of the old ones are taken for dead. */
+    /** Some of the old voters are presumed dead. */
     const votersAfter = (old: string[]) => {
       if (replicas === undefined) return old
       const alive = names.filter(n => !old.includes(n) || host.random.float() > 0.6)
@@ -231,7 +231,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
           case 'done': {
             const proposal = proposals.get(effect.id)
             if (effect.decision === undefined || !proposals.delete(effect.id)) break
-            // Somebody who is gone had begun this epoch.
+            // A node that is now gone had started this epoch.
             if (proposal?.forced !== undefined && !effect.mine) recover(proposal.forced)
             const decided = decode(effect.decision.value) as EpochRecord
             if (!owns(decided, host.name, String(host.life)) || decided.epoch < (record?.epoch ?? 0)) break
@@ -290,7 +290,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
           endIfSafe()
           return
         }
-        // A node activates an actor once at a time.
+        // A node has at most one activation of an actor.
         if (owner !== undefined || proposals.size > 0) return
         const voters = record?.voters ?? first
         propose(`claim-${++calls}`, { before: record, epoch: (record?.epoch ?? 0) + 1 }, voters, Math.floor(voters.length / 2) + 1)

@@ -5,17 +5,17 @@ import type { Host } from '../../../mesh/simulation/index.ts'
 
 export interface MemberPartInit {
   settings?: Partial<MembershipSettings> | undefined
-  /** In the place of the real step: a broken variant for a checker to catch. */
+  /** A broken variant that replaces the real step, for a checker to catch. */
   step?: typeof membershipStep | undefined
   /** Peers that every node joins when it starts. */
   seeds: string[]
-  /** Somebody came or went, or is suspected. */
+  /** Called when a member joins, leaves or is suspected. */
   changed?(change: string, peer: string): void
 }
 
-/** The membership core as a part of a node's software. Says every change it is told of as `member`. */
+/** The membership core as a component of a node's program. The checkers observe every change as `member`. */
 export class MemberPart {
-  /** Members held for alive, this node too, in the order in which they came. */
+  /** The live members, including this node, in the order in which they joined. */
   readonly alive: Set<string>
   readonly #host: Host
   readonly #init: MemberPartInit
@@ -61,7 +61,7 @@ export class MemberPart {
           break
         }
         case 'reconnect':
-          // links of the simulated world need no dialling
+          // Simulated links need no dialling.
           break
       }
     }

@@ -4,7 +4,7 @@ import { MemberPart, type MemberPartInit } from './member-part.ts'
 
 export type MembershipProgramOptions = Omit<MemberPartInit, 'changed'>
 
-/** A node that runs the membership core alone. */
+/** A node that runs only the membership core. */
 export function membershipProgram(options: MembershipProgramOptions): Boot {
   return host => {
     const members = new MemberPart(host, options)

@@ -6,17 +6,17 @@ import type { Boot } from '../../../mesh/simulation/index.ts'
 import { MemberPart } from './member-part.ts'
 
 export interface PlacementProgramOptions {
-  /** In the place of the real order: a broken variant for a checker to catch. */
+  /** A broken variant that replaces the real placement order, for a checker to catch. */
   order?: typeof placementOrder
-  /** A node answers for actors whose owner is another by its own view. */
+  /** A broken variant, in which a node serves actors that its own view assigns to another node. */
   stubborn?: boolean
 }
 
 /** Milliseconds until a caller gives up. */
 const DEADLINE = 4000
-/** Between two looks for late calls, ms. */
+/** The interval between checks for overdue calls, in milliseconds. */
 const TICK = 100
-/** Actors whose owners every node says after each change of its view. */
+/** The actors whose owners every node reports after each change of its view. */
 export const KEYS = ['a', 'b', 'c', 'd', 'e', 'f']
 
 interface Call {
@@ -37,8 +37,8 @@ interface Reply {
 }
 
 /**
- * Soft actors that live where placement says: membership, placement, callers and mailboxes together. Says `placed` for the owners in its
- * view, `called`, `executed` and `ended` for calls.
+ * Runs membership, placement, callers and mailboxes together to host soft actors. The checkers observe `placed` for the owners in a node's
+ * view, and `called`, `executed` and `ended` for calls.
  */
 export function placementProgram(seeds: string[], { order = placementOrder, stubborn = false }: PlacementProgramOptions = {}): Boot {
   return host => {
@@ -51,7 +51,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
     const place = () => {
       const view = [...members.alive].sort().join()
       for (const key of KEYS) host.observe('placed', { view, key, owner: owner(key)[0] })
-      // What is not this node's any more ends here.
+      // Actors that this node no longer owns are stopped.
       for (const key of boxes.keys()) if (owner(key)[0] !== host.name && !stubborn) boxes.delete(key)
     }
     const members = new MemberPart(host, {
@@ -84,7 +84,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
           const caller = `${host.name}/${host.life}.${effect.generation}`
           const message: Call = { kind: 'actor-call', id, key: call.key, caller, sequence, again, activation }
           if (call.to === host.name) host.later(0, () => arrived(host.name, message))
-          // There is no connection to who is gone.
+          // There is no connection to a member that is gone.
           else if (!members.alive.has(call.to)) host.later(1, () => step({ type: 'undelivered', id }))
           else host.send(call.to, message)
         }

@@ -7,15 +7,15 @@ import {
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface SupervisionProgramOptions {
-  /** In the place of the real step: a broken variant for a checker to catch. */
+  /** A broken variant that replaces the real step, for a checker to catch. */
   step?: typeof supervisionStep
 }
 
 export const policy: RestartPolicy = { intensity: 4, window: 10_000, backoff: 100 }
 
 /**
- * A node that supervises one process, which ends when it is told to and now and then by itself. Says `exited`, `started` and `given-up`,
- * with its own clock.
+ * A node that supervises one process, which exits on command and sometimes by itself. The checkers observe `exited`, `started` and
+ * `given-up`, timed by the node's own clock.
  */
 export function supervisionProgram({ step = supervisionStep }: SupervisionProgramOptions = {}): Boot {
   return host => {

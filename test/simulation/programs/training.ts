@@ -14,14 +14,14 @@ import { MemberPart } from './member-part.ts'
 import { SimulatedTrainer, type TrainerMessage, type TrainerOptions } from './trainer.ts'
 
 export interface TrainingProgramOptions extends TrainerOptions {
-  /** In the place of the real one: a broken variant for a checker to catch. */
+  /** A broken variant that replaces the real code, for a checker to catch. */
   compose?: typeof composeGroup
 }
 
-/** Between two looks of a job's watcher, and two enrolments of a trainer, ms. */
+/** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
 const TICK = 100
 const ENROL = 200
-/** A request without an answer has failed after so long, ms. */
+/** The timeout of a request, in milliseconds. */
 const ANSWER = 2000
 const JOB = 'job'
 const encode = (value: unknown) => new TextEncoder().encode(JSON.stringify(value))

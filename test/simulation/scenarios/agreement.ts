@@ -5,7 +5,7 @@ import { PromisesKept } from '../checkers/promises-kept.ts'
 import { type AgreementProgramOptions, agreementProgram } from '../programs/agreement.ts'
 import type { Scenario } from '../scenario.ts'
 
-/** Several nodes propose for the same few keys while everything goes wrong. */
+/** Several nodes propose values for the same few keys under all kinds of faults. */
 export function duellingProposers(options: AgreementProgramOptions = {}): Scenario {
   return {
     name: 'duelling-proposers',
@@ -41,7 +41,7 @@ export function duellingProposers(options: AgreementProgramOptions = {}): Scenar
           const command = random.float() < 0.85 ? 'propose' : 'learn'
           world.at(start + random.float() * 1500, () => world.command(node, command, { key, voters, learners: names }))
         }
-        // one asks when all is well again, so that every key ends up decided
+        // One node proposes after the faults have ended, so that every key is eventually decided.
         world.at(16_000 + random.float() * 100, () => world.command(core[k % core.length]!, 'propose', { key, voters, learners: names }))
       }
     },

@@ -5,7 +5,7 @@ import { PairOrder } from '../checkers/pair-order.ts'
 import { type CallsProgramOptions, callsProgram } from '../programs/calls.ts'
 import type { Scenario } from '../scenario.ts'
 
-/** Nodes call actors of each other while links fail, nodes crash, and some have no room. */
+/** Nodes call each other's actors while links fail, nodes crash, and some nodes are full. */
 export function callsUnderFaults(options: CallsProgramOptions = {}): Scenario {
   return {
     name: 'calls-under-faults',

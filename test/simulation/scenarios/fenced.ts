@@ -6,7 +6,7 @@ import { RecoveredFromNewest } from '../checkers/recovered-from-newest.ts'
 import { type FencedProgramOptions, fencedProgram } from '../programs/fenced.ts'
 import type { Scenario } from '../scenario.ts'
 
-/** Several nodes want to own one fenced actor and write to it while everything goes wrong. */
+/** Several nodes compete to own one fenced actor and write to it, under all kinds of faults. */
 export function ownersUnderFaults(options: FencedProgramOptions = {}): Scenario {
   return {
     name: 'owners-under-faults',
@@ -36,14 +36,14 @@ export function ownersUnderFaults(options: FencedProgramOptions = {}): Scenario 
         const node = names[random.int(names.length)]!
         world.at(random.float() * 13_000, () => world.command(node, 'claim', {}))
       }
-      // Whoever is whole looks at what all have left, as callers of the actor would have it do: again and again.
+      // A healthy node repeatedly recovers the state, as calls to the actor would make it do.
       for (let i = 0; i < 10; i++) world.at(10_000 + 1000 * i, () => world.command(core[i % core.length]!, 'claim', {}))
     },
     checkers: () => [new OneWriter(), new EpochsRise(), new AcknowledgedSurvive(), new GoesOn(23_000)]
   }
 }
 
-/** The voters of a fenced actor change with nearly every epoch, while owners and voters crash: what is safe has to move with them. */
+/** A fenced actor's voters change in nearly every epoch while owners and voters crash. The committed state must follow the voters. */
 export function votersThatChange(options: FencedProgramOptions = {}): Scenario {
   return {
     name: 'voters-that-change',
@@ -65,7 +65,7 @@ export function votersThatChange(options: FencedProgramOptions = {}): Scenario {
   }
 }
 
-/** Whoever owns the actor lets it sleep again and again, and goes on in the same epoch; its own node need not have a copy. */
+/** The owner repeatedly passivates the actor and resumes it in the same epoch. The owner's node need not have a replica. */
 export function actorsThatSleep(options: FencedProgramOptions = {}): Scenario {
   return {
     name: 'actors-that-sleep',
@@ -88,7 +88,7 @@ export function actorsThatSleep(options: FencedProgramOptions = {}): Scenario {
   }
 }
 
-/** Most voters go for good, and one that is left recovers the actor by force. */
+/** Most voters are permanently lost, and a survivor recovers the actor by force. */
 export function forcedRecovery(options: FencedProgramOptions = {}): Scenario {
   const survivors = (names: string[]) => names.slice(0, Math.ceil(names.length / 2) - 1)
   return {

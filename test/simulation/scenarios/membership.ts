@@ -8,7 +8,7 @@ type Options = Omit<MembershipProgramOptions, 'seeds'>
 
 const boot = (options: Options) => (names: string[]) => membershipProgram({ ...options, seeds: names.slice(0, 2) })
 
-/** Longest time to a declaration that is let pass, ms; the share within 2 s is asserted apart. */
+/** The maximum time to declare a member dead, in milliseconds. The fraction of declarations within 2 s is asserted separately. */
 export const DECLARATION_BOUND = 2500
 
 /** One of five is killed, unplugged or frozen while all event loops are busy. */
@@ -21,7 +21,7 @@ export function oneGoes(options: Options = {}): Scenario {
     from: 0,
     until: 12_000,
     end: 15_000,
-    // every node stalls for 50 to 300 ms once a second
+    // Every node stalls for 50 to 300 ms once per second.
     troubles: { stall: 200, stallFor: [50, 300] },
     faults(random, names) {
       const node = names[random.int(names.length)]!
@@ -37,7 +37,7 @@ export function oneGoes(options: Options = {}): Scenario {
   }
 }
 
-/** Busy event loops and now and then a long stall, and nobody goes: ten minutes. */
+/** Ten minutes of busy event loops and occasional long stalls, in which no node fails. */
 export function busyForLong(options: Options = {}, minutes = 10): Scenario {
   return {
     name: 'busy-for-long',
@@ -60,7 +60,7 @@ export function busyForLong(options: Options = {}, minutes = 10): Scenario {
   }
 }
 
-/** Everything goes wrong for a while; then all find each other. */
+/** All kinds of faults occur for a while, and then all nodes must find each other again. */
 export function healing(options: Options = {}): Scenario {
   return {
     name: 'healing',

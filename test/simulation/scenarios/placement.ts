@@ -32,7 +32,7 @@ export function actorsOnTheMove(options: PlacementProgramOptions = {}): Scenario
         const [node, key] = [names[random.int(names.length)]!, KEYS[random.int(KEYS.length)]!]
         world.at(random.float() * 13_000, () => world.command(node, 'call', { key }))
       }
-      // The first of each finds out what has become of the place it knew.
+      // The first call to each actor discovers whether its cached location is still valid.
       for (const at of [28_000, 34_000]) {
         for (const node of core) for (const key of KEYS) world.at(at + 500 * random.float(), () => world.command(node, 'call', { key }))
       }

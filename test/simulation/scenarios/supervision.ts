@@ -2,7 +2,7 @@ import { Restarts } from '../checkers/restarts.ts'
 import { policy, type SupervisionProgramOptions, supervisionProgram } from '../programs/supervision.ts'
 import type { Scenario } from '../scenario.ts'
 
-/** Processes end, one by one and in bursts, on nodes that stand still, are killed, and whose clocks are wrong. */
+/** Processes exit, singly and in bursts, on nodes that freeze, crash and have inaccurate clocks. */
 export function processesThatEnd(options: SupervisionProgramOptions = {}): Scenario {
   return {
     name: 'processes-that-end',

@@ -3,7 +3,7 @@ import { TrainsOn } from '../checkers/trains-on.ts'
 import { type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
 import type { Scenario } from '../scenario.ts'
 
-/** Trainers of a synchronous job enrol, are lost and are replaced while everything goes wrong; what was committed stays. */
+/** The trainers of a synchronous job join, fail and are replaced under all kinds of faults. Committed steps must be preserved. */
 export function trainersComeAndGo(options: TrainingProgramOptions = {}): Scenario {
   return {
     name: 'trainers-come-and-go',
