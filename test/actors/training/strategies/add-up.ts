@@ -1,8 +1,8 @@
 import assert from 'node:assert/strict'
-import type { SumSlice } from '../../../../native/index.ts'
+import type { ShmSlice } from '../../../../native/index.ts'
 
 /** Adds arrays up in place, float by float in the order that the slices name; no float may be in two of them. */
-export function addUp(slices: readonly SumSlice[], arrays: Float32Array[]): void {
+export function addUp(slices: readonly ShmSlice[], arrays: Float32Array[]): void {
   const before = arrays.map(array => array.slice())
   const covered = new Uint8Array(before[0].length)
   for (const { owner, start, end, order } of slices) {
