@@ -130,6 +130,8 @@ export interface JobSummary {
   timeline: TimelineEntry[]
   /** It is present once a test job is done. */
   test?: TestReport
+  /** Why `test` cannot be read, for example because the node that has the results is down. */
+  testError?: string
 }
 
 export interface JobLogLine {

@@ -1,4 +1,4 @@
-import { createReadStream, existsSync } from 'node:fs'
+import { createReadStream, existsSync, statSync } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -121,9 +121,17 @@ export class RunFolders implements JobReader {
   readonly feed: HistoryFeed = async (id, history, loaded, signal) => {
     const path = await this.#pathOf(id)
     const cursor = { offset: 0, skipped: 0 }
+    const file = join(path, METRICS)
+    const identity = () => {
+      const { ino, birthtimeMs, size = 0 } = statSync(file, { throwIfNoEntry: false }) ?? {}
+      return size < cursor.offset ? 'truncated' : `${ino} ${birthtimeMs}`
+    }
+    const original = identity()
     for (;;) {
+      // The next request starts a new history.
+      if (identity() !== original) throw new NotFoundError(`${file} has been replaced or deleted`)
       for await (const events of readEvents(path, cursor, signal)) for (const event of events) history.add(event)
-      if (cursor.skipped > history.skipped) this.#logger?.warn(`damaged lines skipped in ${join(path, METRICS)}: ${cursor.skipped}`)
+      if (cursor.skipped > history.skipped) this.#logger?.warn(`damaged lines skipped in ${file}: ${cursor.skipped}`)
       history.skipped = cursor.skipped
       loaded()
       await sleep(POLL_MS, undefined, { signal })

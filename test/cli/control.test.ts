@@ -126,6 +126,7 @@ t.test('requests that are none are refused and harm nothing', async t => {
   t.match(await raw(server.path, 'GET', '/v9/status'), { status: 500, body: { error: { name: 'VersionError' } } })
   t.match(await raw(server.path, 'GET', '/v1/nothing'), { status: 404, body: { error: { name: 'NotFoundError' } } })
   t.match(await raw(server.path, 'DELETE', '/v1/jobs'), { status: 404 })
+  t.match(await raw(server.path, 'POST', '/v1/jobs//stop'), { body: { error: { message: /^(?!.*control socket)/ } } })
   t.match(await raw(server.path, 'GET', '/v1/jobs/%zz'), { status: 500 })
   t.match(await raw(server.path, 'POST', '/v1/jobs', '[1'), { status: 400, body: { error: { name: 'InvalidParametersError' } } })
   t.match(await raw(server.path, 'POST', '/v1/invite', '{"ttl":"1"}'), { status: 400 })

@@ -195,6 +195,8 @@ t.test('run folders are served without a node, and damaged lines are counted', a
   t.equal((await call(server, '/v1/jobs/a/stop', { body: {} })).status, 404)
   appendFileSync(join(run, 'metrics.jsonl'), `${JSON.stringify(metrics('t0', 5))}\n`)
   await until('the new line', async () => (await call(server, '/v1/jobs/a/summary')).json.events === lines.length + 1 || undefined)
+  writeRun(run, lines.slice(0, 2))
+  await until('the new run in that folder', async () => (await call(server, '/v1/jobs/a/summary')).json.events === 2 || undefined)
   await t.rejects(serveRuns([join(folder, 'missing')]), { exitCode: 2, message: /there is no folder/ })
   await t.rejects(serveRuns([folder]), { exitCode: 2, message: /not a run folder/ })
 })

@@ -1,19 +1,20 @@
 import { json } from 'node:stream/consumers'
 import { Hono } from 'hono'
+import { isInferenceJob } from '../../actors/inference/types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import type { JobSummary, Metric, SeriesQuery, SeriesResponse, TestReport } from '../api-types.ts'
+import type { JobStatus, JobSummary, Metric, SeriesQuery, SeriesResponse, TestReport } from '../api-types.ts'
 import type { Histories } from '../history/histories.ts'
 import { type JobHistory, METRICS } from '../history/job-history.ts'
 import { type Env, type RequestContext, sendResult } from '../http.ts'
 import type { JobReader } from './node.ts'
 
 const MAX_POINTS = 10_000
-/** The file in which a test job stores its result. */
+/** The file in which `mesh fetch` stores the result of a test job. */
 const TEST_REPORT = 'test.json'
 
 /** Returns the routes that summarize a job's events. */
 export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histories: Histories): Hono<Env> {
-  const reports = new WeakMap<JobHistory, TestReport>()
+  const reports = new WeakMap<JobHistory, TestReport | undefined>()
   const open = async (c: RequestContext, name: string) => {
     const status = await readerOf(c).job(name, { signal: c.var.signal })
     return { status, ...(await histories.get(status.job)) }
@@ -22,12 +23,13 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
   app.get('/jobs/:job/summary', async c => {
     const { status, history, loading } = await open(c, c.req.param('job'))
     const { job } = status
-    const mayHaveReport = status.state === 'done' && (c.var.node === undefined || status.kind !== undefined)
-    if (mayHaveReport && !reports.has(history)) {
-      const report = await readReport(readerOf(c), job, c.var.signal)
-      if (report !== undefined) reports.set(history, report)
+    let testError: string | undefined
+    try {
+      if (status.state === 'done' && !reports.has(history)) reports.set(history, await readReport(c, readerOf(c), status))
+    } catch (error) {
+      testError = (error as Error).message
     }
-    return sendResult(c, { job, loading, ...history.summary(), test: reports.get(history) } satisfies JobSummary)
+    return sendResult(c, { job, loading, ...history.summary(), test: reports.get(history), testError } satisfies JobSummary)
   })
   app.get('/jobs/:job/series', async c => {
     const query = parseSeriesQuery(c.req.query())
@@ -43,7 +45,15 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
   return app
 }
 
-async function readReport(reader: JobReader, job: string, signal: AbortSignal): Promise<TestReport | undefined> {
+/** Returns the result of a test job, or the one that is saved in a run folder. */
+async function readReport(c: RequestContext, reader: JobReader, status: JobStatus): Promise<TestReport | undefined> {
+  const { node, signal } = c.var
+  const { job } = status
+  if (node !== undefined) {
+    if (!isInferenceJob(status) || status.spec.task !== 'test') return undefined
+    const { readTestReport } = await import('../../actors/inference/results.ts')
+    return { ...(await readTestReport(node, job, { signal })) }
+  }
   if (!(await reader.files(job, { signal })).some(({ name }) => name === TEST_REPORT)) return undefined
   return (await json(reader.file(job, TEST_REPORT, { signal }))) as TestReport
 }
