@@ -12,6 +12,9 @@ const DESCRIPTION_VERSION = 1
 /** The key of the description in an ONNX model's metadata. */
 export const DESCRIPTION_KEY = 'gradmesh.description'
 
+/** The name of the description in a run folder. An engine may call the model itself `model.json`. */
+export const DESCRIPTION_FILE = 'model.description.json'
+
 /** Describes a model that is trained on a dataset. The URI contains no credentials, because `openDataset` refuses them. */
 export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescription {
   const { uri, inputs, labels, classes, targets, classNames, preprocessing } = dataset
@@ -33,7 +36,7 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
 }
 
 /**
- * Parses the text of `model.json`, or of the description in an ONNX model's metadata.
+ * Parses the text of `model.description.json`, or of the description in an ONNX model's metadata.
  *
  * @param source - names the text in messages
  * @throws MalformedError if it is not a description, or one that this release cannot apply

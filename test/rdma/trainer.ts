@@ -101,7 +101,7 @@ async function serve(steps: number): Promise<void> {
     const session = new SynchronousSession(
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
-        initialState: { load: async () => run.fromSeed() },
+        initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
         coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} },
         roundCounts: async () => true
       },

@@ -57,6 +57,8 @@ export const jobSpecSchema = z.strictObject({
   evaluateEvery: positive.optional(),
   evaluateFirst: z.boolean().optional(),
   evaluateSamples: positive.optional(),
+  keepBest: z.enum(['loss', 'accuracy']).optional(),
+  earlyStop: positive.optional(),
   shareData: z.boolean().optional(),
   resume: z.string().max(4096).optional()
 })

@@ -1,7 +1,7 @@
 import { copyFile, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { type DataFolders, openInBackground, parseUri, summarize } from '../../../datasets/index.ts'
+import { type DataFolders, type Dataset, openInBackground, parseUri, summarize } from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
@@ -36,6 +36,7 @@ async function inspectData(given: JobSpec, submission: Submission, folders: Data
     const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
     if (!builtIn && parseUri(dataset.uri).options.length > options.length) spec.data = dataset.uri
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt')) spec.loss ??= 'mse'
+    checkBestModel(spec, dataset)
     submission.details.data = summarize(dataset)
     submission.warnings.push(...(dataset.notes ?? []), ...(dataset.test.count === 0 ? [NO_TEST_SPLIT] : []))
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
@@ -46,6 +47,17 @@ async function inspectData(given: JobSpec, submission: Submission, folders: Data
   } finally {
     // Only trainers read more samples.
     await dataset.close()
+  }
+}
+
+/** @throws InvalidParametersError if the job should keep its best model, but cannot measure which one that is */
+function checkBestModel({ keepBest, earlyStop, loss }: JobRecord['spec'], { test, targets }: Dataset): void {
+  if ((keepBest ?? earlyStop) !== undefined && test.count === 0) {
+    const flag = keepBest === undefined ? '--early-stop' : '--keep-best'
+    throw new InvalidParametersError(`${flag} needs a test split; pass --test-data or --test-fraction`)
+  }
+  if (keepBest === 'accuracy' && targets && !['bce', 'soft-ce'].includes(loss ?? '')) {
+    throw new InvalidParametersError('a regression model has no accuracy; pass --keep-best loss')
   }
 }
 

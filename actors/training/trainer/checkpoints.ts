@@ -25,6 +25,7 @@ export async function writeCheckpoint(
   const name = String(step).padStart(8, '0')
   const folder = join(run.folder, 'checkpoints', name)
   const [parameters, optimizer, state] = [sharedCopy(arenas.parameters), arenas.optimizer.slice(), arenas.state.slice()]
+  const best = run.best?.save()
   const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
   const manifest = {
     format: CHECKPOINT_FORMAT,
@@ -41,11 +42,16 @@ export async function writeCheckpoint(
   run.divergence.checkState(step, { parameters, optimizer, state })
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
-  await writeSafetensors(join(folder, 'state.safetensors'), [
-    ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
-    { name: '@optimizer', shape: [optimizer.length], data: optimizer },
-    ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : [])
-  ])
+  await writeSafetensors(
+    join(folder, 'state.safetensors'),
+    [
+      ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
+      { name: '@optimizer', shape: [optimizer.length], data: optimizer },
+      ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
+      ...(best?.tensors ?? [])
+    ],
+    best?.metadata
+  )
   const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
   for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
   await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')

@@ -1,7 +1,9 @@
 import { mkdir } from 'node:fs/promises'
+import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import type { DataBatch, Dataset } from '../../../datasets/index.ts'
+import { type DataBatch, type Dataset, DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset } from '../../../datasets/index.ts'
 import { actor, type Handlers } from '../../runtime/index.ts'
+import { writeAtomically } from '../checkpoint/write-file.ts'
 import type { Engine } from '../engines/engine.ts'
 import { sharedCopy } from './arenas.ts'
 import { evaluationBatchSize } from './batches.ts'
@@ -74,9 +76,19 @@ export async function exportRun(run: TrainingRun, parameters: Float32Array, { ac
   run.divergence.checkState(progress.step, { parameters })
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
   await mkdir(folder, { recursive: true })
-  const names = await run.engine.export(folder, parameters, { job: job.job, step: String(progress.step), ...score, data: job.spec.data })
-  if (names.some(name => /^model\.\w+$/.test(name))) return names
-  throw new InvalidParametersError(`the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`)
+  const step = String(run.best?.model?.step ?? progress.step)
+  const description = JSON.stringify(describeDataset(run.dataset, job.spec.loss))
+  const metadata = { job: job.job, step, ...score, data: job.spec.data, [DESCRIPTION_KEY]: description }
+  const names = await run.engine.export(folder, parameters, metadata)
+  if (!names.some(name => /^model\.\w+$/.test(name))) {
+    throw new InvalidParametersError(
+      `the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`
+    )
+  }
+  // Nodes of release 0.1.0 refuse offers with other file names, but they know no job with an engine. ONNX has the description inside.
+  if (job.spec.engine === undefined) return names
+  await writeAtomically(join(folder, DESCRIPTION_FILE), description)
+  return [DESCRIPTION_FILE, ...names]
 }
 
 /**

@@ -1,4 +1,5 @@
-import { GradmeshError, TooLargeError } from '../../../common/index.ts'
+import { join } from 'node:path'
+import { GradmeshError, NotFoundError, TooLargeError } from '../../../common/index.ts'
 import { readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { restoreCheckpoint } from './checkpoints.ts'
 import type { NodeClient } from './node-client.ts'
@@ -11,6 +12,8 @@ export class InitialState {
   /** The checkpoint that {@link load} restores. */
   saved: SavedRun | undefined
   loading = false
+  /** The checkpoint that the run's best model is up to date with. It is empty for the start of the job. */
+  #bestAsOf: string | undefined
 
   constructor(run: TrainingRun, node: NodeClient, saved?: SavedRun) {
     this.#run = run
@@ -40,6 +43,31 @@ export class InitialState {
     } finally {
       this.loading = false
     }
+  }
+
+  /** Brings the run's best model up to date with the newest checkpoint, which another trainer or an earlier job may have written. */
+  async refreshBest(): Promise<void> {
+    const { best, job, folder, engine } = this.#run
+    if (best === undefined) return
+    const size = engine.layout.total + engine.statistics.total
+    for (const name of await this.#node.checkpoints()) {
+      if (name === this.#bestAsOf) return
+      try {
+        await best.load((await this.#node.locate(name)).state, size)
+        this.#bestAsOf = name
+        return
+      } catch (error) {
+        // The only node that held this checkpoint has died, so the previous one is used.
+        if (!(error instanceof NotFoundError)) throw error
+      }
+    }
+    if (this.#bestAsOf === undefined && job.resume !== undefined) await best.load(join(folder, 'resume/state.safetensors'), size)
+    this.#bestAsOf ??= ''
+  }
+
+  /** Records that this trainer has written a checkpoint, which {@link refreshBest} then need not read. */
+  wrote(checkpoint: string): void {
+    this.#bestAsOf = checkpoint
   }
 
   /**

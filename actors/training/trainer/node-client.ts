@@ -41,6 +41,11 @@ export class NodeClient {
     return this.#node.call('locate', { job: this.#caller.job, checkpoint }, { deadline: FILES_TIMEOUT_MS })
   }
 
+  /** Returns the names of the job's complete checkpoints on all nodes, newest first. */
+  checkpoints() {
+    return this.#node.call('checkpoints', { job: this.#caller.job })
+  }
+
   async notify(notice: WorkerNotice): Promise<void> {
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
     await this.#node.call('notice', { ...this.#caller, notice }, notice.type === 'files' ? { deadline: FILES_TIMEOUT_MS } : {})

@@ -11,6 +11,7 @@ import type { JobRecord } from '../job/records.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
 import { copiedOnDemand, createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
 import { BatchReader } from './batch-reader.ts'
+import { BestModel } from './best-model.ts'
 import { DivergenceDetector } from './divergence.ts'
 import { OptimizerStep } from './optimizer-step.ts'
 
@@ -44,6 +45,8 @@ export class TrainingRun {
   /** The same memory as `arenas`, without that copy. */
   readonly #host: EngineArenas
   readonly divergence: DivergenceDetector
+  /** Set if the job exports its best model instead of its last one. */
+  readonly best: BestModel | undefined
   progress: Progress = { step: 0, epoch: 0, position: 0 }
   /** Whether the arenas hold a complete state of the run. */
   initialised = false
@@ -61,6 +64,7 @@ export class TrainingRun {
     const { spec } = job
     this.job = job
     this.folder = folder
+    this.best = BestModel.of(job)
     this.dataset = loader.dataset
     this.batches = new BatchReader(loader)
     this.engine = engine

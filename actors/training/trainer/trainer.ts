@@ -123,14 +123,17 @@ export class Trainer implements CoordinatedTrainer {
    */
   async checkpoint(): Promise<LastCheckpoint> {
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
-    const { run, reporter } = this.#loaded
+    const { run, reporter, initialState } = this.#loaded
     this.#generations.freeze(Number.MAX_SAFE_INTEGER)
     this.#asynchronous?.end()
     this.#phase = 'stopped'
     const record = this.#generations.latest
     const extra =
       this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#strategy.name } })
-    const written = await this.#stopTimeout.after(() => reporter.checkpoint(extra))
+    const written = await this.#stopTimeout.after(async () => {
+      await initialState.refreshBest()
+      return await reporter.checkpoint(extra)
+    })
     return { ...written, samples: (this.#asynchronous ?? run).samples }
   }
 

@@ -6,8 +6,11 @@ import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { samplesPerStep } from '../../job/records.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas } from '../arenas.ts'
+import type { BestModel } from '../best-model.ts'
+import type { Evaluation } from '../definition.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
+import { evaluateForBest, finishWithBest } from './best-model-tasks.ts'
 import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
@@ -58,6 +61,7 @@ export class AsynchronousSession implements TrainingLoop {
   #staleness: number | undefined
   #started = false
   #leaving = false
+  #exportingBest: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
   #final: { round: number; weights: Map<string, (weight: number) => void> } | undefined
 
@@ -365,10 +369,28 @@ export class AsynchronousSession implements TrainingLoop {
   async #checkpointAndEvaluate(due: Due, endedEpoch?: number): Promise<void> {
     const { run, reporter } = this.#init
     if (!this.#isEvaluator()) return
+    const { best } = run
+    if (best !== undefined) {
+      const [epoch, step] = [endedEpoch ?? this.#ledger.low, run.progress.step]
+      await this.#evaluateForBest(best, due, evaluation => reporter.evaluation(epoch, step, evaluation))
+      if (best.stopsEarly) await this.#finishWithBest(best)
+      return
+    }
     if (due.checkpoint) await reporter.checkpoint(this.checkpoint())
     if (!due.evaluate || this.#ended.signal.aborted) return
     const epoch = endedEpoch ?? this.#ledger.low
     reporter.evaluation(epoch, run.progress.step, await reporter.evaluate(run.arenas.parameters, this.#ended.signal))
+  }
+
+  #evaluateForBest(best: BestModel, due: Due, report: (evaluation: Evaluation | undefined) => void): Promise<void> {
+    return evaluateForBest(this.#init, best, { due, manifest: () => this.checkpoint(), report, signal: this.#ended.signal })
+  }
+
+  /** After an early stop, training continues until the node ends this trainer, and may still reach the last epoch. */
+  async #finishWithBest(best: BestModel): Promise<void> {
+    this.#boundaryTasks = undefined
+    this.#exportingBest ??= finishWithBest(this.#init, best, this.samples)
+    await this.#exportingBest
   }
 
   /**
@@ -411,10 +433,15 @@ export class AsynchronousSession implements TrainingLoop {
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       run.arenas.parameters.set(model.mean)
       this.#epochReports.reportAll()
+      const report = (evaluation: Evaluation | undefined) =>
+        reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
+      if (run.best !== undefined) {
+        await this.#evaluateForBest(run.best, { checkpoint: true, evaluate: true }, report)
+        return await this.#finishWithBest(run.best)
+      }
       await reporter.checkpoint(this.checkpoint())
       const evaluation = await reporter.evaluate(model.mean, signal)
-      const { epochs } = this.#ledger.spec
-      reporter.evaluation(epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
+      report(evaluation)
       await reporter.finish(model.mean, evaluation, this.samples)
       return
     }

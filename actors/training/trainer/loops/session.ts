@@ -10,7 +10,7 @@ export interface SessionInit {
   run: TrainingRun
   peers: Peers
   reporter: Reporter
-  initialState: Pick<InitialState, 'load'>
+  initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'>
   coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'>
   clock: Clock
   random: Rng

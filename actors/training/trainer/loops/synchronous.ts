@@ -5,16 +5,18 @@ import { NativeBackend, type NativeObserver } from '../../collectives/native/all
 import { arenaSizes } from '../../collectives/runner.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view } from '../../strategies/index.ts'
 import { resizeArenas } from '../arenas.ts'
+import type { BestModel } from '../best-model.ts'
 import type { Generation } from '../generations-core.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import { BatchSlices } from './batch-slices.ts'
+import { evaluateForBest, finishWithBest } from './best-model-tasks.ts'
 import { CommittedState } from './committed-state.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { RoundCountsProbe } from './round-counts.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import type { SessionInit } from './session.ts'
 import { acquireState, sendState } from './state-transfer.ts'
-import { dueAt, evaluatedEpoch } from './step-boundaries.ts'
+import { type Due, dueAt, evaluatedEpoch } from './step-boundaries.ts'
 import { StepTimes } from './step-times.ts'
 import { StrategyExecutor, type TrainingLoop } from './strategy-executor.ts'
 
@@ -54,6 +56,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
   #warnedOfCounts = false
+  #stoppedEarly = false
+  /** Whether this session has checked if an earlier evaluator decided to stop early. */
+  #checkedBest = false
   /** The last epoch that has ended since the previous step boundary. */
   #endedEpoch: number | undefined
   /** The step of the last boundary that was handled. */
@@ -126,6 +131,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       for (let handled = -1; handled !== run.progress.step && !signal.aborted; ) {
         handled = run.progress.step
         await this.#checkpointAndEvaluate()
+        if (this.#stoppedEarly) return
       }
       if (signal.aborted || run.finished) return
 
@@ -208,6 +214,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#lastBoundary = step
     this.#endedEpoch = undefined
     if (this.#evaluator !== peers.self) return
+    if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : undefined
     // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
@@ -218,6 +225,22 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const evaluation = await reporter.evaluate(parameters, this.generation.signal)
     reporter.evaluation(epoch, step, evaluation)
     if (finished) await reporter.finish(parameters, evaluation)
+  }
+
+  async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
+    if (this.#checkedBest && !due.checkpoint && !due.evaluate) return
+    this.#checkedBest = true
+    const { run, reporter } = this.#init
+    const { record, signal } = this.generation
+    const { progress, finished } = run
+    await evaluateForBest(this.#init, best, {
+      due,
+      manifest: () => synchronousManifestFields(record),
+      report: evaluation => reporter.evaluation(epoch, progress.step, evaluation),
+      signal
+    })
+    this.#stoppedEarly = best.stopsEarly
+    if (finished || best.stopsEarly) await finishWithBest(this.#init, best)
   }
 
   message(from: string, message: TrainerMessage): void {

@@ -46,7 +46,13 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
   }
   const session = new AsynchronousSession(
     {
-      ...{ run, peers, initialState: { load: async () => {} }, random: createRng('newcomer'), logger: silentLogger },
+      ...{
+        run,
+        peers,
+        initialState: { load: async () => {}, refreshBest: async () => {}, wrote() {} },
+        random: createRng('newcomer'),
+        logger: silentLogger
+      },
       // Whoever waits by it for long waits for a few turns.
       clock: { ...systemClock, now: () => (waited += 500) }
     } as unknown as SessionInit,

@@ -111,7 +111,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
       } as unknown as Reporter
       const init: SynchronousInit = {
         ...{ run, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
-        initialState: { load: async () => run.fromSeed() },
+        initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
         coordinator: { reportFault: done.reject, reportUnreachable() {} },
         roundCounts: async () => counts
       }
