@@ -1,6 +1,5 @@
 import { type FileHandle, open } from 'node:fs/promises'
 import { MalformedError } from '../../../common/index.ts'
-import { bytesOf } from '../trainer/arenas.ts'
 import { writeAtomically } from './write-file.ts'
 
 /** A named float32 tensor of a safetensors file. */
@@ -10,6 +9,12 @@ export interface NamedTensor {
   data: Float32Array
 }
 
+/** A tensor to write. `dtype` is the format's name of its element type, such as `I64`, and defaults to `F32`. */
+export interface TypedTensor extends Omit<NamedTensor, 'data'> {
+  data: ArrayBufferView
+  dtype?: string
+}
+
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
 
@@ -17,12 +22,12 @@ const MAX_HEADER_BYTES = 100_000_000
  * Writes a safetensors file: the header length as 8 little-endian bytes, a JSON header, and the tensors in order. The file appears at
  * `path` only after it is complete and flushed to disk.
  */
-export async function writeSafetensors(path: string, tensors: Iterable<NamedTensor>, metadata: Record<string, string> = {}): Promise<void> {
+export async function writeSafetensors(path: string, tensors: Iterable<TypedTensor>, metadata: Record<string, string> = {}): Promise<void> {
   const list = [...tensors]
   const header: Record<string, unknown> = { __metadata__: metadata }
   let offset = 0
-  for (const { name, shape, data } of list) {
-    header[name] = { dtype: 'F32', shape, data_offsets: [offset, offset + data.byteLength] }
+  for (const { name, shape, data, dtype = 'F32' } of list) {
+    header[name] = { dtype, shape, data_offsets: [offset, offset + data.byteLength] }
     offset += data.byteLength
   }
   let json = JSON.stringify(header)
@@ -31,7 +36,7 @@ export async function writeSafetensors(path: string, tensors: Iterable<NamedTens
   const head = Buffer.from(json)
   const length = Buffer.alloc(8)
   length.writeBigUInt64LE(BigInt(head.length))
-  await writeAtomically(path, [length, head, ...list.map(({ data }) => bytesOf(data))])
+  await writeAtomically(path, [length, head, ...list.map(({ data }) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength))])
 }
 
 /** Reading in chunks lets other work use the thread pool during a large tensor, and a single call cannot read 2 GiB. */

@@ -1,0 +1,82 @@
+// Recovers the `state_dict` of the PyTorch module that a trained model was exported from.
+import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import type { DataType, Tensor } from '../../../models/index.ts'
+import { decodeTensor } from '../../../models/onnx/decode.ts'
+import { parse } from '../../../models/onnx/load.ts'
+import type { GraphProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
+import { moduleTensors, signatureOf } from '../../../models/onnx/torch.ts'
+import type { TypedTensor } from '../checkpoint/safetensors.ts'
+
+const DTYPES: Partial<Record<DataType, string>> = {
+  ...{ float16: 'F16', bfloat16: 'BF16', float32: 'F32', float64: 'F64', bool: 'BOOL' },
+  ...{ int8: 'I8', int16: 'I16', int32: 'I32', int64: 'I64', uint8: 'U8', uint16: 'U16', uint32: 'U32', uint64: 'U64' }
+}
+/** The names that PyTorch's older exporter gives to values that it has computed. */
+const GENERATED_NAME = /^(onnx::|\/|\d+$)/
+/** Matches a persistent buffer in the signature that PyTorch's newer exporter stores. */
+const PERSISTENT_BUFFER = /\bBUFFER(?:: \d+>, arg=\w+\(name='[^']*'\),)? target='([^']*)',? persistent=True/g
+const RUNNING_MEAN = /(?<=^|\.)running_mean$/
+
+/**
+ * Returns a trained model's weights and buffers by name.
+ *
+ * @param trained - a model that gradmesh exported
+ * @param original - the ONNX file that was trained, if there was one; it also has tied weights and buffers that training does not use
+ * @throws InvalidParametersError if the export from PyTorch has lost parameters or their names
+ */
+export function stateDict(trained: Uint8Array, original: Uint8Array = trained): TypedTensor[] {
+  const result = parse(trained)
+  const source = original === trained ? result : parse(original)
+  const graph = source.graph!
+  const stored = new Map([...graph.initializer, ...result.graph!.initializer].map(tensor => [tensor.name, tensor]))
+  const entries = new Map(keysOf(graph, source.producerName === 'pytorch').map(([key, name]) => [key, decode(stored.get(name)!)]))
+
+  // ONNX has no counterpart of this buffer. Every step has updated the statistics once.
+  const steps = BigInt(result.metadataProps.find(({ key }) => key === 'step')?.value ?? 0)
+  const normalized = new Set(graph.node.flatMap(node => (node.opType === 'BatchNormalization' ? node.input : [])))
+  for (const key of [...entries.keys()].filter(key => RUNNING_MEAN.test(key))) {
+    const counter = key.replace(RUNNING_MEAN, 'num_batches_tracked')
+    if (normalized.has(key) || entries.has(counter)) entries.set(counter, { type: 'int64', shape: [], data: BigInt64Array.of(steps) })
+  }
+  // With the widest elements first, every tensor is aligned in the file.
+  const sorted = [...entries].sort(([, a], [, b]) => b.data.BYTES_PER_ELEMENT - a.data.BYTES_PER_ELEMENT)
+  return sorted.map(([name, { type, shape, data }]) => ({ name, shape, data, dtype: DTYPES[type]! }))
+}
+
+/** Returns each key of the module's `state_dict` with the initializer that holds its values. */
+function keysOf(graph: GraphProto, fromPyTorch: boolean): [key: string, initializer: string][] {
+  const names = new Set(graph.initializer.map(({ name }) => name))
+  const module = moduleTensors(graph)
+  if (module !== undefined) {
+    const lost = [...module.parameters].find(name => !names.has(name))
+    if (lost !== undefined) {
+      throw new InvalidParametersError(
+        `the trained ONNX file lacks the parameter '${lost}' of its PyTorch module, because it is tied, unused or merged into another; ` +
+          'export it with optimize=False, or with dynamo=False if it has tied weights, and train again'
+      )
+    }
+    const buffers = Array.from(signatureOf(graph)!.matchAll(PERSISTENT_BUFFER), match => match[1]!)
+    return [...module.parameters, ...buffers.filter(name => names.has(name))].map(name => [name, name])
+  }
+  const folded = fromPyTorch ? [...names].find(name => GENERATED_NAME.test(name)) : undefined
+  if (folded !== undefined) {
+    throw new InvalidParametersError(
+      `PyTorch merged or renamed weights in the trained ONNX file, such as '${folded}'; ` +
+        'export it with training=TrainingMode.TRAINING and do_constant_folding=False, and train again'
+    )
+  }
+  // The older exporter stores tied weights once, and gives them their other names with Identity nodes.
+  const tied = graph.node.filter(
+    ({ opType, input, output }) => opType === 'Identity' && names.has(input[0]!) && !GENERATED_NAME.test(output[0]!)
+  )
+  return [
+    ...[...names].map((name): [string, string] => [name, name]),
+    ...tied.map((node): [string, string] => [node.output[0]!, node.input[0]!])
+  ]
+}
+
+function decode(tensor: TensorProto): Tensor {
+  return decodeTensor(tensor, `the tensor '${tensor.name}'`, name => {
+    throw new MalformedError(`${name} is stored in an external file`)
+  })
+}

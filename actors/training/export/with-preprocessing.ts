@@ -1,0 +1,198 @@
+// Puts a model's preprocessing in front of its graph, so that any ONNX runtime can run it on raw pixels or on the columns of a table.
+import { create, toBinary } from '@bufbuild/protobuf'
+import { InvalidParametersError } from '../../../common/index.ts'
+import type { ArraySettings } from '../../../datasets/encodings/array.ts'
+import type { ImageSettings } from '../../../datasets/encodings/image-settings.ts'
+import type { TableColumn, TableSettings } from '../../../datasets/encodings/table.ts'
+import { DESCRIPTION_KEY, type ModelDescription } from '../../../datasets/index.ts'
+import { integers } from '../../../models/byte-input.ts'
+import { isStatic } from '../../../models/graph/dims.ts'
+import { createGraph, type GraphNode } from '../../../models/graph/types.ts'
+import type { DataType, Dim, Tensor, ValueType } from '../../../models/index.ts'
+import { typeNumbers } from '../../../models/onnx/constants.ts'
+import { decodeValue } from '../../../models/onnx/decode.ts'
+import { encodeGraph } from '../../../models/onnx/encode.ts'
+import { parse } from '../../../models/onnx/load.ts'
+import { type GraphProto, ModelProtoSchema, StringStringEntryProtoSchema } from '../../../models/onnx/pb/onnx_pb.ts'
+
+/** The metadata key of the class names, as a JSON list. */
+const CLASS_NAMES_KEY = 'class_names'
+const PREFIX = 'preprocessing/'
+
+/**
+ * Returns a model that applies the description's preprocessing itself. It has no description any more, because its inputs differ.
+ *
+ * @param bytes - a model that gradmesh exported
+ * @throws InvalidParametersError if the preprocessing cannot be expressed in ONNX
+ */
+export function withPreprocessing(bytes: Uint8Array, description: ModelDescription): Uint8Array {
+  const model = parse(bytes)
+  const graph = model.graph!
+  const { inputs, tokenizer } = description.preprocessing
+  const isText = description.labels.shape.length > 0 && description.classNames !== undefined && inputs[0]!.encoding === 'array'
+  if (isText || tokenizer !== undefined || inputs.some(({ encoding }) => encoding === 'text')) {
+    throw new InvalidParametersError(
+      'ONNX has no operator that turns text into tokens; omit --with-preprocessing, and take the vocabulary or tokenizer from the description'
+    )
+  }
+  const dataInputs = graph.input.length > 1 && description.loss?.startsWith('output:') ? graph.input.slice(0, -1) : graph.input
+  const front = new Front()
+  const results = new Map<string, string>()
+  for (const target of dataInputs) {
+    const input = inputs.find(({ name }) => name === target.name) ?? (dataInputs.length === 1 ? inputs[0] : undefined)
+    if (input === undefined) {
+      throw new InvalidParametersError(
+        `the model's inputs were trained from one joined row; train with --input ${target.name}=COLUMN, or omit --with-preprocessing`
+      )
+    }
+    const wanted = decodeValue(target, 'input')
+    let value: string
+    if (input.encoding === 'image') value = fromImage(front, input.settings as ImageSettings, target.name, wanted.type)
+    else if (input.encoding === 'table') value = fromTable(front, input.settings as TableSettings)
+    else value = fromArray(front, input.settings as ArraySettings, target.name, wanted)
+    const sample = wanted.shape.slice(1)
+    const shaped = isStatic(sample) ? front.op('Reshape', [value, front.ints(-1, ...sample)]) : value
+    results.set(target.name, front.cast(shaped, wanted.type))
+  }
+
+  const added = parse(encodeGraph(front.graph)).graph!
+  const computed = new Set([...graph.initializer.map(({ name }) => name), ...graph.node.flatMap(node => node.output)])
+  // A column may have the name of a value in the model.
+  const clashes = front.graph.inputs.filter(name => computed.has(name)).map((name): [string, string] => [name, `model/${name}`])
+  graph.input = [...added.input, ...graph.input.slice(dataInputs.length)]
+  rename(graph, new Map([...results, ...clashes]))
+  graph.node.unshift(...added.node)
+  const classNames = description.classNames && { key: CLASS_NAMES_KEY, value: JSON.stringify(description.classNames) }
+  model.metadataProps = model.metadataProps.filter(({ key }) => key !== DESCRIPTION_KEY && key !== 'data')
+  if (classNames !== undefined) model.metadataProps.push(create(StringStringEntryProtoSchema, classNames))
+  return toBinary(ModelProtoSchema, model)
+}
+
+/** Builds the nodes that precede the model. */
+class Front {
+  readonly graph = createGraph('preprocessing')
+  #values = 0
+
+  /** Declares an input, unless another part of the preprocessing has done so. */
+  input(name: string, type: DataType, sample: Dim[]): string {
+    if (!this.graph.types.has(name)) this.graph.inputs.push(name)
+    this.graph.types.set(name, { type, shape: ['N', ...sample] })
+    return name
+  }
+
+  op(op: string, inputs: string[], attributes: GraphNode['attributes'] = {}): string {
+    const name = `${PREFIX}${op}_${this.#values++}`
+    this.graph.nodes.push({ op, domain: '', name, inputs, outputs: [name], attributes })
+    return name
+  }
+
+  cast(value: string, type: DataType): string {
+    return this.op('Cast', [value], { to: typeNumbers[type] })
+  }
+
+  ints(...values: number[]): string {
+    return this.#constant({ type: 'int64', shape: [values.length], data: BigInt64Array.from(values, BigInt) })
+  }
+
+  floats(values: number[], shape = [values.length]): string {
+    return this.#constant({ type: 'float32', shape, data: Float32Array.from(values) })
+  }
+
+  doubles(values: number[]): string {
+    return this.#constant({ type: 'float64', shape: [values.length], data: Float64Array.from(values) })
+  }
+
+  #constant(tensor: Tensor): string {
+    return this.op('Constant', [], { value: { tensor } })
+  }
+}
+
+/** Takes images of any size as `[N, height, width, channels]`, in red, green, blue order. */
+function fromImage(front: Front, settings: ImageSettings, name: string, wanted: DataType): string {
+  const { channels, range, bgr, mean, std } = settings
+  const raw = front.input(name, range === undefined ? 'uint8' : 'float32', ['height', 'width', channels])
+  let image = front.cast(front.op('Transpose', [raw], { perm: [0, 3, 1, 2] }), 'float32')
+  if (range !== undefined) {
+    image = front.op('Mul', [front.op('Sub', [image, front.floats([range[0]])]), front.floats([255 / (range[1] - range[0])])])
+  }
+  image = cropCentre(front, resized(front, image, settings), settings)
+  if (bgr) image = front.op('Gather', [image, front.ints(2, 1, 0)], { axis: 1 })
+  // A model with an integer input was trained on the bytes themselves.
+  if (integers.has(wanted)) return image
+  return front.op('Div', [front.op('Sub', [image, front.floats(mean, [channels, 1, 1])]), front.floats(std, [channels, 1, 1])])
+}
+
+/** Computes the sizes of `resizedSize` in the graph. */
+function resized(front: Front, image: string, { resize, height, width, range, inAdvance }: ImageSettings): string {
+  if (resize === 'none') return image
+  let size: string
+  if (resize !== 'cover' && 'height' in resize) size = front.ints(resize.height, resize.width)
+  else {
+    const least = resize === 'cover' ? front.ints(height, width) : front.ints(resize.shorterSide, resize.shorterSide)
+    const swapped = (pair: string) => front.op('Gather', [pair, front.ints(1, 0)])
+    const given = front.op('Shape', [image], { start: 2 })
+    // Each side has its least size, or the size that results when the other side has its least size, whichever is greater.
+    size = front.op('Max', [least, front.op('Div', [front.op('Mul', [swapped(least), given]), swapped(given)])])
+  }
+  const sizes = front.op('Concat', [front.op('Shape', [image], { end: 2 }), size], { axis: 0 })
+  // The readers that decode in advance use a Lanczos filter, to which ONNX's cubic one comes closest.
+  const filter: GraphNode['attributes'] = inAdvance?.height === undefined ? { mode: 'linear' } : { mode: 'cubic' }
+  const result = front.op('Resize', [image, '', '', sizes], { ...filter, antialias: 1, exclude_outside: 1 })
+  return range === undefined ? front.op('Clip', [front.op('Round', [result]), front.floats([0], []), front.floats([255], [])]) : result
+}
+
+/** Crops or pads with black. The offset is half of the spare pixels, rounded as torchvision does. */
+function cropCentre(front: Front, image: string, { height, width }: ImageSettings): string {
+  const spare = front.op('Sub', [front.op('Shape', [image], { start: 2 }), front.ints(height, width)])
+  const roundsUp = front.op('Equal', [front.op('Mod', [spare, front.ints(4)], { fmod: 1 }), front.ints(3)])
+  const offset = front.op('Add', [front.op('Div', [spare, front.ints(2)]), front.cast(roundsUp, 'int64')])
+  const none = front.ints(0, 0)
+  const pads = front.op('Concat', [none, front.op('Neg', [offset]), none, front.op('Sub', [offset, spare])], { axis: 0 })
+  return front.op('Pad', [image, pads])
+}
+
+function fromArray(front: Front, { shape, channelsLast }: ArraySettings, name: string, { type }: ValueType): string {
+  const raw = front.input(
+    name,
+    type,
+    shape.map(size => (size === -1 ? 'length' : size))
+  )
+  return channelsLast ? front.op('Transpose', [raw], { perm: [0, 3, 1, 2] }) : raw
+}
+
+/** Takes one input for each column. A missing value is NaN, or an empty string. */
+function fromTable(front: Front, { columns }: TableSettings): string {
+  return front.op(
+    'Concat',
+    columns.flatMap(column => fromColumn(front, column)),
+    { axis: 1 }
+  )
+}
+
+function fromColumn(front: Front, column: TableColumn): string[] {
+  const scalars = (type: DataType) => front.op('Unsqueeze', [front.input(column.name, type, []), front.ints(1)])
+  const isMissing = (values: string) => front.op('IsNaN', [values])
+  if (column.kind === 'category') {
+    const { categories } = column
+    if (categories.some(category => typeof category === 'string')) {
+      const texts = front.op('Constant', [], { value_strings: categories.map(category => String(category ?? '')) })
+      return [front.cast(front.op('Equal', [scalars('string'), texts]), 'float32')]
+    }
+    // The missing value is always the last category.
+    const values = scalars('float64')
+    const known = front.op('Equal', [values, front.doubles(categories.filter(category => typeof category === 'number'))])
+    return [known, ...(categories.includes(null) ? [isMissing(values)] : [])].map(flags => front.cast(flags, 'float32'))
+  }
+  const [mean, std] = [[column.mean].flat(), [column.std].flat()]
+  const values = column.kind === 'array' ? front.input(column.name, 'float64', [mean.length]) : scalars('float64')
+  const standardized = front.cast(front.op('Div', [front.op('Sub', [values, front.doubles(mean)]), front.doubles(std)]), 'float32')
+  const missing = isMissing(values)
+  const filled = front.op('Where', [missing, front.floats([0]), standardized])
+  return column.kind === 'number' && column.missingIndicator ? [filled, front.cast(missing, 'float32')] : [filled]
+}
+
+function rename(graph: GraphProto, names: Map<string, string>): void {
+  const renamed = (name: string) => names.get(name) ?? name
+  for (const node of graph.node) Object.assign(node, { input: node.input.map(renamed), output: node.output.map(renamed) })
+  for (const value of [...graph.initializer, ...graph.output, ...graph.valueInfo]) value.name = renamed(value.name)
+}
