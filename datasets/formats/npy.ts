@@ -1,12 +1,13 @@
 import { createHash } from 'node:crypto'
 import { NotFoundError } from '../../common/index.ts'
 import type { FileEntry } from '../storage/types.ts'
+import type { InferenceHints } from '../types.ts'
 import { findColumns, nameOf } from './arrays/columns.ts'
 import { hashRest, listAll, selectFiles } from './arrays/files.ts'
 import { createReader, indexSplits } from './arrays/reader.ts'
 import { listArrays, NpyAccess, type NpyArray } from './npy/access.ts'
 import { hasNpyMagic } from './npy/header.ts'
-import type { Format } from './types.ts'
+import type { Format, IndexContext } from './types.ts'
 
 /** The files that gradmesh 0.1.0 read from a folder, whatever else it contained, and the dtypes that it accepted. */
 const STANDARD_FILES = ['x_train.npy', 'y_train.npy', 'x_test.npy', 'y_test.npy']
@@ -23,14 +24,14 @@ export const npyFormat: Format<NpyArray[][]> = {
     return kind === 'file' && hasNpyMagic(await storage.read(files[0]!, 0, Math.min(8, files[0]!.size)))
   },
 
-  async index(listing, context) {
+  async index(listing, context: IndexContext & InferenceHints) {
     const { storage, signal, options } = context
     const standard = STANDARD_FILES.every(name => listing.files.some(file => file.name === name))
     const onlyStandard = standard && !options.has('input') && !options.has('label')
     const files = selectFiles(listing, file => (onlyStandard ? STANDARD_FILES.includes(file.name) : isNumpy(file)), '.npy or .npz', context)
     const arrays = await listAll(files, file => listArrays(file, storage, signal))
     const splits = findColumns(arrays, context, standard ? 'test' : undefined)
-    if (splits.train.length === 1) {
+    if (splits.train.length === 1 && !context.labelsOptional) {
       throw new NotFoundError(
         `${nameOf(splits.train[0]!.shards[0]!)} is the only training array; ` +
           'give a folder or an .npz file with both samples and labels, such as x_train.npy and y_train.npy'

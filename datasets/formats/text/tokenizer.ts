@@ -3,6 +3,7 @@ import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } 
 import { importOptional } from '../../optional.ts'
 import { printable } from '../../options.ts'
 import { joinLocation } from '../../storage/location.ts'
+import type { InferenceHints } from '../../types.ts'
 import type { IndexContext } from '../types.ts'
 
 export const MAX_VOCABULARY = 2 ** 24
@@ -24,7 +25,9 @@ export interface TokenizerFile {
 }
 
 /** Reads the file that the option `tokenizer` names. It returns undefined without that option. */
-export async function readTokenizerFile({ options, storage, signal }: IndexContext): Promise<TokenizerFile | undefined> {
+export async function readTokenizerFile(context: IndexContext & InferenceHints): Promise<TokenizerFile | undefined> {
+  const { options, storage, signal, tokenizerJson } = context
+  if (tokenizerJson !== undefined) return parseTokenizer(tokenizerJson, "the model's tokenizer")
   const location = options.text('tokenizer')
   if (location === undefined) return undefined
   const file = await storage.stat(location, { signal })
@@ -34,7 +37,10 @@ export async function readTokenizerFile({ options, storage, signal }: IndexConte
   }
   if (file.size > MAX_FILE_BYTES)
     throw new TooLargeError(`${file.displayName} has ${file.size} bytes; a tokenizer may have ${MAX_FILE_BYTES}`)
-  const json = new TextDecoder().decode(await storage.read(file, 0, file.size, { signal }))
+  return parseTokenizer(new TextDecoder().decode(await storage.read(file, 0, file.size, { signal })), file.displayName)
+}
+
+function parseTokenizer(json: string, name: string): TokenizerFile {
   try {
     const { model, added_tokens: tokens = [], padding, truncation } = JSON.parse(json)
     const added = new Map<string, number>(tokens.map(({ content, id }: { content: string; id: number }) => [content, id]))
@@ -45,7 +51,7 @@ export async function readTokenizerFile({ options, storage, signal }: IndexConte
     return { json, vocabulary, added, padId, maxLength: truncation?.max_length, wordPiece: model.type === 'WordPiece' }
   } catch (cause) {
     const advice = "write one with tokenizer.save('tokenizer.json') or save_pretrained"
-    throw new MalformedError(`${file.displayName}: is not a Hugging Face tokenizer.json; ${advice}`, { cause })
+    throw new MalformedError(`${name}: is not a Hugging Face tokenizer.json; ${advice}`, { cause })
   }
 }
 
