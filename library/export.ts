@@ -1,19 +1,20 @@
-import { realpath } from 'node:fs/promises'
+import { realpath, writeFile } from 'node:fs/promises'
 import { basename, dirname, extname, join, resolve } from 'node:path'
+import { stateDict } from '../actors/inference/export/state-dict.ts'
+import { withPreprocessing } from '../actors/inference/export/with-preprocessing.ts'
+import { writeFileAt } from '../actors/inference/output-file.ts'
 import { openTrainedModel, recoverDescription } from '../actors/inference/trained-model.ts'
-import { writeSafetensors } from '../actors/training/checkpoint/safetensors.ts'
-import { writeAtomically } from '../actors/training/checkpoint/write-file.ts'
-import { stateDict } from '../actors/training/export/state-dict.ts'
-import { withPreprocessing } from '../actors/training/export/with-preprocessing.ts'
+import { encodeSafetensors } from '../actors/training/checkpoint/safetensors.ts'
 import { modelFileName } from '../actors/training/model/file-name.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
+import { isRemote } from '../datasets/storage/location.ts'
 import { packOnnx } from '../models/index.ts'
 import { readConfig } from './run-folder.ts'
 import { checkOptionNames } from './session.ts'
 
 export interface ExportRunOptions {
-  /** The file to write. An existing file is replaced. */
+  /** The path or URL of the file to write. An existing file is replaced. */
   out: string
   /** @default safetensors if `out` has that extension, and otherwise onnx */
   format?: 'onnx' | 'safetensors'
@@ -36,7 +37,7 @@ export async function exportRun(run: string, options: ExportRunOptions): Promise
   checkOptionNames('exportRun', options, ['out', 'format', 'withPreprocessing', 'onWarning', 'signal'])
   if (typeof options.out !== 'string') throw new InvalidParametersError('exportRun() needs the option out, the file to write')
   const { signal, onWarning = message => process.emitWarning(message, 'GradmeshWarning') } = options
-  const out = resolve(options.out)
+  const out = isRemote(options.out) || options.out.startsWith('file:') ? options.out : resolve(options.out)
   const { format = extname(out) === '.safetensors' ? 'safetensors' : 'onnx' } = options
   if (format !== 'onnx' && format !== 'safetensors')
     throw new InvalidParametersError(`the format must be onnx or safetensors, not '${format}'`)
@@ -50,28 +51,19 @@ export async function exportRun(run: string, options: ExportRunOptions): Promise
     throw new InvalidParametersError(`${options.out} is the trained model itself; choose another --out`)
   }
 
-  let write: () => Promise<void>
-  if (format === 'safetensors') {
-    const tensors = stateDict(bytes, await originalOf(path, metadata['job'], signal))
-    write = () => writeSafetensors(out, tensors, { format: 'pt' })
-  } else if (options.withPreprocessing) {
+  let parts = [bytes]
+  if (format === 'safetensors')
+    parts = encodeSafetensors(stateDict(bytes, await originalOf(path, metadata['job'], signal)), { format: 'pt' })
+  if (options.withPreprocessing) {
     const description = await recoverDescription(model, { signal }, onWarning)
     if (description === undefined)
       throw new InvalidParametersError(`${path} does not describe its preprocessing; omit --with-preprocessing`)
     if (model.description === undefined)
       onWarning(`${path} has no description, so its preprocessing is derived from ${description.data} again`)
-    const combined = withPreprocessing(bytes, description)
-    write = () => writeAtomically(out, combined)
-  } else write = () => writeAtomically(out, bytes)
-  throwIfAborted(signal, 'the export')
-  try {
-    await write()
-  } catch (cause) {
-    const { code, message } = cause as NodeJS.ErrnoException
-    if (code === undefined) throw cause
-    const why = { ENOENT: 'its folder does not exist', EISDIR: 'it is a folder' }[code] ?? message.split(',')[0]
-    throw new InvalidParametersError(`${options.out} cannot be written: ${why}; choose another --out`, { cause })
+    parts = [withPreprocessing(bytes, description)]
   }
+  throwIfAborted(signal, 'the export')
+  await writeFileAt(out, file => writeFile(file, parts, { signal }), { signal })
   return { out, format }
 }
 

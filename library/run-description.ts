@@ -1,7 +1,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { OnnxModel } from '../actors/inference/onnx-model.ts'
 import { DESCRIPTION_FILE, DESCRIPTION_KEY, parseDescription } from '../datasets/index.ts'
-import { parse } from '../models/onnx/load.ts'
 
 /**
  * Returns the description file of a model that was just downloaded into a run folder, and the fields that `config.json` repeats. It
@@ -18,7 +18,7 @@ export async function describeDownload(
   if (files.includes(DESCRIPTION_FILE)) json = await readFile(path, 'utf8')
   else if (files.includes('model.onnx')) {
     const bytes = await readFile(join(folder, 'model.onnx'))
-    if (bytes.includes(DESCRIPTION_KEY)) json = parse(bytes).metadataProps.find(({ key }) => key === DESCRIPTION_KEY)?.value
+    if (bytes.includes(DESCRIPTION_KEY)) json = new OnnxModel(bytes).metadata[DESCRIPTION_KEY]
   }
   if (json === undefined) return undefined
   const description = parseDescription(json, `the description of the model in ${folder}`)

@@ -15,6 +15,7 @@
  */
 
 export { blockProbe } from './blocking.ts'
+export { integers } from './byte-input.ts'
 export {
   type CaffeBlob,
   type CaffeData,
@@ -46,6 +47,7 @@ export {
 export * from './description/index.ts'
 export { exportModel } from './export.ts'
 export { freezeParameters, nameMatcher } from './freeze.ts'
+export { isStatic } from './graph/dims.ts'
 export type {
   DataType,
   Dim,
@@ -58,6 +60,7 @@ export type {
   Tensor,
   ValueType
 } from './graph/types.ts'
+export { createGraph } from './graph/types.ts'
 export { dataInputs } from './join-inputs.ts'
 export { type LossName, lossNames, parseLoss } from './losses/index.ts'
 export { mergedParameters, type OpenOptions, openOnnx, packOnnx } from './onnx/file.ts'

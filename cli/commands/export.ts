@@ -8,14 +8,19 @@ import { oneOf } from '../parse.ts'
 export function exportCommand(context: Context): Command {
   return subcommand('export', 'write a trained model to one file, with its preprocessing or as weights for PyTorch')
     .argument('<run>', 'a run folder, or its model.onnx')
-    .requiredOption('--out <file>', 'the file to write')
+    .requiredOption('--out <file>', 'the path or URL of the file to write')
     .addOption(
       flag('--format <name>', "onnx or safetensors (default: by the file's extension, or else onnx)", oneOf('onnx', 'safetensors'))
     )
     .option('--with-preprocessing', 'make the ONNX model take raw pixels or the columns of a table')
     .action(async (run, { out, format, withPreprocessing }) => {
       const { exportRun } = await import('../../library/export.ts')
-      const options = { out: resolve(context.cwd, out), format, withPreprocessing, onWarning: (text: string) => context.output.warn(text) }
+      const options = {
+        out: out.includes('://') ? out : resolve(context.cwd, out),
+        format,
+        withPreprocessing,
+        onWarning: (text: string) => context.output.warn(text)
+      }
       const written = await abortable(context, signal => exportRun(resolve(context.cwd, run), { ...options, signal }))
       context.output.record({ type: 'export', ...written })
       context.output.line(`wrote ${written.out}`)

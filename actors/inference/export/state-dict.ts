@@ -5,7 +5,7 @@ import { decodeTensor } from '../../../models/onnx/decode.ts'
 import { parse } from '../../../models/onnx/load.ts'
 import type { GraphProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
 import { moduleTensors, signatureOf } from '../../../models/onnx/torch.ts'
-import type { TypedTensor } from '../checkpoint/safetensors.ts'
+import type { TypedTensor } from '../../training/checkpoint/safetensors.ts'
 
 const DTYPES: Partial<Record<DataType, string>> = {
   ...{ float16: 'F16', bfloat16: 'BF16', float32: 'F32', float64: 'F64', bool: 'BOOL' },

@@ -5,10 +5,16 @@ import type { ArraySettings } from '../../../datasets/encodings/array.ts'
 import type { ImageSettings } from '../../../datasets/encodings/image-settings.ts'
 import type { TableColumn, TableSettings } from '../../../datasets/encodings/table.ts'
 import { DESCRIPTION_KEY, type ModelDescription } from '../../../datasets/index.ts'
-import { integers } from '../../../models/byte-input.ts'
-import { isStatic } from '../../../models/graph/dims.ts'
-import { createGraph, type GraphNode } from '../../../models/graph/types.ts'
-import type { DataType, Dim, Tensor, ValueType } from '../../../models/index.ts'
+import {
+  createGraph,
+  type DataType,
+  type Dim,
+  type GraphNode,
+  integers,
+  isStatic,
+  type Tensor,
+  type ValueType
+} from '../../../models/index.ts'
 import { typeNumbers } from '../../../models/onnx/constants.ts'
 import { decodeValue } from '../../../models/onnx/decode.ts'
 import { encodeGraph } from '../../../models/onnx/encode.ts'

@@ -23,6 +23,11 @@ const MAX_HEADER_BYTES = 100_000_000
  * `path` only after it is complete and flushed to disk.
  */
 export async function writeSafetensors(path: string, tensors: Iterable<TypedTensor>, metadata: Record<string, string> = {}): Promise<void> {
+  await writeAtomically(path, encodeSafetensors(tensors, metadata))
+}
+
+/** Returns the parts of a safetensors file, which refer to the tensors' memory. */
+export function encodeSafetensors(tensors: Iterable<TypedTensor>, metadata: Record<string, string>): Uint8Array[] {
   const list = [...tensors]
   const header: Record<string, unknown> = { __metadata__: metadata }
   let offset = 0
@@ -36,7 +41,7 @@ export async function writeSafetensors(path: string, tensors: Iterable<TypedTens
   const head = Buffer.from(json)
   const length = Buffer.alloc(8)
   length.writeBigUInt64LE(BigInt(head.length))
-  await writeAtomically(path, [length, head, ...list.map(({ data }) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength))])
+  return [length, head, ...list.map(({ data }) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength))]
 }
 
 /** Reading in chunks lets other work use the thread pool during a large tensor, and a single call cannot read 2 GiB. */
