@@ -3,7 +3,7 @@ import { delimiter, join } from 'node:path'
 import t from 'tap'
 import { calledAs } from '../../cli/called-as.ts'
 
-t.test('the command is called mesh where a shell finds it, and npx mesh in a clone or beside a local installation', t => {
+t.test('the command is called mesh if it is on the PATH, and npx mesh in a clone or a local installation', t => {
   const folder = t.testdir()
   const [installed, local] = [join(folder, 'bin'), join(folder, 'node_modules', '.bin')]
   for (const path of [installed, local]) {

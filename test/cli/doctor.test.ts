@@ -24,12 +24,12 @@ const good: Machine = {
   tryProvider: async () => undefined
 }
 
-t.test('a Node that is too old cannot train', async t => {
+t.test('an outdated Node.js is reported as unable to train', async t => {
   t.match(await checkNode(good), [{ standing: 'ok' }])
   t.match(await checkNode({ ...good, nodeVersion: '20.20.2' }), [{ standing: 'broken', mend: /install Node/ }])
 })
 
-t.test('each GPU is named, and each provider that a session ran on', async t => {
+t.test('each GPU is listed, as is each provider that ran a session', async t => {
   t.match(await checkEngine(good), [
     { check: 'device gpu:0', standing: 'ok', message: 'Accelerator 9, 24.0 GB' },
     { check: 'provider cpu', standing: 'ok' },
@@ -38,7 +38,7 @@ t.test('each GPU is named, and each provider that a session ran on', async t => 
   ])
 })
 
-t.test('a GPU whose provider fails is a lack with its cause and the command that mends it', async t => {
+t.test('a GPU whose provider fails is reported with the cause and the command that fixes it', async t => {
   const tryProvider = async (name: string) => (name === 'cuda' ? 'libcudnn.so.9 is missing' : undefined)
   const findings = await checkEngine({ ...good, tryProvider })
   t.match(findings[2], {
@@ -70,7 +70,7 @@ t.test('a GPU comes with a note that runs do not repeat exactly', async t => {
   t.match((await checkEngine(good)).at(-1), { check: 'gpu repeatability', message: /do not repeat bit for bit/ })
 })
 
-t.test('no GPU is a lack, no engine a failure', async t => {
+t.test('a missing GPU is a warning, and a missing engine is a failure', async t => {
   const machine: Machine = {
     ...good,
     gpus: async () => ({ devices: [], problem: 'nvidia-smi lists no GPU' }),
@@ -82,7 +82,7 @@ t.test('no GPU is a lack, no engine a failure', async t => {
   ])
 })
 
-t.test('fabrics', async t => {
+t.test('the available transports are reported', async t => {
   t.match(await checkFabrics(good), [
     { check: 'fabric mlx5_0:1', standing: 'ok', message: /infiniband, 400 Gbit\/s; gradients move over it/ }
   ])
@@ -103,7 +103,7 @@ t.test('the state folder must be writable and short enough for a socket', async 
   t.match(await checkState({ ...good, stateBase: '/dev/null/gradmesh' }), [{ standing: 'broken', message: /cannot be used/ }])
 })
 
-t.test('without the native layer the cause and the way to build it are told', async t => {
+t.test('without the addon, the cause and the build instructions are reported', async t => {
   t.match(await checkAddon(good), [{ check: 'addon', standing: 'ok', message: /avx2, shared memory/ }])
   const native = async () => ({ level: 'typescript', arenas: false, problem: 'it is not built' }) as const
   t.match(await checkAddon({ ...good, native }), [{ standing: 'lacks', message: /it is not built/, mend: /g\+\+/ }])

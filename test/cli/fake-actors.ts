@@ -18,7 +18,7 @@ import { NotFoundError } from '../../common/index.ts'
 const told: Told = { known: 2, members: 3 }
 const version = 'bafyreiaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'
 
-/** Actors in memory: one that is deployed, `counter`, of which `counter/a` is active. */
+/** An in-memory actor service. It has one deployment, `counter`, whose instance `counter/a` is active. */
 export class FakeActors implements ActorService {
   readonly calls: unknown[] = []
   cpu = 0

@@ -15,17 +15,17 @@ import type { LocalNode } from '../../cli/context.ts'
 import { type GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { FakeActors } from './fake-actors.ts'
 
-/** A file of a fake job, by its text. */
+/** Creates a file of a fake job from its text. */
 export interface FakeFile {
   name: string
   text: string
 }
 
 export interface FakeInit {
-  /** The job it knows. @default job-1 */
+  /** The id of the node's job. The default is job-1. */
   job?: string
   stateDir: string
-  /** What a job reports once submitted; without a final state it goes on until stopped. */
+  /** The events that a submitted job reports. Without a final state, the job runs until it is stopped. */
   events?: JobEvent[]
   files?: FakeFile[]
   founded?: boolean
@@ -33,7 +33,7 @@ export interface FakeInit {
   warnings?: string[]
 }
 
-/** A node in memory: jobs are scripts of events. */
+/** An in-memory node whose jobs are scripted events. */
 export class FakeNode implements LocalNode {
   readonly stateDir: string
   readonly taken: string[]
@@ -43,11 +43,11 @@ export class FakeNode implements LocalNode {
   readonly actors = new FakeActors()
   readonly submitted: JobSpec[] = []
   readonly calls: string[] = []
-  /** What the next submission is refused with. */
+  /** The error with which the next submission is refused. */
   refusal: GradmeshError | undefined
-  /** What stop fails with. */
+  /** The error with which `stop` fails. */
   stopFailure: GradmeshError | undefined
-  /** What a job that was stopped leaves. */
+  /** The results of a stopped job. */
   stopped: Partial<JobStatus> = { message: 'stopped', checkpoint: '000020' }
   #over = false
   submitWarnings: string[] = []
@@ -164,7 +164,7 @@ export class FakeNode implements LocalNode {
     }
   }
 
-  /** Adds events to the job's. */
+  /** Appends events to the job. */
   emit(...events: JobEvent[]): void {
     this.#log.push(...events)
     const wake = this.#wake
@@ -223,7 +223,7 @@ export class FakeNode implements LocalNode {
   }
 }
 
-/** The events of a job of one epoch that goes well. */
+/** Returns the events of a successful job of one epoch. */
 export function goodRun({ accuracy = 0.9812 }: { accuracy?: number } = {}): JobEvent[] {
   const job = 'job-1'
   const metrics = (trainer: string, rank: number, step: number): JobEvent => ({
@@ -259,7 +259,7 @@ export const goodFiles: FakeFile[] = [
   { name: 'model.onnx', text: 'a model' }
 ]
 
-/** What `startEmbedded` is in a test: a fake node in a folder under `base`. */
+/** Replaces `startEmbedded` in tests with a fake node in a folder under `base`. */
 export function embedder(base: string, init: Omit<FakeInit, 'stateDir'>) {
   const started: { options: StartEmbeddedOptions; node: FakeNode }[] = []
   const startEmbedded = async (options: StartEmbeddedOptions) => {

@@ -7,7 +7,7 @@ import { jobSpec } from '../../cli/job-spec.ts'
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 const base = { model: 'lenet', data: 'digits' }
 
-t.test('what is not given has a default', async t => {
+t.test('omitted options have defaults', async t => {
   t.match(jobSpec(base, '/'), {
     model: 'lenet',
     data: 'digits',
@@ -22,7 +22,7 @@ t.test('what is not given has a default', async t => {
   })
 })
 
-t.test('exactly one of the two batches is in the specification', async t => {
+t.test('the specification has exactly one of the two batch sizes', async t => {
   t.match(jobSpec({ ...base, globalBatch: 128 }, '/'), { globalBatch: 128, batch: undefined })
   const earlier = jobSpec({ ...base, globalBatch: 128 }, '/')
   t.match(jobSpec({}, '/', earlier), { globalBatch: 128, batch: undefined }, 'a resumed run keeps its kind')
@@ -31,7 +31,7 @@ t.test('exactly one of the two batches is in the specification', async t => {
   t.throws(() => jobSpec({ ...base, globalBatch: 2, scaleLr: true }, '/'), wrong)
 })
 
-t.test('a resumed run is changed only in what is named', async t => {
+t.test('resuming a run changes only the options that are given', async t => {
   const earlier = jobSpec({ ...base, lr: 0.1, schedule: 'step', stepSize: 50, seed: 7, name: 'first' }, '/')
   const spec = jobSpec({ epochs: 9 }, '/', earlier)
   t.same(spec, { ...earlier, epochs: 9 })
@@ -39,7 +39,7 @@ t.test('a resumed run is changed only in what is named', async t => {
   t.same(jobSpec({ schedule: 'fixed' }, '/', earlier).schedule, { policy: 'fixed' })
 })
 
-t.test('a schedule takes what belongs to it', async t => {
+t.test('a schedule accepts only its own options', async t => {
   t.same(jobSpec({ ...base, schedule: 'step', stepSize: 100 }, '/').schedule, { policy: 'step', gamma: 0.1, stepSize: 100 })
   t.throws(() => jobSpec({ ...base, schedule: 'step' }, '/'), { ...wrong, message: /--step-size/ })
   t.throws(() => jobSpec({ ...base, gamma: 0.5 }, '/'), { ...wrong, message: /--gamma does not apply to --schedule fixed/ })
@@ -61,7 +61,7 @@ t.test('a schedule takes what belongs to it', async t => {
   t.same(jobSpec({ warmUp: 7 }, '/', earlier).schedule, { policy: 'fixed', warmUp: { steps: 7 } })
 })
 
-t.test('an optimizer takes what belongs to it', async t => {
+t.test('an optimizer accepts only its own options', async t => {
   t.same(jobSpec({ ...base, optimizer: 'adam', beta1: 0.8, clipNorm: 1 }, '/').optimizer, { name: 'adam', beta1: 0.8, clipNorm: 1 })
   t.same(jobSpec({ ...base, optimizer: 'adamw' }, '/').optimizer, { name: 'adamw', weightDecay: 0.01 })
   t.same(jobSpec({ ...base, optimizerForm: 'caffe' }, '/').optimizer, { name: 'sgd', momentum: 0.9, form: 'caffe' })
@@ -81,7 +81,7 @@ t.test('an optimizer takes what belongs to it', async t => {
   t.same(jobSpec({ ...base, optimizer: 'adam' }, '/', decoupled).optimizer, { name: 'adam', clipNorm: 1 })
 })
 
-t.test('a folder in --data is made absolute where it is there', async t => {
+t.test('a folder in --data is made absolute if it exists', async t => {
   const folder = mkdtempSync(`${tmpdir()}/gm-`)
   t.teardown(() => rmSync(folder, { recursive: true }))
   const data = (text: string) => jobSpec({ ...base, data: text }, dirname(folder)).data
@@ -91,12 +91,12 @@ t.test('a folder in --data is made absolute where it is there', async t => {
   t.equal(data('digits?train=100'), 'digits?train=100')
 })
 
-t.test('a model and data must be named', async t => {
+t.test('a model and data are required', async t => {
   t.throws(() => jobSpec({ data: 'digits' }, '/'), { ...wrong, message: /--model is missing/ })
   t.throws(() => jobSpec({ model: 'lenet' }, '/'), { ...wrong, message: /--data is missing/ })
 })
 
-t.test("a strategy's options go with it, and not with another", async t => {
+t.test("a strategy's options do not carry over to another strategy", async t => {
   const earlier = jobSpec({ ...base, strategy: 'local-sgd', strategyOption: { h: 4 } }, '/')
   t.same(earlier.strategyOptions, { h: 4 })
   t.same(jobSpec({ strategyOption: { 'average-optimizer': true } }, '/', earlier).strategyOptions, { h: 4, 'average-optimizer': true })
@@ -106,7 +106,7 @@ t.test("a strategy's options go with it, and not with another", async t => {
   t.same(jobSpec({ ...base, backupWorkers: 1 }, '/').strategyOptions, { 'backup-workers': 1 })
 })
 
-t.test('a rate that falls until the last step does so when there are more', async t => {
+t.test('a schedule that decays until the last step is extended when steps are added', async t => {
   const earlier = jobSpec({ ...base, steps: 90, schedule: 'poly', maxSteps: 90 }, '/')
   t.match(jobSpec({ steps: 200 }, '/', earlier).schedule, { maxSteps: 200 })
   t.match(jobSpec({ steps: 200, maxSteps: 100 }, '/', earlier).schedule, { maxSteps: 100 })

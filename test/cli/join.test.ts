@@ -18,7 +18,7 @@ function joining(t: Test, init: Omit<FakeInit, 'stateDir'> = {}, stateDir = 'gra
   return { world, node, seen, socket: join(node.stateDir, 'control.sock') }
 }
 
-t.test('the first node founds a mesh, prints an invite and answers commands until Ctrl-C', async t => {
+t.test('the first node creates a mesh, prints an invite and answers commands until Ctrl-C', async t => {
   const { world, node, socket } = joining(t)
   const done = world.mesh('join', '--cpus', '1')
   await world.stdout.shows('join from elsewhere')
@@ -37,7 +37,7 @@ t.test('the first node founds a mesh, prints an invite and answers commands unti
   t.equal(existsSync(socket), false)
 })
 
-t.test('a node that a service manager ends has done its work, unless it is cut short', async t => {
+t.test('a node that a service manager stops exits successfully, unless its shutdown is interrupted', async t => {
   const { world, node } = joining(t)
   const done = world.mesh('join')
   await world.stdout.shows('join from elsewhere')
@@ -91,7 +91,7 @@ t.test('flags reach the node', async t => {
   await done
 })
 
-t.test('an invite may come by the environment, and the command line goes before it', async t => {
+t.test('an invite can come from the environment, and the command line takes precedence', async t => {
   for (const [args, invite] of [
     [[], 'E'],
     [['--invite', 'T'], 'T']
@@ -106,7 +106,7 @@ t.test('an invite may come by the environment, and the command line goes before 
   }
 })
 
-t.test('a second node on the machine says its name, and one that joined prints no invite', async t => {
+t.test('a second node on the machine prints its name, and a node that joined prints no invite', async t => {
   const { world } = joining(t, { founded: false, taken: ['node'], warnings: ['another mesh is on this network'] }, 'gradmesh/node-1')
   const done = world.mesh('join')
   await world.stderr.shows('another mesh')
@@ -137,7 +137,7 @@ t.test('a node that has reached no member says what it waits for, and says when 
   t.equal(await done, 130)
 })
 
-t.test('with --json one record says all of it', async t => {
+t.test('with --json, everything is printed as one record', async t => {
   const { world, node } = joining(t)
   const done = world.mesh('join', '--json')
   await world.stdout.shows('\n')
@@ -148,7 +148,7 @@ t.test('with --json one record says all of it', async t => {
   await done
 })
 
-t.test('mesh leave ends the node with 0', async t => {
+t.test('mesh leave stops the node with exit code 0', async t => {
   const { world, node } = joining(t)
   const done = world.mesh('join')
   await world.stdout.shows('join from elsewhere')
@@ -157,7 +157,7 @@ t.test('mesh leave ends the node with 0', async t => {
   t.same(node.calls, ['leave', 'close'])
 })
 
-t.test('mesh leave passes over the trainers of a running mesh train', async t => {
+t.test('mesh leave ignores the trainers of a running mesh train', async t => {
   const world = new TestWorld()
   t.teardown(() => world.close())
   const node = await world.node('embedded-0000-1')
@@ -167,7 +167,7 @@ t.test('mesh leave passes over the trainers of a running mesh train', async t =>
   t.same(node.calls, [])
 })
 
-t.test('what cannot be started is one line and exit 2', async t => {
+t.test('a node that cannot start prints one line and exits with code 2', async t => {
   const failures = [
     new InvalidParametersError('--gpus 2, but nvidia-smi sees none; train on CPUs with --cpus 1'),
     new AdmissionError('the invite expired at 12:00; ask a member for a new one')
@@ -182,7 +182,7 @@ t.test('what cannot be started is one line and exit 2', async t => {
   }
 })
 
-t.test('Ctrl-C while the node starts ends at once', async t => {
+t.test('Ctrl-C during startup exits immediately', async t => {
   const { world } = joining(t)
   const { promise: asked, resolve } = Promise.withResolvers<void>()
   world.startNode = () => {
@@ -195,7 +195,7 @@ t.test('Ctrl-C while the node starts ends at once', async t => {
   t.equal(await done, 130)
 })
 
-t.test('where nothing says which mesh it is, a node asks those that run on this machine for an invite', async t => {
+t.test('if no mesh is specified, a node asks the nodes on this machine for an invite', async t => {
   const { world, seen } = joining(t)
   const done = world.mesh('join')
   await world.stdout.shows('join from elsewhere')

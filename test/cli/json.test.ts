@@ -6,7 +6,7 @@ import { jobSpec } from '../../cli/job-spec.ts'
 import { goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 
-/** The keys that docs/json.md promises, by type; those that are not always there end in `?`. */
+/** The keys that docs/json.md documents, by record type. Optional keys end in `?`. */
 function promised(): Map<string, string[]> {
   const text = readFileSync(join(import.meta.dirname, '../../docs/json.md'), 'utf8')
   const rows = text.split('\n').flatMap(line => {
@@ -69,7 +69,7 @@ t.test('records have the keys that the documentation promises', async t => {
       `${type} has all of them`
     )
   }
-  // Those of the others take a mesh, a terminal or minutes.
+  // The other record types need a mesh, a terminal or several minutes.
   const elsewhere = ['joined', 'connected', 'job-recovered', 'paused', 'resumed', 'log', 'deployed', 'process', 'plot', 'run', 'report']
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),

@@ -18,7 +18,7 @@ function folder(t: Test): string {
   return path
 }
 
-/** Relaunches a program that does `body`, then prints its process id. */
+/** Relaunches a program that runs `body` and then prints its process id. */
 function start(
   t: Test,
   body: string
@@ -43,14 +43,14 @@ function start(
 
 const wait = 'setInterval(() => {}, 1000)\n'
 
-t.test('versions are compared by number', async t => {
+t.test('versions are compared numerically', async t => {
   t.equal(isNewEnough(OLDEST.join('.')), true)
   t.equal(isNewEnough('22.9.9'), false)
   t.equal(isNewEnough('20.20.2'), false)
   t.equal(isNewEnough('100.0.0'), true)
 })
 
-t.test("the project's Node is looked for upwards", async t => {
+t.test("the project's Node.js is searched for in parent folders", async t => {
   const path = folder(t)
   mkdirSync(join(path, 'node_modules', '.bin'), { recursive: true })
   mkdirSync(join(path, 'a', 'b'), { recursive: true })
@@ -59,11 +59,11 @@ t.test("the project's Node is looked for upwards", async t => {
   t.equal(projectNode(join(path, 'a', 'b')), join(path, 'node_modules', '.bin', 'node'))
 })
 
-t.test('the exit code of a relaunched program is its own', async t => {
+t.test("a relaunched program's exit code is passed on", async t => {
   t.same(await start(t, 'process.exitCode = 7').ended, [7, null])
 })
 
-t.test('signals reach it, and its end by a signal is seen outside', async t => {
+t.test('signals reach the program, and its death by a signal is passed on', async t => {
   const polite = start(t, `process.on('SIGINT', () => process.exit(130))\n${wait}`)
   await polite.child
   polite.parent.kill('SIGINT')
@@ -74,7 +74,7 @@ t.test('signals reach it, and its end by a signal is seen outside', async t => {
   t.same(await rude.ended, [null, 'SIGTERM'])
 })
 
-t.test('who kills the relauncher kills the program', async t => {
+t.test('killing the launcher kills the program', async t => {
   const { parent, child, ended } = start(t, `process.on('SIGTERM', () => {})\n${wait}`)
   const pid = await child
   parent.kill('SIGKILL')
@@ -83,12 +83,12 @@ t.test('who kills the relauncher kills the program', async t => {
   t.pass('it is gone')
 })
 
-t.test('the launcher runs the command from the sources, or what is built', async t => {
+t.test('the launcher runs the command from the sources or from the build', async t => {
   const run = (path: string, ...args: string[]) => spawnSync(process.execPath, [path, ...args], { encoding: 'utf8' })
   t.match(run(launcher, '--version'), { status: 0, stdout: `${version}\n`, stderr: '' })
   t.match(run(launcher, 'status', '--node', 'nobody'), { status: 2, stdout: '', stderr: /no node called 'nobody'/ })
 
-  // A package: the launcher beside dist/, no sources.
+  // An installed package has the launcher next to dist/, and no sources.
   const path = folder(t)
   mkdirSync(join(path, 'cli'))
   for (const name of ['launcher.mjs', 'relaunch.mjs']) symlinkSync(join(root, 'cli', name), join(path, 'cli', name))
@@ -112,7 +112,7 @@ t.test('the launcher runs the command from the sources, or what is built', async
   t.match(built, { status: 0, stdout: 'built a b\n' })
 })
 
-t.test('an old Node hands over to a newer one, or says that there is none', async t => {
+t.test('an old Node.js hands over to a newer one, or reports that none is available', async t => {
   const old = oldNode()
   if (old === undefined) {
     t.comment('no Node older than', OLDEST.join('.'), 'is on this machine: nothing to try')
@@ -136,7 +136,7 @@ function oldNode(): string | undefined {
 function isAlive(pid: number): boolean {
   try {
     process.kill(pid, 0)
-    // A process that nobody waits for stays as a zombie where the first process of a container does not look after orphans.
+    // An orphaned process stays a zombie if a container's first process does not reap it.
     return !existsSync('/proc/self/stat') || !/^\d+ \(.*\) Z/s.test(readFileSync(`/proc/${pid}/stat`, 'utf8'))
   } catch {
     return false

@@ -1,4 +1,4 @@
-// What a user sees of models' files: of one that is no sound model, one line that names the file and the place, and exit code 2.
+// Tests model files from the command line. An invalid model gives one line that names the file and the location, and exit code 2.
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
@@ -23,7 +23,7 @@ function damaged(change: (model: ModelProto) => void): Uint8Array {
   return toBinary(ModelProtoSchema, model)
 }
 
-/** The weights of the convolution in another file. */
+/** Stores the convolution's weights in an external file. */
 function external(location: string): Uint8Array {
   return damaged(model => {
     const tensor = model.graph!.initializer.find(i => i.name === 'conv.w')!
@@ -47,22 +47,22 @@ async function refused(t: Test, bytes: Uint8Array, message: RegExp, name = 'net.
   t.ok(lines[0]!.includes(path), `names the file: ${lines[0]}`)
 }
 
-t.test('truncated', async t => {
+t.test('a truncated file is refused', async t => {
   for (const length of [0, 20, 700]) await refused(t, sound.subarray(0, length), /truncated|no graph/)
 })
 
-t.test('another kind of file', async t => {
+t.test('a file of another format is refused', async t => {
   await refused(t, Buffer.from('<html>moved</html>'), /not an ONNX file/)
 })
 
-t.test('cyclic', async t => {
+t.test('a cyclic graph is refused', async t => {
   const bytes = damaged(model => {
     model.graph!.node[0]!.input[0] = model.graph!.node[1]!.output[0]!
   })
   await refused(t, bytes, /cycle through or before node Conv/)
 })
 
-t.test('wrong types', async t => {
+t.test('wrong types are refused', async t => {
   const bytes = damaged(model => {
     const tensor = model.graph!.initializer.find(i => i.name === 'ip.w')!
     tensor.dataType = 7
@@ -71,14 +71,14 @@ t.test('wrong types', async t => {
   await refused(t, bytes, /node MatMul.*one element type, not float32 and int64/)
 })
 
-t.test('wrong shapes', async t => {
+t.test('wrong shapes are refused', async t => {
   const bytes = damaged(model => {
     model.graph!.initializer.find(i => i.name === 'ip.w')!.dims = [128n, 20n]
   })
   await refused(t, bytes, /node MatMul .*'.*\[/)
 })
 
-t.test('a bias of another length than there are outputs', async t => {
+t.test('a bias whose length differs from the number of outputs is refused', async t => {
   const bytes = damaged(model => {
     const conv = model.graph!.node.find(n => n.opType === 'Conv')!
     model.graph!.initializer.push(create(TensorProtoSchema, { name: 'b', dims: [3n], dataType: 1, rawData: new Uint8Array(12) }))
@@ -87,27 +87,27 @@ t.test('a bias of another length than there are outputs', async t => {
   await refused(t, bytes, /node Conv .*input 2 has the shape \[3\], but must have \[\d+\]/)
 })
 
-t.test('missing initializers', async t => {
+t.test('missing initializers are refused', async t => {
   const bytes = damaged(model => {
     model.graph!.initializer = model.graph!.initializer.filter(i => i.name !== 'conv.w')
   })
   await refused(t, bytes, /node Conv 'Conv_0' reads 'conv.w', which no input, initializer or node produces/)
 })
 
-t.test('external data absent or outside the folder of the model', async t => {
+t.test("external data that is missing or outside the model's folder is refused", async t => {
   await refused(t, external('weights.bin'), /data file 'weights.bin' of tensor 'conv.w' does not exist/)
   await refused(t, external('../outside.bin'), /data file '..\/outside.bin' of tensor 'conv.w' is outside/)
   await refused(t, external('/etc/hostname'), /data file '\/etc\/hostname' of tensor 'conv.w' must be a path inside/)
 })
 
-t.test("a net of Caffe's that is unbalanced, or has an unknown field or value", async t => {
+t.test('a Caffe net with unbalanced braces or an unknown field or value is refused', async t => {
   const net = (text: string) => Buffer.from(`name: "net"\nlayer { name: "data" type: "Data" top: "data" top: "label" ${text} }`)
   await refused(t, net('data_param {'), /net\.prototxt:2:\d+: the file ends before the '}'/, 'net.prototxt')
   await refused(t, net('botom: "x"'), /net\.prototxt:2:\d+: LayerParameter has no field 'botom'; did you mean 'bottom'/, 'net.prototxt')
   await refused(t, net('include { phase: TSET }'), /net\.prototxt:2:\d+: 'phase' takes one of TRAIN, TEST/, 'net.prototxt')
 })
 
-t.test('operators, operator sets and control flow that are not known', async t => {
+t.test('unknown operators, operator sets and control flow are refused', async t => {
   const changed = (change: (model: ModelProto) => void) => damaged(change)
   await refused(
     t,
@@ -132,7 +132,7 @@ t.test('operators, operator sets and control flow that are not known', async t =
   )
 })
 
-t.test('a file that is not there, and a loss that does not exist', async t => {
+t.test('a missing file and an unknown loss are refused', async t => {
   const w = new TestWorld()
   t.teardown(() => w.close())
   t.equal(await w.mesh('train', '--model', 'absent.onnx', '--data', 'digits'), 2)
@@ -141,7 +141,7 @@ t.test('a file that is not there, and a loss that does not exist', async t => {
   t.match(w.stderr.lines, [/absent\.onnx cannot be read \(ENOENT\)/, /unknown loss 'hinge'; choose one of softmax-ce/])
 })
 
-t.test('a run goes on from its own copy of the model, whatever became of the file', async t => {
+t.test('a run resumes from its own copy of the model, whatever happened to the original file', async t => {
   const w = new TestWorld()
   t.teardown(() => w.close())
   const { started, startEmbedded } = embedder(w.folder, { events: goodRun(), files: goodFiles })

@@ -12,7 +12,7 @@ function world(t: Test): TestWorld {
   return world
 }
 
-t.test('mesh model list names the zoo', async t => {
+t.test('mesh model list lists the zoo', async t => {
   const w = world(t)
   t.equal(await w.mesh('model', 'list', '--json'), 0)
   t.match(w.stdout.records[0], { type: 'zoo', name: 'lenet', parameters: 431_080 })
@@ -30,7 +30,7 @@ t.test('mesh model show prints layers, shapes, parameters and multiply-adds', as
   t.match(json.stdout.records.at(-1), { type: 'model', outputs: ['logits'], parameters: 655_577, inputs: [{ shape: [3, 32, 32] }] })
 })
 
-t.test('a model goes from the zoo to YAML, prototxt, JSON, ONNX and back', async t => {
+t.test('a zoo model converts to YAML, prototxt, JSON and ONNX, and back', async t => {
   const w = world(t)
   const steps = [
     ['lenet', 'a.yaml'],
@@ -49,7 +49,7 @@ t.test('a model goes from the zoo to YAML, prototxt, JSON, ONNX and back', async
   }
 })
 
-t.test('a loss that the other form has no word for is named', async t => {
+t.test('a loss that the target format cannot express is reported', async t => {
   const w = world(t)
   const net = `name: "net"
     layer { name: "data" type: "MemoryData" top: "data" top: "label" memory_data_param { batch_size: 2 channels: 1 height: 4 width: 4 } }
@@ -64,7 +64,7 @@ t.test('a loss that the other form has no word for is named', async t => {
   t.match(w.stderr.text, /leaves out its loss 'mse': the net has SoftmaxWithLoss/)
 })
 
-t.test("a net of Caffe's with a mean file and batch normalisation is shown and converted, and back", async t => {
+t.test('a Caffe net with a mean file and batch normalization can be shown and converted both ways', async t => {
   const w = world(t)
   const net = `name: "net"
     layer { name: "data" type: "MemoryData" top: "data" top: "label" memory_data_param { batch_size: 2 channels: 3 height: 8 width: 8 } transform_param { MEAN } }
@@ -85,14 +85,14 @@ t.test("a net of Caffe's with a mean file and batch normalisation is shown and c
   ] as const) {
     t.equal(await w.mesh('model', 'convert', from, to), 0, w.stderr.text)
   }
-  // Of the data's transformation the names are made up.
+  // The names in the data transformation are generated.
   const text = (name: string) => readFileSync(join(w.folder, name), 'utf8').replace(/name: \w+_\d+,/g, '')
   t.match(text('b.yaml'), /type: batchNorm,\s+name: norm,\s+momentum: 0.999,\s+weight: {lrMult: 2/)
   t.match(text('c.prototxt'), /transform_param \{\s+scale: 0.5\s+mean_value: 1\s+mean_value: 2\s+mean_value: 3\s+}/)
   t.equal(text('d.yaml'), text('b.yaml'), 'there and back')
 })
 
-t.test("a trained net of Caffe's keeps its values on the way to ONNX and back", async t => {
+t.test('a trained Caffe net keeps its weights when converted to ONNX and back', async t => {
   const w = world(t)
   const path = (name: string) => join(w.folder, name)
   const shape = [2, 7, 7]
@@ -141,7 +141,7 @@ t.test("a trained net of Caffe's keeps its values on the way to ONNX and back", 
   t.match(w.stderr.text, /--weights requires a Caffe net/)
 })
 
-t.test('what cannot be read, written or expressed is one line', async t => {
+t.test('a model that cannot be read, written or expressed gives a one-line error', async t => {
   const w = world(t)
   const refused = async (message: RegExp, ...args: string[]) => {
     w.stderr.text = ''

@@ -3,7 +3,7 @@ import { after, duration, fabrics, integer, label, multiaddr, number, oneOf, opt
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 
-t.test('whole numbers are taken as such and nothing else is', async t => {
+t.test('integer options accept only integers', async t => {
   const parse = integer(1, 10)
   t.equal(parse('--n', '10'), 10)
   for (const text of ['0', '11', '1.5', '1e1', '0x1', '-1', '', ' 1', 'NaN', 'Infinity', '99999999999999999999']) {
@@ -12,7 +12,7 @@ t.test('whole numbers are taken as such and nothing else is', async t => {
   t.throws(() => integer(1)('--n', '0'), { message: "--n takes a whole number from 1, not '0'" })
 })
 
-t.test('numbers keep to their interval', async t => {
+t.test('numbers must be within their range', async t => {
   const rate = number({ above: 0, to: 10 })
   t.equal(rate('--lr', '1e-3'), 0.001)
   t.equal(rate('--lr', '.5'), 0.5)
@@ -23,7 +23,7 @@ t.test('numbers keep to their interval', async t => {
   t.throws(() => number({ from: 0, below: 1 })('--momentum', '1'), wrong)
 })
 
-t.test('choices, times, labels, ports and addresses', async t => {
+t.test('choices, times, labels, ports and addresses are parsed', async t => {
   t.equal(oneOf('wait', 'continue')('--on-split', 'wait'), 'wait')
   t.throws(() => oneOf('wait', 'continue')('--on-split', 'x'), { ...wrong, message: "--on-split takes wait or continue, not 'x'" })
   const ttl = duration(60_000, 86_400_000)
@@ -43,7 +43,7 @@ t.test('choices, times, labels, ports and addresses', async t => {
   for (const text of ['192.0.2.1:4001', '/', '/ip4', '/ip4/1.2.3.4/tcp/1\n']) t.throws(() => multiaddr('--peer', text), wrong)
 })
 
-t.test('how many trainers, on which nodes, after which jobs', async t => {
+t.test('trainer counts, node selectors and job dependencies are parsed', async t => {
   t.same(
     ['all', '3', '1..4', '2..2'].map(text => trainers('--trainers', text)),
     ['all', 3, { min: 1, max: 4 }, 2]
@@ -63,7 +63,7 @@ t.test('how many trainers, on which nodes, after which jobs', async t => {
     t.throws(() => after('--after', text), { ...wrong, message: /^--after takes a job/ })
 })
 
-t.test('options of a strategy are numbers, truth values or text', async t => {
+t.test('strategy options are numbers, booleans or strings', async t => {
   t.same(option('--strategy-option', 'h=8'), { h: 8 })
   t.same(option('--strategy-option', 'average-optimizer=true', { h: 8 }), { h: 8, 'average-optimizer': true })
   t.same(option('--strategy-option', 'codec=top-k:0.01'), { codec: 'top-k:0.01' })

@@ -4,7 +4,7 @@ import t from 'tap'
 import { goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 
-t.test('Ctrl-C while --resume brings what the job has written since leaves nothing half written', async t => {
+t.test("Ctrl-C while --resume fetches a job's newer files leaves nothing half written", async t => {
   const w = new TestWorld()
   t.teardown(() => w.close())
   const node = await w.node('node', { events: goodRun(), files: goodFiles })

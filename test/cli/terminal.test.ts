@@ -9,7 +9,7 @@ import { bytes, count, cut, percent, plain, significant, table, time } from '../
 import { goodRun } from './fake-node.ts'
 import { Page } from './world.ts'
 
-t.test('figures for people', async t => {
+t.test('numbers are formatted for people', async t => {
   t.same([0, 999, 1000, 26_214_400, 9.99e11].map(bytes), ['0 B', '999 B', '1.0 kB', '26.2 MB', '999 GB'])
   t.same([-1, 12_400, 200_000, 7_500_000, 200_000_000].map(time), ['0 s', '12 s', '3 min 20 s', '2 h 05 min', '2 d 7 h'])
   t.same([0, 999.6, 1_234_567].map(count), ['0', '1,000', '1,234,567'])
@@ -20,7 +20,7 @@ t.test('figures for people', async t => {
   t.equal(plain('a\u001b[31mb\u001b[0m\nc\u0007'), 'ab c ', 'what a peer wrote does not drive the terminal')
 })
 
-t.test('colours keep to NO_COLOR, FORCE_COLOR and the kind of terminal', async t => {
+t.test('colours follow NO_COLOR, FORCE_COLOR and the kind of terminal', async t => {
   const styled = (terminal: boolean, env: NodeJS.ProcessEnv, json = false) => {
     const stdout = new Page({ isTTY: terminal })
     return output({ stdout, env, json }).style('red', 'x') !== 'x'
@@ -35,7 +35,7 @@ t.test('colours keep to NO_COLOR, FORCE_COLOR and the kind of terminal', async t
   t.equal(styled(true, {}, true), false, 'JSON has none')
 })
 
-t.test('a live line is for terminals that are no build log', async t => {
+t.test('the live line is shown on terminals, but not in build logs', async t => {
   const live = (isTTY: boolean, env: NodeJS.ProcessEnv, json = false) => output({ stdout: new Page({ isTTY }), env, json }).live
   t.equal(live(true, {}), true)
   t.equal(live(true, { CI: 'true' }), false)
@@ -116,14 +116,14 @@ t.test("a job's events become lines, with progress every two seconds of the job'
   t.match(diverged[0]?.text, /test loss NaN; the run has diverged, train with a lower --lr$/)
 })
 
-t.test('the progress line says why a job does not move', async t => {
+t.test('the progress line says why a job is not progressing', async t => {
   const job = 'job-1'
   const view = createView({ job, epochs: 2, epochSize: 0, state: 'waiting' })
   const take = (event: JobEvent) => observe(view, event).map(line => line.text)
   t.equal(progressLine(view), 'waiting')
   take({ type: 'state', job, state: 'waiting', message: '1 of 2 trainers is missing' })
   t.equal(progressLine(view), 'waiting: 1 of 2 trainers is missing')
-  // As a job's crew tells of a pause and its end: test/processes/split.test.ts
+  // This is how a coordinator reports a pause and its end; see test/processes/split.test.ts.
   const message = '2 of 2 voters must agree and B did not answer; start the missing node again, or use --on-split continue'
   t.same(take({ type: 'paused', job, missing: ['B'], message }), [`paused: ${message}`])
   t.same(take({ type: 'state', job, state: 'paused', message }), [], 'once')
@@ -138,7 +138,7 @@ t.test('the progress line says why a job does not move', async t => {
   ])
 })
 
-t.test('on a terminal of 80 columns the progress of a long job is there to its end', async t => {
+t.test('the whole progress line of a long job fits an 80-column terminal', async t => {
   const view = createView({ job: 'job-1', epochs: 10, epochSize: 60_000 })
   for (const event of goodRun()) {
     if (event.type === 'state') continue
@@ -150,7 +150,7 @@ t.test('on a terminal of 80 columns the progress of a long job is there to its e
   t.match(progressLine(view), /trainers {2}\d+ % in exchange$/)
 })
 
-t.test('a trainer that is not of the new generation is forgotten', async t => {
+t.test('a trainer that is not in the new generation is forgotten', async t => {
   const view = createView({ job: 'job-1', epochs: 1, epochSize: 1000 })
   for (const event of goodRun().slice(0, 6)) observe(view, event)
   t.equal(view.trainers.size, 2)
@@ -163,7 +163,7 @@ function output(init: Partial<OutputInit>): Output {
   return new Output({ stdout: new Page(), stderr: new Page(), env: {}, json: false, now: () => 0, ...init })
 }
 
-t.test('a reader that goes away ends the command, and a full disk does not', async t => {
+t.test('a closed pipe ends the command, but a full disk does not', async t => {
   const start = () => {
     const stderr = new Page()
     const host = Object.assign(new EventEmitter(), {

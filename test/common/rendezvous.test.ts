@@ -5,7 +5,7 @@ import { rendezvousOrder, rendezvousOwner } from '../../common/index.ts'
 const seed = Number(process.env['SEED'] ?? Date.now() % 1_000_000)
 t.comment('seed', seed)
 
-t.test('the owner is the first of the order, with weights and without, and where scores are equal', async t => {
+t.test('the owner is first in the order, with or without weights, and also when scores tie', async t => {
   const weights = fc.constantFrom(
     undefined,
     (name: string) => 1 + name.length,

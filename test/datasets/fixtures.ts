@@ -3,7 +3,7 @@ import path from 'node:path'
 import { gzipSync } from 'node:zlib'
 import { createRng } from '../../common/index.ts'
 
-/** Bytes of an IDX file of unsigned bytes. */
+/** Returns the contents of an IDX file of unsigned bytes. */
 export function idxBytes(dims: number[], data: Uint8Array): Buffer {
   const header = Buffer.alloc(4 + 4 * dims.length)
   header[2] = 8

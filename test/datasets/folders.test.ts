@@ -106,7 +106,7 @@ t.test('fashion-mnist', async t => {
     t.strictSame(dataset.shape, [1, 28, 28])
   })
 
-  t.test('is found under a data root', async t => {
+  t.test('the dataset is found under a data root', async t => {
     delete process.env['GRADMESH_FASHION_MNIST']
     const root = t.testdir()
     await writeIdxFolder(path.join(root, 'fashion-mnist'), { train: 30 })
@@ -114,18 +114,22 @@ t.test('fashion-mnist', async t => {
   })
 
   const installed = existsSync(FASHION_MNIST_DEBIAN)
-  t.test('is read where Debian’s package puts it', { skip: installed ? false : 'dataset-fashion-mnist is not installed' }, async t => {
-    delete process.env['GRADMESH_FASHION_MNIST']
-    const { train, test, fingerprint } = await openDataset('fashion-mnist', { dataRoots: [t.testdir()] })
-    t.match(fingerprint, { count: 60_000, testCount: 10_000, shape: [1, 28, 28], classes: 10 })
-    const labels = new Int32Array(5)
-    train.read([0, 1, 2, 3, 4], new Float32Array(5 * 784), labels)
-    t.strictSame([...labels], [9, 0, 0, 3, 0])
-    test.read([0, 1, 2, 3, 4], new Float32Array(5 * 784), labels)
-    t.strictSame([...labels], [9, 2, 1, 1, 6])
-  })
+  t.test(
+    "the dataset is read from where Debian's package installs it",
+    { skip: installed ? false : 'dataset-fashion-mnist is not installed' },
+    async t => {
+      delete process.env['GRADMESH_FASHION_MNIST']
+      const { train, test, fingerprint } = await openDataset('fashion-mnist', { dataRoots: [t.testdir()] })
+      t.match(fingerprint, { count: 60_000, testCount: 10_000, shape: [1, 28, 28], classes: 10 })
+      const labels = new Int32Array(5)
+      train.read([0, 1, 2, 3, 4], new Float32Array(5 * 784), labels)
+      t.strictSame([...labels], [9, 0, 0, 3, 0])
+      test.read([0, 1, 2, 3, 4], new Float32Array(5 * 784), labels)
+      t.strictSame([...labels], [9, 2, 1, 1, 6])
+    }
+  )
 
-  t.test('when absent, names the package to install', async t => {
+  t.test('if the dataset is missing, the error names the package to install', async t => {
     process.env['GRADMESH_FASHION_MNIST'] = path.join(t.testdir(), 'none')
     await t.rejects(openDataset('fashion-mnist'), NotFoundError)
     delete process.env['GRADMESH_FASHION_MNIST']

@@ -144,7 +144,7 @@ t.test('a header that claims more than the file can hold allocates nothing', asy
 })
 
 t.test('decompression of a gzip bomb stops at the size that its header declares', async t => {
-  // 64 MiB of zeros behind a header that claims 9 bytes
+  // The header claims 9 bytes, and 64 MiB of zeros follow it.
   const bomb = gzipSync(idxBytes([1, 3, 3], new Uint8Array(64 * 1024 * 1024)))
   await t.rejects(read(bomb, 3), { name: 'MalformedError', message: /contains more than the 25 bytes its header declares/ })
 })

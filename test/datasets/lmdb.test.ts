@@ -89,7 +89,7 @@ t.test('a Datum is parsed, or rejected with a clear message', async t => {
   t.throws(() => datum(42, 200), { message: /truncated/ })
 })
 
-/** A database of one leaf, whose values are Datums. */
+/** A database with one leaf page, whose values are Datums. */
 function leaf(datums: Uint8Array[]): Uint8Array {
   const bytes = new Uint8Array(3 * 4096)
   const v = new DataView(bytes.buffer)

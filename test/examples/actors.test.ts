@@ -23,7 +23,7 @@ t.test('the URL shortener keeps its links when a node dies', async t => {
   await t.rejects(shorten(a!, 'no url'), InvalidParametersError)
 })
 
-t.test('what is said in a chat room is heard on all nodes, in one order, and kept', async t => {
+t.test('chat messages reach all nodes in the same order and are persisted', async t => {
   const meshes = await runtimes(t)
   const heard = await Promise.all(meshes.runtimes.map(r => r.at(Room, 'lobby').subscribe('said')))
   await Promise.all(meshes.runtimes.map((r, i) => r.at(Room, 'lobby').call('say', { name: `n${i}`, text: 'hello' })))

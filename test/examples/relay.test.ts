@@ -9,7 +9,7 @@ t.comment('seed', seed)
 
 const names = (n: number) => Array.from({ length: n }, (_, i) => `t${i}`)
 
-/** Trainers with a quadratic each, minimum at 0, 1, 2 … */
+/** Creates trainers, each with a quadratic, whose minima are at 0, 1, 2 and so on. */
 function world(n: number, label: string, loss = 0): World {
   const world = new World({
     strategy: relay,
@@ -42,7 +42,7 @@ t.test('the strategy that the docs walk through is one file of under 150 lines',
   t.throws(() => relay.create({ pull: 2 }), { name: 'InvalidParametersError', message: /'pull' of strategy 'relay' must be a number/ })
 })
 
-t.test('it keeps replicas together at the minimum of the sum, through losses, a death, a leave and a join', async t => {
+t.test('it keeps replicas together at the minimum of the sum, through lost messages, a failure, a leave and a join', async t => {
   for (const loss of [0, 0.03]) {
     const w = world(5, `learn/${loss}`, loss)
     t.ok(w.run(() => w.alive.every(x => x.applied >= 100)))
@@ -58,7 +58,7 @@ t.test('it keeps replicas together at the minimum of the sum, through losses, a 
     const joiner = w.trainers.get('t5')!
     t.notOk(relay.settled(joiner.state))
     t.ok(w.run(() => joiner.applied >= 1000))
-    // 0, 2, 4 and 5 live
+    // Trainers 0, 2, 4 and 5 are alive.
     const at = w.alive.map(x => x.arenas.parameters[0])
     t.ok(
       at.every(x => Math.abs(x - 11 / 4) < 0.8),
@@ -72,7 +72,7 @@ t.test('it keeps replicas together at the minimum of the sum, through losses, a 
   }
 })
 
-t.test('bytes that no trainer sends ask for nothing twice', async t => {
+t.test('malformed messages cause no duplicate requests', async t => {
   const w = world(2, 'hostile')
   const rng = createRng(`${seed}/bytes`)
   const { state } = w.trainers.get('t0')!

@@ -8,8 +8,8 @@ import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 const all = 1200
 const data = `digits?train=${all}&test=100`
 /**
- * What may be trained twice: with each change of who trains, and be it only that a node was too busy to answer, the one range of four
- * batches that each of three trainers is at; nothing in a synchronous job.
+ * The number of samples that may be trained twice. Each membership change, even one caused by a node that was too busy to answer, may
+ * repeat the current range of four batches on each of three trainers. A synchronous job repeats nothing.
  */
 const inFlight = (strategy: string, watch: Watch) => (strategy === 'gossip' ? watch.generations().length * 3 * 4 * 8 : 0)
 
@@ -19,23 +19,23 @@ for (const [strategy, ...flags] of [['allreduce'], ['allreduce', '--fabric', 'st
     await cluster.join('a', flags)
     await Promise.all([cluster.join('b', flags), cluster.join('c', flags)])
     await cluster.members(3)
-    await t.test('the first of three nodes is killed and a fourth joins in the middle: it takes part, and no sample is lost', t =>
+    await t.test('the first of three nodes is killed and a fourth joins mid-job: it takes part, and no sample is lost', t =>
       firstIsKilled(t, cluster, strategy, flags)
     )
     await cluster.members(3)
-    await t.test('kill -9 of the last of three nodes, and the job comes to its end without it', t => lastIsKilled(t, cluster, strategy))
+    await t.test('the job finishes after kill -9 of the last of three nodes', t => lastIsKilled(t, cluster, strategy))
   })
 }
 
 async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags: string[]): Promise<void> {
   const [a, b] = cluster.nodes
-  // Longer than the test: nothing depends on how fast they train.
+  // The job outlasts the test, so nothing depends on the training speed.
   const epochs = 1000
   const { job } = await a.client.submit(spec({ strategy, data, epochs, lr: 0.01, logEvery: 1 }))
   const watch = new Watch(b.client, job)
   const trainers = (from: number) => new Set(watch.events.flatMap(e => (e.type === 'metrics' && e.step >= from ? [e.trainer] : [])))
   const losses = (of: (trainer: string) => boolean) => watch.events.flatMap(e => (e.type === 'metrics' && of(e.trainer) ? [e.loss] : []))
-  // so far that its parameters tell whoever has them from whoever began anew
+  // By then, trained parameters can be distinguished from a fresh start.
   const learnt = () => mean(losses(() => true).slice(-30)) < 1.2
   await until('all to have trained for a while', () => trainers(30).size === 3 && learnt())
   await a.kill()
@@ -63,7 +63,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   const told = [...watch.epochs()].filter(([epoch]) => epoch < manifest.epoch)
   t.ok(told.length > 0)
   for (const [epoch, { committed }] of told) t.equal(committed, all, `epoch ${epoch} commits every sample, once`)
-  // The end of the epoch in which a node dies may have been told to it alone.
+  // The end of the epoch in which a node dies may have been reported only to that node.
   if (strategy === 'allreduce') t.ok(manifest.epoch - told.length <= 1, `${told.length} of ${manifest.epoch} epochs were told`)
   else {
     const ledger = createLedger({ job, samples: all, rangeSize: 4 * 8, epochs })
@@ -82,7 +82,7 @@ async function lastIsKilled(t: Test, cluster: Cluster, strategy: string): Promis
   const [a, b, c] = cluster.nodes.slice(-3)
   const { job } = await a.client.submit(spec({ strategy, data, trainers: 3, wait: true, epochs: 4, logEvery: 1 }))
   const watch = new Watch(b.client, job)
-  // at once: the job must outlast it
+  // This happens immediately, because the job must still be running.
   await watch.event('a step', e => e.type === 'metrics')
   await c.kill()
   await watch.over
@@ -100,7 +100,7 @@ function mean(values: number[]): number {
   return values.reduce((sum, value) => sum + value, 0) / values.length
 }
 
-/** What the newest checkpoint of a job says of its state. */
+/** Returns the job's state according to its newest checkpoint. */
 async function lastManifest(client: ControlClient, job: string): Promise<{ epoch: number; ledger?: string }> {
   const names = (await client.files(job)).map(f => f.name).filter(name => name.endsWith('manifest.json'))
   const chunks: Uint8Array[] = []

@@ -43,7 +43,7 @@ async function step(training: TrainingGraph, given: Expected): Promise<{ loss: n
 
 const { path: python, skip } = findPython('torch', 'onnx', 'onnxscript')
 
-t.test('losses and gradients of whole models are those of PyTorch', { skip, timeout: 600_000 }, async t => {
+t.test('the losses and gradients of whole models match PyTorch', { skip, timeout: 600_000 }, async t => {
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-pytorch-'))
   t.teardown(() => rm(folder, { recursive: true }))
   await runPython(python, new URL('./pytorch/models.py', import.meta.url), [folder])

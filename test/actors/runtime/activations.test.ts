@@ -6,7 +6,7 @@ import { LeaseTable } from '../../../actors/runtime/placement/index.ts'
 import { silentLogger, systemClock } from '../../../common/index.ts'
 import { until } from './meshes.ts'
 
-/** Activations without a mesh. */
+/** Creates activations without a mesh. */
 function activationsOf(t: Test, init: Partial<ActivationsInit>): Activations {
   const activations = new Activations({
     self: 'a',
@@ -29,7 +29,7 @@ function activationsOf(t: Test, init: Partial<ActivationsInit>): Activations {
   return activations
 }
 
-t.test('a soft actor that found no room here is looked for on other nodes once there is', async t => {
+t.test('a soft actor that was refused for lack of capacity is looked up on other nodes once capacity is free', async t => {
   const recalled: [string, boolean][] = []
   const recall = ({ key }: Address, refused: boolean) => void recalled.push([key, refused])
   const activations = activationsOf(t, { most: 1, recall: recall as () => undefined })
@@ -56,7 +56,7 @@ t.test('a soft actor that found no room here is looked for on other nodes once t
   ])
 })
 
-t.test('a pinned loop that crashed begins again once there is room, if others have taken its place', async t => {
+t.test('a pinned loop that crashed and lost its place restarts once capacity is free', async t => {
   let crash = () => {}
   let restart: (() => void) | undefined
   let lives = 0
@@ -91,7 +91,7 @@ t.test('a pinned loop that crashed begins again once there is room, if others ha
   crash()
 })
 
-t.test('a crash is forgotten once its window is over, with the policy that was valid then', async t => {
+t.test('a crash is forgotten after the window of the policy that applied at the time', async t => {
   const timers = new Map<() => void, number>()
   const errors: string[] = []
   let lives = 0
@@ -119,7 +119,7 @@ t.test('a crash is forgotten once its window is over, with the policy that was v
       }
     },
     logger: { ...silentLogger, error: text => errors.push(text) },
-    // Placement is asked anew: another node may have it by now.
+    // Placement is consulted again, because another node may own the actor by now.
     wake: name => void activations.activate(parseAddress(name), kind, 0, false)
   })
   const fire = (delay: number) => {

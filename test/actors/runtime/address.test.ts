@@ -3,7 +3,7 @@ import t from 'tap'
 import { address, formatAddress, parseAddress } from '../../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../../common/index.ts'
 
-t.test('an address survives being written and read, whatever its key', async t => {
+t.test('an address with any key survives formatting and parsing', async t => {
   const key = fc.string({ minLength: 1, maxLength: 100, unit: 'grapheme' }).filter(k => !/[\p{Cc}]/u.test(k))
   fc.assert(
     fc.property(fc.stringMatching(/^[a-z][a-z0-9-]{0,63}$/), key, (actor, key) => {
@@ -13,7 +13,7 @@ t.test('an address survives being written and read, whatever its key', async t =
   )
 })
 
-t.test('names and keys that could not be found again are refused with one line', async t => {
+t.test('names and keys that could not be looked up again are refused with a one-line error', async t => {
   for (const [actor, key] of [
     ['', 'k'],
     ['A', 'k'],

@@ -2,7 +2,7 @@ import t from 'tap'
 import { type CallerEvent, callerStep, createCallers } from '../../../actors/runtime/calls/caller-core.ts'
 import { createRng } from '../../../common/index.ts'
 
-t.test('calls that one node refuses together all go to the next choice', async t => {
+t.test('calls that one node refuses together all go to the next node in the placement order', async t => {
   const state = createCallers()
   const step = (event: CallerEvent) => callerStep(state, event, { now: 0, random: createRng('calls') })
   for (const id of [1, 2, 3])
@@ -17,7 +17,7 @@ t.test('calls that one node refuses together all go to the next choice', async t
   ])
 })
 
-t.test('a call ends when it is late, and those behind it go on', async t => {
+t.test('an overdue call ends, and the calls behind it continue', async t => {
   const state = createCallers()
   const step = (event: CallerEvent, now: number) => callerStep(state, event, { now, random: createRng('calls') })
   step({ type: 'call', id: 1, session: 'tally/x', idempotent: false, deadline: 100 }, 0)
@@ -31,7 +31,7 @@ t.test('a call ends when it is late, and those behind it go on', async t => {
   t.same(step({ type: 'tick' }, 101), [])
 })
 
-t.test('an idempotent call that was lost goes under its old number, and under a new one once nobody has that', async t => {
+t.test('a lost idempotent call is retried with its old sequence number, or with a new one once no node knows the old one', async t => {
   const state = createCallers()
   const step = (event: CallerEvent) => callerStep(state, event, { now: 0, random: createRng('calls') })
   step({ type: 'call', id: 1, session: 'tally/x', idempotent: true, deadline: 100 })

@@ -29,7 +29,7 @@ function tally() {
 
 for (const idempotent of [false, true]) {
   const what = idempotent ? 'an idempotent call' : 'a call'
-  t.test(`${what} whose connection breaks is executed once and answered when the same activation can tell`, async t => {
+  t.test(`${what} whose connection breaks is executed once, and is answered if the same activation still runs`, async t => {
     const meshes = await Meshes.of(t, ['a', 'b'])
     const [a] = meshes.runtimes
     const { type, executed, gates } = tally()
@@ -39,7 +39,7 @@ for (const idempotent of [false, true]) {
     gates.set('held', Promise.withResolvers())
     const held = handle.call('note', 'held', { idempotent })
     await until('the call to be executed', () => executed.length === 2)
-    // The reply finds no way back; the node is thought to live all the while.
+    // The reply cannot get back, although the node is considered alive throughout.
     meshes.cut(['a'], ['b'], false)
     gates.get('held')!.resolve()
     setTimeout(() => meshes.heal(), 100)
@@ -48,7 +48,7 @@ for (const idempotent of [false, true]) {
   })
 }
 
-t.test('an actor remembers what it answered, and not what it was asked', async t => {
+t.test('an actor retains its replies but not the requests', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const Sink = actor('sink', { calls: { take: (_, bytes: Uint8Array) => bytes.byteLength } })
   for (const r of meshes.runtimes) r.register(Sink)
@@ -66,7 +66,7 @@ t.test('an actor remembers what it answered, and not what it was asked', async t
   await until('the arguments to be gone', () => held() - before < 10 * size)
 })
 
-t.test('a call whose node dies ends as unknown, and never in silence; an idempotent one is executed elsewhere', async t => {
+t.test('if its node dies, a call fails with an unknown outcome, and an idempotent call is executed elsewhere', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a] = meshes.runtimes
   const { type, executed, gates } = tally()
@@ -86,30 +86,33 @@ t.test('a call whose node dies ends as unknown, and never in silence; an idempot
   t.same(executed.slice(3), [`${key} again`])
 })
 
-t.test('a call whose actor crashes in its turn ends as unknown; an idempotent one is executed by the next activation', async t => {
-  const meshes = await Meshes.of(t, ['a', 'b'])
-  const lives = new Map<string, number>()
-  const Frail = actor('frail', {
-    restart: { backoff: 1 },
-    create: ({ key }) => void lives.set(key, (lives.get(key) ?? 0) + 1),
-    calls: { lives: ({ key }) => lives.get(key) },
-    async run({ inbox, key }) {
-      for await (const message of inbox) {
-        if (lives.get(key) === 1) throw new Error('born weak')
-        await message.handle()
+t.test(
+  'if its actor crashes in the turn, a call fails with an unknown outcome, and an idempotent call goes to the next activation',
+  async t => {
+    const meshes = await Meshes.of(t, ['a', 'b'])
+    const lives = new Map<string, number>()
+    const Frail = actor('frail', {
+      restart: { backoff: 1 },
+      create: ({ key }) => void lives.set(key, (lives.get(key) ?? 0) + 1),
+      calls: { lives: ({ key }) => lives.get(key) },
+      async run({ inbox, key }) {
+        for await (const message of inbox) {
+          if (lives.get(key) === 1) throw new Error('born weak')
+          await message.handle()
+        }
       }
+    })
+    for (const r of meshes.runtimes) r.register(Frail)
+    const [a] = meshes.runtimes
+    for (const node of ['a', 'b']) {
+      const [one, two] = Array.from({ length: 100 }, (_, i) => `k${i}`).filter(key => a!.owner('frail', key) === node)
+      await t.rejects(a!.at(Frail, one!).call('lives'), OutcomeUnknownError)
+      t.equal(await a!.at(Frail, two!).call('lives', null, { idempotent: true }), 2)
     }
-  })
-  for (const r of meshes.runtimes) r.register(Frail)
-  const [a] = meshes.runtimes
-  for (const node of ['a', 'b']) {
-    const [one, two] = Array.from({ length: 100 }, (_, i) => `k${i}`).filter(key => a!.owner('frail', key) === node)
-    await t.rejects(a!.at(Frail, one!).call('lives'), OutcomeUnknownError)
-    t.equal(await a!.at(Frail, two!).call('lives', null, { idempotent: true }), 2)
   }
-})
+)
 
-t.test('calls that wait for an answer are bounded for a whole node, whomever they go to', async t => {
+t.test('the limit on pending calls applies to the whole node, regardless of their targets', async t => {
   const env = { now: 0, random: createRng('calls') }
   const callers = createCallers()
   const call = (id: number) => callerStep(callers, { type: 'call', id, session: `soft/${id}`, idempotent: false, deadline: 1000 }, env)
@@ -119,7 +122,7 @@ t.test('calls that wait for an answer are bounded for a whole node, whomever the
   t.match(call(MAX_CALLS), [{ type: 'send' }])
 })
 
-t.test('a call that was not delivered finds the actor where it lives now', async t => {
+t.test('an undelivered call finds the actor at its new location', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a] = meshes.runtimes
   const { type, executed } = tally()
@@ -136,7 +139,7 @@ t.test('a call that was not delivered finds the actor where it lives now', async
   await t.rejects(a!.at(type, 'k', { node: 'b' }).call('note', 'x'), UnreachableError, 'one that is pinned is not looked for')
 })
 
-t.test('an actor with a loop of its own takes its messages from the inbox, and is started again when it crashes', async t => {
+t.test('an actor with its own loop reads messages from the inbox, and is restarted when it crashes', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const Loop = actor('loop', {
     create: () => ({ turns: 0, lives: [] as number[] }),
@@ -158,7 +161,7 @@ t.test('an actor with a loop of its own takes its messages from the inbox, and i
   t.equal(await loop.call('turns'), 1, 'who calls meanwhile waits for the new life')
 })
 
-t.test('what a turn leaves behind does not act in its name', async t => {
+t.test('work that outlives a turn does not act as that turn', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const later = Promise.withResolvers<unknown>()
   const Left = actor('left', {
@@ -174,7 +177,7 @@ t.test('what a turn leaves behind does not act in its name', async t => {
   t.equal(await later.promise, 'nobody', 'no deadline of an ended turn, and no deadlock')
 })
 
-t.test('a monitored actor that crashes, or whose node is gone, is told of with the reason; a linked one goes with it', async t => {
+t.test('a monitor learns why its actor crashed or lost its node, and a linked actor stops too', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a] = meshes.runtimes
   const downs: string[] = []
@@ -225,7 +228,7 @@ t.test('a monitored actor that crashes, or whose node is gone, is told of with t
 t.test('the trace context of the caller reaches every actor of a chain, without an SDK', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const seen: (string | undefined)[] = []
-  // As an SDK would: a propagator that carries one context, and looks at what arrives.
+  // This propagator acts like an SDK's: it injects one context and records what arrives.
   const key = Symbol('trace')
   propagation.setGlobalPropagator({
     inject: () => {},
@@ -251,7 +254,7 @@ t.test('the trace context of the caller reaches every actor of a chain, without 
   t.same(seen, [traceparent, traceparent])
 })
 
-t.test('an event carries the trace context of the turn that emitted it, here and afar', async t => {
+t.test('an event carries the trace context of the turn that emitted it, locally and remotely', async t => {
   const { runtimes } = await Meshes.of(t, ['a', 'b'])
   const Bell = actor('bell', {
     events: { rung: event<number | undefined>() },
@@ -276,7 +279,7 @@ t.test('an event carries the trace context of the turn that emitted it, here and
   }
 })
 
-t.test('a trace context of the wrong form is dropped, and what is no event ends the subscription', async t => {
+t.test('a malformed trace context is dropped, and a malformed event ends the subscription', async t => {
   let ended = false
   async function* sent() {
     try {
@@ -291,7 +294,7 @@ t.test('a trace context of the wrong form is dropped, and what is no event ends 
   t.ok(ended)
 })
 
-t.test('a chain of calls has as many turns as it may, here and from afar', async t => {
+t.test('the length of a call chain is limited, locally and remotely', async t => {
   const Long = actor('long', {
     calls: { go: (c, turns: number): Promise<number> | number => (turns === 1 ? 1 : c.at(Long, `k${turns}`).call('go', turns - 1)) }
   })
@@ -304,7 +307,7 @@ t.test('a chain of calls has as many turns as it may, here and from afar', async
   }
 })
 
-t.test('a state that cannot be kept is refused to the caller, put back, and harms nobody', async t => {
+t.test('a state that cannot be persisted fails the call and is rolled back without other effects', async t => {
   const meshes = await Meshes.of(t, ['a'])
   const { runtime } = meshes.node('a')
   const Kept = actor('kept', {
@@ -326,7 +329,7 @@ t.test('a state that cannot be kept is refused to the caller, put back, and harm
   t.equal(await runtime.at(Soft, 'k').call('count'), 2, 'the same of one that is not fenced')
 })
 
-t.test('who alone could run an actor dies in its turn: the outcome is unknown, not the actor', async t => {
+t.test('if the only node that can run an actor dies in a turn, the error is an unknown outcome and not an unknown actor', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [begun, gate] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
   const Only = actor('only', {
@@ -349,7 +352,7 @@ t.test('who alone could run an actor dies in its turn: the outcome is unknown, n
   gate.resolve()
 })
 
-t.test('a stream whose method fails is not called again, whatever it throws', async t => {
+t.test('a streaming method that fails is not retried, whatever it throws', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   let called = 0
   const Failing = actor('failing', {

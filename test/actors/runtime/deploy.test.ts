@@ -35,12 +35,12 @@ const verifier = (authority: Authority) => (bytes: Uint8Array, signed: MemberSig
 
 function folder(t: Test): string {
   const path = mkdtempSync(join(tmpdir(), 'gradmesh-code-'))
-  // What others sent may still be under way to the disk.
+  // Data from other nodes may still be being written to disk.
   t.teardown(() => rmSync(path, { recursive: true, force: true, maxRetries: 20 }))
   return path
 }
 
-t.test('a bundle proves itself: what it is, what it needs, and that a member has signed it', async t => {
+t.test("a bundle's contents, requirements and member signature can be verified", async t => {
   const member = newAuthority()
   const verify = verifier(admittedBy(member))
   const sealed = sealManifest(manifest, signer(member))
@@ -71,7 +71,7 @@ t.test('a bundle proves itself: what it is, what it needs, and that a member has
   refused(wrong.envelope, 'MalformedError', /actors/, wrong.version)
 })
 
-/** Nodes that keep bundles, the last of them under an authority of another mesh. */
+/** Creates nodes that store bundles. The last one has the authority of another mesh. */
 async function holders(t: Test, names: string[]) {
   const meshes = await Meshes.of(t, [...names, 'stranger'])
   const member = newAuthority()
@@ -84,7 +84,7 @@ async function holders(t: Test, names: string[]) {
   })
 }
 
-t.test('a bundle is kept by the first members of its rendezvous order and found from any of the others', async t => {
+t.test('a bundle is stored by the first members in its rendezvous order, and any other member can fetch it', async t => {
   const nodes = await holders(t, ['a', 'b', 'c', 'd', 'e'])
   const [first] = nodes
   const sealed = sealManifest(manifest, signer(first!.authority))
@@ -103,9 +103,9 @@ t.test('a bundle is kept by the first members of its rendezvous order and found 
   await t.rejects(first!.delivery.obtain('../etc'), { name: 'MalformedError', message: /invalid bundle version/ })
 })
 
-t.test('code whose signer is no member any more runs again when another member deploys it', async t => {
+t.test('code whose signer has been revoked runs again when another member deploys it', async t => {
   const [a, b] = (await holders(t, ['a', 'b'])) as Awaited<ReturnType<typeof holders>>
-  // As if the node that signed it had been put out of the mesh since.
+  // This simulates revoking the node that signed it.
   const gone = sealManifest(manifest, signer(newAuthority()))
   const { version } = gone
   for (const { store } of [a!, b!]) await store.put(gone, code)
@@ -115,7 +115,7 @@ t.test('code whose signer is no member any more runs again when another member d
   t.same((await b!.delivery.obtain(version)).manifest, manifest)
 })
 
-t.test('who gives up on a bundle leaves it to the others that wait for it', async t => {
+t.test('cancelling one fetch of a bundle does not affect other callers that wait for it', async t => {
   const [a, b] = (await holders(t, ['a', 'b'])) as Awaited<ReturnType<typeof holders>>
   const sealed = sealManifest(manifest, signer(a!.authority))
   const { version } = sealed
@@ -128,7 +128,7 @@ t.test('who gives up on a bundle leaves it to the others that wait for it', asyn
   t.same((await second).manifest, manifest)
 })
 
-t.test('a holder that gives something else is passed over, and a stranger gives and keeps nothing', async t => {
+t.test('a holder that returns the wrong bundle is skipped, and a non-member neither serves nor stores bundles', async t => {
   const [a, b, c, stranger] = (await holders(t, ['a', 'b', 'c'])) as Awaited<ReturnType<typeof holders>>
   const sealed = sealManifest(manifest, signer(a!.authority))
   const { version } = sealed
@@ -146,7 +146,7 @@ t.test('a holder that gives something else is passed over, and a stranger gives 
   await t.rejects(stranger!.delivery.obtain(version), { name: 'AdmissionError' })
 })
 
-/** A clock whose timers a test rings. */
+/** A clock whose timers the test fires. */
 function handClock() {
   const timers = new Set<() => void>()
   const clock: Clock = {
@@ -164,7 +164,7 @@ function handClock() {
   return { clock, ring }
 }
 
-t.test('when keepers are gone others take their place, and a node that leaves hands on what it keeps', async t => {
+t.test('lost bundle replicas are replaced, and a node that leaves hands over its bundles', async t => {
   const names = ['a', 'b', 'c', 'd', 'e']
   const meshes = await Meshes.of(t, names)
   const member = newAuthority()
@@ -199,14 +199,14 @@ t.test('when keepers are gone others take their place, and a node that leaves ha
   t.ok(fifth!.store.has(version), 'as many without the one that leaves')
 })
 
-t.test('who is no member cannot deploy: it is told so, and no name stands for what it brought', async t => {
+t.test("a non-member's deployment is refused and registers no name", async t => {
   const names = ['a', 'b', 'stranger']
   const meshes = await Meshes.of(t, names)
   const member = newAuthority()
   const [a, , stranger] = names.map(name => {
     const mesh = { ...meshes.node(name).mesh, sign: signer(name === 'stranger' ? newAuthority() : member), verify: verifier(member) }
     const deployments = new Deployments({ mesh, clock: handClock().clock, logger: silentLogger, folder: folder(t) })
-    // What the process of the code would say.
+    // This is what the sandbox process would report.
     deployments.sandboxes.describe = async () => [{ defined: 'counter', traits }]
     t.teardown(() => deployments.close())
     return deployments
@@ -216,40 +216,50 @@ t.test('who is no member cannot deploy: it is told so, and no name stands for wh
   t.match(await a!.deploy(code), { names: ['counter'], holders: { length: 3 } })
 })
 
-t.test('one that has a loop goes on by itself when its code is replaced at once, on its node if it is pinned and finds room', async t => {
-  const { mesh } = (await Meshes.of(t, ['a'])).node('a')
-  const signed = { ...mesh, sign: signer(newAuthority()), verify: verifier(newAuthority()) }
-  const deployments = new Deployments({ mesh: signed, clock: handClock().clock, logger: silentLogger, folder: folder(t) })
-  deployments.sandboxes.prepare = async () => ({ entry: '', read: '' })
-  t.teardown(() => deployments.close())
-  const done: string[] = []
-  deployments.attach({
-    registered: [],
-    active: () =>
-      ['loop/x', 'loop/pinned', 'loop/large', 'counter/x'].map(name => {
-        return { name, version: 'bafyversion1', epoch: 1, pinned: !name.endsWith('/x'), busy: false, idle: 0 }
-      }),
-    activate: ({ name }, key) => {
-      if (key === 'large') throw new Error('the new version finds no room')
-      done.push(`${name}/${key} activated`)
-    },
-    deactivate: async ({ name }, key) => void done.push(`${name}/${key} ended`),
-    wake: name => void done.push(`${name} woken`)
-  })
-  for (const name of ['loop', 'counter']) {
-    const version = { version: 'bafyversion2', defined: name, traits: { ...traits, runs: name === 'loop' } }
-    deployments.names.deploy(name, version, false)
-    deployments.names.deploy(name, version, true)
+t.test(
+  'an actor with a loop restarts by itself when its code is replaced immediately, on the same node if it is pinned and fits',
+  async t => {
+    const { mesh } = (await Meshes.of(t, ['a'])).node('a')
+    const signed = { ...mesh, sign: signer(newAuthority()), verify: verifier(newAuthority()) }
+    const deployments = new Deployments({ mesh: signed, clock: handClock().clock, logger: silentLogger, folder: folder(t) })
+    deployments.sandboxes.prepare = async () => ({ entry: '', read: '' })
+    t.teardown(() => deployments.close())
+    const done: string[] = []
+    deployments.attach({
+      registered: [],
+      active: () =>
+        ['loop/x', 'loop/pinned', 'loop/large', 'counter/x'].map(name => {
+          return { name, version: 'bafyversion1', epoch: 1, pinned: !name.endsWith('/x'), busy: false, idle: 0 }
+        }),
+      activate: ({ name }, key) => {
+        if (key === 'large') throw new Error('the new version finds no room')
+        done.push(`${name}/${key} activated`)
+      },
+      deactivate: async ({ name }, key) => void done.push(`${name}/${key} ended`),
+      wake: name => void done.push(`${name} woken`)
+    })
+    for (const name of ['loop', 'counter']) {
+      const version = { version: 'bafyversion2', defined: name, traits: { ...traits, runs: name === 'loop' } }
+      deployments.names.deploy(name, version, false)
+      deployments.names.deploy(name, version, true)
+    }
+    await until('the end of all', () => done.length >= 7)
+    const large = ['loop/large ended', 'loop/large woken']
+    t.same(done.splice(0).sort(), [
+      'counter/x ended',
+      ...large,
+      'loop/pinned activated',
+      'loop/pinned ended',
+      'loop/x ended',
+      'loop/x woken'
+    ])
+    deployments.names.undeploy('loop')
+    await until('the end of the loops', () => done.length >= 4)
+    t.same(done.sort(), ['loop/large ended', 'loop/pinned ended', 'loop/x ended', 'loop/x woken'], 'who finds no code for it gives it up')
   }
-  await until('the end of all', () => done.length >= 7)
-  const large = ['loop/large ended', 'loop/large woken']
-  t.same(done.splice(0).sort(), ['counter/x ended', ...large, 'loop/pinned activated', 'loop/pinned ended', 'loop/x ended', 'loop/x woken'])
-  deployments.names.undeploy('loop')
-  await until('the end of the loops', () => done.length >= 4)
-  t.same(done.sort(), ['loop/large ended', 'loop/pinned ended', 'loop/x ended', 'loop/x woken'], 'who finds no code for it gives it up')
-})
+)
 
-t.test('a name remembers its versions, and goes back and forth between them', async t => {
+t.test('a deployment remembers its versions and can switch between them', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [here, there] = [new Names(meshes.node('a').mesh), new Names(meshes.node('b').mesh)]
   const version = (n: number) => ({ version: `bafyversion${n}`, defined: 'counter', traits })
@@ -280,7 +290,7 @@ t.test('a name remembers its versions, and goes back and forth between them', as
   )
 })
 
-t.test('the policy holds for the mesh, and is checked', async t => {
+t.test('the policy applies to the whole mesh and is validated', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a, b] = [meshes.node('a').mesh.records, meshes.node('b').mesh.records]
   t.same(policyOf(a, ['link']), defaultLimits)
@@ -301,7 +311,7 @@ t.test('the policy holds for the mesh, and is checked', async t => {
   for (const path of ['data', '/data/*', '/da\0ta', '']) t.throws(() => writePolicy(a, { read: [{ name: 'link', path }] }))
 })
 
-t.test('a module is bundled with what it imports, but for this package', async t => {
+t.test('a module is bundled with its imports, except for this package', async t => {
   const path = folder(t)
   const write = (name: string, text: string) => {
     writeFileSync(join(path, name), text)
@@ -328,7 +338,7 @@ t.test('a module is bundled with what it imports, but for this package', async t
   })
 })
 
-t.test('what a bundle imports of this package is there, by every name', async t => {
+t.test('every name that a bundle can import from this package is available', async t => {
   t.same(
     Object.keys(gradmesh).filter(name => !(name in face)),
     []
@@ -337,7 +347,7 @@ t.test('what a bundle imports of this package is there, by every name', async t 
   t.equal(face.NotFoundError, gradmesh.NotFoundError)
 })
 
-t.test('a process is killed for what it uses, and only for that', async t => {
+t.test('a process is killed only for exceeding its resource limits', async t => {
   const limits = { ...defaultLimits, memory: 100, stall: 1000 }
   const idle = new Watchdog(limits)
   t.equal(idle.shouldPing({ rss: 1, cpu: 10 }, 100), true, 'the first sign of life is asked for: it has loaded its code then')
@@ -365,7 +375,7 @@ t.test('a process is killed for what it uses, and only for that', async t => {
   }
 })
 
-t.test('what comes over the pipe is read in whatever pieces, and is no message when it is none', async t => {
+t.test('messages on the pipe are reassembled from any chunks, and invalid ones are rejected', async t => {
   const frame = (bytes: Uint8Array) => {
     const header = Buffer.alloc(4)
     header.writeUInt32BE(bytes.byteLength)
@@ -395,7 +405,7 @@ t.test('what comes over the pipe is read in whatever pieces, and is no message w
   t.match(await hear([frame(new Uint8Array([0xff])), all]), { heard: [], broken: [/CBOR/] }, 'and nothing more is read')
 })
 
-t.test('the package pins the bundler: what it makes is what bundles are named by', async t => {
+t.test("the package pins the bundler's version, because bundles are named by its output", async t => {
   const { dependencies } = JSON.parse(readFileSync(new URL('../../../package.json', import.meta.url), 'utf8'))
   t.match(dependencies.esbuild, /^\d/)
 })

@@ -12,7 +12,7 @@ export type EchoCalls = {
   loop(argument: null): string
 }
 
-/** What a turn knows of where its call came from. */
+/** The information that a turn has about the origin of its call. */
 interface Origin {
   caller: string | undefined
   traceparent: string | undefined

@@ -12,10 +12,10 @@ import { Meshes } from './meshes.ts'
 const KIND = 'actor-epoch'
 const DAY = 86_400_000
 const recordOf = (voters: string[]) => encodeValue({ epoch: 1, owner: 'a', life: 'x', voters, sources: [], runs: false }, 'record')
-/** What a second one on the same node must not do to its agreement. */
+/** A second instance on the same node must not do these things to the node's consensus service. */
 const silent = { registerReporter: () => () => {}, onDecided: () => () => {} }
 
-t.test('records of fenced actors are written anew before they run out, by the first living voter', async t => {
+t.test('the first live voter renews the records of fenced actors before they expire', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const { mesh } = meshes.node('a')
   const records = [
@@ -39,7 +39,7 @@ t.test('records of fenced actors are written anew before they run out, by the fi
       records: {
         ...mesh.records,
         list: () => records,
-        // The author of this one is no member any more: what it wrote is gone.
+        // This record's author is no longer a member, so its writes are gone.
         get: (_, key) => (key === 'counter/orphan' ? undefined : records.find(r => r.key === key)),
         put: (_, key) => {
           written.push(key)
@@ -58,7 +58,7 @@ t.test('records of fenced actors are written anew before they run out, by the fi
   epochs.close()
 })
 
-t.test('a mesh with as many fenced actors as it may have refuses another, and keeps those it has', async t => {
+t.test('a mesh at its limit of fenced actors refuses another and keeps the existing ones', async t => {
   const Counter = actor('counter', { state: z.object({ n: z.number().default(0) }), calls: { add: ({ state }) => ++state.n } })
   const meshes = await Meshes.of(t, ['a'])
   const { runtime, mesh } = meshes.node('a')
@@ -110,7 +110,7 @@ t.test('a loop whose code is gone has no owner, and is woken as soon as a node h
   t.same(woken, ['loop/x'])
 })
 
-t.test('a voter promises no epoch that is far ahead of what it knows', async t => {
+t.test('a voter does not promise an epoch that is far ahead of those it knows', async t => {
   const { mesh } = (await Meshes.of(t, ['a'])).node('a')
   let report = (_key: string): Promise<unknown> => Promise.reject(new Error('there is no reporter'))
   const registerReporter = (_: string, reporter: typeof report) => {
@@ -135,7 +135,7 @@ t.test('a voter promises no epoch that is far ahead of what it knows', async t =
   epochs.close()
 })
 
-t.test('no epoch is begun while there is no room to say whose the last one is', async t => {
+t.test('no epoch starts while there is no room to record the owner of the previous one', async t => {
   const { mesh } = (await Meshes.of(t, ['a', 'b'])).node('a')
   const proposed: [string, string[] | undefined][] = []
   let full = true

@@ -15,7 +15,7 @@ import {
 import { Counter, looping, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
-t.test('the state of a fenced actor survives the death of its node, and of the next', async t => {
+t.test('the state of a fenced actor survives the failure of its node and of the next one', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd', 'e')
   const [a] = meshes.runtimes
   const key = keyOn(a!, 'counter', 'b')
@@ -34,7 +34,7 @@ t.test('the state of a fenced actor survives the death of its node, and of the n
   }
 })
 
-t.test('a whole mesh that stops finds its actors again', async t => {
+t.test('actors are recovered after the whole mesh restarts', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const counter = () => meshes.node('a').runtime.at(Counter, 'x')
   t.equal(await counter().call('add', 5), 5)
@@ -44,7 +44,7 @@ t.test('a whole mesh that stops finds its actors again', async t => {
   t.equal(await counter().call('add', 1), 6)
 })
 
-t.test('a minority stops its fenced actors, the majority goes on, and nothing acknowledged is lost', async t => {
+t.test('a minority stops its fenced actors, the majority continues, and no acknowledged write is lost', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const [a, b] = meshes.runtimes
   const key = keyOn(a!, 'counter', 'a')
@@ -62,7 +62,7 @@ t.test('a minority stops its fenced actors, the majority goes on, and nothing ac
   t.equal(await a!.at(Counter, key).call('get'), 101, 'the change without a majority is gone')
 })
 
-t.test('a loop goes on when its node is started again, and when its voters are reached again', async t => {
+t.test('a loop resumes when its node restarts, and when its voters are reachable again', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   let begun = 0
   const Looping = looping(() => begun++)
@@ -80,7 +80,7 @@ t.test('a loop goes on when its node is started again, and when its voters are r
   await until('the loop to go on once more', () => begun === 3)
 })
 
-t.test('a loop that failed too often has another chance, though nobody calls', async t => {
+t.test('a loop that failed too often is retried later, even without calls', async t => {
   for (const identity of ['fenced', 'soft'] as const) {
     const meshes = await Meshes.of(t, ['a'])
     const { runtime } = meshes.node('a')
@@ -126,7 +126,7 @@ t.test('a node that comes back wakes actors whose timers were due meanwhile', as
   t.same(warnings, [])
 })
 
-t.test('state of an older version is migrated, of a newer one refused', async t => {
+t.test('an older state version is migrated, and a newer one is refused', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const define = (version: number, migrate = true) =>
     actor('doc', {
@@ -161,7 +161,7 @@ t.test('state of an older version is migrated, of a newer one refused', async t 
   await t.rejects((await upgrade(define(1))).call('words'), VersionError, 'what is newer is not read')
 })
 
-t.test('the first state is kept, and a migrated one, though no turn changes it', async t => {
+t.test('initial and migrated states are persisted even if no turn changes them', async t => {
   const meshes = await Meshes.of(t, ['a'])
   const { runtime } = meshes.node('a')
   const id = z.object({ id: z.string().default(() => randomUUID()) })
@@ -182,7 +182,7 @@ t.test('the first state is kept, and a migrated one, though no turn changes it',
   t.equal(await again.at(Renamed, 'x').call('get'), second)
 })
 
-t.test('without a majority of its voters an actor is recovered only by force, which says what it found', async t => {
+t.test('without a majority of its voters, an actor can only be recovered by force, which reports what it found', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd', 'e')
   const [a] = meshes.runtimes
   const counter = a!.at(Counter, keyOn(a!, 'counter', 'a'))
@@ -209,7 +209,7 @@ t.test('without a majority of its voters an actor is recovered only by force, wh
   t.equal(await counter.call('get'), 7)
 })
 
-t.test('an erased actor begins anew, and leaves its place among the fenced actors of the mesh', async t => {
+t.test("an erased actor starts over, and no longer counts towards the mesh's fenced actors", async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const { runtime } = meshes.node('a')
   const counter = runtime.at(Counter, 'x')
@@ -233,7 +233,7 @@ t.test('an erased actor begins anew, and leaves its place among the fenced actor
   t.equal(await counter.call('epoch'), 1)
 })
 
-t.test('streams of an erased actor come to their end, and a loop can erase it, too', async t => {
+t.test('erasing an actor ends its streams, and a loop can erase its own actor', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const { runtime } = meshes.node('a')
   const Ending = actor('ending', {
@@ -269,7 +269,7 @@ t.test('streams of an erased actor come to their end, and a loop can erase it, t
   for (const actor of ['ending', 'looping']) await until(`the end of ${actor}`, () => runtime.voters({ actor, key: 'x' }).length === 0)
 })
 
-t.test('messages that lack a part of a copy end no node', async t => {
+t.test('messages with an incomplete replica do not crash a node', async t => {
   const meshes = await mesh(t, 'a', 'b')
   const held = { epoch: 1, seq: 0 }
   const requests: Record<string, unknown>[] = [

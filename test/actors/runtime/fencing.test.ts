@@ -1,4 +1,4 @@
-// What becomes of turns whose actor lives elsewhere by now, or has lost the majority of its voters.
+// Tests the turns of an actor that has moved to another node or lost the majority of its voters.
 import t from 'tap'
 import { z } from 'zod'
 import { EarlyMessages } from '../../../actors/runtime/fenced/early-messages.ts'
@@ -9,7 +9,7 @@ import { FencedError, OutcomeUnknownError } from '../../../common/index.ts'
 import { Counter, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
-t.test('a call made in the name of an older epoch is refused', async t => {
+t.test('a call from an older epoch is refused', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const [a, b] = meshes.runtimes
   const Caller = actor('caller', {
@@ -42,7 +42,7 @@ t.test('a call made in the name of an older epoch is refused', async t => {
   t.equal(await b!.at(Counter, target).call('get'), 1)
 })
 
-t.test('an actor of an older epoch reaches nobody on its own node, either', async t => {
+t.test('an actor of an older epoch cannot call actors on its own node either', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const [a, b] = meshes.runtimes
   const told: string[] = []
@@ -95,7 +95,7 @@ t.test('an actor of an older epoch reaches nobody on its own node, either', asyn
   t.same(told, ['first'])
 })
 
-t.test('who called a turn that changed nothing is not told, without a majority, that it was not executed', async t => {
+t.test('without a majority, a read-only turn is not reported as unexecuted', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a] = meshes.runtimes
   const [started, released] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
@@ -120,7 +120,7 @@ t.test('who called a turn that changed nothing is not told, without a majority, 
   t.same(mails, ['x'])
 })
 
-t.test('a turn that changed nothing is not executed again when its node was fenced meanwhile, unless that does no harm', async t => {
+t.test('a read-only turn whose node was fenced meanwhile is retried only if that is harmless', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a, b] = meshes.runtimes
   let executed = 0
@@ -157,7 +157,7 @@ t.test('a turn that changed nothing is not executed again when its node was fenc
   t.equal(again.times(), 2)
 })
 
-t.test('who does not own an actor cannot write its state by naming another epoch', async t => {
+t.test('a node that does not own an actor cannot write its state by naming another epoch', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd')
   const [a] = meshes.runtimes
   const key = keyOn(a!, 'counter', 'a')
@@ -178,7 +178,7 @@ t.test('who does not own an actor cannot write its state by naming another epoch
   t.equal(await a!.at(Counter, key).call('epoch'), 1)
 })
 
-t.test('a node whose records the others refuse, its clock being wrong, owns actors all the same', async t => {
+t.test('a node can own actors even if the others refuse its records because its clock is wrong', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')
   const [a] = meshes.runtimes
   const { records } = meshes.node('a').mesh
@@ -186,7 +186,7 @@ t.test('a node whose records the others refuse, its clock being wrong, owns acto
   t.equal(await a!.at(Counter, keyOn(a!, 'counter', 'a')).call('add', 5, { deadline: 10_000 }), 5)
 })
 
-t.test('what comes before the record of its epoch is heard when that is there', async t => {
+t.test('a message that arrives before the record of its epoch is handled once the record is there', async t => {
   const { promise, resolve } = Promise.withResolvers<void>()
   const heard: string[] = []
   const asked: string[] = []

@@ -1,4 +1,4 @@
-// The code of deployed actors and its node, joined without a process between them.
+// Connects the code of deployed actors directly to its node, without a sandbox process.
 import t, { type Test } from 'tap'
 import { z } from 'zod'
 import { Activation } from '../../../actors/runtime/activation/activation.ts'
@@ -14,7 +14,7 @@ import { decodeValue } from '../../../actors/runtime/values.ts'
 import { NotFoundError, silentLogger, TooLargeError } from '../../../common/index.ts'
 import { until } from './meshes.ts'
 
-/** One end of a pipe: what was sent in one go arrives in one go. */
+/** One end of a pipe. Data that is sent together arrives together. */
 function pipeTo(hear: (message: IpcMessage) => void): IpcPort {
   const sent: IpcMessage[] = []
   const arrive = () => {
@@ -23,7 +23,7 @@ function pipeTo(hear: (message: IpcMessage) => void): IpcPort {
   return { connected: true, send: message => void (sent.push(message) === 1 && setImmediate(arrive)), listen: () => {} }
 }
 
-/** An activation of a deployed actor. @param kept - fields of its state, as they are made safe */
+/** Creates an activation of a deployed actor. @param kept - the fields of its state, as they are committed */
 function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map<string, unknown>() } = {}) {
   const offers = new Offers()
   let guest: Guest
@@ -41,7 +41,7 @@ function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map
   )
   const outer = new IpcPeer(
     pipeTo(message => inner.receive(message)),
-    // Streams of others, which end at once.
+    // Streams from other actors end immediately.
     async ({ method, argument }) => (method === 'stream' ? 1 : method === 'next' && argument !== 1 ? offers.next(argument) : undefined)
   )
   const code = new Hosted({ type }, inner, 'a')
@@ -92,7 +92,7 @@ function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map
 
 const state = z.object({ n: z.number().default(0) })
 
-t.test('what a loop changes after a turn is kept in the place of what that turn had changed', async t => {
+t.test("a loop's change after a turn replaces that turn's change in the persistent state", async t => {
   const Looping = actor('looping', {
     state,
     events: { grown: event<number>() },
@@ -112,7 +112,7 @@ t.test('what a loop changes after a turn is kept in the place of what that turn 
   t.equal(kept.get('sn'), 33)
 })
 
-t.test('who asks for more timers than may be is told that they are not set', async t => {
+t.test('setting more timers than the limit is reported as an error', async t => {
   const Clock = actor('clock', {
     state,
     calls: {
@@ -134,7 +134,7 @@ t.test('who asks for more timers than may be is told that they are not set', asy
   }
 })
 
-t.test('a fenced actor whose change is refused ends: it begins anew with what is kept', async t => {
+t.test('a fenced actor whose change is refused stops, and restarts from its persistent state', async t => {
   for (const fenced of [true, false]) {
     const { activation, call, refuse } = deployed(t, actor('counter', { state, calls: { add: context => ++context.state.n } }), { fenced })
     t.equal(await call('add'), 1)
@@ -143,7 +143,7 @@ t.test('a fenced actor whose change is refused ends: it begins anew with what is
   }
 })
 
-t.test('streams that nobody has read to their end are over with the call that they came with', async t => {
+t.test('unfinished streams end with the call that they belong to', async t => {
   async function* numbers() {
     yield 1
   }
@@ -162,7 +162,7 @@ t.test('streams that nobody has read to their end are over with the call that th
   t.pass()
 })
 
-t.test('a call that is given up when it arrives takes no turn: its handler would never be told', async t => {
+t.test('a call that is already cancelled on arrival gets no turn, because its handler would miss the cancellation', async t => {
   const Counting = actor('counting', { state, calls: { add: context => ++context.state.n } })
   const { activation, call } = deployed(t, Counting)
   t.equal(await call('add'), 1)
@@ -172,7 +172,7 @@ t.test('a call that is given up when it arrives takes no turn: its handler would
   t.equal(await call('add'), 2)
 })
 
-t.test('an actor that is given up while it is made gives back what it took', async t => {
+t.test('an actor that is cancelled during creation releases its resources', async t => {
   const asked = Promise.withResolvers<void>()
   const done: string[] = []
   const Slow = actor('slow', {

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { actor } from '../../../actors/runtime/index.ts'
 import { Meshes } from './meshes.ts'
 
-/** A fenced actor that does all that the tests of kept state need. */
+/** A fenced actor with everything that the tests of persistent state need. */
 export const Counter = actor('counter', {
   state: z.object({ n: z.number().default(0), log: z.array(z.string()).default([]) }),
   calls: {
@@ -36,7 +36,7 @@ export const Counter = actor('counter', {
   }
 })
 
-/** A fenced actor with a loop. @param onBegin - called when it begins */
+/** A fenced actor with a loop. @param onBegin - called when the loop starts */
 export function looping(onBegin: () => void) {
   return actor('looping', {
     state: z.object({ n: z.number().default(0) }),
@@ -48,7 +48,7 @@ export function looping(onBegin: () => void) {
   })
 }
 
-/** Nodes that know it. */
+/** Creates nodes that have registered the counter. */
 export async function mesh(t: Test, ...peers: string[]) {
   const meshes = await Meshes.of(t, peers)
   for (const r of meshes.runtimes) r.register(Counter)

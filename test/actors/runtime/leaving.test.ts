@@ -5,7 +5,7 @@ import { actor } from '../../../actors/runtime/index.ts'
 import { Counter, looping, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
-t.test('a node that leaves gives its actors away first', async t => {
+t.test('a node hands over its actors before it leaves', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd')
   const [a, b] = meshes.runtimes
   const Soft = actor('soft', { identity: 'soft', state: z.object({ n: z.number().default(0) }), calls: { add: ({ state }) => ++state.n } })
@@ -20,7 +20,7 @@ t.test('a node that leaves gives its actors away first', async t => {
   })
   let [added, softly] = [3, 1]
   while (!left) {
-    // Whoever calls meanwhile does not notice it.
+    // Concurrent callers do not notice the handover.
     t.equal(await fenced.call('add', 1), ++added)
     t.equal(await soft.call('add'), ++softly)
   }
@@ -34,7 +34,7 @@ t.test('a node that leaves gives its actors away first', async t => {
   t.notOk(a!.voters(fenced).includes('b'), 'its copy is kept elsewhere')
 })
 
-t.test('a node that leaves a mesh of two hands its votes to the other, whoever owns the actor', async t => {
+t.test('a node that leaves a mesh of two hands its votes to the other, whichever of them owns the actor', async t => {
   const meshes = await mesh(t, 'a', 'b')
   const [a, b] = meshes.runtimes
   const keys = [keyOn(a!, 'counter', 'a'), keyOn(a!, 'counter', 'b')]
@@ -45,7 +45,7 @@ t.test('a node that leaves a mesh of two hands its votes to the other, whoever o
   for (const key of keys) t.equal(await b!.at(Counter, key).call('add', 1), 3)
 })
 
-t.test('who keeps the state in the place of a node that left has it when that node goes, though nobody has called the actor', async t => {
+t.test("a leaving voter's replacement has the state before that voter is gone, even if the actor is never called", async t => {
   const two = await mesh(t, 'a', 'b')
   const [a, b] = two.runtimes
   const key = keyOn(a!, 'counter', 'b')
@@ -59,7 +59,7 @@ t.test('who keeps the state in the place of a node that left has it when that no
   t.equal(await runtime.at(Counter, key).call('get'), 2)
 })
 
-t.test('voters may leave one after the other: the copies move on before they go', async t => {
+t.test('voters can leave one after another, because each hands over its replica first', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd', 'e')
   const { runtime } = meshes.node('a')
   const counter = runtime.at(Counter, keyOn(runtime, 'counter', 'a'))
@@ -72,7 +72,7 @@ t.test('voters may leave one after the other: the copies move on before they go'
   t.equal(await counter.call('get'), 7)
 })
 
-t.test('the state of an actor whose code no node runs moves on, too', async t => {
+t.test("an actor's state is handed over even if no node runs its code", async t => {
   const names = ['a', 'b', 'c', 'd', 'e']
   const meshes = await mesh(t, ...names)
   const { runtime } = meshes.node('a')
@@ -90,7 +90,7 @@ t.test('the state of an actor whose code no node runs moves on, too', async t =>
   t.equal(await left[0]!.at(Counter, counter.key).call('get'), 7)
 })
 
-t.test('a loop whose code no node runs while its voters change begins again once one does', async t => {
+t.test('a loop whose code is unavailable while its voters change restarts once a node has the code', async t => {
   const names = ['a', 'b', 'c', 'd']
   const meshes = await Meshes.of(t, names)
   let begun = 0

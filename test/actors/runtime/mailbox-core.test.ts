@@ -8,7 +8,7 @@ import {
   mailboxStep
 } from '../../../actors/runtime/activation/mailbox-core.ts'
 
-t.test('whatever arrives, finishes and is cancelled: turns are in order of arrival and never more at once than allowed', async t => {
+t.test('for any sequence of arrivals, completions and cancellations, turns run in order and within the concurrency limit', async t => {
   const event = fc.oneof(
     { weight: 5, arbitrary: fc.constant('arrived' as const) },
     { weight: 4, arbitrary: fc.constant('finished' as const) },
@@ -44,7 +44,7 @@ t.test('whatever arrives, finishes and is cancelled: turns are in order of arriv
   t.pass()
 })
 
-t.test('a closed mailbox refuses what waits and what comes', async t => {
+t.test('a closed mailbox refuses both queued and new calls', async t => {
   const s = createMailbox('x', 4)
   mailboxStep(s, { type: 'arrived', id: 1 })
   mailboxStep(s, { type: 'arrived', id: 2 })
@@ -53,7 +53,7 @@ t.test('a closed mailbox refuses what waits and what comes', async t => {
   t.same(mailboxStep(s, { type: 'finished', id: 1 }), [])
 })
 
-t.test('what a caller in the same process has been answered is not kept, and its calls stay in order', async t => {
+t.test('replies to a caller in the same process are not retained, and its calls stay in order', async t => {
   const s = createMailbox('x', 4)
   const arrived = (id: number, sequence: number) =>
     mailboxStep(s, { type: 'arrived', id, numbered: { caller: 'a', sequence, request: undefined, again: false, activation: '' } })
@@ -63,7 +63,7 @@ t.test('what a caller in the same process has been answered is not kept, and its
   t.same(arrived(2, 1), [{ type: 'refuse', id: 2, reason: 'overtaken' }])
 })
 
-t.test('a loop gets as many messages as it asks for, finished or not; what comes aside does not wait for it', async t => {
+t.test('a loop gets as many messages as it asks for, finished or not, and out-of-band calls do not wait for it', async t => {
   const s = createMailbox('x', 4, 3, 0)
   t.same(mailboxStep(s, { type: 'arrived', id: 1 }), [])
   t.same(mailboxStep(s, { type: 'arrived', id: 2 }), [])
@@ -78,7 +78,7 @@ t.test('a loop gets as many messages as it asks for, finished or not; what comes
   t.same(mailboxStep(s, { type: 'finished', id: 2 }), [{ type: 'turn', id: 5 }])
 })
 
-t.test('a request that comes twice has one turn; its reply is kept until there is no room', async t => {
+t.test('a duplicated request gets one turn, and its reply is retained until the cache is full', async t => {
   const s = createMailbox('x', 4)
   const numbered = (sequence: number, again = false) => ({ caller: 'c', sequence, request: `c#${sequence}`, again, activation: 'x' })
   t.same(mailboxStep(s, { type: 'arrived', id: 1, numbered: numbered(1) }), [{ type: 'turn', id: 1 }])
@@ -101,7 +101,7 @@ t.test('a request that comes twice has one turn; its reply is kept until there i
   )
 })
 
-t.test('a request whose first copy may have reached another activation is not executed, whatever its caller sent since', async t => {
+t.test('a request that may have reached another activation is not executed, whatever its caller has sent since', async t => {
   const s = createMailbox('new', 4)
   const numbered = (sequence: number, again: boolean) => ({ caller: 'c', sequence, request: `c#${sequence}`, again, activation: 'old' })
   t.same(mailboxStep(s, { type: 'arrived', id: 1, numbered: numbered(4, false) }), [{ type: 'turn', id: 1 }])
@@ -109,7 +109,7 @@ t.test('a request whose first copy may have reached another activation is not ex
   t.same(mailboxStep(s, { type: 'arrived', id: 3, numbered: numbered(4, true) }), [{ type: 'same', id: 3, first: 1 }])
 })
 
-t.test('replies are forgotten for their size, too', async t => {
+t.test('replies are also evicted by size', async t => {
   const s = createMailbox('x', 4)
   const forgotten: number[] = []
   for (let id = 1; id <= 3; id++) {

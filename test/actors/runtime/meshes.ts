@@ -17,7 +17,7 @@ type StreamHandler = Parameters<RuntimeMesh['handleStream']>[1]
 type NotifyHandler = Parameters<RuntimeMesh['onNotify']>[1]
 type OnMembers = Parameters<RuntimeMesh['onMembers']>[0]
 
-/** A map in memory that a test may hand from one life of a node to the next. */
+/** An in-memory map that a test can preserve across a node's restart. */
 export function memoryStore(): KeyValue {
   const map = new Map<string, Uint8Array>()
   return {
@@ -60,15 +60,15 @@ interface Inner {
   registers: Map<string, Uint8Array>
 }
 
-/** Runtimes joined without a network: what crosses does so as bytes, errors as they would on the wire. */
+/** Connects runtimes without a network. Messages are serialized to bytes, and errors are converted as on the wire. */
 export class Meshes {
   readonly #nodes = new Map<string, Inner>()
   readonly #cut = new Set<string>()
-  /** Cuts that nobody has noticed: the other side is thought to live. */
+  /** Undetected partitions, across which nodes still consider each other alive. */
   readonly #unnoticed = new Set<string>()
-  /** Requests and streams under way, which are told when their two ends are parted. */
+  /** The requests and streams in progress, which are notified when their two ends are disconnected. */
   readonly #open = new Set<() => void>()
-  /** Later versions have higher numbers; they begin with the time, as those of real records. */
+  /** Later versions have higher numbers. They start from the current time, as those of real records do. */
   #sequence = Date.now()
 
   static async of(
@@ -77,7 +77,7 @@ export class Meshes {
     init: (peer: string) => Partial<RuntimeInit & Pick<Capabilities, 'devices' | 'labels'>> = () => ({})
   ) {
     const meshes = new Meshes()
-    // The runtime's own timers do not keep a process alive; a node's sockets do.
+    // The runtime's timers do not keep the process alive. In a real node, its sockets do.
     const alive = setInterval(() => {}, 1000)
     t.teardown(() => clearInterval(alive))
     for (const peer of peers) meshes.#declare(peer, init(peer))
@@ -94,7 +94,7 @@ export class Meshes {
     return [...this.#nodes.values()].map(n => n.runtime)
   }
 
-  /** Ends the node at once; the others learn it as membership would tell them. */
+  /** Kills the node. The others are notified as they would be by the membership protocol. */
   kill(peer: string): void {
     const node = this.#nodes.get(peer)!
     node.up = false
@@ -102,7 +102,7 @@ export class Meshes {
     for (const other of this.#nodes.values()) if (other.up) this.#tell(other, peer, 'dead')
   }
 
-  /** The node in a new process, on what it had on disk. */
+  /** Restarts the node with the state that it had on disk. */
   async restart(peer: string, init: Partial<RuntimeInit> = {}): Promise<TestNode> {
     const node = this.#nodes.get(peer)!
     await node.runtime.close()
@@ -113,7 +113,7 @@ export class Meshes {
     return node
   }
 
-  /** Cuts all between the two sides, unnoticed until `notice` says so to their members. */
+  /** Partitions the two sides. Their members do not detect it until `notice` is called. */
   cut(left: string[], right: string[], notice = true): void {
     for (const a of left) for (const b of right) this.#cut.add(`${a}>${b}`).add(`${b}>${a}`)
     for (const look of [...this.#open]) look()
@@ -135,7 +135,7 @@ export class Meshes {
     }
   }
 
-  /** The time of a record is over. @returns it */
+  /** Expires a record and returns it. */
   expire(kind: string, key: string): MeshRecord | undefined {
     let record: MeshRecord | undefined
     for (const node of this.#nodes.values()) {
@@ -205,7 +205,7 @@ export class Meshes {
     node.notices.set(AGREEMENT_PROTOCOL, (from, bytes) => agreement.receive(from, bytes))
     const deliver = async <T>(to: string, run: (other: Inner) => Promise<T>): Promise<T> => {
       if (!this.#reaches(peer, to)) throw new UnreachableError(`${to} is not reached from ${peer}`)
-      // Later than what was sent before, as on a wire.
+      // This arrives after earlier messages, as it would on a real connection.
       await new Promise(resolve => setImmediate(resolve))
       if (!this.#reaches(peer, to)) throw new OutcomeUnknownError(`${to} went away`)
       const other = this.#nodes.get(to)!
@@ -352,7 +352,7 @@ export class Meshes {
   }
 }
 
-/** Waits for a condition, with a bound that only a hang reaches. */
+/** Waits for a condition, with a timeout that only a hang reaches. */
 export async function until(what: string, condition: () => boolean | Promise<boolean>): Promise<void> {
   const end = performance.now() + 30_000
   while (!(await condition())) {
@@ -361,7 +361,7 @@ export async function until(what: string, condition: () => boolean | Promise<boo
   }
 }
 
-/** A key whose first owner is `node`. */
+/** Returns a key whose first owner is `node`. */
 export function keyOn(runtime: Runtime, actor: string, node: string): string {
   for (let i = 0; ; i++) if (runtime.owner(actor, `k${i}`) === node) return `k${i}`
 }

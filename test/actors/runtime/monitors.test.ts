@@ -4,7 +4,7 @@ import { actor, address } from '../../../actors/runtime/index.ts'
 import { AdmissionError } from '../../../common/index.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
-/** Actors that can crash, others that monitor them, and what those were told. */
+/** Sets up actors that can crash and actors that monitor them, and records the notifications. */
 async function company(t: Parameters<typeof Meshes.of>[0]) {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const downs: string[] = []
@@ -30,14 +30,14 @@ async function company(t: Parameters<typeof Meshes.of>[0]) {
   for (const r of meshes.runtimes) for (const type of [Worker, Boss]) r.register(type)
   const crash = async (key: string) => {
     const worker = meshes.node('a').runtime.at(Worker, key)
-    // In its loop, after which the monitor is known to its node.
+    // This runs in its loop, after which its node knows about the monitor.
     await worker.call('ping')
     await worker.call('crash').catch(() => {})
   }
   return { meshes, downs, Worker, Boss, crash }
 }
 
-t.test('a monitor follows an actor that moves: the node it left may go, and its crash is told', async t => {
+t.test('a monitor follows an actor that moves: the loss of its old node is ignored, and its crash is reported', async t => {
   const { meshes, downs, Worker, Boss, crash } = await company(t)
   const { runtime } = meshes.node('a')
   const [watched, tied] = Array.from({ length: 200 }, (_, i) => `w${i}`).filter(key => runtime.owner('worker', key) === 'b')
@@ -53,7 +53,7 @@ t.test('a monitor follows an actor that moves: the node it left may go, and its 
   t.ok(runtime.isActive(Boss, boss.key), 'what it is linked to lives')
 })
 
-t.test('an actor that moves goes on monitoring', async t => {
+t.test('an actor keeps its monitors when it moves', async t => {
   const { meshes, downs, Worker, Boss, crash } = await company(t)
   const { runtime } = meshes.node('a')
   const key = keyOn(runtime, 'worker', 'a')
@@ -66,7 +66,7 @@ t.test('an actor that moves goes on monitoring', async t => {
   t.same(downs, [`${key}: worker/${key}: out of order`])
 })
 
-t.test("a deployed actor that is linked to one of the nodes' own is told that it may not, and neither wakes nor ends it", async t => {
+t.test('a deployed actor cannot link to a built-in actor, and the attempt neither wakes nor stops that actor', async t => {
   const downs: string[] = []
   const Own = actor('own', { calls: {} })
   const Guest = actor('guest', {

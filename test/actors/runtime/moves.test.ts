@@ -11,7 +11,7 @@ const Counter = actor('counter', {
   calls: { add: ({ state }) => ++state.n }
 })
 
-/** Nodes that know the counter, and what they warn of. */
+/** Creates nodes that have registered the counter, and collects their warnings. */
 async function mesh(t: Test, ...peers: string[]) {
   const warnings: string[] = []
   const logger = { ...silentLogger, warn: (text: string) => warnings.push(text) }
@@ -20,7 +20,7 @@ async function mesh(t: Test, ...peers: string[]) {
   return { meshes, warnings }
 }
 
-t.test('actors follow their placement when other members are alive, and the node does other work meanwhile', async t => {
+t.test('actors move when the membership changes, and the node stays responsive meanwhile', async t => {
   let members = (_: unknown) => {}
   let alive = ['a', 'b']
   let settle: (() => void) | undefined
@@ -79,7 +79,7 @@ t.test('actors follow their placement when other members are alive, and the node
   t.equal(looks, actors.length)
 })
 
-t.test('a soft actor keeps its state when the node that it should move to dies as it comes', async t => {
+t.test('a soft actor keeps its state if its destination node dies during the move', async t => {
   const { meshes, warnings } = await mesh(t, 'a', 'b')
   const a = meshes.node('a').runtime
   const [awake, asleep] = Array.from({ length: 100 }, (_, i) => `k${i}`).filter(key => a.owner('counter', key) === 'b')
@@ -95,7 +95,7 @@ t.test('a soft actor keeps its state when the node that it should move to dies a
   for (const key of [awake!, asleep!]) t.equal(await a.at(Counter, key).call('add'), 2)
 })
 
-t.test('a node that leaves gives a soft actor to the next one when the first does not answer', async t => {
+t.test('a leaving node hands a soft actor to the next node if the first does not answer', async t => {
   const { meshes } = await mesh(t, 'a', 'b', 'c')
   const [owner, next, last] = rendezvousOrder('counter/x', ['a', 'b', 'c']) as [string, string, string]
   t.equal(await meshes.node(owner).runtime.at(Counter, 'x').call('add'), 1)
@@ -107,7 +107,7 @@ t.test('a node that leaves gives a soft actor to the next one when the first doe
   t.equal(await meshes.node(last).runtime.at(Counter, 'x').call('add'), 2)
 })
 
-t.test('a soft actor that is called on its new node before the old one has handed it over goes on with its state', async t => {
+t.test('a soft actor keeps its state if it is called on its new node before the handover', async t => {
   const { meshes } = await mesh(t, 'a', 'b', 'c')
   const a = meshes.node('a').runtime
   const keys = Array.from({ length: 60 }, (_, i) => `k${i}`).filter(key => a.owner('counter', key) === 'b')
@@ -117,7 +117,7 @@ t.test('a soft actor that is called on its new node before the old one has hande
   await meshes.restart('b')
   const b = meshes.node('b').runtime
   b.register(Counter)
-  // Nobody has handed anything over within this turn of the event loop.
+  // No handover has happened yet in this turn of the event loop.
   t.same(await Promise.all(keys.map(key => b.at(Counter, key).call('add'))), Array(keys.length).fill(2), 'when a node comes')
   const left = b.drain()
   t.same(await Promise.all(keys.map(key => a.at(Counter, key).call('add'))), Array(keys.length).fill(3), 'when it leaves')
@@ -125,7 +125,7 @@ t.test('a soft actor that is called on its new node before the old one has hande
   t.same(await Promise.all(keys.map(key => meshes.node('c').runtime.at(Counter, key).call('add'))), Array(keys.length).fill(4))
 })
 
-t.test('a soft actor that cannot be opened begins with its state once it can', async t => {
+t.test('a soft actor that fails to open keeps its state until it can be opened', async t => {
   const meshes = await Meshes.of(t, ['a'])
   const a = meshes.node('a').runtime
   let check = async () => true
@@ -157,7 +157,7 @@ t.test('a soft actor that cannot be opened begins with its state once it can', a
   t.equal(await picky.call('add'), 2)
 })
 
-t.test('the state of a soft actor that sleeps on a node without room for it goes on where there is some', async t => {
+t.test('a passivated soft actor on a full node resumes with its state on a node that has capacity', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'], () => ({ active: 1 }))
   for (const r of meshes.runtimes) r.register(Counter)
   const [a, b] = meshes.runtimes

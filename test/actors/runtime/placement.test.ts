@@ -12,7 +12,7 @@ function member(peer: string, gpus = 0, labels: Record<string, string> = {}): Ca
   return { peer, capabilities: { peer, devices: Array.from({ length: gpus }, (_, i) => gpu(i)), fabrics: [], labels, free: [] } }
 }
 
-t.test('equal views give equal owners, in whatever order they are told, and a death moves only what it owned', async t => {
+t.test("equal views give equal owners in any order, and a node's failure moves only its own actors", async t => {
   fc.assert(
     fc.property(fc.uniqueArray(fc.string({ minLength: 1, maxLength: 8 }), { minLength: 2, maxLength: 12 }), fc.nat(1e6), (peers, n) => {
       const target = address('a', `k${n}`)
@@ -37,7 +37,7 @@ t.test('equal views give equal owners, in whatever order they are told, and a de
   t.pass()
 })
 
-t.test('only members that meet the needs are asked, each in proportion to what it could hold', async t => {
+t.test('only members that meet the requirements are chosen, in proportion to their capacity', async t => {
   const members = [member('none'), member('one', 1), member('three', 3), member('eu', 2, { region: 'eu' })]
   const counts = new Map<string, number>()
   for (let i = 0; i < 3000; i++) {
@@ -56,7 +56,7 @@ t.test('only members that meet the needs are asked, each in proportion to what i
   t.same(placementOrder(address('a', 'k'), { needs: { devices: { kind: 'gpu', count: 4 } } }, members), [])
 })
 
-t.test('nodes of one machine give a GPU to one holder among them', async t => {
+t.test('the nodes of one machine lease a GPU to only one holder', async t => {
   const held = new Set<string>()
   const hold = (uuid: string) => {
     if (held.has(uuid)) return undefined
@@ -95,7 +95,7 @@ t.test('pack puts a kind on one node, near puts an actor with another', async t 
   t.equal(await a!.at(Guest, 'x').call('ping'), 'x')
 })
 
-t.test('a device has one holder; what does not fit is refused and the next node is asked', async t => {
+t.test('a device has one holder, and an actor that does not fit is refused and tried on the next node', async t => {
   const ledger = new LeaseTable({ devices: () => [gpu(0), gpu(1)], memory: 100 })
   const lease = ledger.lease('gpu:0', 'job')
   t.throws(() => ledger.lease('gpu:0', 'other'), OverloadedError)
@@ -122,7 +122,7 @@ t.test('a device has one holder; what does not fit is refused and the next node 
   t.equal(await meshes.node('c').runtime.at(Holder, 'x').call('ping'), 'x')
 })
 
-t.test('an actor lives only on nodes whose program has registered it, and follows when another does', async t => {
+t.test('an actor runs only on nodes that have registered it, and moves when another node registers it', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a, b, c] = meshes.runtimes
   const Soft = actor('soft', { calls: { hello: ({ key }) => key } })
@@ -143,7 +143,7 @@ t.test('an actor lives only on nodes whose program has registered it, and follow
   await t.rejects(c!.at(Fenced, 'k0').call('hello'), NotFoundError)
 })
 
-t.test('a node has so many active actors and no more: the next one lives elsewhere, or is refused at once', async t => {
+t.test("at a node's limit of active actors, the next actor runs elsewhere or is refused immediately", async t => {
   const meshes = await Meshes.of(t, ['a', 'b'], () => ({ active: 3 }))
   const Soft = actor('soft', { events: { said: event<null>() }, calls: { hello: ({ key }) => key } })
   for (const r of meshes.runtimes) r.register(Soft)
@@ -151,7 +151,7 @@ t.test('a node has so many active actors and no more: the next one lives elsewhe
   const listening = new AbortController()
   for (let i = 0; i < 6; i++) {
     t.equal(await a!.at(Soft, `k${i}`).call('hello'), `k${i}`)
-    // so that it does not make room before it may
+    // This keeps it from freeing capacity too early.
     await a!.at(Soft, `k${i}`).subscribe('said', { signal: listening.signal })
   }
   t.same(
@@ -165,7 +165,7 @@ t.test('a node has so many active actors and no more: the next one lives elsewhe
   t.equal(await a!.at(Soft, 'more').call('hello'), 'more')
 })
 
-t.test('the owner of a fenced actor that has no room is passed over, and every other node is asked', async t => {
+t.test("if a fenced actor's owner is full, it is skipped and every other node is tried", async t => {
   const meshes = await Meshes.of(t, ['a', 'b'], () => ({ devices: [gpu(0)] }))
   const Kept = actor('kept', { identity: 'fenced', needs: { devices: { kind: 'gpu' } }, calls: { ping: ({ key }) => key } })
   for (const r of meshes.runtimes) r.register(Kept)

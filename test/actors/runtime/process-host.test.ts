@@ -6,7 +6,7 @@ import { ProcessHost, type ProcessHostInit } from '../../../actors/runtime/proce
 import { silentLogger, systemClock } from '../../../common/index.ts'
 import { recorder, until } from '../../mesh/fixtures.ts'
 
-t.test("what a process warns of is a warning in its node's log; other output is for debugging", async t => {
+t.test("a process's warnings are logged as warnings by its node, and other output at debug level", async t => {
   const stderr = new PassThrough()
   const child = Object.assign(new EventEmitter(), { stderr, kill() {} }) as unknown as ChildProcess
   const logger = recorder()
@@ -19,7 +19,7 @@ t.test("what a process warns of is a warning in its node's log; other output is 
   await until(() => logger.lines.length === lines.length, 'all lines are logged')
   t.same(logger.lines.splice(0), [...lines.slice(0, 3), 'debug warning: deprecated', 'debug plain'])
 
-  // as onnxruntime 1.30 prints them, in colours
+  // ONNX Runtime 1.30 prints these lines in colour.
   const said = (mark: string, where: string, what: string) =>
     `\x1b[0;93m2026-01-31 10:00:00.1 [${mark}:onnxruntime:, ${where}] ${what}\x1b[m\n`
   const copies = '8 Memcpy nodes are added to the graph main for CUDAExecutionProvider.'
@@ -31,7 +31,7 @@ t.test("what a process warns of is a warning in its node's log; other output is 
   t.match(logger.lines[2], /^debug /)
 })
 
-t.test('a process that cannot be started again is started later, and whoever waits for it is told why', async () => {
+t.test('a failed restart of a process is retried later, and waiting callers receive the reason', async () => {
   const children: EventEmitter[] = []
   let full = false
   const start = () => {

@@ -5,7 +5,7 @@ import { cut } from '../../../actors/runtime/fenced/snapshot.ts'
 import { silentLogger } from '../../../common/index.ts'
 import { memoryStore } from './meshes.ts'
 
-t.test('a copy lies on disk alone, and what somebody still holds of it outlives its replacement', async t => {
+t.test('a replica is stored only on disk, and an existing reference to it stays readable after it is replaced', async t => {
   const store = memoryStore()
   let reads = 0
   const get = (key: string) => {
@@ -26,7 +26,7 @@ t.test('a copy lies on disk alone, and what somebody still holds of it outlives 
   t.ok(bytesOf(first).equals(bytesOf(snapshot(1))))
   t.equal(reads, first.length, 'each block is read when it is asked for')
 
-  // Two in one write: the first is never on disk.
+  // Both go into one write, so the first never reaches the disk.
   replicas.request('owner', { kind: 'install', name: 'x', epoch: 2, round: 2, seq: 2, base: snapshot(2), log: [] })
   const second = replicas.base('x')
   await install(3, snapshot(3))

@@ -49,10 +49,10 @@ function counter(gate?: Promise<void>) {
   })
 }
 
-/** A process comes up late on a busy machine. */
+/** A process starts slowly on a busy machine. */
 const soon = { deadline: 60_000 }
 
-t.test('an address finds the one actor behind it from every node, and equal views give equal owners', async t => {
+t.test('an address resolves to the same actor from every node, and equal views give equal owners', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const [a, b, c] = meshes.runtimes
   for (const r of [a!, b!, c!]) r.register(counter())
@@ -79,7 +79,7 @@ t.test('turns do not interleave, and a full mailbox answers at once', async t =>
   t.same(await Promise.all(rest), [2, 3, 4, 5])
 })
 
-t.test('a caller that gives up is answered at once; the deadline is an error of its own', async t => {
+t.test('a cancelled call returns immediately, and a missed deadline has its own error type', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a, b] = meshes.runtimes
   const gate = Promise.withResolvers<void>()
@@ -121,7 +121,7 @@ t.test('unknown actors and methods, oversized and strange values are typed error
   await t.rejects(a!.at(counter(), keyOn(a!, 'counter', 'b')).call('big'), TooLargeError)
 })
 
-t.test('methods that share a handler are each checked by their own schema', async t => {
+t.test('methods that share a handler are each validated by their own schema', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const same = (_: unknown, value: unknown) => value
   const Shared = actor('shared', { calls: { text: call(z.string(), same), number: call(z.number(), same), any: same } })
@@ -133,7 +133,7 @@ t.test('methods that share a handler are each checked by their own schema', asyn
   await t.rejects(shared.call('text', 1 as unknown as string), InvalidParametersError)
 })
 
-t.test('what a schema, a migration or the first value throws is an error of the actor, here and from afar', async t => {
+t.test('an exception from a schema, a migration or the initial state is an actor error, locally and remotely', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const thrower = (): never => {
     throw new RangeError('out of bounds')
@@ -162,7 +162,7 @@ t.test('what a schema, a migration or the first value throws is an error of the 
   }
 })
 
-t.test('what is sent is a copy, also within one process', async t => {
+t.test('values are copied when sent, even within one process', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const Keeper = actor('keeper', {
     create: () => ({ list: [] as number[] }),
@@ -183,7 +183,7 @@ t.test('what is sent is a copy, also within one process', async t => {
   t.same(await a!.at(Keeper, 'x').call('get'), [1])
 })
 
-t.test('a chain of calls that comes back fails at once, unless the actor is reentrant', async t => {
+t.test('a cyclic call chain fails immediately, unless the actor is reentrant', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a, b] = meshes.runtimes
   const define = (reentrant: boolean) =>
@@ -204,7 +204,7 @@ t.test('a chain of calls that comes back fails at once, unless the actor is reen
   t.equal(await a!.at(define(true), x).call('there', [y, x, y]), 'end')
 })
 
-t.test('calls of one caller to one actor are executed in their order', async t => {
+t.test('calls from one caller to one actor are executed in order', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const Log = actor('log', {
     create: () => ({ seen: [] as number[] }),
@@ -242,7 +242,7 @@ t.test('an idle actor is passivated, never in mid-turn, and wakes with its state
   for (const type of [Idle, Brief]) a!.register(type)
   const slow = a!.at(Idle, 'x').call('slow')
   await a!.at(Brief, 'x').call('touch')
-  // The look that passivates one finds the other in its turn.
+  // The check that passivates one actor finds the other in the middle of a turn.
   await until('the brief one to be passivated', () => destroyed.length > 0)
   t.ok(a!.isActive(Idle, 'x'))
   gate.resolve()
@@ -251,7 +251,7 @@ t.test('an idle actor is passivated, never in mid-turn, and wakes with its state
   t.equal(await a!.at(Idle, 'x').call('slow'), 2)
 })
 
-t.test('an activation that ended begins anew with the next call', async t => {
+t.test('the next call reactivates an actor that has stopped', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const type = counter()
   a!.register(type)
@@ -280,7 +280,7 @@ t.test('an actor in a process of its own is called like any other, calls others,
   })
   b!.register(Boss)
   const boss = b!.at(Boss, 'x')
-  /** Resolves when `peer` knows that an actor of its own is monitored. */
+  /** Resolves when `peer` knows that one of its actors is monitored. */
   const watched = (peer: string) => {
     const { promise, resolve } = Promise.withResolvers<void>()
     const { mesh } = meshes.node(peer === 'a' ? 'b' : 'a')
@@ -303,7 +303,7 @@ t.test('an actor in a process of its own is called like any other, calls others,
   await t.rejects(remote.call('fail', null), /out of range/)
   await t.rejects(a!.at(Echo, 'e', { node: 'a' }).call('hang', null, { deadline: 20 }), DeadlineError)
   const pid = await remote.call('pid', null)
-  // A process that does not get to run reads a call and its cancellation in one go.
+  // A process that is starved of CPU reads a call and its cancellation together.
   process.kill(pid, 'SIGSTOP')
   await t.rejects(a!.at(Echo, 'e', { node: 'a' }).call('hang', null, { deadline: 20 }), DeadlineError)
   process.kill(pid, 'SIGCONT')
@@ -334,7 +334,7 @@ t.test('an actor in a process of its own is called like any other, calls others,
   await t.rejects(remote.call('echo', 'late'), UnreachableError)
 })
 
-t.test('bytes that are no call are refused as that, whatever they are', async t => {
+t.test('any malformed call is refused as malformed', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const { mesh } = meshes.node('b')
   await fc.assert(
@@ -348,7 +348,7 @@ t.test('bytes that are no call are refused as that, whatever they are', async t 
   )
 })
 
-t.test('an actor whose create fails takes no place, and is made anew with the next call', async t => {
+t.test('an actor whose create fails uses no capacity, and the next call creates it again', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   let broken = true
   const type = actor('fragile', {
@@ -365,7 +365,7 @@ t.test('an actor whose create fails takes no place, and is made anew with the ne
   t.equal(await a!.at(type, 'x').call('ping'), 'pong')
 })
 
-t.test("a process that is its node's own business takes no calls from elsewhere", async t => {
+t.test('a process that is private to its node accepts no remote calls', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a, b] = meshes.runtimes
   const own = processActor<EchoCalls>('own', { process: Echo.process!.process, remote: false })

@@ -19,7 +19,7 @@ import { Meshes, until } from './meshes.ts'
 const NOBODY = 65_534
 const MIB = 1024 * 1024
 
-/** Root may list every folder: such a test runs as somebody else. */
+/** Root can list every folder, so such a test runs as another user. */
 function asOrdinaryUser(t: Test, folder: string): void {
   if (process.geteuid?.() !== 0) return
   chownSync(folder, NOBODY, NOBODY)
@@ -27,7 +27,7 @@ function asOrdinaryUser(t: Test, folder: string): void {
   t.teardown(() => process.seteuid?.(0))
 }
 
-t.test('a folder that a deployed actor has made unreadable is removed all the same', async t => {
+t.test('a folder is removed even if a deployed actor has made it unreadable', async t => {
   const meshes = await Meshes.of(t, ['a'])
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-scratch-'))
   t.teardown(() => rmSync(folder, { recursive: true, force: true }))
@@ -37,7 +37,7 @@ t.test('a folder that a deployed actor has made unreadable is removed all the sa
     const cache = join(scratch, '1', 'cache')
     mkdirSync(cache, { recursive: true })
     writeFileSync(join(cache, 'file'), '')
-    // The mode 755 where 0o755 was meant: its owner may not list it.
+    // This is the mode 755 where 0o755 was meant, so the owner cannot list the folder.
     chmodSync(cache, 755)
   }
   leave()
@@ -57,7 +57,7 @@ t.test('a folder that a deployed actor has made unreadable is removed all the sa
   t.notOk(existsSync(scratch), 'by this one')
 })
 
-t.test('what the process of an actor says is no larger than what an actor may say', async t => {
+t.test("messages from an actor's process are subject to the actor's size limits", async t => {
   const effect = (e: object) => () => checkEffect({ id: 1, effect: e })
   const emit = (size: number) => effect({ type: 'emit', event: 'said', value: new Uint8Array(size) })
   const timer = (size: number) =>
@@ -76,7 +76,7 @@ t.test('what the process of an actor says is no larger than what an actor may sa
   t.equal(error?.message.length, 2000)
 })
 
-t.test('the state that a process tells of change by change grows no larger than a state may be', async t => {
+t.test('a state that a process reports incrementally cannot grow beyond the size limit', async t => {
   const state = new StateSize()
   const part = new Uint8Array(MAX_STATE / 4)
   state.change({ set: ['sa', 'sb', 'sc'].map(name => [name, part]), del: [] })
@@ -89,7 +89,7 @@ t.test('the state that a process tells of change by change grows no larger than 
   t.throws(() => state.change({ set: [['tsoon', new Uint8Array(1)]], del: [] }), MalformedError, 'timers are written by the node')
 })
 
-t.test('what Node lets a confined process write or signal by itself is taken away', async t => {
+t.test('the writes and signals that Node.js still allows a confined process are disabled', async t => {
   const report = join(t.testdir(), 'report')
   const url = new URL('../../../actors/runtime/sandbox/harden.ts', import.meta.url)
   const script = `
@@ -104,7 +104,7 @@ t.test('what Node lets a confined process write or signal by itself is taken awa
   t.notOk(existsSync(report))
 })
 
-t.test('what a process asks of others fills its node no further than so many bytes', async t => {
+t.test("a process's outgoing requests use a bounded amount of its node's memory", async t => {
   const failed: string[] = []
   const send = (message: IpcMessage) => message.type === 'failed' && failed.push(`${message.id} ${message.error.name}`)
   const answers: (() => void)[] = []

@@ -12,7 +12,7 @@ import { Meshes } from './meshes.ts'
 
 const member = newAuthority()
 
-/** What a node offers of its mesh's actors, in its present life. */
+/** Returns the actor service of a node's current incarnation. */
 function serviceOf(t: Test, meshes: Meshes, peer: string) {
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-service-'))
   const { mesh, runtime } = meshes.node(peer)
@@ -32,7 +32,7 @@ function serviceOf(t: Test, meshes: Meshes, peer: string) {
 const traits = { methods: ['add'], fenced: true, runs: false, hasDown: false }
 const counter = (n: number) => ({ version: `bafyversion${n}`, defined: 'counter', traits })
 
-t.test('who follows an actor hears it again when its node has come back, and nothing twice', async t => {
+t.test('following an actor resumes without duplicates after its node restarts', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a, b] = [serviceOf(t, meshes, 'a'), serviceOf(t, meshes, 'b')]
   a.deployments.names.deploy('counter', counter(1), false)
@@ -57,7 +57,7 @@ t.test('who follows an actor hears it again when its node has come back, and not
   t.same(await lines.next(), { done: true, value: undefined })
 })
 
-t.test('a call that was given up changes nothing, and one that waits for members ends', async t => {
+t.test('a cancelled call changes nothing, and one that waits for members ends', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const { deployments, actors } = serviceOf(t, meshes, 'a')
   for (const n of [1, 2]) deployments.names.deploy('counter', counter(n), false)
@@ -86,7 +86,7 @@ t.test('a call that was given up changes nothing, and one that waits for members
   await t.rejects(undeployed, { name: 'AbortedError' })
 })
 
-t.test("what a program's own actor logs is found from every node", async t => {
+t.test("the logs of a program's own actor can be read from every node", async t => {
   const services = new Map<string, ReturnType<typeof serviceOf>>()
   const meshes = await Meshes.of(t, ['a', 'b'], peer => ({
     deployed: {

@@ -13,7 +13,7 @@ const value = fc.oneof(
 )
 const fields = fc.array(fc.tuple(fc.string(), value), { maxLength: 12 })
 
-t.test('a snapshot and its changes are the state that they were made of, in blocks of bounded size', async t => {
+t.test('a snapshot and its changes reproduce the state, in blocks of bounded size', async t => {
   fc.assert(
     fc.property(fields, fields, fc.array(fc.string(), { maxLength: 3 }), (first, set, del) => {
       const state: PersistentState = { version: 2, fields: new Map(first) }
@@ -32,7 +32,7 @@ t.test('a snapshot and its changes are the state that they were made of, in bloc
   t.pass()
 })
 
-t.test('a change leaves the blocks of other fields as they are', async t => {
+t.test('a change does not touch the blocks of other fields', async t => {
   const state: PersistentState = { version: 1, fields: new Map() }
   for (let i = 0; i < 1000; i++) state.fields.set(`s${i}`, new Uint8Array(1000).fill(i))
   state.fields.set('sbig', new Uint8Array(1e6))
@@ -42,17 +42,17 @@ t.test('a change leaves the blocks of other fields as they are', async t => {
   t.equal(fresh.length, 1, `of ${before.size}`)
 })
 
-t.test('a state over the limit is refused before it is kept', async t => {
+t.test('a state over the limit is refused before it is persisted', async t => {
   const part = new Uint8Array(20 * 1024 * 1024)
   t.throws(() => new StateTracker(1, undefined, {}).changes({ a: part, b: part }), TooLargeError)
 })
 
-t.test('a state larger than any message moves with its voters, and what has not changed does not travel again', async t => {
+t.test('a state larger than a message follows its voters, and unchanged blocks are not sent again', async t => {
   const Doc = actor('doc', {
     state: z.record(z.string(), z.instanceof(Uint8Array)),
     calls: {
       put: ({ state }, { name, size }: { name: string; size: number }) => {
-        // No two blocks alike: they would travel once.
+        // All blocks differ, because identical ones would be sent only once.
         state[name] = new Uint8Array(Uint32Array.from({ length: size / 4 }, (_, i) => i * name.charCodeAt(name.length - 1)).buffer)
       },
       sizes: ({ state }) => Object.entries(state).map(([name, bytes]) => `${name} ${bytes.length}`)
@@ -87,7 +87,7 @@ t.test('a state larger than any message moves with its voters, and what has not 
   t.same(await meshes.node('a').runtime.at(Doc, doc.key).call('sizes'), all, 'and read back from the disks')
 })
 
-t.test('a soft actor takes a large state along, too', async t => {
+t.test('a soft actor with a large state can move too', async t => {
   const Heap = actor('heap', {
     identity: 'soft',
     state: z.record(z.string(), z.instanceof(Uint8Array)),

@@ -51,7 +51,7 @@ async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
   return list
 }
 
-t.test('methods answer with streams, and read streams, here and elsewhere', async t => {
+t.test('methods can return and read streams, locally and remotely', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   for (const r of meshes.runtimes) r.register(Sums)
   const [a] = meshes.runtimes
@@ -75,7 +75,7 @@ t.test('methods answer with streams, and read streams, here and elsewhere', asyn
   }
 })
 
-t.test('a method reads a stream and answers with a value, here and elsewhere', async t => {
+t.test('a method can read a stream and return a value, locally and remotely', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   for (const r of meshes.runtimes) r.register(Sums)
   const [a] = meshes.runtimes
@@ -89,7 +89,7 @@ t.test('a method reads a stream and answers with a value, here and elsewhere', a
   }
 })
 
-t.test('a stream that does not end within its deadline fails with that, and its turn ends', async t => {
+t.test('a stream that misses its deadline fails with a deadline error, and its turn ends', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   for (const r of meshes.runtimes) r.register(Sums)
   const [a] = meshes.runtimes
@@ -104,7 +104,7 @@ t.test('a stream that does not end within its deadline fails with that, and its 
   }
 })
 
-t.test('subscribing to an event that is not defined, or to an actor that cannot be made, fails and is never silent', async t => {
+t.test('subscribing to an undefined event, or to an actor that cannot be created, fails with an error', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const Fragile = actor('fragile', {
     create: async () => {
@@ -125,7 +125,7 @@ t.test('subscribing to an event that is not defined, or to an actor that cannot 
   }
 })
 
-t.test('subscribers get what is emitted from then on; one that does not read is cut off and nobody waits for it', async t => {
+t.test('subscribers receive later events, and one that does not read is disconnected without blocking the others', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   for (const r of meshes.runtimes) r.register(Sums)
   const [a] = meshes.runtimes
@@ -166,7 +166,7 @@ t.test('a subscription follows an actor whose node dies', async t => {
   await totals.return?.()
 })
 
-t.test('what a method calls while it streams inherits the deadline of the stream, from afar, too', async t => {
+t.test("calls from a streaming method inherit the stream's deadline, also remotely", async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const [a] = meshes.runtimes
   const inner = Promise.withResolvers<unknown>()

@@ -5,7 +5,7 @@ import { createRng } from '../../../common/index.ts'
 const random = createRng(1)
 const policy = { intensity: 3, window: 1000, backoff: 10 }
 
-t.test('a process that ends by itself is started again, later each time, and given up past the intensity', async t => {
+t.test('a process that exits is restarted with backoff, and abandoned beyond the restart intensity', async t => {
   const s = createSupervision(policy)
   for (const delay of [10, 20, 40]) {
     t.same(supervisionStep(s, { type: 'exited', reason: 'crash' }, { now: 0, random }), [{ type: 'setTimer', id: 'restart', delay }])
@@ -16,7 +16,7 @@ t.test('a process that ends by itself is started again, later each time, and giv
   t.equal(s.phase, 'failed')
 })
 
-t.test('restarts that are long past no longer count', async t => {
+t.test('old restarts no longer count', async t => {
   const s = createSupervision(policy)
   for (let now = 0; now < 20_000; now += 600) {
     t.match(supervisionStep(s, { type: 'exited', reason: 'crash' }, { now, random }), [{ type: 'setTimer' }])
@@ -24,7 +24,7 @@ t.test('restarts that are long past no longer count', async t => {
   }
 })
 
-t.test('a process that is told to stop is killed and stays down', async t => {
+t.test('a process that is stopped is killed and not restarted', async t => {
   const s = createSupervision(policy)
   t.match(supervisionStep(s, { type: 'stop' }, { now: 0, random }), [{ type: 'cancelTimer' }, { type: 'kill' }])
   t.same(supervisionStep(s, { type: 'exited', reason: 'killed' }, { now: 0, random }), [])

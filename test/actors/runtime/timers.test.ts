@@ -7,7 +7,7 @@ import { encodeValue } from '../../../actors/runtime/values.ts'
 import { OverloadedError } from '../../../common/index.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
-/** An actor that can be kept busy, and how often its timer has fired. */
+/** An actor that can be kept busy, and that counts how often its timer has fired. */
 function clocked(identity: Identity, mailbox = 100) {
   const fired: string[] = []
   const gates = new Map<string, PromiseWithResolvers<void>>()
@@ -38,7 +38,7 @@ function clocked(identity: Identity, mailbox = 100) {
   return { Clock, fired, gate }
 }
 
-t.test('a timer that is due while its actor is busy fires on the next node when this one is lost within its turn', async t => {
+t.test('a timer that is due while its actor is busy fires on the next node if this one fails during the turn', async t => {
   const { Clock, fired, gate } = clocked('fenced')
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   for (const r of meshes.runtimes) r.register(Clock)
@@ -46,7 +46,7 @@ t.test('a timer that is due while its actor is busy fires on the next node when 
   const clock = runtime.at(Clock, keyOn(runtime, 'clock', 'b'))
   await clock.call('soon', 50)
   const due = Date.now() + 50
-  // On a busy machine the timer may be there first: then this waits for it, and is lost with the node.
+  // On a busy machine the timer may fire first. This call then waits for it, and is lost with the node.
   clock.call('hold', 'first').catch(() => {})
   await until('the timer to be due', () => Date.now() > due)
   gate('first').resolve()
@@ -57,7 +57,7 @@ t.test('a timer that is due while its actor is busy fires on the next node when 
   gate('rung').resolve()
 })
 
-t.test('a timer that finds the mailbox full asks again', async t => {
+t.test('a timer retries if the mailbox is full', async t => {
   const { Clock, fired, gate } = clocked('soft', 1)
   const meshes = await Meshes.of(t, ['a'])
   const { runtime } = meshes.node('a')
@@ -88,7 +88,7 @@ t.test('the timer of a soft actor wakes it, and moves with it', async t => {
   t.pass()
 })
 
-t.test('a timer whose turn fails fires again, with what that turn had set', async t => {
+t.test('a timer whose turn fails fires again, as do the timers that the turn had set', async t => {
   for (const identity of ['fenced', 'soft'] as const) {
     const rung: number[] = []
     const Periodic = actor('periodic', {
@@ -113,7 +113,7 @@ t.test('a timer whose turn fails fires again, with what that turn had set', asyn
   }
 })
 
-t.test('a timer whose turn takes longer than anybody waits for it fires once', async t => {
+t.test('a timer whose turn outlasts every deadline fires only once', async t => {
   mock.timers.enable({ apis: ['Date', 'setTimeout'] })
   t.teardown(() => mock.timers.reset())
   const turns: TimerTurn[] = []
@@ -145,7 +145,7 @@ t.test('a timer whose turn takes longer than anybody waits for it fires once', a
   t.same(failed, ['whom it calls is away'])
 })
 
-t.test('the timer that fires leaves its place to another, and those set after the end never fire', async t => {
+t.test('a timer that fires frees its slot, and timers that are set after the actor stops never fire', async t => {
   mock.timers.enable({ apis: ['Date', 'setTimeout'] })
   t.teardown(() => mock.timers.reset())
   const turns: TimerTurn[] = []

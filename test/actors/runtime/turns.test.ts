@@ -11,7 +11,7 @@ async function node(t: Parameters<typeof Meshes.of>[0]) {
   return (await Meshes.of(t, ['a'])).node('a').runtime
 }
 
-t.test('a turn lasts until its handler has ended, though nobody waits for it: the actor ends, and begins anew, after that', async t => {
+t.test('a turn lasts until its handler ends, even if no caller waits, and the actor stops and restarts only after that', async t => {
   const a = await node(t)
   for (const identity of identities) {
     const log: string[] = []
@@ -48,7 +48,7 @@ t.test('a turn lasts until its handler has ended, though nobody waits for it: th
   }
 })
 
-t.test('a turn that fails changes, schedules and emits nothing, and goes back to what the turn before left', async t => {
+t.test("a failed turn changes, schedules and emits nothing, and restores the previous turn's state", async t => {
   const a = await node(t)
   for (const identity of identities) {
     const Failing = actor(`failing-${identity}`, {
@@ -81,7 +81,7 @@ t.test('a turn that fails changes, schedules and emits nothing, and goes back to
   }
 })
 
-t.test('a stream is a turn: what it changed is kept with each item, and its calls belong to the chain', async t => {
+t.test('a stream is a turn: its changes are persisted with each item, and its calls belong to the call chain', async t => {
   const a = await node(t)
   const Source = actor('source', {
     state: count,
@@ -106,7 +106,7 @@ t.test('a stream is a turn: what it changed is kept with each item, and its call
   await t.rejects(source.stream('own')[Symbol.asyncIterator]().next(), DeadlockError)
 })
 
-t.test('who calls back an actor whose turn is over finds it free', async t => {
+t.test('a call back to an actor whose turn has ended is accepted', async t => {
   const a = await node(t)
   const [over, back] = [Promise.withResolvers<void>(), Promise.withResolvers<unknown>()]
   const One = actor('one', {
@@ -132,7 +132,7 @@ t.test('who calls back an actor whose turn is over finds it free', async t => {
   t.equal(await back.promise, 'done')
 })
 
-t.test('what a loop changes between its messages is kept when the actor ends, by itself or not', async t => {
+t.test('changes that a loop makes between messages are persisted when the actor stops for any reason', async t => {
   const a = await node(t)
   const Loop = actor('loop', {
     state: count,
@@ -157,7 +157,7 @@ t.test('what a loop changes between its messages is kept when the actor ends, by
   t.equal(await loop.call('get'), 41)
 })
 
-t.test('a loop may take several messages before it handles them, and leave some alone', async t => {
+t.test('a loop can take several messages before it handles them, and can leave some unhandled', async t => {
   const a = await node(t)
   const log: string[] = []
   const Batch = actor('batch', {
@@ -188,7 +188,7 @@ t.test('a loop may take several messages before it handles them, and leave some 
   t.same(await Promise.all([batch.call('put', 'c'), batch.call('put', 'd')]), ['c', 'd'])
 })
 
-t.test('what a fenced actor asks of others does not rest on changes that may be lost', async t => {
+t.test("a fenced actor's outgoing calls never depend on uncommitted changes", async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   const heard: number[] = []
   const called = Promise.withResolvers<void>()
@@ -219,7 +219,7 @@ t.test('what a fenced actor asks of others does not rest on changes that may be 
   t.same(heard, [0, 2])
 })
 
-t.test('a call of a method that is not there leaves a loop its messages', async t => {
+t.test("a call to an unknown method does not consume a loop's messages", async t => {
   const a = await node(t)
   const Loop = actor('loop', {
     calls: { hello: ({ key }) => key },
@@ -234,7 +234,7 @@ t.test('a call of a method that is not there leaves a loop its messages', async 
 })
 
 t.test(
-  'an actor that ends hands its lease to the next one of its name, and a chain that comes back to it meanwhile fails at once',
+  'a stopping actor passes its lease to its next activation, and a call chain that returns to it meanwhile fails immediately',
   async t => {
     const a = (await Meshes.of(t, ['a'], () => ({ devices: [{ id: 'gpu:0', kind: 'gpu', name: 'g', providers: ['cuda'] }] }))).node(
       'a'
@@ -265,47 +265,44 @@ t.test(
   }
 )
 
-t.test(
-  'an actor that crashes in mid-turn gives back what it took only when that turn is over, and the next one begins after that',
-  async t => {
-    const a = (await Meshes.of(t, ['a'], () => ({ devices: [{ id: 'gpu:0', kind: 'gpu', name: 'g', providers: ['cuda'] }] }))).node(
-      'a'
-    ).runtime
-    const log: string[] = []
-    const [begun, gate] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
-    const Fragile = actor('fragile', {
-      needs: { devices: { kind: 'gpu' } },
-      restart: { backoff: 1 },
-      create: () => log.push('create'),
-      destroy: () => {
-        log.push('destroy')
+t.test('an actor that crashes mid-turn releases its resources only after that turn, and the next activation starts after that', async t => {
+  const a = (await Meshes.of(t, ['a'], () => ({ devices: [{ id: 'gpu:0', kind: 'gpu', name: 'g', providers: ['cuda'] }] }))).node(
+    'a'
+  ).runtime
+  const log: string[] = []
+  const [begun, gate] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+  const Fragile = actor('fragile', {
+    needs: { devices: { kind: 'gpu' } },
+    restart: { backoff: 1 },
+    create: () => log.push('create'),
+    destroy: () => {
+      log.push('destroy')
+    },
+    calls: {
+      work: async () => {
+        log.push('work begins')
+        begun.resolve()
+        await gate.promise
+        log.push('work ends')
       },
-      calls: {
-        work: async () => {
-          log.push('work begins')
-          begun.resolve()
-          await gate.promise
-          log.push('work ends')
-        },
-        crash: () => {}
-      },
-      run: async ({ inbox }) => {
-        for await (const message of inbox) {
-          if (message.method === 'crash') throw new RangeError('no')
-          void message.handle()
-        }
+      crash: () => {}
+    },
+    run: async ({ inbox }) => {
+      for await (const message of inbox) {
+        if (message.method === 'crash') throw new RangeError('no')
+        void message.handle()
       }
-    })
-    a.register(Fragile)
-    const fragile = a.at(Fragile, 'x')
-    const work = fragile.call('work').catch(error => error)
-    await begun.promise
-    t.type(await fragile.call('crash').catch(error => error), Error)
-    t.type(await work, OutcomeUnknownError)
-    await until('it to begin again', () => a.isActive(Fragile, 'x'))
-    t.equal(a.ledger.free().length, 0, 'what it had leased is not free')
-    gate.resolve()
-    await until('the next one to be made', () => log.length === 5)
-    t.same(log, ['create', 'work begins', 'work ends', 'destroy', 'create'])
-  }
-)
+    }
+  })
+  a.register(Fragile)
+  const fragile = a.at(Fragile, 'x')
+  const work = fragile.call('work').catch(error => error)
+  await begun.promise
+  t.type(await fragile.call('crash').catch(error => error), Error)
+  t.type(await work, OutcomeUnknownError)
+  await until('it to begin again', () => a.isActive(Fragile, 'x'))
+  t.equal(a.ledger.free().length, 0, 'what it had leased is not free')
+  gate.resolve()
+  await until('the next one to be made', () => log.length === 5)
+  t.same(log, ['create', 'work begins', 'work ends', 'destroy', 'create'])
+})

@@ -6,7 +6,7 @@ import { decodeValue, encodeValue, isolate } from '../../../actors/runtime/value
 import { InvalidParametersError } from '../../../common/index.ts'
 import { keyOn, Meshes } from './meshes.ts'
 
-t.test('a value arrives as what it was', async t => {
+t.test('a value arrives unchanged', async t => {
   const values = [
     undefined,
     null,
@@ -22,7 +22,7 @@ t.test('a value arrives as what it was', async t => {
   t.same(decodeValue(encodeValue(Buffer.from([1, 2]), 'value'), 'value'), new Uint8Array([1, 2]))
 })
 
-t.test('a value that would arrive as something else is refused, wherever it is', async t => {
+t.test('a value that would not survive serialization is refused, at any depth', async t => {
   class Point {
     x = 1
   }
@@ -40,7 +40,7 @@ t.test('a value that would arrive as something else is refused, wherever it is',
   t.throws(() => encodeValue(new Point(), 'value'), { message: /Point/ })
 })
 
-t.test('an argument that is left out is the default one, and a method may answer with nothing, here and from afar', async t => {
+t.test('an omitted argument takes its default and a method may return nothing, locally and remotely', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const Adder = actor('adder', {
     create: () => ({ n: 0 }),
@@ -62,7 +62,7 @@ t.test('an argument that is left out is the default one, and a method may answer
   }
 })
 
-t.test('a state that could not be opened again is refused when it is made', async t => {
+t.test('a state that could not be loaded again is refused when it is created', async t => {
   const [a] = (await Meshes.of(t, ['a'])).runtimes
   const types = [
     actor('field', { state: z.object({ m: z.map(z.string(), z.number()).default(() => new Map()) }), calls: { get: () => 1 } }),

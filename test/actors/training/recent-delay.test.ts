@@ -1,7 +1,7 @@
 import t from 'tap'
 import { RecentDelay } from '../../../actors/training/recent-delay.ts'
 
-t.test('a delay of the event loop is told for a minute, and then no more', async t => {
+t.test('an event-loop delay is reported for one minute', async t => {
   let turn = () => {}
   const clock = {
     now: () => 0,
@@ -19,7 +19,7 @@ t.test('a delay of the event loop is told for a minute, and then no more', async
   }
   turn()
   t.ok(delay.read().max >= 20, 'half a minute later')
-  // at once: nothing else has happened meanwhile
+  // This is immediate, because nothing else has happened meanwhile.
   turn()
   t.equal(delay.read().max, 0)
 })

@@ -14,7 +14,7 @@ async function runMesh(args: string[]): Promise<{ code: number; stdout: string; 
   }
 }
 
-t.test('mesh simulate prints a table and what it takes for granted', async t => {
+t.test('mesh simulate prints a table and its assumptions', async t => {
   const { code, stdout } = await runMesh([
     'simulate',
     '--model',
@@ -48,7 +48,7 @@ t.test('the value of an option may hold colons', async t => {
   t.match(sent[1], /kB/)
 })
 
-t.test('under a delay trace efficiency is that over the measured times', async t => {
+t.test('with a delay trace, efficiency is relative to the traced times', async t => {
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-simulate-'))
   t.teardown(() => rmSync(folder, { recursive: true }))
   const trace = join(folder, 'delays.csv')
@@ -60,13 +60,13 @@ t.test('under a delay trace efficiency is that over the measured times', async t
     .split('\n')
     .map(line => JSON.parse(line))
   const [together, apart] = records.filter(({ type }) => type === 'row')
-  // two steps in 10 ms of the three that they would take alone
+  // They take two steps in 10 ms, where they would take three alone.
   t.ok(Math.abs(together.efficiency - 2 / 3) < 0.05, `${together.efficiency}`)
   t.ok(apart.efficiency > 0.9 && apart.efficiency < 1.01, `${apart.efficiency}`)
   t.match(records.find(({ type }) => type === 'assumptions').assumptions[0], /in 7\.5 ms \(the mean of the delay trace\)/)
 })
 
-t.test('wrong use is one line and exit 2', async t => {
+t.test('invalid usage gives one line and exit code 2', async t => {
   const wrong: [string[], RegExp][] = [
     [['--strategy', 'gosip', '--model', 'lenet'], /no exchange strategy is called 'gosip'/],
     [['--strategy', 'local-sgd:g=8', '--model', 'lenet'], /strategy 'local-sgd' has no option 'g'/],

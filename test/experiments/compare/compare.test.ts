@@ -40,7 +40,7 @@ const init = (more: Partial<CompareInit> = {}): CompareInit => ({
   ...more
 })
 
-t.test('a comparison leaves a report that needs nothing else, and tables', async t => {
+t.test('a comparison writes a self-contained report and tables', async t => {
   const began: string[] = []
   const { report, cells, failures, summary: reading } = await runComparison(init({ onRun: ({ spec }) => began.push(spec.id) }))
   t.equal(began.length, 2 * 2 * 2)
@@ -81,7 +81,7 @@ t.test('a comparison leaves a report that needs nothing else, and tables', async
   }
 })
 
-t.test('begun again it runs only what is missing, and gives the same results', async t => {
+t.test('a restarted comparison runs only what is missing, and gives the same results', async t => {
   const runs = join(folder, 'report', 'runs')
   const [lost, cut] = readdirSync(runs)
   const before = JSON.parse(readFileSync(join(runs, lost!, 'result.json'), 'utf8'))
@@ -95,7 +95,7 @@ t.test('begun again it runs only what is missing, and gives the same results', a
   t.equal(after.loss, before.loss)
 })
 
-t.test('a run that fails does not take the others with it', async t => {
+t.test('a failed run does not affect the others', async t => {
   const out = join(folder, 'failing')
   const experimentHere = { ...init().experiment, delays: ['constant', 'trace:no-such-file.csv'], seeds: [1] }
   const { failures, cells } = await runComparison(init({ out, experiment: experimentHere }))
@@ -105,7 +105,7 @@ t.test('a run that fails does not take the others with it', async t => {
   t.match(readFileSync(join(out, 'report.html'), 'utf8'), /2 runs failed/)
 })
 
-t.test('a run under a delay trace that was edited, or of other code, is no longer done', async t => {
+t.test('a stored run is invalid once its delay trace or the code has changed', async t => {
   const trace = join(folder, 'delays.csv')
   const spec = reportedRuns({ ...init().experiment, delays: [`trace:${trace}`] }, new Map())[0]!
   const known = (by = versions) => new Store(join(folder, 'traced'), by, 'here').read(spec)
@@ -117,7 +117,7 @@ t.test('a run under a delay trace that was edited, or of other code, is no longe
   t.equal(known(), undefined)
 })
 
-t.test('a real run that was timed on another machine is no longer done, a simulated one is', async t => {
+t.test('a stored real run from another machine is invalid, but a simulated one is reused', async t => {
   const { experiment: e } = init()
   const known = (mode: 'real' | 'simulated', machine: string) => {
     const spec = reportedRuns({ ...e, mode }, new Map())[0]!
@@ -129,7 +129,7 @@ t.test('a real run that was timed on another machine is no longer done, a simula
   t.match(machineHere('cpu'), /^\d+ cores of .*, real trainers on CPUs, host [0-9a-f]{8}$/)
 })
 
-t.test('under a delay trace a step takes as much longer as it has more samples', async t => {
+t.test("with a delay trace, a step's time is proportional to its samples", async t => {
   const trace = join(folder, 'times.csv')
   writeFileSync(trace, 'trainer,step,ms\n0,0,10\n0,1,30\n')
   const e = experiment({
@@ -149,7 +149,7 @@ t.test('under a delay trace a step takes as much longer as it has more samples',
   t.same(times, [10 + 30, (10 + 30 + 10 + 30) / 2])
 })
 
-t.test('beside real runs stands a prediction, whatever the delay models; a real run that fails is told', async t => {
+t.test('real runs are shown with a prediction for any delay models, and a failed real run is reported', async t => {
   const { experiment: e } = init()
   const small = { ...e, delays: ['lognormal:0.2', 'straggler:5'], seeds: [1], samples: 128, churn: { mtbf: 1e9, repair: 1 } }
   const real = async (spec: RunSpec): Promise<Outcome> => {
@@ -177,7 +177,7 @@ t.test('beside real runs stands a prediction, whatever the delay models; a real 
   t.match(html, /Failed runs.*the trainer broke/s)
 })
 
-t.test('a real run is scored as often, and on as many samples, as a simulated one', async t => {
+t.test('a real run is evaluated as often, and on as many samples, as a simulated one', async t => {
   const e = experiment({
     mode: 'real',
     data: 'digits?train=400&test=100',
@@ -191,7 +191,7 @@ t.test('a real run is scored as often, and on as many samples, as a simulated on
   t.same({ evaluateEvery, evaluateSamples, epochs }, { evaluateEvery: 5, evaluateSamples: 50, epochs: 2 })
 })
 
-t.test('an interrupted comparison keeps what is done', async t => {
+t.test('an interrupted comparison keeps its completed runs', async t => {
   const out = join(folder, 'interrupted')
   const controller = new AbortController()
   await t.rejects(runComparison(init({ out, signal: controller.signal, onRun: () => controller.abort() })), { name: 'AbortedError' })

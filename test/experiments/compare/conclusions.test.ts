@@ -42,7 +42,7 @@ t.test('nothing is claimed where the intervals overlap, or with one seed, or whe
   )
 })
 
-t.test('of a strategy without a valid run it is not said that it never reached the target', async t => {
+t.test('a strategy without a valid run is not described as never reaching the target', async t => {
   const e = experiment({ seeds: 2 })
   const results = reportedRuns(e, new Map())
     .filter(spec => spec.strategy !== 'gossip')
@@ -55,7 +55,7 @@ t.test('of a strategy without a valid run it is not said that it never reached t
   t.match(text, /2 runs failed and are excluded/)
 })
 
-t.test('those that survived are not compared as if they were all', async t => {
+t.test('the surviving runs are not compared as if they were all the runs', async t => {
   const e = experiment({ seeds: 5 })
   const results = reportedRuns(e, new Map()).map(spec => {
     const lost = spec.strategy === 'gossip' && spec.seed > 3
@@ -67,7 +67,7 @@ t.test('those that survived are not compared as if they were all', async t => {
   t.match(text, /Runs diverged for gossip with delay model constant \(2 of 5\)/)
 })
 
-t.test('a run that did not finish is told, and is in no mean', async t => {
+t.test('an unfinished run is reported and excluded from every mean', async t => {
   const e = experiment({ seeds: 3 })
   const results = reportedRuns(e, new Map()).map(spec => {
     const cut = spec.strategy === 'gossip' && spec.seed === 2
@@ -80,7 +80,7 @@ t.test('a run that did not finish is told, and is in no mean', async t => {
   t.match(conclusions(e, cells, []), /Unfinished runs are excluded for gossip with delay model constant \(1 of 3\)/)
 })
 
-t.test('runs that diverged with the given rate are told beside the tuned ones', async t => {
+t.test('runs that diverged at the configured learning rate are reported next to the tuned ones', async t => {
   const e = experiment({ seeds: 2, tune: true })
   const results = reportedRuns(e, new Map(e.strategies.map(({ label }) => [label, { lr: 0.01 }]))).map(spec => ({
     ...result({ losses: [2, 0.5], spec }),

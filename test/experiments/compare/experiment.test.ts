@@ -20,7 +20,7 @@ t.test('an experiment file with an unknown key names it and the nearest known on
   })
 })
 
-t.test('wrong settings are named', async t => {
+t.test('invalid settings are refused by name', async t => {
   const wrong: [Record<string, unknown>, RegExp][] = [
     [{ strategies: ['gosip'] }, /no exchange strategy is called 'gosip'.*allreduce.*gossip/],
     [{ strategies: [{ strategy: 'gossip', options: { slot: 1 } }] }, /strategy 'gossip' has no option 'slot'/],
@@ -53,14 +53,14 @@ t.test('wrong settings are named', async t => {
   }
 })
 
-t.test('every preset is an experiment', async t => {
+t.test('every preset is a valid experiment', async t => {
   for (const [name, { settings }] of Object.entries(presets)) {
     const e = experimentOf(settings, name)
     t.same(experimentOf(parseExperimentFile(stringify(e), name), name), e, `${name}: what a report spells out reads as the same experiment`)
   }
 })
 
-t.test('what a report spells out tunes as its run did, and can be told to', async t => {
+t.test("the experiment file in a report reproduces the run's tuning, and tuning can be turned on for it", async t => {
   const again = (e: object, more = {}) => experimentOf({ ...parseExperimentFile(stringify(e), 'x.yaml'), ...more }, 'x.yaml')
   const [plain, tuned] = [experiment(), experiment({ tune: true })]
   t.same(tuningRuns(plain), [])

@@ -4,7 +4,7 @@ import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { summarise } from '../../../experiments/compare/summary.ts'
 import { cell, experiment, result } from './fixtures.ts'
 
-t.test('the interval of a loss reaches no further down its logarithmic axis than half of the lowest mean', async t => {
+t.test('on a log axis, a loss interval is clipped at half the lowest mean', async t => {
   const wide = cell({
     losses: [
       [2, 1.9, 0.1],
@@ -18,7 +18,7 @@ t.test('the interval of a loss reaches no further down its logarithmic axis than
   t.ok(values.every(v => v.low <= v.mean))
 })
 
-t.test('curves show the error too, where answers are right or wrong', async t => {
+t.test('curves also show the error for classification tasks', async t => {
   const e = experiment()
   const figures = (accuracy: number) => {
     const runs = reportedRuns(e, new Map()).map(spec => result({ losses: [2, 1], accuracy, spec }))
@@ -39,7 +39,7 @@ t.test('variants that differ in their number of trainers make a curve of speedup
   const names = ['strong', 'H = 8']
   const strategies = names.flatMap(name => sizes.map(n => ({ strategy: 'allreduce', label: `${name}, ${n}`, trainers: n })))
   const e = experiment({ strategies: [...strategies, { strategy: 'gossip', trainers: 4 }] })
-  // three quarters of what perfect trainers would gain
+  // This is three quarters of the ideal speedup.
   const runs = reportedRuns(e, new Map()).map(spec => {
     const gained = 1 + 0.75 * (spec.trainers - 1)
     return { ...result({ losses: [2, 1], spec }), time: 1000 / gained }

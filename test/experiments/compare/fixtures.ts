@@ -11,7 +11,7 @@ export function experiment(settings: Record<string, unknown> = {}): Experiment {
   return experimentOf({ strategies: ['allreduce', 'gossip'], seeds: 2, tuneSeeds: [1001], target: { loss: 1 }, ...settings }, 'a test')
 }
 
-/** A result whose evaluations lie 100 ms apart. */
+/** Creates a result whose evaluations are 100 ms apart. */
 export function result({ losses, accuracy = 0.9, spec }: { losses: number[]; accuracy?: number; spec?: RunSpec }): RunResult {
   const of = spec ?? reportedRuns(experiment(), new Map())[0]!
   const points = losses.map((loss, i) => ({

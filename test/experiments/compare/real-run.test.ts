@@ -24,7 +24,7 @@ const group = (...members: string[]): JobEvent => ({ type: 'generation', job, ge
 const scored = (step: number, loss: number): JobEvent => ({ type: 'evaluation', job, epoch: 0, step, accuracy: 0.5, loss })
 const done: JobEvent = { type: 'state', job, state: 'done' }
 
-/** How a run of `strategy` ends that reports `events`. */
+/** Returns the outcome of a run of `strategy` that reports `events`. */
 async function run(strategy: string, ...events: JobEvent[]) {
   const world = new TestWorld()
   try {
@@ -44,11 +44,11 @@ async function run(strategy: string, ...events: JobEvent[]) {
   }
 }
 
-t.test('a score counts for the step after which it was begun, whatever others trained meanwhile', async t => {
+t.test('an evaluation belongs to the step after which it started, whatever other trainers did meanwhile', async t => {
   const meanwhile = [20, 30, 40].map((time, i) => step(other, i + 2, time))
   const outcome = await run(
     'gossip',
-    // what a slow trainer tells is heard late
+    // A slow trainer's reports arrive late.
     ...[group(...members), step(other, 1, 10), ...meanwhile, step(scorer, 1, 10), scored(1, 1)],
     ...[step(scorer, 2, 50), step(other, 5, 60), scored(2, 0.5), done]
   )
@@ -73,7 +73,7 @@ t.test('a run whose trainers change after its first step has failed', async t =>
   t.notOk('error' in (await run('gossip', ...begin, group('t1', 't0'), scored(1, 1), done)), 'the same ones are told of again')
 })
 
-t.test('a real run diverges as a simulated one does: by a loss twenty times the first', async t => {
+t.test('a real run diverges by the same rule as a simulated one: its loss reaches twenty times the first', async t => {
   const diverged = async (...losses: number[]) => {
     const steps = losses.map((loss, i) => step('t0', i + 1, 10 * (i + 1), loss))
     const outcome = await run('allreduce', group(...members), ...steps, scored(losses.length, 2), done)

@@ -10,14 +10,14 @@ import { experiment, result, versions } from './fixtures.ts'
 const small = (settings: Record<string, unknown>) =>
   experiment({ model: 'mlp?hidden=4', data: 'digits?train=16&test=8', trainers: 2, batch: 1, evaluations: 2, ...settings })
 
-t.test('a run leaves a line for every step, however many', async t => {
+t.test('a run of any length writes one line per step', async t => {
   const [spec] = reportedRuns(small({ strategies: ['gossip'], samples: 1500 }), new Map())
   const steps: MetricLine[] = []
   const { samples } = await simulatedRun(spec!, { versions, onMetric: line => line.type === 'step' && steps.push(line) })
   t.same([samples, steps.length], [1500, 1500])
 })
 
-t.test('metrics are written piece by piece, in the place of those of an earlier run', async t => {
+t.test('metrics are written incrementally, and replace those of an earlier run', async t => {
   const path = join(t.testdir({ run: { 'metrics.jsonl': 'old\n' } }), 'run', 'metrics.jsonl')
   const file = new MetricsFile(path)
   const trainer = 'x'.repeat(1000)
@@ -31,7 +31,7 @@ t.test('metrics are written piece by piece, in the place of those of an earlier 
   )
 })
 
-t.test('links and churn come from files, and a run is done anew when these change', async t => {
+t.test('links and churn are read from files, and a run is repeated when they change', async t => {
   const folder = t.testdir({ 'links.csv': 'from,to,ms,gbps\n0,1,500,\n', 'churn.csv': 'ms,event,slot\n15,kill,1\n20,join,1\n' })
   const [links, trace] = [join(folder, 'links.csv'), join(folder, 'churn.csv')]
   const specOf = (more: object) => reportedRuns(small({ strategies: ['allreduce'], samples: 16, ...more }), new Map())[0]!

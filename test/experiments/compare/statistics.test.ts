@@ -4,7 +4,7 @@ import { interval, paired, pairedRatio, studentQuantile } from '../../../experim
 import { timeToTarget } from '../../../experiments/compare/target.ts'
 import { cell, result } from './fixtures.ts'
 
-t.test("Student's quantiles are those of the tables", async t => {
+t.test("Student's t quantiles match the published tables", async t => {
   const table: [number, number][] = [
     [1, 12.706],
     [2, 4.303],
@@ -24,7 +24,7 @@ t.test('an interval needs two values', async t => {
   t.ok(Math.abs(half! - 2.7764 * Math.sqrt(2.5 / 5)) < 1e-3)
 })
 
-t.test('pairs are by seed', async t => {
+t.test('runs are paired by seed', async t => {
   const a = new Map([
     [1, 10],
     [2, 20],
@@ -41,14 +41,14 @@ t.test('pairs are by seed', async t => {
   t.ok(Math.abs(low! - 0.5) < 1e-9 && Math.abs(high! - 0.5) < 1e-9)
 })
 
-t.test('the time to a target lies on the line between two evaluations', async t => {
+t.test('the time to a target is interpolated between two evaluations', async t => {
   const { points } = result({ losses: [2, 1, 0.5] })
   t.equal(timeToTarget(points, { loss: 1.5 }), 150)
   t.equal(timeToTarget(points, { loss: 2 }), 100)
   t.equal(timeToTarget(points, { loss: 0.1 }), undefined)
 })
 
-t.test('a curve is the mean of runs read between their evaluations, and ends with the shortest', async t => {
+t.test('a curve is the mean of the interpolated runs, and ends with the shortest run', async t => {
   const points = curve(
     cell({
       losses: [

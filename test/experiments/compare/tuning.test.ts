@@ -6,7 +6,7 @@ import { tune, tunedRates, tuningRuns } from '../../../experiments/compare/tunin
 import type { RunResult, RunSpec } from '../../../experiments/compare/types.ts'
 import { experiment, result } from './fixtures.ts'
 
-t.test('all strategies get equal runs, and each the rate that did best on tuning seeds', async t => {
+t.test('every strategy gets the same number of tuning runs, and the learning rate that did best on the tuning seeds', async t => {
   const e = experiment({ seeds: 3, delays: ['constant', 'straggler:5'], tune: true, grid: [0.01, 0.1, 0.02], lr: 0.02 })
   const tuning = tuningRuns(e)
   t.equal(tuning.length, 2 * 3)
@@ -14,7 +14,7 @@ t.test('all strategies get equal runs, and each the rate that did best on tuning
   const losses: Record<string, number> = { 'allreduce 0.1': 0.3, 'gossip 0.01': 0.2 }
   const results = tuning.map(spec => ({
     ...result({ losses: [losses[`${spec.strategy} ${spec.lr}`] ?? 0.9], spec }),
-    // the best figure does not help a rate that diverged
+    // A learning rate that diverged is ruled out, even if it has the best result.
     diverged: spec.strategy === 'gossip' && spec.lr === 0.01
   }))
   const rates = tunedRates(e, { results, failures: [] })
@@ -49,7 +49,7 @@ async function tuned(best: Record<string, number>) {
   }
 }
 
-t.test('where the best rate lies at an end of the grid, more are tried until it lies between two', async t => {
+t.test('if the best learning rate is at the edge of the grid, the grid is extended until it is not', async t => {
   const { tried, chosen, text } = await tuned({ allreduce: 0.4, gossip: 0.1, sgp: 0.025 })
   t.same(tried('allreduce'), [0.05, 0.1, 0.2, 0.4, 0.8])
   t.same(tried('gossip'), [0.05, 0.1, 0.2])

@@ -22,7 +22,7 @@ const init = (more: Partial<PlanInit> = {}): PlanInit => ({
   ...more
 })
 
-t.test('where every message is simulated and where the formula stands, figures go on smoothly', async t => {
+t.test('the results are continuous between the simulated rows and the formula rows', async t => {
   const ring = [{ name: 'allreduce', options: { algorithm: 'ring' }, label: 'ring' }]
   const rows = await plan(init({ trainers: [64, 128], strategies: ring }))
   t.same(
@@ -30,14 +30,14 @@ t.test('where every message is simulated and where the formula stands, figures g
     ['events', 'formula']
   )
   const [events, formula] = rows
-  // 2(p−1) latencies and two receipts of 0.1 to 0.2 ms; the bytes of one step come to 1.3 ms
+  // This is 2(p−1) latencies and two receipts of 0.1 to 0.2 ms. The bytes of one step take 1.3 ms.
   t.ok(Math.abs(events!.stepMs - (20 + 2 * 63 * 0.15)) < 5, `${events!.stepMs}`)
   t.ok(
     formula!.stepMs - events!.stepMs > 2 * 64 * 0.15 * 0.5 && formula!.stepMs - events!.stepMs < 2 * 64 * 0.15 * 1.5,
     `${formula!.stepMs}`
   )
   t.ok(Math.abs(formula!.bytesPerStep / events!.bytesPerStep - 1) < 0.1)
-  // the algorithm that the group decides takes 2·log₂p latencies, and as many bytes
+  // The automatically chosen algorithm takes 2·log₂p latencies and sends the same number of bytes.
   const chosen = await plan(init({ trainers: [64, 128] }))
   t.same(
     chosen.map(row => row.method),
@@ -48,16 +48,16 @@ t.test('where every message is simulated and where the formula stands, figures g
   t.ok(Math.abs(chosen[1]!.bytesPerStep / events!.bytesPerStep - 1) < 0.1)
 })
 
-t.test('a step of a strategy that exchanges after it applied is counted with its exchange', async t => {
+t.test("a step's time includes an exchange that happens after the update", async t => {
   const strategies = [{ name: 'sgp', options: {}, label: 'sgp' }]
   const networks = [parseNetwork('100ms/10gbps')]
-  // of many trainers few steps are simulated, of few trainers many
+  // Few steps are simulated for many trainers, and many steps for few trainers.
   const [few, many] = await plan(init({ strategies, networks, trainers: [8, 1024] }))
   t.ok(few!.stepMs > 100)
   t.ok(Math.abs(many!.stepMs / few!.stepMs - 1) < 0.01, `${many!.stepMs} and ${few!.stepMs}`)
 })
 
-t.test('what is sent and what is lost to exchange are as they must be', async t => {
+t.test('the traffic and the time lost to exchange match the theory', async t => {
   const strategies: PlannedStrategy[] = ['allreduce', 'local-sgd:h=8', 'gossip'].map(label => ({
     name: label.split(':')[0]!,
     options: (label.includes('h=8') ? { h: 8 } : {}) as PlannedStrategy['options'],
@@ -93,38 +93,35 @@ t.test('churn costs throughput, and so does one slow link', async t => {
   t.ok(apart!.share > 0.9 * calm[1]!.share, `gossip waits for no link: ${apart!.share} of ${calm[1]!.share}`)
 })
 
-t.test(
-  'codecs send what they must: factors of matrices, slices, or as much to each other trainer, by formula where those are many',
-  async t => {
-    const named = (codec: string): PlannedStrategy => ({ name: 'allreduce', options: codec === '' ? {} : { codec }, label: codec })
-    const model = { ...plannedModel('lenet'), matrices: plannedMatrices('lenet') }
-    const rows = await plan(
-      init({ model, strategies: ['', 'powersgd:2', 'int8'].map(named), networks: [parseNetwork('ideal')], trainers: [8] })
-    )
-    const [plain, power, int8] = rows.map(row => row.bytesPerStep)
-    t.ok(power! < plain! / 20, `${power} of ${plain}`)
-    // a byte a float and a scale a block
-    t.ok(Math.abs(int8! / plain! - 0.25) < 0.001, `${int8} of ${plain}`)
+t.test('codecs send the expected factors, slices or all-gather payloads, which a formula gives for many trainers', async t => {
+  const named = (codec: string): PlannedStrategy => ({ name: 'allreduce', options: codec === '' ? {} : { codec }, label: codec })
+  const model = { ...plannedModel('lenet'), matrices: plannedMatrices('lenet') }
+  const rows = await plan(
+    init({ model, strategies: ['', 'powersgd:2', 'int8'].map(named), networks: [parseNetwork('ideal')], trainers: [8] })
+  )
+  const [plain, power, int8] = rows.map(row => row.bytesPerStep)
+  t.ok(power! < plain! / 20, `${power} of ${plain}`)
+  // The payload has one byte per float and one scale per block.
+  t.ok(Math.abs(int8! / plain! - 0.25) < 0.001, `${int8} of ${plain}`)
 
-    const slices = await plan(init({ strategies: [named('int8')], trainers: [32, 256] }))
-    t.same(
-      slices.map(row => row.method),
-      ['events', 'formula']
-    )
-    t.ok(Math.abs(slices[1]!.stepMs - slices[0]!.stepMs) < 1, `${slices[0]!.stepMs}, ${slices[1]!.stepMs}`)
-    t.ok(Math.abs(slices[1]!.bytesPerStep / slices[0]!.bytesPerStep - 1) < 0.2)
+  const slices = await plan(init({ strategies: [named('int8')], trainers: [32, 256] }))
+  t.same(
+    slices.map(row => row.method),
+    ['events', 'formula']
+  )
+  t.ok(Math.abs(slices[1]!.stepMs - slices[0]!.stepMs) < 1, `${slices[0]!.stepMs}, ${slices[1]!.stepMs}`)
+  t.ok(Math.abs(slices[1]!.bytesPerStep / slices[0]!.bytesPerStep - 1) < 0.2)
 
-    const [near, far] = await plan(init({ strategies: [named('sign')], trainers: [32, 4096] }))
-    t.same([near!.method, far!.method], ['events', 'formula'])
-    t.ok(Math.abs((far!.bytesPerStep / near!.bytesPerStep) * (31 / 4095) - 1) < 0.01)
-    const grown = ((far!.stepMs - 20) / (near!.stepMs - 20)) * (31 / 4095)
-    t.ok(Math.abs(grown - 1) < 0.15, `time grows with the trainers: ${near!.stepMs}, ${far!.stepMs}`)
-    await t.rejects(plan(init({ strategies: [named('sign')], trainers: [4096], churn: { mtbf: 1e9, repair: 1 } })), {
-      name: 'InvalidParametersError',
-      message: /sign on 4,096 trainers would take [\d,]+ messages, which must all be simulated because of --churn .* use fewer trainers/
-    })
-  }
-)
+  const [near, far] = await plan(init({ strategies: [named('sign')], trainers: [32, 4096] }))
+  t.same([near!.method, far!.method], ['events', 'formula'])
+  t.ok(Math.abs((far!.bytesPerStep / near!.bytesPerStep) * (31 / 4095) - 1) < 0.01)
+  const grown = ((far!.stepMs - 20) / (near!.stepMs - 20)) * (31 / 4095)
+  t.ok(Math.abs(grown - 1) < 0.15, `time grows with the trainers: ${near!.stepMs}, ${far!.stepMs}`)
+  await t.rejects(plan(init({ strategies: [named('sign')], trainers: [4096], churn: { mtbf: 1e9, repair: 1 } })), {
+    name: 'InvalidParametersError',
+    message: /sign on 4,096 trainers would take [\d,]+ messages, which must all be simulated because of --churn .* use fewer trainers/
+  })
+})
 
 t.test('a plan ends where all trainers die, and says so', async t => {
   const gossip = { name: 'gossip', options: {}, label: 'gossip' }
@@ -137,7 +134,7 @@ t.test('a plan ends where all trainers die, and says so', async t => {
   t.notOk(back!.unfinished)
 })
 
-t.test('a plan has a bar for each figure, in a table of their own where there is no room beside', async t => {
+t.test('a plan shows a bar for each result, in a separate table if the terminal is too narrow', async t => {
   const rows = await plan(init({ trainers: [2, 4] }))
   const bars = (columns: number) => planLines(rows, columns).map(line => line.match(/█+/g)?.length ?? 0)
   t.same(bars(200), [0, 3, 3])
@@ -157,14 +154,14 @@ t.test('a long strategy name stays whole in both tables at 80 columns', async t 
   }
 })
 
-t.test('matrices of planned models are all but their vectors', async t => {
+t.test('all tensors of a planned model except its vectors count as matrices', async t => {
   for (const { name, parameters } of plannedModels) {
     const share = plannedMatrices(name).reduce((sum, { rows, columns }) => sum + rows * columns, 0) / parameters
     t.ok(share > 0.98 && share < 1, `${name}: ${share}`)
   }
 })
 
-t.test('models of planning name their assumptions', async t => {
+t.test('planning models list their assumptions', async t => {
   for (const { name, source } of plannedModels) t.ok(source.length > 10, name)
   t.throws(() => plannedModel('resnet51'), { name: 'InvalidParametersError', message: /no model 'resnet51'; choose one of resnet50/ })
   t.ok(plannedModels.filter(m => modelNames.includes(m.name)).length > 5)

@@ -1,4 +1,4 @@
-// Backup workers in virtual time: what a straggler costs with and without them, and that every sample counts once.
+// Simulates backup workers, to test the cost of a straggler with and without them, and that every sample counts once.
 import t from 'tap'
 import { strategyNamed } from '../../../actors/training/strategies/index.ts'
 import { modelledWorkload, parseDelay, parseNetwork, realWorkload, simulate } from '../../../experiments/simulator/index.ts'
@@ -6,7 +6,7 @@ import { modelledWorkload, parseDelay, parseNetwork, realWorkload, simulate } fr
 const run = { trainers: 4, batch: 16, computeMs: 10, seed: 5, delay: parseDelay('straggler:5'), network: parseNetwork('10gbe') }
 const strategy = strategyNamed('allreduce')
 
-t.test('one backup worker takes a straggler out of the way, over the borders of epochs', async t => {
+t.test('one backup worker hides a straggler, also across epoch boundaries', async t => {
   const times = []
   for (const backups of [0, 1]) {
     const workload = modelledWorkload({ size: 10_000, samples: 1000 })
@@ -17,7 +17,7 @@ t.test('one backup worker takes a straggler out of the way, over the borders of 
   t.ok(times[0]! > 2 * times[1]!, `${times[0]} and ${times[1]} ms`)
 })
 
-t.test('four trainers that leave a straggler out learn what three without it do', async t => {
+t.test('four trainers that exclude a straggler learn as much as three without one', async t => {
   const train = async (trainers: number, backups: number) => {
     const workload = await realWorkload({
       ...{ model: 'mlp?hidden=16', data: 'digits?train=600&test=100', seed: 6 },

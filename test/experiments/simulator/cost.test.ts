@@ -4,11 +4,11 @@ import { byteTime, modelledWorkload, type NetworkSpec, simulate } from '../../..
 
 const SIZE = 9_600_000 - 3
 const network: NetworkSpec = { name: 'test', latency: [0.15, 0.15], gbps: 10, framing: false }
-/** GB/s of additions. */
+/** The rate of additions in GB/s. */
 const ARITHMETIC = 8
 
 for (const world of [2, 4, 6, 8, 32]) {
-  t.test(`virtual time of a ring allreduce over ${world} ranks is the cost model's, and so are its bytes`, async t => {
+  t.test(`the virtual time and traffic of a ring allreduce over ${world} ranks match the cost model`, async t => {
     const steps: { trainer: string; step: number; time: number }[] = []
     const result = await simulate({
       strategy: strategyNamed('allreduce'),

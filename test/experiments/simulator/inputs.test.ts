@@ -13,7 +13,7 @@ import {
   readDelayTrace
 } from '../../../experiments/simulator/index.ts'
 
-t.test('a delay trace is refused by line or by what is missing', async t => {
+t.test('errors in a delay trace name the line or the missing data', async t => {
   const { times, mean } = parseDelayTrace('trainer,step,ms\n0,0,5\n0,1,6\n1,1,8\n1,0,7\n', 'x.csv')
   t.equal(mean, 6.5)
   t.same(
@@ -38,7 +38,7 @@ t.test('a delay trace is refused by line or by what is missing', async t => {
   await t.rejects(readDelayTrace('no-such-file.csv'), { name: 'InvalidParametersError', message: /no-such-file\.csv cannot be read/ })
 })
 
-t.test('a churn trace is refused by line', async t => {
+t.test('errors in a churn trace name the line', async t => {
   t.same(parseChurnTrace('ms,event,slot\n10,kill,1\n20,join,1\n', 'c.csv'), [
     { time: 10, event: 'kill', slot: 1 },
     { time: 20, event: 'join', slot: 1 }
@@ -51,7 +51,7 @@ t.test('a churn trace is refused by line', async t => {
   await t.rejects(readChurnTrace('no-such-file.csv'), { name: 'InvalidParametersError' })
 })
 
-t.test('churn by name; a table of links is refused by line', async t => {
+t.test('churn can be given by name, and errors in a link table name the line', async t => {
   t.same(parseChurn('mtbf:600000,30000'), { mtbf: 600_000, repair: 30_000 })
   t.same(parseChurn('trace:a,b.csv'), { file: 'a,b.csv' })
   for (const text of ['', 'mtbf:5', 'mtbf:0,5', 'mtbf:5,-1', 'mtbf:1,2,3', 'trace:', 'often:1,2']) {
@@ -73,7 +73,7 @@ t.test('churn by name; a table of links is refused by line', async t => {
   })
 })
 
-t.test('delay models and networks by name', async t => {
+t.test('delay models and networks can be given by name', async t => {
   for (const text of ['constant', 'lognormal:0.7', 'exponential', 'straggler:5', 'straggler:3,2', 'bursts:4,1000,200', 'trace:a.csv']) {
     t.equal(delayText(parseDelay(text)), text)
   }
@@ -87,7 +87,7 @@ t.test('delay models and networks by name', async t => {
   }
 })
 
-t.test('delay models have the means and shapes they say', async t => {
+t.test('delay models have their specified means and distributions', async t => {
   const seed = 11
   t.comment('seed', seed)
   const n = 20_000
@@ -108,7 +108,7 @@ t.test('delay models have the means and shapes they say', async t => {
   t.equal(mean('straggler:5', 0), 50)
   t.equal(mean('straggler:5', 1), 10)
   t.equal(mean('straggler:5,2', 1), 50)
-  // slow a fifth of the time, in which steps are five times as long: of the steps a 21st is slow
+  // The trainer is five times slower for a fifth of the time, so one step in 21 is slow.
   const bursts = mean('bursts:5,800,200')
   t.ok(bursts > 11 && bursts < 13.5, `${bursts}`)
 })

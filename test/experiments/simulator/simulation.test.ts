@@ -33,7 +33,7 @@ const real = (lr = 0.02, weightDecay = 0) =>
     lr
   })
 
-/** One of each kind: collectives, rounds, shares, meetings; what each algorithm promises is tested beside it. */
+/** One strategy of each kind: collectives, rounds, push-sum and neighbour averaging. Each algorithm's guarantees have their own tests. */
 const kinds = ['allreduce', 'local-sgd', 'diloco', 'gossip', 'sgp', 'osgp', 'ad-psgd', 'd-psgd']
 
 for (const name of kinds) {
@@ -73,7 +73,7 @@ for (const name of kinds) {
     t.ok((a.final?.accuracy ?? 0) > 0.2, `accuracy ${a.final?.accuracy}`)
   })
 
-  t.test(`${name}: trainers die, leave and come, and every sample is trained`, async t => {
+  t.test(`${name}: every sample is trained while trainers die, leave and join`, async t => {
     const churn = {
       events: [
         { time: 60, event: 'kill' as const, slot: 2 },
@@ -96,7 +96,7 @@ for (const name of kinds) {
 }
 
 for (const name of ['allreduce', 'gossip', 'sgp', 'ad-psgd', 'd-psgd', 'softsync', 'easgd']) {
-  t.test(`${name}: when all have died, those that come begin anew from the last checkpoint`, async t => {
+  t.test(`${name}: if all trainers die, their replacements restart from the last checkpoint`, async t => {
     const events = [
       ...[0, 1].map(slot => ({ time: 900, event: 'kill' as const, slot })),
       ...[0, 1].map(slot => ({ time: 1000 + slot, event: 'join' as const, slot }))
@@ -114,7 +114,7 @@ for (const name of ['allreduce', 'gossip', 'sgp', 'ad-psgd', 'd-psgd', 'softsync
   })
 }
 
-t.test('decay counts where owners of shards apply the gradients', async t => {
+t.test('weight decay is included when shard owners apply the gradients', async t => {
   const loss = async (weightDecay: number) => {
     const workload = await real(0.02, weightDecay)
     const init = { strategy: strategyNamed('softsync'), trainers: 2, workload, batch: 16, budget: 64, computeMs: 10, seed: 3 }
@@ -125,7 +125,7 @@ t.test('decay counts where owners of shards apply the gradients', async t => {
   t.not(await loss(1), await loss(0))
 })
 
-t.test('a run in which trainers die before they get any further is given up', async t => {
+t.test('a run is abandoned if its trainers keep dying before they make progress', async t => {
   const { incomplete, churned } = await modelled('allreduce', { churn: { mtbf: 50, repair: 50 }, detection: 100, computeMs: 1000 })
   t.ok(incomplete)
   t.ok(churned > 1000, `${churned}`)
@@ -147,7 +147,7 @@ t.test('an update of softsync that sums the gradients of many trainers counts on
 })
 
 t.test('a receiver that many send to is a bottleneck, and so is a sender', async t => {
-  // ring neighbours share no card: with half the bandwidth the exchange takes twice as long
+  // Ring neighbours share no network card, so at half the bandwidth the exchange takes twice as long.
   const far = { name: 'n', latency: [0, 0] as [number, number], framing: false }
   const twoSteps = { computeMs: 0, budget: 2 * 8 * 32 }
   const fast = await modelled('allreduce', { network: { ...far, gbps: 2 }, ...twoSteps })
@@ -175,7 +175,7 @@ t.test('strategies are told which floats are running statistics', async t => {
   t.same(told, [10, 10])
 })
 
-t.test('a rate that is far too high counts as divergence', async t => {
+t.test('a far too high learning rate is reported as divergence', async t => {
   const workload = await real(500)
   const result = await simulate({
     strategy: strategyNamed('allreduce'),
@@ -191,13 +191,13 @@ t.test('a rate that is far too high counts as divergence', async t => {
   t.ok(result.samples < 2400)
 })
 
-t.test('an interrupted simulation says so, a senseless one is refused', async t => {
+t.test('an interrupted simulation reports that, and an invalid one is refused', async t => {
   await t.rejects(modelled('gossip', { budget: 10_000_000, signal: AbortSignal.abort() }), { name: 'AbortedError' })
   await t.rejects(modelled('gossip', { trainers: 0 }), { name: 'InvalidParametersError' })
   await t.rejects(modelled('gossip', { batch: 0 }), { name: 'InvalidParametersError' })
 })
 
-t.test('ssp: the last gradients are in the model, though not everybody was given a last batch', async t => {
+t.test('ssp: the model includes the last gradients, even if some trainers got no final batch', async t => {
   const lossAfter = async (batches: number) => {
     const workload = await real()
     const init = { options: { s: 0 }, trainers: 4, workload, batch: 16, budget: 16 * batches, computeMs: 10, seed: 7 }

@@ -86,7 +86,7 @@ async function trainHere(model: string, of: Comparison): Promise<Figures> {
   }
 }
 
-/** Largest relative difference of two lists of losses, over the first `steps`. */
+/** Returns the largest relative difference between two lists of losses, over the first `steps`. */
 export function furthest(a: number[], b: number[], steps: number): number {
   return Math.max(...a.slice(0, steps).map((loss, i) => Math.abs(loss - b[i]!) / Math.abs(b[i]!)))
 }

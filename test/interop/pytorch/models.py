@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch.onnx import TrainingMode
 
 SETTINGS = signature(torch.onnx.export).parameters
-# Says which exporter it is, where there are two.
+# This selects the exporter if PyTorch has two.
 OLDER = {"dynamo": False} if "dynamo" in SETTINGS else {}
 HAS_NEWER = "dynamo" in SETTINGS and "optimize" in SETTINGS and find_spec("onnxscript") is not None
 
@@ -64,7 +64,7 @@ class Attention(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Predicts a class at every position: a language model in small."""
+    """Predicts a class at every position: a miniature language model."""
 
     def __init__(self, words=11, width=12, length=6):
         super().__init__()
@@ -186,7 +186,7 @@ def main(folder):
         model.train()
         with torch.no_grad():
             for p in model.parameters():
-                # No two parameters alike, so that none hides behind another.
+                # All parameters differ, so that a mix-up between two of them is detected.
                 p.add_(0.05 * torch.randn_like(p))
         # Exporting runs the model once, which moves running statistics and nothing else.
         export(model, data, f"{folder}/{name}.onnx")

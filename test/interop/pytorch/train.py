@@ -1,4 +1,4 @@
-"""Exports a residual network, trains it on batches that are given, and says how that went.
+"""Exports a residual network, trains it on the given batches, and prints the results.
 
 usage: train.py FOLDER SPEC
 FOLDER holds train.f32, train.i32, test.f32, test.i32: samples and labels, in the order of training. SPEC is JSON: shape, classes,

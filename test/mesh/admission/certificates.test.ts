@@ -7,7 +7,7 @@ import { admittedBy, newAuthority } from '../fixtures.ts'
 
 const DAY = 86_400_000
 
-t.test('a chain is verified by every member, however far down it was passed on', async t => {
+t.test('every member can verify a certificate chain of any depth', async t => {
   const founder = newAuthority()
   const first = admittedBy(founder)
   const second = admittedBy(first)
@@ -39,7 +39,7 @@ t.test('a chain that only claims the name of the mesh is refused', async t => {
   t.throws(() => real.verify(forged.bytes, forger.peer), { name: 'AdmissionError', message: /founding key/ })
 })
 
-t.test('a trainer admits nobody, and its certificate says what it is', async t => {
+t.test('a trainer cannot admit members, and its certificate marks it as a trainer', async t => {
   const node = newAuthority()
   const identity = createIdentity()
   const trainer = savedAuthority(identity, node.mesh, node.certifyTrainer(identity.peer))
@@ -47,7 +47,7 @@ t.test('a trainer admits nobody, and its certificate says what it is', async t =
   t.equal(trainer.chain()!.leaf.delegate, false)
   t.throws(() => trainer.certifyTrainer(createIdentity().peer), { name: 'AdmissionError', message: /may not admit/ })
   t.throws(() => trainer.invite([]), { name: 'AdmissionError', message: /may not invite/ })
-  // A link that was forged below it does not pass either.
+  // A forged link below it is refused too.
   const below = createIdentity()
   const parent = trainer.chain()!
   const cheat = { ...parent, leaf: { ...parent.leaf, delegate: true, role: 'node' as const } }
@@ -87,7 +87,7 @@ t.test('a certificate never outlives its issuer’s', async t => {
   t.equal(admittedByAt(founder, () => now).chain()!.leaf.expiry, end)
 })
 
-t.test('a mesh lives on without its founder: whoever is admitted later is so for as long', async t => {
+t.test('a mesh outlives its creator, and later members get certificates of the full lifetime', async t => {
   let now = 1_800_000_000_000
   const founder = createMesh(createIdentity(), () => now)
   const end = founder.chain()!.leaf.expiry
@@ -103,7 +103,7 @@ t.test('a mesh lives on without its founder: whoever is admitted later is so for
   }
 })
 
-t.test('a member to which admission was passed on often gets a shorter chain from one nearer to the founder', async t => {
+t.test('a member with a long chain gets a shorter one from a member that is closer to the root', async t => {
   const founder = newAuthority()
   const near = admittedBy(founder)
   let far = near
@@ -115,7 +115,7 @@ t.test('a member to which admission was passed on often gets a shorter chain fro
   t.equal(near.shorten(far.chain()!), undefined)
 })
 
-t.test('a shorter chain from a member that had been revoked takes no membership away', async t => {
+t.test('a shorter chain from a revoked member does not invalidate a membership', async t => {
   let now = 1_800_000_000_000
   const founder = createMesh(createIdentity(), () => now)
   const near = admittedByAt(founder, () => now)
@@ -130,7 +130,7 @@ t.test('a shorter chain from a member that had been revoked takes no membership 
   t.equal(founder.verify(chain, far.identity.peer).links.length, 3)
 })
 
-t.test('who was revoked is no member, whom it had admitted before still is, whom it admits after is not', async t => {
+t.test('a revoked node is no member, its earlier admissions stay valid, and its later ones do not', async t => {
   let now = 1_800_000_000_000
   const founder = createMesh(createIdentity(), () => now)
   const bad = admittedByAt(founder, () => now)
@@ -144,7 +144,7 @@ t.test('who was revoked is no member, whom it had admitted before still is, whom
   t.throws(() => founder.verify(late.chain()!.bytes, late.identity.peer), { name: 'AdmissionError', message: /after that was revoked/ })
 })
 
-t.test('a chain has at most so many links, and a trainer one more', async t => {
+t.test("the length of a chain is limited, and a trainer's may have one more link", async t => {
   let member = newAuthority()
   const founder = member
   for (let i = 1; i < MAX_CHAIN; i++) member = admittedBy(member)
@@ -156,7 +156,7 @@ t.test('a chain has at most so many links, and a trainer one more', async t => {
   t.equal(parseInvite(member.invite(Array(16).fill(`/ip4/127.0.0.1/tcp/4001/p2p/${trainer.peer}`)), Date.now()).mesh, founder.mesh)
 })
 
-t.test('no damaged chain passes, and none does worse than AdmissionError', async t => {
+t.test('every damaged chain is refused with AdmissionError', async t => {
   const founder = newAuthority()
   const member = admittedBy(founder)
   const good = member.chain()!.bytes
@@ -191,7 +191,7 @@ t.test('no damaged chain passes, and none does worse than AdmissionError', async
   t.ok(refuses(new Uint8Array(12_000).fill(0x81)), 'arrays in arrays, as deep as fits')
 })
 
-t.test('the same founding key makes one mesh of all who have it', async t => {
+t.test('all nodes with the same shared key form one mesh', async t => {
   const founding = createIdentity()
   const [a, b] = [keyAuthority(createIdentity(), founding), keyAuthority(createIdentity(), founding)]
   t.equal(a.mesh, meshName(founding.privateKey.publicKey.raw))

@@ -15,7 +15,7 @@ import type { Host } from '../../../mesh/host.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
 import { admittedBy, failure, host, loopback, newAuthority, pair, until } from '../fixtures.ts'
 
-/** A libp2p node that knows nothing of admission. */
+/** Creates a libp2p node without the admission protocol. */
 async function stranger(t: { teardown(callback: () => unknown): void }) {
   const node = await createLibp2p({
     addresses: { listen: loopback },
@@ -31,7 +31,7 @@ async function stranger(t: { teardown(callback: () => unknown): void }) {
 
 const addressOf = (host: Host) => multiaddr(host.addresses()[0]!)
 
-t.test('a stranger is answered nothing: no identify, no ping, no control, no bulk', async t => {
+t.test('an unauthenticated peer gets no answer to identify, ping, control or bulk requests', async t => {
   const member = await host(t, newAuthority())
   const control = await createControl({ host: member })
   let asked = false
@@ -61,7 +61,7 @@ t.test('a stranger is answered nothing: no identify, no ping, no control, no bul
   t.same(member.peers(), [])
 })
 
-t.test('a member speaks nothing but admission to a stranger that it dialed', async t => {
+t.test('a member uses only the admission protocol with an unauthenticated peer that it dialed', async t => {
   const member = await host(t, newAuthority(), { limits: { time: 500 } })
   const node = await stranger(t)
   const seen: string[] = []
@@ -74,7 +74,7 @@ t.test('a member speaks nothing but admission to a stranger that it dialed', asy
   await until(() => member.libp2p.getConnections().length === 0, 'the connection is closed')
 })
 
-t.test('admitted peers identify, ping and ask each other', async t => {
+t.test('admitted peers can identify, ping and send requests to each other', async t => {
   const [a, b] = await pair(t)
   const [ca, cb] = [await createControl({ host: a }), await createControl({ host: b })]
   ca.handle('/test/who/1.0.0', (_, { from }) => new TextEncoder().encode(from))
@@ -103,7 +103,7 @@ t.test('every stream of a protocol is handled once', async t => {
   t.equal(handled, 5)
 })
 
-t.test('a member of another mesh is refused, and both sides are told why', async t => {
+t.test('a member of another mesh is refused, and both sides learn why', async t => {
   const [a, b] = [await host(t, newAuthority()), await host(t, newAuthority())]
   const refused: string[] = []
   a.onRefused((peer, error, direction) => refused.push(`${direction} ${peer} ${error.message}`))
@@ -117,10 +117,10 @@ t.test('a member of another mesh is refused, and both sides are told why', async
   t.same([a.peers(), b.peers()], [[], []])
 })
 
-t.test('a forged certificate is refused by the dialer as by the listener', async t => {
+t.test('both the dialer and the listener refuse a forged certificate', async t => {
   const real = newAuthority()
   const a = await host(t, real)
-  // It says that it is of the same mesh, and shows a certificate of its own.
+  // It claims to belong to the same mesh, and presents a certificate that it issued itself.
   const impostor = { ...newAuthority(), mesh: real.mesh }
   const b = await host(t, impostor)
   t.match(await failure(b.connect(a.peer, a.addresses())), { name: 'AdmissionError' })
@@ -139,7 +139,7 @@ t.test('a joiner with an invite gets its certificate from the first member it re
   await until(() => member.connection(joiner.peer) !== undefined, 'the member has it too')
 })
 
-t.test('nobody is admitted by one that is itself joining, for now', async t => {
+t.test('a node that is still joining refuses other joiners temporarily', async t => {
   const founder = newAuthority()
   const invite = parseInvite(founder.invite([]), Date.now())
   const joining = await host(t, createAuthority({ identity: createIdentity(), mesh: invite.mesh, invite }))
@@ -147,7 +147,7 @@ t.test('nobody is admitted by one that is itself joining, for now', async t => {
   t.match(await failure(member.connect(joining.peer, joining.addresses())), { name: 'UnreachableError', message: /still joining/ })
 })
 
-t.test('a trainer is admitted to nodes and trainers of its mesh, and is known as one', async t => {
+t.test('nodes and trainers of its mesh admit a trainer, and recognize it as one', async t => {
   const node = newAuthority()
   const make = () => {
     const identity = createIdentity()
@@ -168,7 +168,7 @@ t.test('a trainer is admitted to nodes and trainers of its mesh, and is known as
   t.match(await failure((await host(t, newAuthority())).connect(a.peer, a.addresses())), { name: 'AdmissionError' })
 })
 
-t.test('a connection that says nothing is closed in time, also before Noise', async t => {
+t.test('a silent connection is closed after a timeout, even before the Noise handshake', async t => {
   const member = await host(t, newAuthority(), { limits: { time: 300 } })
   const { host: ip, port } = socketOf(member)
   const silent = net.connect(port, ip)
@@ -194,24 +194,24 @@ t.test('a connection that sends too much before admission is closed', async t =>
     closed = true
   })
   socket.resume()
-  // Speaks Noise's negotiation as far as a length, then fills it.
+  // This runs the Noise negotiation up to a length prefix, and then sends filler.
   const node = await stranger(t)
   const connection = await node.dial(addressOf(member))
   const stream = await connection.newStream(ADMISSION_PROTOCOL)
   try {
     for (let i = 0; i < 100; i++) stream.send(new Uint8Array(1000).fill(0xff))
   } catch {
-    // Reset already.
+    // The connection has already been reset.
   }
   await until(() => connection.status !== 'open', 'the connection is closed')
-  // One message of the handshake that never becomes whole: nothing but the limit ends it.
+  // This handshake message never completes, so only the limit can end it.
   socket.write(Buffer.from('\x13/multistream/1.0.0\n\x07/noise\n\xff\xff', 'latin1'))
   for (let i = 0; i < 50 && !closed; i++) socket.write(new Uint8Array(1000).fill(0x41))
   await until(() => closed, 'the raw one is closed')
   t.same(member.peers(), [])
 })
 
-t.test('only so many connections may wait for admission: silent ones make room for a member', async t => {
+t.test('the number of connections that await admission is limited, and silent ones are evicted for a member', async t => {
   const founder = newAuthority()
   const member = await host(t, founder, { limits: { connections: 4, time: 60_000 } })
   const { host: ip, port } = socketOf(member)
@@ -231,7 +231,7 @@ t.test('only so many connections may wait for admission: silent ones make room f
   t.equal(closed, 9)
 })
 
-t.test('admission is hardened against what a peer may write', async t => {
+t.test('admission withstands malformed input from a peer', async t => {
   const member = await host(t, newAuthority())
   const big = new Uint8Array(11_000)
   const messages = [
@@ -261,7 +261,7 @@ function socketOf(host: Host): { host: string; port: number } {
   return { host: ip!, port: Number(port) }
 }
 
-t.test('a connection to a member nearer to the founder brings a shorter chain', async t => {
+t.test('connecting to a member that is closer to the root gives a shorter chain', async t => {
   const founder = newAuthority()
   let far = founder
   for (let i = 0; i < 4; i++) far = admittedBy(far)
@@ -271,7 +271,7 @@ t.test('a connection to a member nearer to the founder brings a shorter chain', 
   t.equal(founder.verify(b.authority.chain()!.bytes, b.peer).leaf.peer, b.peer)
 })
 
-t.test('who connects while a node is starting waits until it can answer', async t => {
+t.test('a peer that connects while a node is starting waits until the node can answer', async t => {
   const founder = newAuthority()
   const ready = Promise.withResolvers<void>()
   const a = await host(t, founder, { hold: ready.promise })

@@ -10,7 +10,7 @@ import { admittedBy, folder, newAuthority } from '../fixtures.ts'
 const HOUR = 3_600_000
 const address = '/ip4/10.0.0.1/tcp/4001/p2p/12D3KooWMLhNZtAGpBcKLFUQH3qUcd7X4199X6fBvBfYZCJ5827M'
 
-t.test('a token says where to go and to which mesh, on one line without spaces', async t => {
+t.test('a token contains the addresses and the mesh, on one line without spaces', async t => {
   const founder = newAuthority()
   const token = founder.invite([address])
   t.match(token, /^gm1[\w-]+$/)
@@ -21,7 +21,7 @@ t.test('a token says where to go and to which mesh, on one line without spaces',
   t.equal(Math.round((invite.expiry - Date.now()) / HOUR), 24)
 })
 
-t.test('any member invites, and any member admits the bearer', async t => {
+t.test('any member can invite, and any member admits the bearer', async t => {
   const founder = newAuthority()
   const [a, b] = [admittedBy(founder), admittedBy(founder)]
   const invite = parseInvite(a.invite([]), Date.now())
@@ -30,14 +30,14 @@ t.test('any member invites, and any member admits the bearer', async t => {
   t.equal(b.admit(grant, proof, joiner.peer).leaf.peer, joiner.peer)
 })
 
-t.test('a claim is good for the joiner that made it only', async t => {
+t.test('a claim is valid only for the joiner that made it', async t => {
   const founder = newAuthority()
   const invite = parseInvite(founder.invite([]), Date.now())
   const { grant, proof } = claimInvite(invite, createIdentity().peer)
   t.throws(() => founder.admit(grant, proof, createIdentity().peer), { name: 'AdmissionError', message: /does not hold the secret/ })
 })
 
-t.test('the secret does not travel', async t => {
+t.test('the secret is never sent', async t => {
   const founder = newAuthority()
   const invite = parseInvite(founder.invite([]), Date.now())
   const { grant, proof } = claimInvite(invite, createIdentity().peer)
@@ -57,7 +57,7 @@ t.test('an expired invite is refused by the joiner itself and by a member', asyn
   t.throws(() => founder.admit(grant, proof, joiner.peer), { name: 'AdmissionError', message: /the invite expired 2 hours ago/ })
 })
 
-t.test('an invite of another mesh, or of somebody who is no member, is refused', async t => {
+t.test('an invite from another mesh or from a non-member is refused', async t => {
   const [a, b] = [newAuthority(), newAuthority()]
   const joiner = createIdentity()
   const other = claimInvite(parseInvite(b.invite([]), Date.now()), joiner.peer)
@@ -69,7 +69,7 @@ t.test('an invite of another mesh, or of somebody who is no member, is refused',
   t.throws(() => verifyClaim(forged.grant, forged.proof, joiner.peer, check), { name: 'AdmissionError' })
 })
 
-t.test('a revoked member’s invites are worth nothing', async t => {
+t.test("a revoked member's invites are invalid", async t => {
   const founder = newAuthority()
   const bad = admittedBy(founder)
   const joiner = createIdentity()
@@ -137,7 +137,7 @@ t.test('no damaged claim is admitted', async t => {
   t.throws(() => founder.admit(new Uint8Array(2 ** 20), proof, joiner.peer), { name: 'AdmissionError' })
 })
 
-t.test('a key file gives the same founding key wherever it is read, and is never overwritten', async t => {
+t.test('a key file gives the same shared key wherever it is read, and is never overwritten', async t => {
   const path = join(folder(t), 'mesh.key')
   writeKeyFile(path)
   t.equal(statSync(path).mode & 0o777, 0o600)
@@ -148,7 +148,7 @@ t.test('a key file gives the same founding key wherever it is read, and is never
   t.not(readKeyFile(copy).peer, readKeyFile(path).peer)
 })
 
-t.test('a file that is no key is named', async t => {
+t.test('an invalid key file is refused by name', async t => {
   const path = join(folder(t), 'x')
   t.throws(() => readKeyFile(path), { name: 'InvalidParametersError', message: new RegExp(`${path} cannot be read`) })
   for (const content of ['', 'gradmesh-key-1:short', `other:${'A'.repeat(43)}`, 'x'.repeat(10_000)]) {

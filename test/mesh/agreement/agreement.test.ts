@@ -33,7 +33,7 @@ class MemoryStore implements RegisterStore {
   }
 }
 
-/** Nodes in one process, whose messages go through bytes. */
+/** Creates nodes in one process, whose messages are serialized to bytes. */
 class Nodes {
   readonly all = new Map<string, Agreement>()
   readonly stores = new Map<string, MemoryStore>()
@@ -41,7 +41,7 @@ class Nodes {
 
   static async of(t: Test, names: string[], options: Partial<AgreementOptions> = {}): Promise<Nodes> {
     const nodes = new Nodes()
-    // what is awaited here hangs on timers that keep no process alive
+    // The test waits on timers that do not keep the process alive.
     const keepAlive = setInterval(() => {}, 1000)
     t.teardown(async () => {
       clearInterval(keepAlive)
@@ -72,7 +72,7 @@ class Nodes {
   }
 }
 
-t.test('all who propose at once get one value, and everybody learns of it', async t => {
+t.test('concurrent proposers all get the same value, and every node learns it', async t => {
   const nodes = await Nodes.of(t, ['a', 'b', 'c', 'd'])
   const told: string[] = []
   for (const node of nodes.all.values()) node.onDecided((key, { value }) => told.push(`${node.self} ${key} ${text(value)}`))
@@ -106,7 +106,7 @@ t.test('the value is chosen from what the voters report, by the reporter with th
   t.equal(text((await nodes.get('b').propose('other', { voters, choose })).value), 'a=default,b=default,c=default')
 })
 
-t.test('without a majority the silent voters are named; a forced quorum goes on', async t => {
+t.test('without a majority, the error names the silent voters, and a forced quorum succeeds', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const choose = () => bytes('v')
   await t.rejects(nodes.get('a').propose('k', { voters, choose, deadline: 100 }), { name: 'NoQuorumError', message: /bring back b, c/ })
@@ -116,14 +116,14 @@ t.test('without a majority the silent voters are named; a forced quorum goes on'
   await t.resolves(nodes.get('a').propose('single', { voters: ['a'], choose }))
 })
 
-t.test('a voter that comes back is enough again', async t => {
+t.test('a voter that returns restores the quorum', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const proposal = nodes.get('a').propose('k', { voters, choose: () => bytes('v') })
   await nodes.start('b')
   t.equal(text((await proposal).value), 'v')
 })
 
-t.test('what was decided and promised outlives the process', async t => {
+t.test('decisions and promises survive a restart', async t => {
   const nodes = await Nodes.of(t, voters)
   await nodes.get('a').propose('k', { voters, choose: () => bytes('v') })
   for (const v of voters) await nodes.kill(v)
@@ -147,7 +147,7 @@ t.test('a voter whose disk or reporter fails is silent', async t => {
   )
 })
 
-t.test('a reporter that never answers makes the voter silent, not stuck', async t => {
+t.test('a reporter that never answers makes the voter silent without blocking it', async t => {
   const nodes = await Nodes.of(t, ['a', 'b'], { reportTimeout: 50 })
   let asked = 0
   nodes.get('b').registerReporter('', () => (++asked < 3 ? new Promise(() => {}) : bytes('at last')))
@@ -155,7 +155,7 @@ t.test('a reporter that never answers makes the voter silent, not stuck', async 
   t.equal(text(reports[1]!.report), 'at last')
 })
 
-t.test('an aborted call ends at once, a stopped node ends all', async t => {
+t.test('an aborted call ends immediately, and stopping the node ends all calls', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const abort = new AbortController()
   const proposal = nodes.get('a').propose('k', { voters, choose: () => bytes('v'), signal: abort.signal })
@@ -167,7 +167,7 @@ t.test('an aborted call ends at once, a stopped node ends all', async t => {
   await t.rejects(other, { name: 'AbortedError' })
 })
 
-t.test('what choose throws, the caller gets; too large a value is refused', async t => {
+t.test('an error from choose reaches the caller, and an oversized value is refused', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const a = nodes.get('a')
   const options = { voters: ['a'] }
@@ -187,7 +187,7 @@ t.test('what choose throws, the caller gets; too large a value is refused', asyn
   t.equal(text(value), 'v', 'the value is a copy')
 })
 
-t.test('wrong parameters are named', async t => {
+t.test('invalid parameters are refused by name', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const a = nodes.get('a')
   const choose = () => bytes('v')
@@ -199,9 +199,9 @@ t.test('wrong parameters are named', async t => {
   await t.rejects(a.learn('k', []), { name: 'InvalidParametersError' })
 })
 
-t.test('proposers that count other voters are told', async t => {
+t.test('a proposer with a different set of voters gets an error', async t => {
   const nodes = await Nodes.of(t, [...voters, 'd'])
-  // a and c vote with d, which is gone before it could: nothing is decided
+  // a and c vote with d, which fails before it can vote, so nothing is decided.
   const first = nodes.get('a').propose('k', {
     voters: ['a', 'c', 'd'],
     quorum: 3,
@@ -226,7 +226,7 @@ t.test('a forgotten key is gone from the disk', async t => {
   t.equal(nodes.stores.get('a')!.map.size, 0)
 })
 
-t.test('a series keeps its last decisions only; what was forgotten is never voted on again, also after a restart', async t => {
+t.test('a series keeps only its last decisions, and forgotten keys are never voted on again, even after a restart', async t => {
   const nodes = await Nodes.of(t, ['a', 'b', 'c', 'd'])
   for (const node of nodes.all.values()) node.registerSeries('job/')
   const last = 20
@@ -258,7 +258,7 @@ t.test('a series keeps its last decisions only; what was forgotten is never vote
   t.equal(text((await nodes.get('d').propose('job/x/21', { voters, ...again })).value), 'again', 'the series goes on')
 })
 
-t.test('nothing is forgotten before what makes it past is on disk', async t => {
+t.test('a key is forgotten only after the decision that supersedes it is on disk', async t => {
   const nodes = await Nodes.of(t, ['a'])
   const a = nodes.get('a')
   a.registerSeries('job/')

@@ -39,7 +39,7 @@ function isMalformedOrFine(decode: () => unknown): boolean {
   }
 }
 
-t.test('what is encoded is decoded', async t => {
+t.test('every message survives encoding and decoding', async t => {
   fc.assert(
     fc.property(message, m => {
       t.same(decodeAgreement(encodeAgreement(m)), m)
@@ -74,7 +74,7 @@ t.test('random bytes and damaged messages give MalformedError and nothing else',
   t.pass()
 })
 
-t.test('what is over a limit is refused', async t => {
+t.test('values over a limit are refused', async t => {
   const fine = { round: 1, peer: 'a', nonce: 0 }
   const cases: Record<string, Partial<Wire>> = {
     'no kind': { key: 'k' },
@@ -103,12 +103,12 @@ t.test('what is over a limit is refused', async t => {
   t.ok(largest.length <= MAX_AGREEMENT_MESSAGE)
 })
 
-t.test('a stored register of another version or a damaged one is named', async t => {
+t.test('a stored register that is damaged or of another version is refused by name', async t => {
   t.throws(() => decodeRegister('job/1', StoredRegister.encode({ form: 2 })), VersionError)
   t.throws(() => decodeRegister('job/1', Uint8Array.of(255, 255)), { name: 'MalformedError', message: /job\/1/ })
 })
 
-t.test('ballots have one order', async t => {
+t.test('ballots are totally ordered', async t => {
   fc.assert(
     fc.property(ballot, ballot, ballot, (a, b, c) => {
       const [x, y, z] = [a, b, c].sort(compareBallots)

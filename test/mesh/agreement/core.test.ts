@@ -9,7 +9,7 @@ const voters = ['a', 'b', 'c']
 const group = groupOf(voters)
 const ballot = (round: number, peer: string) => ({ round, peer, nonce: 0 })
 
-/** One core with the effects of each step; the disk and the application answer when told to. */
+/** Wraps one core and records the effects of each step. The disk and the application answer when the test says so. */
 function node(self = 'a', init: { maxRegisters?: number; maxHeld?: number } = {}) {
   const state = createAgreementState({ self, ...init })
   let effects: AgreementEffect[] = []
@@ -23,14 +23,14 @@ function node(self = 'a', init: { maxRegisters?: number; maxHeld?: number } = {}
     step,
     of,
     hear: (from: string, message: AgreementMessage) => step({ type: 'message', from, message }),
-    /** What was sent in the last step, to whom. */
+    /** The messages of the last step, with their recipients. */
     sent: () => of('send').map(e => `${e.message.kind} to ${e.to}`),
     messages: () => of('send').map(e => e.message),
-    /** The report asked for last is given. */
+    /** Delivers the most recently requested report. */
     report(text = '') {
       return step({ type: 'reported', id: of('report')[0]!.id, report: bytes(text) })
     },
-    /** The last write is durable. */
+    /** Marks the last write as durable. */
     persisted() {
       return step({ type: 'persisted', id: of('persist')[0]!.id })
     },
@@ -39,7 +39,7 @@ function node(self = 'a', init: { maxRegisters?: number; maxHeld?: number } = {}
   }
 }
 
-t.test('a promise is said when the report is there and the disk has it, not before', async t => {
+t.test('a promise is sent only once the report is available and the promise is on disk', async t => {
   const n = node()
   n.hear('b', { kind: 'prepare', key: 'k', ballot: ballot(1, 'b'), group })
   t.same(n.sent(), [])
@@ -51,7 +51,7 @@ t.test('a promise is said when the report is there and the disk has it, not befo
   t.match(n.messages()[0], { kind: 'promise', report: bytes('step 7') })
 })
 
-t.test('a vote is said when the disk has it', async t => {
+t.test('a vote is sent once it is on disk', async t => {
   const n = node()
   n.hear('b', { kind: 'accept', key: 'k', ballot: ballot(1, 'b'), group, value: bytes('v') })
   t.same(n.sent(), [])
@@ -60,7 +60,7 @@ t.test('a vote is said when the disk has it', async t => {
   t.same(n.sent(), ['accepted to b'])
 })
 
-t.test('without a report, or when the disk refuses, nothing is said', async t => {
+t.test('nothing is sent without a report, or if the write fails', async t => {
   const n = node()
   n.hear('b', { kind: 'prepare', key: 'k', ballot: ballot(1, 'b'), group })
   n.step({ type: 'reported', id: n.of('report')[0]!.id, report: undefined })
@@ -87,7 +87,7 @@ t.test('a lower ballot is refused with the higher one, and a repeated one is ans
   t.same(n.sent(), ['promise to b'])
 })
 
-t.test('a higher ballot that comes while the report is awaited takes its place', async t => {
+t.test('a higher ballot replaces one that is waiting for its report', async t => {
   const n = node()
   n.hear('b', { kind: 'prepare', key: 'k', ballot: ballot(1, 'b'), group })
   const { id } = n.of('report')[0]!
@@ -98,7 +98,7 @@ t.test('a higher ballot that comes while the report is awaited takes its place',
   t.same(n.sent(), ['promise to c'])
 })
 
-t.test('a promise tells the vote that was cast', async t => {
+t.test('a promise includes the earlier vote', async t => {
   const n = node()
   n.hear('b', { kind: 'accept', key: 'k', ballot: ballot(1, 'b'), group, value: bytes('v') })
   n.persisted()
@@ -108,7 +108,7 @@ t.test('a promise tells the vote that was cast', async t => {
   t.match(n.messages(), [{ kind: 'promise', vote: { ballot: ballot(1, 'b'), value: bytes('v') } }])
 })
 
-t.test('after a decision every ballot and question is answered with it', async t => {
+t.test('after a decision, every ballot and query is answered with it', async t => {
   const n = node()
   n.hear('b', { kind: 'decided', key: 'k', value: bytes('v'), forced: false })
   t.match(n.of('decided'), [{ key: 'k' }])
@@ -124,7 +124,7 @@ t.test('after a decision every ballot and question is answered with it', async t
   t.same(n.sent(), ['undecided to c'])
 })
 
-t.test('a second decision of one key is told apart and not taken', async t => {
+t.test('a conflicting second decision for a key is detected and rejected', async t => {
   const n = node()
   n.hear('b', { kind: 'decided', key: 'k', value: bytes('v'), forced: true })
   n.hear('c', { kind: 'decided', key: 'k', value: bytes('w'), forced: true })
@@ -132,7 +132,7 @@ t.test('a second decision of one key is told apart and not taken', async t => {
   t.same(n.state.registers.get('k')!.decision!.value, bytes('v'))
 })
 
-t.test('ballots of others than the sender, and for other voters, are not taken', async t => {
+t.test('a ballot is rejected if it belongs to another sender or another set of voters', async t => {
   const n = node()
   n.hear('c', { kind: 'prepare', key: 'k', ballot: ballot(1, 'b'), group })
   t.same(n.of('report'), [])
@@ -142,7 +142,7 @@ t.test('ballots of others than the sender, and for other voters, are not taken',
   t.match(n.messages(), [{ kind: 'refuse', reason: 'voters' }])
 })
 
-t.test('a voter that has only promised can vote with others, and for no lower ballot', async t => {
+t.test('a voter that has only promised can switch to another set of voters, but not to a lower ballot', async t => {
   const n = node()
   const others = groupOf(['a', 'c'])
   n.hear('b', { kind: 'prepare', key: 'k', ballot: ballot(2, 'b'), group })
@@ -173,7 +173,7 @@ t.test('keys and bytes are bounded; forgetting makes room', async t => {
   t.equal(n.of('report').length, 1)
 })
 
-/** A proposer whose own promise is given; the others' are up to the test. */
+/** Creates a proposer that has its own promise. The test supplies the other promises. */
 function proposer(change: Parameters<ReturnType<typeof node>['propose']>[0] = {}) {
   const n = node()
   const first = n.propose(change)
@@ -187,7 +187,7 @@ function proposer(change: Parameters<ReturnType<typeof node>['propose']>[0] = {}
   }
 }
 
-t.test('with a quorum of promises the proposer waits the grace for others, then lets the caller choose', async t => {
+t.test('with a quorum of promises, the proposer waits out the grace period and then lets the caller choose', async t => {
   const n = proposer()
   n.promise('b')
   t.same(n.of('choose'), [])
@@ -202,7 +202,7 @@ t.test('with a quorum of promises the proposer waits the grace for others, then 
   )
 })
 
-t.test('nobody is waited for once all who live, or all, have promised', async t => {
+t.test('the proposer stops waiting once all live voters have promised', async t => {
   const n = proposer()
   n.promise('b')
   n.step({ type: 'view', id: 'p', alive: ['a', 'b'] })
@@ -216,7 +216,7 @@ t.test('nobody is waited for once all who live, or all, have promised', async t 
   )
 })
 
-t.test('a vote found among the promises is proposed again, the highest of them, and the caller is not asked', async t => {
+t.test('the highest vote among the promises is proposed again, without asking the caller', async t => {
   const n = proposer({ quorum: 3 })
   const promise = (from: string, by: string, value: string) =>
     n.hear(from, { kind: 'promise', key: 'k', ballot: n.ballot, report: bytes(''), vote: { ballot: ballot(1, by), value: bytes(value) } })
@@ -228,14 +228,14 @@ t.test('a vote found among the promises is proposed again, the highest of them, 
   for (const message of n.messages()) t.match(message, { value: bytes('high') })
 })
 
-t.test('a vote that cannot have been cast before this ballot is not believed', async t => {
+t.test('a vote that cannot have been cast before this ballot is ignored', async t => {
   const n = proposer()
   n.hear('b', { kind: 'promise', key: 'k', ballot: n.ballot, report: bytes(''), vote: { ballot: ballot(7, 'b'), value: bytes('v') } })
   t.same(n.sent(), [])
   t.equal(n.state.proposals.get('p')!.attempt!.phase, 'prepare')
 })
 
-t.test('a quorum of votes decides: voters and learners are told, silent ones too', async t => {
+t.test('a quorum of votes decides, and all voters and learners are notified, including silent ones', async t => {
   const n = proposer()
   n.promise('b')
   n.step({ type: 'timer', id: 'grace:p' })
@@ -248,7 +248,7 @@ t.test('a quorum of votes decides: voters and learners are told, silent ones too
   t.match(n.of('done'), [{ decision: { value: bytes('v'), forced: false }, mine: true, reports: [{ peer: 'a' }, { peer: 'b' }] }])
 })
 
-t.test('answers to other ballots, from others than voters and after the end count for nothing', async t => {
+t.test('replies are ignored if they are for another ballot, from a non-voter or after the end', async t => {
   const n = proposer()
   n.hear('b', { kind: 'promise', key: 'k', ballot: { ...n.ballot, nonce: n.ballot.nonce + 1 }, report: bytes('') })
   n.hear('z', { kind: 'promise', key: 'k', ballot: n.ballot, report: bytes('') })
@@ -257,7 +257,7 @@ t.test('answers to other ballots, from others than voters and after the end coun
   t.same(n.promise('b'), [])
 })
 
-t.test('a refused proposer backs off and comes back with a higher round', async t => {
+t.test('a refused proposer backs off and retries with a higher round', async t => {
   const n = proposer()
   n.hear('b', { kind: 'refuse', key: 'k', ballot: n.ballot, reason: 'ballot', promised: ballot(41, 'b') })
   t.match(
@@ -268,7 +268,7 @@ t.test('a refused proposer backs off and comes back with a higher round', async 
   t.match(n.messages()[0], { kind: 'prepare', ballot: { round: 42, peer: 'a' } })
 })
 
-t.test('unanswered messages are repeated to those that did not answer', async t => {
+t.test('messages are resent to the voters that did not answer', async t => {
   const n = proposer({ quorum: 3 })
   n.promise('b')
   n.step({ type: 'timer', id: 'resend:p' })
@@ -285,7 +285,7 @@ t.test('at the deadline the silent voters are named', async t => {
   t.match(m.of('failed'), [{ reason: 'deadline' }])
 })
 
-t.test('voters that hold the key for others, or have no room, end the proposal when no quorum is left', async t => {
+t.test('a proposal fails if too many voters are full or hold the key for another set of voters', async t => {
   for (const reason of ['voters', 'full'] as const) {
     const n = proposer()
     n.hear('b', { kind: 'refuse', key: 'k', ballot: n.ballot, reason })
@@ -295,7 +295,7 @@ t.test('voters that hold the key for others, or have no room, end the proposal w
   }
 })
 
-t.test('a forced quorum decides with fewer, and the decision says so', async t => {
+t.test('a forced quorum decides with fewer votes, and the decision records that', async t => {
   const n = proposer({ quorum: 1 })
   n.step({ type: 'view', id: 'p', alive: ['a'] })
   n.step({ type: 'chosen', id: 'p', ballot: n.ballot, value: bytes('v') })
@@ -304,7 +304,7 @@ t.test('a forced quorum decides with fewer, and the decision says so', async t =
   t.match(n.messages()[0], { kind: 'decided', forced: true })
 })
 
-t.test('a question ends with a decision, or when a majority knows of none', async t => {
+t.test('a query ends with a decision, or when a majority knows of none', async t => {
   const n = node()
   const learn = (wait: boolean) => n.step({ type: 'learn', id: 'q', key: 'k', voters, wait, deadline: 1000 })
   learn(false)
@@ -323,7 +323,7 @@ t.test('a question ends with a decision, or when a majority knows of none', asyn
   t.match(n.of('done'), [{ decision: { value: bytes('v') } }], 'known now')
 })
 
-t.test('a question that nobody answers names them', async t => {
+t.test('a query without answers names the silent voters', async t => {
   const n = node('d')
   n.step({ type: 'learn', id: 'q', key: 'k', voters, wait: false, deadline: 1000 })
   n.hear('a', { kind: 'undecided', key: 'k' })

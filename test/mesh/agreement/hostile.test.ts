@@ -59,19 +59,19 @@ const event = fc.oneof(
   { weight: 1, arbitrary: fc.record({ type: fc.constant('forget' as const), key }) }
 )
 
-/** Any of what is open; only the disk answers in order. */
+/** Completes any pending operation. Only the disk answers in order. */
 function take(open: AgreementEvent[], which: number): AgreementEvent {
   const at = which % open.length
   const first = open[at]!.type === 'persisted' ? open.findIndex(e => e.type === 'persisted') : at
   return open.splice(first, 1)[0]!
 }
 
-t.test('whatever members say, an acceptor keeps its promises, its decisions and its bounds', async t => {
+t.test('for any messages from members, an acceptor keeps its promises, its decisions and its limits', async t => {
   fc.assert(
     fc.property(fc.array(event, { minLength: 20, maxLength: 80 }), events => {
       const state = createAgreementState({ self: 'self', maxRegisters: 2, maxHeld: 12 })
       const random = createRng(1)
-      /** What the core waits for: timers, the disk, the application. */
+      /** The operations that the core is waiting for: timers, the disk and the application. */
       const open: AgreementEvent[] = []
       const promised = new Map<string, Ballot>()
       const decided = new Map<string, string>()
@@ -101,7 +101,7 @@ t.test('whatever members say, an acceptor keeps its promises, its decisions and 
         }
         const held = [...state.registers.values()].reduce((sum, register) => sum + heldBy(register), 0)
         if (held !== state.held) throw new Error(`holds ${held} bytes and counts ${state.held}`)
-        // the last value may be the one that a decision put in the place of a shorter vote
+        // The last value may be a decision that replaced a shorter vote.
         if (state.registers.size > 2 || held > 12 + 6) throw new Error(`holds ${held} bytes in ${state.registers.size} registers`)
         if (state.reporting.size > 3 || state.proposals.size > 2 || state.questions.size > 2)
           throw new Error('it grows with what it is sent')

@@ -11,7 +11,7 @@ import { until } from './hosts.ts'
 
 const RING = 1 << 20
 
-/** A link whose other side is the test itself, which may put anything into its ring. */
+/** Creates a link whose other side is the test, which can write anything into the ring. */
 function hostile() {
   const out = new Uint8Array(RING)
   const ring = new Uint8Array(RING)
@@ -56,7 +56,7 @@ function hostile() {
   }
 }
 
-t.test('a ring that lies about what is in it is refused before anything is read', t => {
+t.test('a ring with an invalid header is refused before anything is read', t => {
   const cases: [string, number, number][] = [
     ['more published than the ring holds', RING + 8, 20],
     ['a frame longer than what was published', 64, 100],
@@ -77,7 +77,7 @@ t.test('a ring that lies about what is in it is refused before anything is read'
   t.end()
 })
 
-t.test('a peer that says it took more than was sent is refused', t => {
+t.test('a peer that claims to have consumed more than was sent is refused', t => {
   const h = hostile()
   t.ok(h.carrier.write(encodeFrame(FrameType.heartbeat)))
   h.carrier.flush()
@@ -92,7 +92,7 @@ t.test('a peer that says it took more than was sent is refused', t => {
   t.end()
 })
 
-t.test('a full ring takes nothing until it was consumed', t => {
+t.test('a full ring accepts nothing until data is consumed', t => {
   const h = hostile()
   const frame = encodeFrame(FrameType.message, 0, 0, new Uint8Array(65_000))
   let count = 0
@@ -106,7 +106,7 @@ t.test('a full ring takes nothing until it was consumed', t => {
   t.end()
 })
 
-t.test('shared memory is opened only where it is what the other side named', { skip: shmProblem ?? false }, t => {
+t.test('shared memory is opened only if it is the segment that the peer named', { skip: shmProblem ?? false }, t => {
   const token = randomBytes(16)
   const mine = createShmLink(65_536, randomBytes(16))
   const theirs = createShmLink(65_536, token)
@@ -127,7 +127,7 @@ t.test('shared memory is opened only where it is what the other side named', { s
   t.end()
 })
 
-t.test('a thousand links that were given up leave no descriptor, no mapping and no name', { skip: shmProblem ?? false }, async t => {
+t.test('a thousand abandoned links leak no descriptor, mapping or name', { skip: shmProblem ?? false }, async t => {
   setFlagsFromString('--expose-gc')
   const collect = runInNewContext('gc') as () => void
   const descriptors = () => readdirSync('/proc/self/fd').length

@@ -14,7 +14,7 @@ const settled = (promise: Promise<unknown>) =>
     error => error.name as string
   )
 
-t.test('transfers of any size in any order, both ways, cut anywhere, arrive intact', async t => {
+t.test('transfers of any size, order, direction and fragmentation arrive intact', async t => {
   const rng = createRng(seed)
   const { left, right } = channelPair(rng)
   const lengths = [0, 1, 19, 20, 21, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES]
@@ -34,7 +34,7 @@ t.test('transfers of any size in any order, both ways, cut anywhere, arrive inta
       steps.push(() => work.push(target.receive(`t${i}`, into)))
     }
   }
-  // the receiver may be late in naming, and the sender in offering
+  // The receiver may post its receive late, and the sender may make its offer late.
   for (const step of shuffle(steps, rng)) {
     step()
     if (rng.int(4) === 0) await new Promise(resolve => setImmediate(resolve))
@@ -47,7 +47,7 @@ t.test('transfers of any size in any order, both ways, cut anywhere, arrive inta
   t.equal(left.statistics.bytesSent, right.statistics.bytesReceived)
 })
 
-t.test('a channel goes over to another lane in the middle of everything, whichever end is first', async t => {
+t.test('a busy channel switches to another data connection, whichever end goes first', async t => {
   const rng = createRng(seed).fork('lanes')
   for (let round = 0; round < 10; round++) {
     const { left, right, leftPipe, rightPipe, move } = channelPair(rng)
@@ -77,7 +77,7 @@ t.test('a channel goes over to another lane in the middle of everything, whichev
     t.equal(leftPipe.written.at(-1)?.type, FrameType.moved, 'nothing followed on the first connection')
     t.equal(rightPipe.written.at(-1)?.type, FrameType.moved)
     t.equal(left.encryption, 'lane')
-    // and what is queued at the end leaves over the lane before anything is closed
+    // Data that is still queued at the end is sent over the data connection before anything is closed.
     right.message(Uint8Array.of(11))
     await right.close()
     await until(() => left.ended)
@@ -87,72 +87,75 @@ t.test('a channel goes over to another lane in the middle of everything, whichev
   }
 })
 
-t.test('random offers, regions, cancellations and aborts: what settles is right, what was given up is never written', async t => {
-  const rng = createRng(seed).fork('model')
-  for (let round = 0; round < 8; round++) {
-    const { left, right, leftPipe, rightPipe } = channelPair(rng)
-    const ends = [
-      { channel: left, pipe: leftPipe },
-      { channel: right, pipe: rightPipe }
-    ]
-    const frozen: { region: Uint8Array; copy: Uint8Array }[] = []
-    const work: Promise<unknown>[] = []
-    const wrong: string[] = []
-    for (let step = 0; step < 120; step++) {
-      const { channel, pipe } = ends[rng.int(2)]
-      const number = rng.int(6)
-      const generation = `g${Math.floor(step / 30)}/`
-      const id = `${generation}${number}`
-      const length = [0, 10, 50_000, 262_045, 300_000, 600_000][number]
-      const controller = new AbortController()
-      const action = rng.int(10)
-      if (action < 4) {
-        const into = new Uint8Array(length)
-        const promise = channel.receive(id, into, { signal: controller.signal }).then(
-          () => {
-            if (Buffer.compare(into, pattern(length, number)) !== 0) wrong.push(`${id} landed with other bytes`)
-          },
-          error => {
+t.test(
+  'under random offers, receives, cancellations and aborts, completed transfers are correct and abandoned buffers are never written',
+  async t => {
+    const rng = createRng(seed).fork('model')
+    for (let round = 0; round < 8; round++) {
+      const { left, right, leftPipe, rightPipe } = channelPair(rng)
+      const ends = [
+        { channel: left, pipe: leftPipe },
+        { channel: right, pipe: rightPipe }
+      ]
+      const frozen: { region: Uint8Array; copy: Uint8Array }[] = []
+      const work: Promise<unknown>[] = []
+      const wrong: string[] = []
+      for (let step = 0; step < 120; step++) {
+        const { channel, pipe } = ends[rng.int(2)]
+        const number = rng.int(6)
+        const generation = `g${Math.floor(step / 30)}/`
+        const id = `${generation}${number}`
+        const length = [0, 10, 50_000, 262_045, 300_000, 600_000][number]
+        const controller = new AbortController()
+        const action = rng.int(10)
+        if (action < 4) {
+          const into = new Uint8Array(length)
+          const promise = channel.receive(id, into, { signal: controller.signal }).then(
+            () => {
+              if (Buffer.compare(into, pattern(length, number)) !== 0) wrong.push(`${id} landed with other bytes`)
+            },
+            error => {
+              if (!/^(FencedError|AbortedError|InvalidParametersError)$/.test(error.name)) wrong.push(error.message)
+            }
+          )
+          work.push(promise.then(() => frozen.push({ region: into, copy: into.slice() })))
+        } else if (action < 8) {
+          const from = pattern(length, number)
+          const promise = channel.send(id, from, { signal: controller.signal }).catch(error => {
             if (!/^(FencedError|AbortedError|InvalidParametersError)$/.test(error.name)) wrong.push(error.message)
-          }
-        )
-        work.push(promise.then(() => frozen.push({ region: into, copy: into.slice() })))
-      } else if (action < 8) {
-        const from = pattern(length, number)
-        const promise = channel.send(id, from, { signal: controller.signal }).catch(error => {
-          if (!/^(FencedError|AbortedError|InvalidParametersError)$/.test(error.name)) wrong.push(error.message)
-        })
-        // a settled send's buffer is the caller's again
-        work.push(promise.then(() => from.fill(0xee)))
-      } else if (action === 8) {
-        const given = generation
-        channel.cancel(id => id.startsWith(given))
-      } else {
-        pipe.full = !pipe.full
-        if (!pipe.full) pipe.drain()
+          })
+          // Once a send has settled, its buffer belongs to the caller again.
+          work.push(promise.then(() => from.fill(0xee)))
+        } else if (action === 8) {
+          const given = generation
+          channel.cancel(id => id.startsWith(given))
+        } else {
+          pipe.full = !pipe.full
+          if (!pipe.full) pipe.drain()
+        }
+        const when = rng.int(8)
+        if (when === 0) controller.abort()
+        if (when === 1) setImmediate(() => controller.abort())
+        if (rng.int(3) === 0) await new Promise(resolve => setImmediate(resolve))
       }
-      const when = rng.int(8)
-      if (when === 0) controller.abort()
-      if (when === 1) setImmediate(() => controller.abort())
-      if (rng.int(3) === 0) await new Promise(resolve => setImmediate(resolve))
+      for (const { pipe } of ends) pipe.drain()
+      for (const { channel } of ends) channel.cancel(() => true)
+      await Promise.all(work)
+      await until(() => leftPipe.buffered + rightPipe.buffered === 0)
+      for (const { region, copy } of frozen) if (Buffer.compare(region, copy) !== 0) wrong.push('a region was written after it settled')
+      for (const { channel, pipe } of ends) if (pipe.ended) wrong.push(`the channel to ${channel.peer} ended: ${pipe.ended}`)
+      // Neither side leaks anything, so the maximum number of receives can be posted again.
+      const into = new Uint8Array(1)
+      const regions = Array.from({ length: MAX_REGIONS }, (_, i) => settled(left.receive(`end${i}`, into)))
+      await right.send('end0', into)
+      left.cancel(() => true)
+      await Promise.all(regions)
+      t.same(wrong, [], `round ${round}`)
     }
-    for (const { pipe } of ends) pipe.drain()
-    for (const { channel } of ends) channel.cancel(() => true)
-    await Promise.all(work)
-    await until(() => leftPipe.buffered + rightPipe.buffered === 0)
-    for (const { region, copy } of frozen) if (Buffer.compare(region, copy) !== 0) wrong.push('a region was written after it settled')
-    for (const { channel, pipe } of ends) if (pipe.ended) wrong.push(`the channel to ${channel.peer} ended: ${pipe.ended}`)
-    // nothing is left behind on either side: every region of the limit can be named again
-    const into = new Uint8Array(1)
-    const regions = Array.from({ length: MAX_REGIONS }, (_, i) => settled(left.receive(`end${i}`, into)))
-    await right.send('end0', into)
-    left.cancel(() => true)
-    await Promise.all(regions)
-    t.same(wrong, [], `round ${round}`)
   }
-})
+)
 
-t.test('cancelled in the middle, then the same buffers in a new generation: no late byte lands', async t => {
+t.test('after a cancellation, no late byte is written to buffers that a new generation reuses', async t => {
   const { left, right, leftPipe } = channelPair()
   const old = pattern(2_000_000, 1)
   const from = old.slice()
@@ -175,7 +178,7 @@ t.test('cancelled in the middle, then the same buffers in a new generation: no l
   t.equal(Buffer.compare(into, from), 0)
 })
 
-t.test('a sender that cancels may use its buffer at once: nothing of its new content is taken for the old transfer', async t => {
+t.test('a sender can reuse its buffer immediately after cancelling, and the new contents are not sent as the old transfer', async t => {
   const { left, right, leftPipe } = channelPair()
   const from = pattern(CHUNK_BYTES, 1)
   const into = new Uint8Array(from.length)
@@ -208,7 +211,7 @@ t.test('a signal ends either side of a transfer and frees its id', async t => {
   t.equal(Buffer.compare(into, from), 0)
 })
 
-t.test('a receiver that names nothing costs the sender nothing; a full transport gets no further chunk', async t => {
+t.test('a receiver that posts no receive costs the sender nothing, and a full transport gets no more chunks', async t => {
   const { left, right, leftPipe } = channelPair()
   const from = new Uint8Array(50_000_000)
   const sent = left.send('big', from)
@@ -244,7 +247,7 @@ t.test('a message waits for one chunk at most', async t => {
   await Promise.all(work)
 })
 
-t.test('messages keep order, and transfers go on beside a flood of them', async t => {
+t.test('messages keep their order, and transfers continue during a flood of them', async t => {
   const { left, right } = channelPair(createRng(seed).fork('flood'))
   const bodies: number[] = []
   right.onMessage(body => bodies.push(Buffer.from(body).readUInt32LE()))
@@ -273,7 +276,7 @@ t.test('messages keep order, and transfers go on beside a flood of them', async 
   t.ok(bodies.every((value, i) => value === i))
 })
 
-t.test('the queue of messages is bounded, and so is what waits for a first listener', async t => {
+t.test('the message queue is bounded, as is the backlog before the first listener', async t => {
   const { left, right, leftPipe, rightPipe } = channelPair()
   leftPipe.full = true
   for (let i = 0; i < MAX_QUEUED_MESSAGES; i++) left.message(Uint8Array.of(i))
@@ -292,7 +295,7 @@ t.test('the queue of messages is bounded, and so is what waits for a first liste
   remove()
 })
 
-t.test('what the caller asks wrongly is refused without harm to the channel', async t => {
+t.test('invalid requests from the caller are refused without harming the channel', async t => {
   const { left, right } = channelPair()
   const bytes = new Uint8Array(10)
   for (const id of ['', 'x'.repeat(129)]) {
@@ -314,7 +317,7 @@ t.test('what the caller asks wrongly is refused without harm to the channel', as
   await Promise.all([right.send('still', bytes), left.receive('still', bytes)])
 })
 
-t.test('two ends that disagree on a length both learn it, and the channel goes on', async t => {
+t.test('if the two ends disagree on a length, both get an error and the channel stays usable', async t => {
   const { left, right } = channelPair()
   const sent = left.send('x', new Uint8Array(11))
   const received = right.receive('x', new Uint8Array(10))
@@ -323,7 +326,7 @@ t.test('two ends that disagree on a length both learn it, and the channel goes o
   await Promise.all([left.send('x', new Uint8Array(10)), right.receive('x', new Uint8Array(10))])
 })
 
-t.test('a buffer that was handed to another thread meanwhile rejects its own transfer only', async t => {
+t.test('a buffer that has been transferred to another thread fails only its own transfer', async t => {
   const { left, right } = channelPair()
   const into = new Uint8Array(1_000_000)
   const received = settled(right.receive('x', into))
@@ -342,7 +345,7 @@ t.test('a buffer that was handed to another thread meanwhile rejects its own tra
   await Promise.all([left.send('z', new Uint8Array(0)), right.receive('z', new Uint8Array(0))])
 })
 
-t.test('closing rejects what is under way, lets messages leave, and tells the other side', async t => {
+t.test('closing rejects transfers in progress, flushes messages and notifies the other side', async t => {
   const { left, right } = channelPair()
   const got: string[] = []
   right.onMessage(body => got.push(Buffer.from(body).toString()))
@@ -362,7 +365,7 @@ t.test('closing rejects what is under way, lets messages leave, and tells the ot
   await left.close()
 })
 
-t.test('a lane that breaks ends the channel; one that comes too late is not used', async t => {
+t.test('a broken data connection ends the channel, and one that arrives too late is not used', async t => {
   const { left, right, leftPipe, rightPipe, move } = channelPair()
   const { leftIn } = await move([...allSteps, 'wait', 'wait', 'wait'])
   const late = await move(allSteps)
@@ -375,19 +378,19 @@ t.test('a lane that breaks ends the channel; one that comes too late is not used
   t.ok(leftPipe.ended && rightPipe.ended)
 })
 
-t.test('a lane that the peer gives up before it moves to it leaves the channel on the stream', async t => {
+t.test('if the peer abandons a data connection before switching to it, the channel stays on the stream', async t => {
   const { left, right, move } = channelPair()
   const { leftIn } = await move(['right receives', 'left receives'])
   leftIn.end(new Error('connection reset'))
   await Promise.all([right.send('x', new Uint8Array(5)), left.receive('x', new Uint8Array(5))])
   t.equal(left.ended, false)
-  // frames that went over the lost lane are missed
+  // The frames that were sent over the lost data connection are missing.
   const waiting = settled(left.receive('y', new Uint8Array(5)))
   await move(['right sends'])
   t.equal(await waiting, 'UnreachableError')
 })
 
-t.test('a connection that breaks rejects everything at once with UnreachableError', async t => {
+t.test('a broken connection immediately rejects everything with UnreachableError', async t => {
   const { channel, vanish } = hostilePair()
   let closed: Error | undefined
   channel.onClose(error => {

@@ -9,7 +9,7 @@ import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf, localJob } from '../../training/job/jobs.ts'
 
-// A clock's timers keep no process alive; a node's sockets do.
+// The clock's timers do not keep the process alive. In a real node, its sockets do.
 const alive = setInterval(() => {}, 1000)
 t.teardown(() => clearInterval(alive))
 

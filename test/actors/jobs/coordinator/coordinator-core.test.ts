@@ -91,7 +91,7 @@ t.test('without a majority the job pauses with a message, retries, and continues
   t.equal(world.state.phase, 'running')
 })
 
-t.test('a broken channel leads to a generation with the same members; an old complaint does not', async t => {
+t.test('a broken channel starts a generation with the same members, but an outdated failure report does not', async t => {
   const world = running(['a', 'b'])
   t.same(proposals(world.step({ type: 'complained', generation: 7 })), [])
   t.same(proposals(world.step({ type: 'complained', generation: 1 })), [], 'the other end may have died: that would be known soon')

@@ -9,13 +9,13 @@ import { jobOf, memberOn } from '../../training/job/jobs.ts'
 const random = createRng(1)
 const begin = { step: 0, epoch: 0, position: 0 }
 
-/** A job in a world of nodes with one device each. */
+/** A job on simulated nodes that have one device each. */
 export class World {
   now = 0
   readonly state: CoordinatorState
   nodes: string[]
   readonly effects: CoordinatorEffect[] = []
-  /** Slots that the plan gives. */
+  /** The slots that the plan allocates. */
   most: number
   /** Whether the job has trained before. */
   begun = false
@@ -67,7 +67,7 @@ export class World {
     })
   }
 
-  /** Time passes; those that enrolled do so again. */
+  /** Advances the time. Trainers that have sent a heartbeat send another. */
   pass(ms: number, nodes = this.nodes): CoordinatorEffect[] {
     const effects: CoordinatorEffect[] = []
     for (const end = this.now + ms; this.now < end; this.now += 100) {
@@ -97,10 +97,10 @@ export class World {
   }
 }
 
-/** The generations that are proposed. */
+/** The proposed generations. */
 export const proposals = (effects: CoordinatorEffect[]) => effects.filter(e => e.type === 'propose')
 
-/** Brings a job with one trainer a node to its first generation. */
+/** Brings a job with one trainer per node to its first generation. */
 export function running(nodes: string[], spec: Partial<JobSpec> = {}): World {
   const world = new World(nodes, spec)
   world.pass(2000)

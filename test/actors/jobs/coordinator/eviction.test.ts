@@ -4,7 +4,7 @@ import { chooseEvicted, probeTargets } from '../../../../actors/jobs/coordinator
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import { proposals, running, type World } from './coordinator-world.ts'
 
-/** Trainers such as `a1`, on node `a`; `from` hold the job's state. */
+/** A trainer such as `a1` runs on node `a`. The trainers in `from` hold the job's state. */
 function group(trainers: string[], from: string[] = []): GroupRecord {
   const members = trainers.map(trainer => ({ trainer, node: trainer[0]!, slot: `${trainer[0]}/${trainer}`, endpoints: [] }))
   return { members, resume: { step: 0, epoch: 0, position: 0, hash: '', from } } as unknown as GroupRecord

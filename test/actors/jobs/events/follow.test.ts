@@ -27,7 +27,7 @@ async function followed(told: unknown[]): Promise<unknown[]> {
 
 const entries = (events: unknown[]) => events.map((event, i) => ({ n: i + 1, time: i, event }))
 
-t.test("another node's events arrive as it tells them", async t => {
+t.test("another node's events arrive as it reports them", async t => {
   t.same(await followed(entries(goodRun())), goodRun())
 })
 
@@ -51,7 +51,7 @@ t.test('a NaN loss stays NaN, and control characters are removed from text', asy
   ])
 })
 
-t.test("a job's end is told last, whoever's clock is ahead", async t => {
+t.test("a job's end is reported last, regardless of clock skew", async t => {
   const [done, resumed] = [
     { type: 'state', job: 'job-1', state: 'done' },
     { type: 'resumed', job: 'job-1' }

@@ -110,7 +110,7 @@ t.test('a long journal is read in chunks, across gaps in the file', async t => {
   t.equal((await past(journal)).at(-1), 4001)
 })
 
-t.test('names that lead out of a job folder are refused', async t => {
+t.test('paths that escape the job folder are refused', async t => {
   for (const name of ['', '.', '..', '../x', 'a/../../b', '/etc/passwd', 'a//b', 'a\0b', './x', 'checkpoints/..']) {
     t.throws(() => pathOf('/jobs/j', name), InvalidParametersError, JSON.stringify(name))
   }

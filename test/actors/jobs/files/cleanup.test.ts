@@ -1,4 +1,4 @@
-// Which checkpoints and folders of jobs a node removes.
+// Tests which checkpoints and job folders a node removes.
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'

@@ -121,7 +121,7 @@ t.test('partial files of a killed process are removed when their job becomes kno
   t.same([...reader.job.files.keys()], [name])
 })
 
-/** Two nodes that know one job; neither keeps copies of the other's files. */
+/** Creates two nodes that know the same job. Neither replicates the other's files. */
 async function readerAndHolder(t: Test): Promise<[Party, Party]> {
   const meshes = await Meshes.of(t, ['a', 'b'])
   t.testdir({ a: {}, b: {} })

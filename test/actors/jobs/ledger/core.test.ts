@@ -242,7 +242,7 @@ t.test('joining trainers take part, and no range is trained twice because of the
   }
 })
 
-t.test('a trainer that joins late learns a ledger of many messages before it begins', async t => {
+t.test('a late joiner receives a ledger that spans many messages before it starts', async t => {
   const long = { ...spec, samples: 20_000, epochs: 60 }
   const world = new World(long, createRng(`${seed}/long`))
   const earlier = createLedger(long)

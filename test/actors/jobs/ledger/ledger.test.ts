@@ -60,7 +60,7 @@ t.test('merging is commutative, associative and idempotent, and equals committin
   )
 })
 
-t.test('every sample counts once, and what is trained again is duplicated', async t => {
+t.test('every sample counts once, and a sample that is trained again counts as a duplicate', async t => {
   const ledger = createLedger({ job: 'j', samples: 23, rangeSize: 10, epochs: 2 })
   t.equal(ledger.ranges, 3)
   t.ok(commit(ledger, 0, 2, 'a'))
@@ -140,7 +140,7 @@ t.test('sparse, dense and mixed sets survive encoding and are compact', async t 
   }
 })
 
-t.test('bytes of a hostile peer are refused or harmless', async t => {
+t.test('malformed bytes from a peer are refused or harmless', async t => {
   const rng = createRng(seed + 1)
   const good = encodeLedger(ledgerOf(fc.sample(commits, { seed, numRuns: 1 })[0]))
   let refused = 0

@@ -43,8 +43,8 @@ interface View {
 }
 
 /**
- * Jobs whose crews each decide by the plan over a view that is up to `lag` steps old, and a ledger for each slot. What the crews do is
- * what `JobQueue` and the crew's core do: give back what the plan does not name, take what is free once all that it names is.
+ * Each job's coordinator plans from a view that is up to `lag` steps old, and each slot has a lease table. Like `JobQueue` and the real
+ * coordinator, it releases the slots that are not in its plan, and acquires the planned ones once all of them are free.
  */
 export class QueueMesh {
   now = 1_000_000

@@ -5,7 +5,7 @@ import { createRng } from '../../../../common/index.ts'
 import { CounterNode } from './counter-node.ts'
 
 const PATIENCE = 90_000
-/** Between two faults, ms, or less when enough increments have come through. */
+/** The interval between faults, in milliseconds. It is shorter if enough increments have succeeded. */
 const FAULT = 1500
 const CALLERS = 16
 
@@ -15,14 +15,14 @@ export interface Outcome {
   refused: number
   count: number
   faults: number
-  /** Names of the errors that callers got, and how often. */
+  /** The number of errors that callers received, by name. */
   errors: Map<string, number>
 }
 
-/** Errors after which it is certain that nothing was executed. */
+/** The errors which guarantee that the call was not executed. */
 const certain = new Set(['NoQuorumError', 'UnreachableError', 'NotDeliveredError', 'OverloadedError'])
 
-/** Five nodes that keep one counter, each in a process of its own. */
+/** Five node processes that host one counter. */
 export class CounterCluster {
   readonly folder: string
   readonly nodes: CounterNode[]
@@ -45,7 +45,7 @@ export class CounterCluster {
     return cluster
   }
 
-  /** @throws Error with what each node sees, when it takes too long */
+  /** @throws Error with each node's view, on a timeout */
   async until(what: string, condition: () => boolean | Promise<boolean>): Promise<void> {
     const end = performance.now() + PATIENCE
     while (!(await condition())) {
@@ -54,7 +54,7 @@ export class CounterCluster {
     }
   }
 
-  /** The counter as any node reads it, once it can be read. */
+  /** Waits until some node can read the counter, and returns its value. */
   async count(): Promise<number> {
     let value: unknown
     await this.until('the counter to answer', async () => {
@@ -65,10 +65,10 @@ export class CounterCluster {
   }
 
   /**
-   * Takes increments until `target` are acknowledged, while nodes are killed, restarted, frozen and cut off at random.
+   * Increments the counter until `target` calls are acknowledged, while random nodes are killed, restarted, frozen and disconnected.
    *
-   * @param most - nodes that may be unavailable at a time
-   * @param steps - parts of the target, after each of which something happens to a node, or after a while
+   * @param most - the number of nodes that may be unavailable at once
+   * @param steps - the number of parts of the target; a fault occurs after each part, or after a timeout
    */
   async torment(
     target: number,
@@ -78,7 +78,7 @@ export class CounterCluster {
     const random = createRng(seed)
     const outcome: Outcome = { acknowledged: 0, unknown: 0, refused: 0, count: 0, faults: 0, errors: new Map() }
     let over = false
-    /** Callers wait there for the next fault: a node takes longer to come back than a thousand increments do. */
+    /** Callers wait at this count for the next fault, because a node's restart takes longer than a thousand increments. */
     let ahead = 0
     const caller = async () => {
       while (!over && outcome.acknowledged < target) {
@@ -117,7 +117,7 @@ export class CounterCluster {
           await this.until('progress', () => outcome.acknowledged >= step || performance.now() > next)
         }
       } finally {
-        // Callers wait for nodes that are frozen, too.
+        // Callers also wait for frozen nodes.
         over = true
         for (const node of this.nodes) if (!node.up) await node.back()
       }
@@ -127,7 +127,7 @@ export class CounterCluster {
     return outcome
   }
 
-  /** Makes three of five unavailable: no increment may be acknowledged, and whoever asks is told why. @returns the names of the errors */
+  /** Takes down three of five nodes, so that every increment must fail with a reason. Returns the names of the errors. */
   async stop(): Promise<string[]> {
     const [a, b, c, ...rest] = this.nodes
     await a!.cut()

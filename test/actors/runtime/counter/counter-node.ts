@@ -1,7 +1,7 @@
 import { type ChildProcess, fork } from 'node:child_process'
 import type { Answer, Command } from './node.ts'
 
-/** One node of a cluster, as the test holds it. */
+/** The test's handle on one node of the cluster. */
 export class CounterNode {
   readonly directory: string
   #child: ChildProcess | undefined
@@ -14,12 +14,12 @@ export class CounterNode {
     this.directory = directory
   }
 
-  /** Whether nothing is wrong with it. */
+  /** Whether the node is healthy. */
   get up(): boolean {
     return this.answers && !this.#cut
   }
 
-  /** Whether it answers commands: also without its network. */
+  /** Whether the node answers commands, which it also does while disconnected. */
   get answers(): boolean {
     return this.#child !== undefined && !this.#frozen
   }
@@ -68,13 +68,13 @@ export class CounterNode {
     this.#child?.kill('SIGSTOP')
   }
 
-  /** Takes its network away. */
+  /** Disconnects the node from the network. */
   async cut(): Promise<void> {
     this.#cut = true
     await this.ask('cut')
   }
 
-  /** Ends whatever is wrong with it. */
+  /** Repairs the node's current fault. */
   async back(): Promise<void> {
     if (this.#frozen) {
       this.#frozen = false

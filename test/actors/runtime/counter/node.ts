@@ -1,4 +1,4 @@
-// One node with a counter, in a process of its own: argv holds its state folder and perhaps an invite; commands come by IPC.
+// A node process that hosts a counter. Its arguments are the state folder and an optional invite. It receives commands over IPC.
 import { subscribe } from 'node:diagnostics_channel'
 import type { Socket } from 'node:net'
 import { z } from 'zod'
@@ -18,11 +18,11 @@ export const Counter = actor('counter', {
   }
 })
 
-/** What the test asks: `id` comes back with the answer. `cut` and `mend` take the node's network away and give it back. */
+/** A command from the test, whose `id` is echoed in the reply. `cut` disconnects the node, and `mend` reconnects it. */
 export type Command = { id: number; type: 'add' | 'get' | 'invite' | 'alive' | 'view' | 'cut' | 'mend' }
 export type Answer = { id: number; value?: unknown; error?: string; message?: string }
 
-/** All connections of this process, and whether it may have any. */
+/** Tracks this process's connections, and whether it may have any. */
 class Cable {
   readonly #sockets = new Set<Socket>()
   #cut = false
@@ -41,7 +41,7 @@ class Cable {
   #opened(socket: Socket): void {
     this.#sockets.add(socket)
     socket.once('close', () => this.#sockets.delete(socket))
-    // Not at once: whoever opened it listens for its end only from the next tick on.
+    // This is deferred, because the code that opened the socket only listens for its end from the next tick.
     if (this.#cut) setImmediate(() => socket.destroy())
   }
 }

@@ -2,7 +2,7 @@ import { spawnSync } from 'node:child_process'
 import t from 'tap'
 import { childArgs } from '../../../../actors/runtime/process/child-args.ts'
 
-t.test('children inherit all options but those of how this process was started', async t => {
+t.test("child processes inherit all options except those that select this process's entry point", async t => {
   t.equal(childArgs(['--max-old-space-size=100', '--experimental-strip-types']), undefined)
   t.same(childArgs(['--inspect=127.0.0.1:0', '--no-warnings']), ['--no-warnings'])
   t.same(childArgs(['--input-type', 'module', '--no-warnings', '-e', 'f()']), ['--no-warnings'])

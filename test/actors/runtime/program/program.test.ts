@@ -10,8 +10,8 @@ import { programFolder } from '../../../../actors/runtime/program/program.mjs'
 
 const root = fileURLToPath(new URL('../../../../', import.meta.url))
 
-t.test('whatever this package starts by itself, it starts from a bundle', async t => {
-  // makes them where they are missing
+t.test('every process that this package starts runs from a bundle', async t => {
+  // This builds any missing bundles.
   spawnSync(process.execPath, [join(root, 'actors', 'runtime', 'program', 'bundle.mjs')], { stdio: 'inherit' })
   const started: URL[] = []
   for (const path of globSync('{actors,cli,experiments}/**/*.ts', { cwd: root })) {
@@ -26,7 +26,7 @@ t.test('whatever this package starts by itself, it starts from a bundle', async 
   t.equal(startOf(other), other, 'any other module is started itself')
 })
 
-t.test('bundles answer for the very files and packages they were made of, and for no others', async t => {
+t.test('bundles are valid only for the exact files and packages that they were built from', async t => {
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-program-'))
   t.teardown(() => rm(folder, { recursive: true }))
   const put = async (path: string, text: string) => {

@@ -19,7 +19,7 @@ const skip = !tcpAllreduceAvailable && 'no native layer'
 const size = 50_000 + rng.int(1000)
 const length = size + TAIL
 const contributions = Array.from({ length: 5 }, () => Float32Array.from({ length }, (_, i) => (rng.float() - 0.5) * (1 << (i % 20))))
-/** Time passes only when a test says so. */
+/** Time advances only when a test advances it. */
 const timers = new Set<() => void>()
 const clock: Clock = {
   now: () => 0,

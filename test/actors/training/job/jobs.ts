@@ -4,7 +4,7 @@ import { trainingKind } from '../../../../actors/training/job/kind.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 
-/** A job's record for tests. */
+/** Creates a job record for tests. */
 export function jobOf(spec: Partial<JobSpec> = {}, voters = ['a', 'b', 'c']): JobRecord {
   return {
     job: 'j1',

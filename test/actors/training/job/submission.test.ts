@@ -1,11 +1,11 @@
-// What a job could not do is refused before anything begins.
+// Tests that an impossible job is refused before it starts.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../../actors/jobs/ledger/index.ts'
 import { checkBatch, checkResumePoint, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { defaults } from '../../../processes/embedded.ts'
 
-t.test('backup workers need trainers to wait for, and batches that stay as they are', async t => {
+t.test('backup workers require enough trainers and a fixed batch size', async t => {
   const spec = { ...defaults, batch: 8, strategyOptions: { 'backup-workers': 2 } }
   t.doesNotThrow(() => checkStrategy({ ...spec, trainers: 3 }))
   t.doesNotThrow(() => checkStrategy({ ...spec, trainers: 'all' }))
@@ -14,7 +14,7 @@ t.test('backup workers need trainers to wait for, and batches that stay as they 
   t.throws(() => checkStrategy({ ...rest, globalBatch: 24, trainers: 3 }), { name: 'InvalidParametersError', message: /give --batch/ })
 })
 
-t.test('all trainers that step together need samples for a step, of others each one does', async t => {
+t.test("a synchronous job needs enough samples for a whole step, and an asynchronous job for one trainer's step", async t => {
   const spec: JobSpec = { ...defaults, batch: 8 }
   const wrong = { name: 'InvalidParametersError' }
   t.doesNotThrow(() => checkBatch(spec, 2, 16))
@@ -23,14 +23,14 @@ t.test('all trainers that step together need samples for a step, of others each 
   t.throws(() => checkBatch({ ...spec, strategy: 'gossip', accumulate: 3 }, 3, 16), { ...wrong, message: /^a batch of 24 is larger/ })
 })
 
-t.test('an option that the strategy has not is refused, whatever the strategy', async t => {
+t.test('every strategy refuses an unknown option', async t => {
   for (const strategy of ['allreduce', 'local-sgd', 'gossip', 'ssp', 'moshpit']) {
     const wrong = { ...defaults, batch: 8, strategy, strategyOptions: { nonsense: 8 } }
     t.throws(() => checkStrategy(wrong), { name: 'InvalidParametersError', message: /nonsense/ })
   }
 })
 
-t.test('in the middle of an epoch a run goes on only where every sample is trained once', async t => {
+t.test('a run can resume mid-epoch only if every sample is then trained once', async t => {
   const spec: JobSpec = { ...defaults, batch: 8, epochs: 4 }
   const gossip: JobSpec = { ...spec, strategy: 'gossip' }
   const ledger = createLedger({ job: 'j', samples: 64, rangeSize: 32, epochs: 4 })
@@ -62,7 +62,7 @@ t.test('in the middle of an epoch a run goes on only where every sample is train
   refused(synchronous, spec, /other data/, 'other')
 })
 
-t.test('steps that are left are those of the trainers that take them', async t => {
+t.test('the remaining steps are computed for the trainers that will take them', async t => {
   const gossip: JobSpec = { ...defaults, batch: 8, strategy: 'gossip', epochs: 100, steps: 40 }
   const progress = { step: 20, epoch: 2, position: 32 }
   const epochs = (total: number, from?: Parameters<typeof withEpochs>[3]) => withEpochs(gossip, total, 64, from).epochs
@@ -78,7 +78,7 @@ t.test('steps that are left are those of the trainers that take them', async t =
   t.same(withEpochs(resumed, 8, 64, { progress }), resumed)
 })
 
-t.test('steps at rate 0 are told', async t => {
+t.test('steps with a learning rate of 0 are reported', async t => {
   const spec: JobSpec = { ...defaults, batch: 8, epochs: 4, schedule: { policy: 'cosine', maxSteps: 16 } }
   t.match(zeroLrWarning(spec, 8, 64), /the learning rate is 0 from step 16 on.*--max-steps 32/)
   t.match(zeroLrWarning(spec, 32, 64, { progress: { step: 16, epoch: 2, position: 0 } }), /--max-steps 20/)

@@ -41,7 +41,7 @@ async function folder(t: Test, files: Record<string, string>): Promise<string> {
   return made
 }
 
-t.test('a solver says how a job is trained, iterations being steps', async t => {
+t.test('a solver configures the job, and its iterations become steps', async t => {
   const path = await folder(t, { 'examples/small/net.prototxt': net(), 'examples/small/solver.prototxt': solver })
   t.same(await modelSettings(join(path, 'examples/small/solver.prototxt')), {
     batch: 16,
@@ -79,7 +79,7 @@ t.test('every solver type becomes an optimizer', async t => {
   t.same(await optimizer('type: "Adam" momentum: 0.8'), { name: 'adam', form: 'caffe', beta1: 0.8, beta2: 0.999, epsilon: 1e-8 })
 })
 
-t.test('a solver and its net travel together and open on any node', async t => {
+t.test('a solver and its net are sent together and open on any node', async t => {
   const path = await folder(t, { 'a/net.prototxt': net('scale: 0.00390625'), 'a/my solver.prototxt': solver })
   const spec = { model: join(path, 'a/my solver.prototxt') }
   const into = join(path, 'job', 'model')
@@ -91,7 +91,7 @@ t.test('a solver and its net travel together and open on any node', async t => {
   t.same(await modelNotes(spec.model), ["source 'some/lmdb': the data of --data takes its place"])
 })
 
-t.test('a mean file that is not there is the mean of the data', async t => {
+t.test('a missing mean file is replaced by the mean of the data', async t => {
   const path = await folder(t, { 'net.prototxt': net('mean_file: "mean.binaryproto"') })
   const split: BasicSplit = {
     count: 3,
@@ -115,7 +115,7 @@ t.test('a mean file that is not there is the mean of the data', async t => {
   ])
 })
 
-t.test('a mean file that is there travels with the job', async t => {
+t.test('an existing mean file is sent with the job', async t => {
   const path = await folder(t, { 'net.prototxt': net('mean_file: "means/all.binaryproto"'), 'means/all.binaryproto': '', 'job/empty': '' })
   const values = Float32Array.from({ length: 36 }, (_, i) => i)
   const blob = message('BlobProto').set('num', 1).set('channels', 1).set('height', 6).set('width', 6).set('data', values)
@@ -134,7 +134,7 @@ t.test('a mean file that is there travels with the job', async t => {
   await t.rejects(prepareModel({ spec, data }, job), { exitCode: 2, message: /all\.binaryproto/ })
 })
 
-t.test("a run's own copies of net and mean go before files of their names", async t => {
+t.test("a run's own copies of the net and mean take precedence over files with the same names", async t => {
   const blob = (value: number) => {
     const values = new Float32Array(36).fill(value)
     return Buffer.concat(
@@ -157,7 +157,7 @@ t.test("a run's own copies of net and mean go before files of their names", asyn
   t.same(await readFile(join(into, 'mean0-mean.binaryproto')), blob(2))
 })
 
-t.test('lists of images that a net names are its data', async t => {
+t.test('the image lists that a net names are used as its data', async t => {
   const images = (more = '') =>
     net()
       .replaceAll('"Data"', '"ImageData"')
@@ -182,14 +182,14 @@ t.test('lists of images that a net names are its data', async t => {
   t.equal(await modelData(join(path, 'root.prototxt')), `images:${list},${list}?height=6&width=7&bgr=1&root=${root}&test-root=${root}`)
 })
 
-t.test('labels from a source of their own are refused, unless --data takes its place', async t => {
+t.test('labels from a separate source are refused, unless --data replaces it', async t => {
   const labels = 'layer { name: "l" type: "Data" top: "label" include { phase: TEST } data_param { source: "labels" } }'
   const path = join(await folder(t, { 'net.prototxt': net().replaceAll('top: "label"\n', '') + labels }), 'net.prototxt')
   await t.rejects(modelData(path), { exitCode: 2, message: /in phase TEST a second data layer reads 'labels'.*; pass --data/ })
   t.same(await modelNotes(path, { data: 'mnist' }), ["source 'some/lmdb': the data of --data takes its place"])
 })
 
-t.test('what is wrong is named by file, line and column', async t => {
+t.test('errors name the file, line and column', async t => {
   const refused = async (files: Record<string, string>, model: string, message: RegExp) => {
     const path = await folder(t, files)
     const spec = { model: join(path, model) }
@@ -225,7 +225,7 @@ t.test('what is wrong is named by file, line and column', async t => {
   )
 })
 
-t.test('losses of numbers take as many targets a sample as there are outputs', async t => {
+t.test('regression losses take one target per output for each sample', async t => {
   const regression = (type: string) => net().replace('num_output: 3', 'num_output: 2').replace('type: "SoftmaxWithLoss"', `type: "${type}"`)
   const path = await folder(t, { 'e.prototxt': regression('EuclideanLoss'), 's.prototxt': regression('SigmoidCrossEntropyLoss') })
   for (const model of ['e.prototxt', 's.prototxt']) {
@@ -234,7 +234,7 @@ t.test('losses of numbers take as many targets a sample as there are outputs', a
   }
 })
 
-t.test('weights travel with their net, fill it, and come out of a checkpoint again', async t => {
+t.test('weights are sent with their net, initialize it, and can be exported from a checkpoint', async t => {
   const path = await folder(t, {
     'net.prototxt': net(),
     's.prototxt': `${solver.replace('examples/small/', '')} snapshot_prefix: "out/small" weights: "first.caffemodel"`
@@ -276,7 +276,7 @@ t.test('weights travel with their net, fill it, and come out of a checkpoint aga
   })
 })
 
-t.test('a snapshot of Caffe becomes a checkpoint, and one of another optimizer is refused', async t => {
+t.test('a Caffe snapshot becomes a checkpoint, and a snapshot of another optimizer is refused', async t => {
   const path = await folder(t, { 'net.prototxt': net() })
   const values = { 'ip.weight': Float32Array.from({ length: 108 }, (_, i) => i), 'ip.bias': Float32Array.of(1, 2, 3) }
   const value = (name: string) => values[name as keyof typeof values]
@@ -299,7 +299,7 @@ t.test('a snapshot of Caffe becomes a checkpoint, and one of another optimizer i
   await refused({ name: 'sgd', form: 'caffe', momentum: 0.9 }, /its weights file 'net_iter_25\.caffemodel' was not found/)
 })
 
-t.test('another loss and frozen parameters', async t => {
+t.test('the loss can be replaced and parameters can be frozen', async t => {
   const path = await folder(t, { 'net.prototxt': net() })
   const { training } = await openModel({ spec: { model: 'net.prototxt', loss: 'mse' }, data }, path)
   t.same(training.inputs.labels, { name: 'labels', type: 'float32', shape: [3] })

@@ -1,4 +1,4 @@
-// What a run cannot go on with is refused before anything begins.
+// Tests that settings with which a run cannot resume are refused before it starts.
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
@@ -24,7 +24,7 @@ async function saved(optimizer: OptimizerSpec): Promise<void> {
   await writeFile(join(folder, 'manifest.json'), JSON.stringify({ step: 1, epoch: 0, position: 8, optimizer }))
 }
 
-t.test("an optimizer's state goes on only in its unit", async t => {
+t.test("an optimizer's state is resumed only if its units match", async t => {
   const goesOn = (optimizer: OptimizerSpec) => t.resolves(checkCheckpoint({ folder, optimizer }, opened))
   const refused = (optimizer: OptimizerSpec, message: RegExp) =>
     t.rejects(checkCheckpoint({ folder, optimizer }, opened), { name: 'InvalidParametersError', message })
@@ -38,7 +38,7 @@ t.test("an optimizer's state goes on only in its unit", async t => {
   await refused({ name: 'rmsprop' }, /state is sum of squares \(adagrad\).* would be square \(rmsprop\)/)
 })
 
-t.test('what a run has trained is not frozen at the values that it had before', async t => {
+t.test('trained parameters cannot be frozen at their initial values', async t => {
   const optimizer: OptimizerSpec = { name: 'sgd' }
   await saved(optimizer)
   await t.resolves(checkCheckpoint({ folder, optimizer }, opened))

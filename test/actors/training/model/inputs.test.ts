@@ -10,7 +10,7 @@ import { buildModel, exportModel, initialise, loadOnnx, parameterLayout } from '
 
 const [words, vocabulary, classes] = [5, 7, 3]
 
-/** Sums the embeddings of the tokens that a mask leaves, and tells classes apart by that and by two more numbers. */
+/** Sums the embeddings of the unmasked tokens, and classifies by that sum and two more features. */
 function sentences(length: Dim = words): Uint8Array {
   const graph = createGraph('sentences')
   const input = (name: string, type: 'int64' | 'float32', shape: Dim[]) => {
@@ -37,7 +37,7 @@ function sentences(length: Dim = words): Uint8Array {
   return exportModel(graph, layout, arena)
 }
 
-t.test('a model with several inputs trains on rows with the numbers of all of them', async t => {
+t.test('a model with several inputs trains on rows that concatenate all of them', async t => {
   const bytes = sentences()
   const size = 2 * words + 2
   const { graph, training } = trainable(loadOnnx(bytes), { spec: { model: 'x.onnx' }, data: { shape: [size], classes } }, 'x.onnx')
@@ -86,7 +86,7 @@ t.test('a model with several inputs trains on rows with the numbers of all of th
   )
 })
 
-t.test('rows that do not fit, and inputs without a size, are refused by name', async t => {
+t.test('rows of the wrong length and inputs without a size are refused by name', async t => {
   const context = (size: number) => ({ spec: { model: 'x.onnx' }, data: { shape: [size], classes } })
   t.throws(() => trainable(loadOnnx(sentences()), context(11), 'x.onnx'), {
     name: 'InvalidParametersError',
@@ -100,7 +100,7 @@ t.test('rows that do not fit, and inputs without a size, are refused by name', a
   })
 })
 
-t.test('a length that several inputs leave open follows from that of the rows', async t => {
+t.test('a dynamic length that several inputs share is inferred from the row length', async t => {
   const size = 2 * words + 2
   const lengths = (bytes: Uint8Array, sample: number) => {
     const { types } = loadOnnx(bytes, { sample: [sample] })
@@ -112,7 +112,7 @@ t.test('a length that several inputs leave open follows from that of the rows', 
   t.ok(trainable(open, { spec: { model: 'x.onnx' }, data: { shape: [size], classes } }, 'x.onnx'))
 })
 
-t.test('an input of integers gets the bytes that an image data set was made of', async t => {
+t.test('an integer input receives the original bytes of an image dataset', async t => {
   const bytes = [0, 7, 100, 128, 254, 255]
   const scaling = { mean: [120.7, 96], scale: 1 / 32 }
   const scaled = Float32Array.from(bytes, (byte, i) => (byte - scaling.mean[Math.floor(i / 3)]!) * scaling.scale)
@@ -140,7 +140,7 @@ t.test('an input of integers gets the bytes that an image data set was made of',
   })
 })
 
-t.test('pictures with the channels last are for ONNX files that want them', async t => {
+t.test('channels-last images are given to ONNX models that expect them', async t => {
   const data = { shape: [8, 8, 3], classes }
   await t.rejects(openModel({ spec: { model: 'resnet20' }, data }, ''), {
     exitCode: 2,

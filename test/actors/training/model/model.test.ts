@@ -46,7 +46,7 @@ async function context(t: Test, bytes: Uint8Array, spec: Partial<ModelContext['s
   return { spec: { model: path, ...spec }, data }
 }
 
-t.test('a model file becomes a file of the job, from which any node opens the same model', async t => {
+t.test('a model file becomes a job file, from which any node opens the same model', async t => {
   const from = await context(t, file())
   const into = join(await folder(t), 'model')
   t.strictSame(await prepareModel(from, into), ['my_net.onnx'])
@@ -57,7 +57,7 @@ t.test('a model file becomes a file of the job, from which any node opens the sa
   t.equal(training.inputs.labels.type, 'int32')
 })
 
-t.test('external data travels inside the file', async t => {
+t.test('external data is embedded in the file', async t => {
   const model = fromBinary(ModelProtoSchema, file())
   const weights = model.graph!.initializer.find(i => i.name === 'ip.weight')!
   const raw = weights.rawData!
@@ -74,7 +74,7 @@ t.test('external data travels inside the file', async t => {
   t.same(graph.parameters.get('ip.weight')!.filler, loadOnnx(file()).parameters.get('ip.weight')!.filler)
 })
 
-t.test('a model that does not fit its data, its loss or what is frozen is refused by the name the user gave', async t => {
+t.test('a model that does not fit its data, loss or frozen parameters is refused under the name that the user gave', async t => {
   const refused = async (bytes: Uint8Array, spec: Partial<ModelContext['spec']>, message: RegExp, given = data) => {
     const from = await context(t, bytes, spec)
     await t.rejects(prepareModel({ ...from, data: given }, join(await folder(t), 'model')), { ...wrong, message })
@@ -87,7 +87,7 @@ t.test('a model that does not fit its data, its loss or what is frozen is refuse
   await refused(file(), { freeze: ['nothing*'] }, /'nothing\*' matches no parameter/)
 })
 
-t.test('what is frozen is no parameter, and keeps its values in the exported model', async t => {
+t.test('frozen tensors are not parameters, and keep their values in the exported model', async t => {
   const from = await context(t, file(), { freeze: ['conv.*'] })
   const into = join(await folder(t), 'model')
   await prepareModel(from, into)
@@ -101,7 +101,7 @@ t.test('what is frozen is no parameter, and keeps its values in the exported mod
   t.same(trained.parameters.get('ip.bias')!.filler, { type: 'given', values: new Float32Array(4) })
 })
 
-t.test('a sample may be flat, or have dimensions of 1 more or less', async t => {
+t.test('a sample may be flat, or have extra or missing dimensions of size 1', async t => {
   const flat = layers('flat', [64]).innerProduct('ip', { outputs: 4 }).build('y')
   const bytes = exportModel(flat, parameterLayout(flat), new Float32Array(260))
   const from = await context(t, bytes)
@@ -109,7 +109,7 @@ t.test('a sample may be flat, or have dimensions of 1 more or less', async t => 
   await t.resolves(prepareModel({ ...from, data: { ...data, shape: [8, 8] } }, join(await folder(t), 'model')))
 })
 
-t.test('a model that ends in its own loss gets the length of the data, and its labels too', async t => {
+t.test("a model with its own loss receives the data's length and its labels", async t => {
   const graph = createGraph('text')
   for (const name of ['tokens', 'next']) {
     graph.inputs.push(name)
@@ -132,7 +132,7 @@ t.test('a model that ends in its own loss gets the length of the data, and its l
   )
 })
 
-t.test('classes become the labels that a loss asks for', async t => {
+t.test('classes are converted to the labels that the loss expects', async t => {
   const labels = Int32Array.of(2, 0)
   const write = (type: 'int32' | 'int64' | 'float32', shape: number[]) =>
     labelsFor({ name: 'labels', type, shape }, data)({ data: labels, shape: [2] }).data
@@ -143,7 +143,7 @@ t.test('classes become the labels that a loss asks for', async t => {
   t.throws(() => write('int32', [5]), wrong)
 })
 
-t.test('a description travels as it is, and takes the shape and the classes of the data', async t => {
+t.test('a model description is sent unchanged, and takes its shape and classes from the data', async t => {
   const path = join(await folder(t), 'net.yaml')
   await writeFile(
     path,
@@ -174,7 +174,7 @@ training: {updater: {type: sgd, lr: 0.1}, l2: 0.5, clipNorm: 2, updaters: [{para
   await t.rejects(prepareModel(from, join(await folder(t), 'model')), { ...wrong, message })
 })
 
-t.test('names of the zoo are no files, and a wrong name or file is told before anything starts', async t => {
+t.test('zoo names are not treated as files, and a wrong name or file is reported before the job starts', async t => {
   t.equal(sourceOf('lenet'), undefined)
   t.not(sourceOf('dir/Net.ONNX'), undefined)
   t.equal(modelFileName('/a b/..net (1).onnx'), '_.net__1_.onnx')

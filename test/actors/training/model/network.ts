@@ -3,7 +3,7 @@ import { Emitter } from '../../../../models/graph/emitter.ts'
 import { createGraph, type Filler, type Graph } from '../../../../models/graph/types.ts'
 import { exportModel, initialise, parameterLayout } from '../../../../models/index.ts'
 
-/** An ONNX file: of pictures of digits, a convolution, then what is named, then a classifier. */
+/** Builds an ONNX model for digit images: a convolution, then the given operators, then a classifier. */
 export function network(...middle: ('dropout' | 'batch normalization')[]): Uint8Array {
   const graph: Graph = createGraph('network')
   graph.inputs.push('data')

@@ -6,13 +6,13 @@ import { availableCores } from '../../../../native/index.ts'
 
 const device = (id: string, ...providers: string[]): Device => ({ id, kind: id.slice(0, 3) as 'gpu' | 'cpu', name: id, providers })
 
-/** A machine with three GPUs, on the last of which no session runs. */
+/** A machine with three GPUs, the last of which cannot run a session. */
 async function find({ gpus = 3, cpus }: { gpus?: number; cpus: number }): Promise<Device[]> {
   const slots = Array.from({ length: cpus }, (_, i) => device(`cpu:${i}`, 'cpu'))
   return gpus === 0 ? slots : [device('gpu:0', 'cuda'), device('gpu:1', 'cuda'), ...slots, device('gpu:2')]
 }
 
-t.test('an embedded mesh has GPUs only where each trainer that is needed gets one that works', async t => {
+t.test('an embedded mesh uses GPUs only if every required trainer gets a working one', async t => {
   const ids = async (trainers: JobSpec['trainers'], kind?: 'gpu' | 'cpu') =>
     (await embeddedDevices({ trainers, ...(kind && { device: kind }) }, find)).map(({ id }) => id)
   const cores = availableCores()

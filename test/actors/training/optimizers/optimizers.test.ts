@@ -1,4 +1,4 @@
-// Every optimizer against a float64 reference that knows the papers' formulas only, and what all of them have in common.
+// Compares every optimizer with a float64 reference written from the papers' formulas, and tests their shared behaviour.
 import t from 'tap'
 import {
   createGradientRule,
@@ -13,7 +13,7 @@ import { reference } from './references.ts'
 const seed = process.env['SEED'] ?? String(Math.floor(Math.random() * 2 ** 32))
 t.comment('seed', seed)
 
-/** Three tensors with unlike multipliers, the last one a bias. */
+/** Three tensors with different multipliers. The last one is a bias. */
 const layout: OptimizerLayout = {
   total: 76,
   parameters: [
@@ -43,7 +43,7 @@ const specs: OptimizerSpec[] = [
 ]
 
 for (const spec of specs) {
-  t.test(`${JSON.stringify(spec)} stays within float32 of a float64 reference for a hundred steps`, async t => {
+  t.test(`${JSON.stringify(spec)} matches a float64 reference to float32 precision for a hundred steps`, async t => {
     const rng = createRng(`${seed}/${JSON.stringify(spec)}`)
     const optimizer = createOptimizer(spec, layout)
     const parameters = Float32Array.from({ length: 80 }, () => rng.normal())
@@ -63,7 +63,7 @@ for (const spec of specs) {
   })
 }
 
-t.test("for other rules than the optimizers' own, clipping, decay and multipliers are in the gradients", async t => {
+t.test('for external update rules, clipping, decay and multipliers are folded into the gradients', async t => {
   const rng = createRng(`${seed}/gradients`)
   const parameters = Float32Array.from({ length: 80 }, () => rng.normal())
   const given = Float32Array.from({ length: 79 }, () => 64 * rng.normal())
@@ -75,7 +75,7 @@ t.test("for other rules than the optimizers' own, clipping, decay and multiplier
   ] as OptimizerSpec[]) {
     const gradients = given.slice()
     createGradientRule(spec, named)(parameters, gradients, 64)
-    // a step of plain SGD with the same settings is what such a gradient moves
+    // Such a gradient must give the same update as plain SGD with the same settings.
     const moved = parameters.slice()
     const { weightDecay, l1, clipNorm, groups } = spec
     const plain = createOptimizer({ name: 'sgd', weightDecay, l1, clipNorm, groups }, named)
@@ -90,7 +90,7 @@ t.test("for other rules than the optimizers' own, clipping, decay and multiplier
   t.same(gradients, given, 'nothing set, nothing changed')
 })
 
-t.test('every optimizer says what its state consists of', async t => {
+t.test('every optimizer describes its state', async t => {
   for (const name of optimizerNames) {
     const optimizer = createOptimizer({ name, ...(name === 'sgd' ? { momentum: 0.9 } : {}) } as OptimizerSpec, layout)
     let end = 0
@@ -103,7 +103,7 @@ t.test('every optimizer says what its state consists of', async t => {
   t.equal(createOptimizer({ name: 'sgd' }, layout).stateFloats, 0, 'plain SGD has none')
 })
 
-t.test('state that is copied goes on with the same bits', async t => {
+t.test('a copied state gives bit-identical updates', async t => {
   for (const spec of specs) {
     const rng = createRng(`${seed}/resume/${JSON.stringify(spec)}`)
     const gradients = Array.from({ length: 8 }, () => Float32Array.from({ length: 76 }, () => rng.normal()))
@@ -122,7 +122,7 @@ t.test('state that is copied goes on with the same bits', async t => {
   }
 })
 
-t.test('a gradient under the limit is not clipped, one above has its norm', async t => {
+t.test('a gradient below the limit is not clipped, and one above it is scaled to the limit', async t => {
   const one: OptimizerLayout = { total: 2, parameters: [{ offset: 0, size: 2, lrMult: 1, decayMult: 1 }] }
   const optimizer = createOptimizer({ name: 'sgd', clipNorm: 5 }, one)
   const step = (gradients: Float32Array) => {
@@ -134,7 +134,7 @@ t.test('a gradient under the limit is not clipped, one above has its norm', asyn
   t.same(step(Float32Array.of(12, 16)), [-3, -4])
 })
 
-t.test('groups of parameters follow their own rule, bit for bit, and are clipped as one', async t => {
+t.test('each parameter group follows its own rule bit for bit, and all are clipped together', async t => {
   const named = { ...layout, parameters: layout.parameters.map((p, i) => ({ ...p, name: ['conv.weight', 'fc.weight', 'fc.bias'][i]! })) }
   const base: OptimizerSpec = { name: 'sgd', momentum: 0.9 }
   const adam: OptimizerSpec = { name: 'adam', l1: 0.01 }

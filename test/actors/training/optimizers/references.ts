@@ -2,7 +2,7 @@ import type { OptimizerLayout, OptimizerSpec } from '../../../../actors/training
 
 type Settings = Record<string, any>
 
-/** One parameter tensor and its state in float64, by the textbook. */
+/** One parameter tensor and its optimizer state, in float64. */
 interface Tensor {
   w: Float64Array
   a: Float64Array
@@ -11,7 +11,7 @@ interface Tensor {
 
 const norm = (x: Float64Array) => Math.sqrt(x.reduce((sum, v) => sum + v * v, 0))
 
-/** A float64 optimizer that follows the papers' formulas and nothing of the implementation's. @returns what one step does */
+/** A float64 optimizer that follows the papers' formulas and shares no code with the implementation. Returns its step function. */
 export function reference(spec: OptimizerSpec, layout: OptimizerLayout, start: Float32Array) {
   const s = spec as Settings
   const tensors: Tensor[] = layout.parameters.map(({ offset, size }) => ({

@@ -19,7 +19,7 @@ t.test('every policy gives the values of its formula', async t => {
   t.same(rates({ policy: 'step', gamma: 0.5, stepSize: 2, warmUp: { steps: 4, from: 0.5 } }, [0, 2, 4]), [0.5, 0.375, 0.25])
 })
 
-t.test('wrong schedules are refused by name', async t => {
+t.test('invalid schedules are refused by name', async t => {
   const cases: [unknown, RegExp][] = [
     ['step', /schedule/],
     [null, /schedule/],

@@ -7,7 +7,7 @@ t.comment('seed', seed)
 
 const one: OptimizerLayout = { total: 1, parameters: [{ offset: 0, size: 1, lrMult: 1, decayMult: 1 }] }
 
-/** Weights after each of the gradients, of one parameter that begins at `w`. */
+/** Returns the value of one parameter after each gradient, starting from `w`. */
 function path(spec: OptimizerSpec, w: number, steps: { gradient: number; rate: number }[]): number[] {
   const optimizer = createOptimizer(spec, one)
   const parameters = Float32Array.of(w)
@@ -18,8 +18,8 @@ function path(spec: OptimizerSpec, w: number, steps: { gradient: number; rate: n
   })
 }
 
-t.test('both forms give the values of a calculation by hand', async t => {
-  // exact in float32: w 1, gradients 2 then 4, rate 1/4 then 1/8, momentum 1/2, decay 1/2
+t.test('both forms match a worked example', async t => {
+  // These values are exact in float32: w 1, gradients 2 then 4, learning rate 1/4 then 1/8, momentum 1/2, decay 1/2.
   const steps = [
     { gradient: 2, rate: 0.25 },
     { gradient: 4, rate: 0.125 }
@@ -36,7 +36,7 @@ t.test('both forms give the values of a calculation by hand', async t => {
   t.same(path({ name: 'sgd', weightDecay: 0.5 }, 1, steps), [0.375, 0.375 - 0.125 * 4.1875])
 })
 
-t.test('a hundred steps stay within float32 of a float64 reference, with multipliers', async t => {
+t.test('a hundred steps with multipliers match a float64 reference to float32 precision', async t => {
   for (const form of ['caffe', 'pytorch'] as const) {
     for (const nesterov of [false, true]) {
       const rng = createRng(`${seed}/${form}/${nesterov}`)
@@ -75,7 +75,7 @@ t.test('a hundred steps stay within float32 of a float64 reference, with multipl
   }
 })
 
-t.test('nothing counted changes nothing but what momentum and decay do', async t => {
+t.test('a step without samples applies only momentum and decay', async t => {
   const optimizer = createOptimizer({ name: 'sgd' }, one)
   const parameters = Float32Array.of(3)
   optimizer.apply({ parameters, gradients: Float32Array.of(0), state: new Float32Array(0), rate: 0.1, scale: 0 })
@@ -90,7 +90,7 @@ t.test('nothing counted changes nothing but what momentum and decay do', async t
   )
 })
 
-t.test('wrong settings are refused by name', async t => {
+t.test('invalid settings are refused by name', async t => {
   const cases: [object, RegExp][] = [
     [{ name: 'adom' }, /adom.*sgd, adagrad/],
     [{}, /undefined/],

@@ -9,7 +9,7 @@ t.comment('seed', seed)
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 const adPsgd = strategyNamed('ad-psgd')
 
-/** Trainers in double precision with a quadratic each, minimum at (i); `rate` 0: they only average. */
+/** Creates float64 trainers, each with a quadratic whose minimum is at i. With `rate` 0 they only average. */
 function world(
   n: number,
   label: string,
@@ -46,7 +46,7 @@ const mean = (x: number[]) => x.reduce((a, b) => a + b, 0) / x.length
 const quiet = (w: World) => w.alive.every(x => adPsgd.settled(x.state))
 
 for (const topology of ['complete', 'ring', 'grid']) {
-  t.test(`${topology}: without gradients the mean over trainers stays, and they come together`, async t => {
+  t.test(`${topology}: without gradients, the trainers converge and their mean is preserved`, async t => {
     for (const n of [2, 3, 6]) {
       const w = world(n, `mean/${topology}/${n}`, { rate: 0, topology })
       for (const x of w.alive) x.arenas.parameters.fill(Number(x.name.slice(1)))
@@ -58,7 +58,7 @@ for (const topology of ['complete', 'ring', 'grid']) {
   })
 }
 
-t.test('copies that take longer than the patience for an answer are waited for', async t => {
+t.test('transfers may take longer than the reply timeout', async t => {
   const w = world(3, 'slow copies', { rate: 0, transfer: 100 })
   for (const x of w.alive) x.arenas.parameters.fill(Number(x.name.slice(1)))
   for (const x of w.alive) x.lastStep = 400
@@ -67,15 +67,15 @@ t.test('copies that take longer than the patience for an answer are waited for',
   t.ok(Math.max(...values(w)) - Math.min(...values(w)) < 0.01, `${values(w)}`)
 })
 
-t.test('nobody waits for a straggler, and all come near the minimum of the sum', async t => {
+t.test('no trainer waits for a straggler, and all approach the minimum of the sum', async t => {
   const w = world(6, 'straggler', { straggler: 8 })
   t.ok(w.run(() => w.trainers.get('t00')!.applied >= 100))
   t.ok(w.alive.every(x => x.name === 't00' || x.applied > 300))
-  // the straggler's minimum, 0, counts for an eighth: the mean is drawn towards the others'
+  // The straggler's minimum, 0, has an eighth of the weight, so the mean is pulled towards the other minima.
   t.ok(mean(values(w)) > 2.3 && mean(values(w)) < 3.3, `${mean(values(w))}`)
 })
 
-t.test('an average is one half of each, and the gradient that of before it', async t => {
+t.test('an average weights both sides equally, and the gradient is from before the average', async t => {
   const w = world(2, 'order', { rate: 1, steps: [1, 0] })
   const [a, b] = w.alive
   a.arenas.parameters.fill(8)
@@ -86,14 +86,14 @@ t.test('an average is one half of each, and the gradient that of before it', asy
   t.equal(a.arenas.parameters[0], 6 - 8)
 })
 
-t.test('a gradient is as stale as averages that others asked for came in meanwhile', async t => {
+t.test("a gradient's staleness is the number of averages that peers requested meanwhile", async t => {
   const w = world(2, 'staleness', { straggler: 8 })
   const [slow, fast] = w.alive
   const staleness = (x: typeof slow) => x.reports.filter(r => r.name === 'staleness').map(r => r.value)
   const sum = (x: number[]) => x.reduce((a, b) => a + b, 0)
   t.ok(w.run(() => slow.applied === 20))
   t.same([staleness(slow).length, staleness(fast).length], [20, fast.applied])
-  // both may ask at once, and share one average
+  // Both may ask at once, and then share one average.
   const missed = sum(staleness(slow))
   t.ok(missed > 20 && missed <= fast.applied + 1 && missed >= fast.applied - 21, `${missed} beside ${fast.applied} steps`)
   t.ok(sum(staleness(fast)) <= 21)
@@ -102,7 +102,7 @@ t.test('a gradient is as stale as averages that others asked for came in meanwhi
   t.equal(staleness(slow).length, 20, 'one that waited for samples has read its copy later')
 })
 
-t.test('losses, a death, a join and a leave stop nobody', async t => {
+t.test('training continues through lost messages, a failure, a join and a leave', async t => {
   for (let round = 0; round < 20; round++) {
     const w = world(4, `faults/${round}`, { loss: 0.03 })
     const alive = () => w.alive.map(x => x.name)
@@ -138,7 +138,7 @@ t.test('losses, a death, a join and a leave stop nobody', async t => {
   }
 })
 
-t.test('a leaver asks nobody any more', async t => {
+t.test('a leaving trainer sends no more requests', async t => {
   const w = world(4, 'leave')
   const leaver = w.trainers.get('t02')!
   t.ok(w.run(() => leaver.state.lock !== undefined && leaver.state.candidates?.length > 0))
@@ -150,7 +150,7 @@ t.test('a leaver asks nobody any more', async t => {
   t.ok(adPsgd.settled(leaver.state))
 })
 
-t.test('a newcomer begins with a neighbour’s parameters', async t => {
+t.test("a joining trainer starts from a neighbour's parameters", async t => {
   const w = world(1, 'join', { rate: 0 })
   w.trainers.get('t00')!.arenas.parameters.fill(7)
   w.add('t01').lastStep = 0

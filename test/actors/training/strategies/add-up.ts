@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict'
 import type { ShmSlice } from '../../../../native/index.ts'
 
-/** Adds arrays up in place, float by float in the order that the slices name; no float may be in two of them. */
+/** Sums arrays in place, element by element, in the order that the slices specify. The slices must not overlap. */
 export function addUp(slices: readonly ShmSlice[], arrays: Float32Array[]): void {
   const before = arrays.map(array => array.slice())
   const covered = new Uint8Array(before[0].length)

@@ -4,13 +4,13 @@ import { descend, type Lie, SIZE, seed, train } from './descent.ts'
 
 t.comment('seed', seed)
 
-t.test('robust aggregation of movements leaves a liar out', async t => {
+t.test('robust aggregation of parameter deltas excludes a Byzantine rank', async t => {
   const lie = (rank: number, gradients: Float32Array) => rank === 3 && gradients.fill(1e4, 0, SIZE)
   t.ok(descend('local-sgd', { h: 2, aggregate: 'median' }, 0.1, 60, lie).error < 0.5)
   t.ok(descend('local-sgd', { h: 2 }, 0.1, 60, lie).error > 100)
 })
 
-t.test('a rank that lies about its samples defeats no rule', async t => {
+t.test('a rank that lies about its sample count defeats no rule', async t => {
   for (const claim of [Number.NaN, -6, 0, Number.POSITIVE_INFINITY, 1e30]) {
     const lie: Lie = (rank, gradients) => {
       if (rank !== 6) return
@@ -30,7 +30,7 @@ t.test('a rank that lies about its samples defeats no rule', async t => {
   }
 })
 
-t.test('ranks without samples have no vote, and the tail is the sum where ranks say the same', async t => {
+t.test('ranks without samples are ignored, and the step statistics are summed if the ranks agree', async t => {
   const [vector, tail] = [Float32Array.of(7, 7), new Float32Array(2)]
   const say = (vectors: number[][], tails: number[][]) => {
     const all = { vectors: vectors.map(v => Float32Array.from(v)), tails: tails.map(v => Float32Array.from(v)), samples: 1 }
@@ -48,7 +48,7 @@ t.test('ranks without samples have no vote, and the tail is the sum where ranks 
   t.same(say([zero, zero], [none, [1, Number.NaN]]), [[1, 2], none], 'nobody had any: the last result stays')
 })
 
-t.test('median and trimmed mean leave liars out; a vector that is no number moves centred clipping nowhere', async t => {
+t.test('the median and trimmed mean exclude Byzantine ranks, and a NaN vector does not affect centred clipping', async t => {
   const vectors = [1, 2, 3, 1000, -1000].map(x => Float32Array.of(x, -x))
   const of = (name: string, from = Float32Array.of(0, 0), all = vectors) => {
     aggregationNamed(name).combine(all, from)
@@ -64,7 +64,7 @@ t.test('median and trimmed mean leave liars out; a vector that is no number move
   t.same(of('centered-clipping:1', Float32Array.of(5, 5), [Float32Array.of(Number.NaN, 0), Float32Array.of(5, 5)]), Float32Array.of(5, 5))
 })
 
-t.test('under the inner-product attack with 6 of 15 Krum falls, and centred clipping with momentum on the trainers holds', async t => {
+t.test('under the inner-product attack by 6 of 15 ranks, Krum fails and centred clipping with trainer momentum holds', async t => {
   const attack = (rank: number, gradients: Float32Array, honest: Float32Array) => {
     if (rank < 6) for (let i = 0; i < SIZE; i++) gradients[i] = -0.3 * honest[i]
   }

@@ -10,13 +10,13 @@ const allreduce = strategies.get('allreduce')!
 
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 
-/** The gradients of (rank, step), any float32. */
+/** Returns arbitrary float32 gradients for a rank and step. */
 function gradientsOf(rank: number, step: number, length: number): Float32Array {
   const rng = createRng(`g/${rank}/${step}`)
   return Float32Array.from({ length }, () => rng.normal() * 2 ** rng.int(12))
 }
 
-/** The sum in the order that the algorithm promises, element by element. */
+/** Sums element by element, in the order that the algorithm guarantees. */
 function reference(algorithm: string, parts: Float32Array[]): Float32Array {
   const p = parts.length
   const n = parts[0].length
@@ -44,7 +44,7 @@ function reference(algorithm: string, parts: Float32Array[]): Float32Array {
   return sum
 }
 
-/** @param algorithm - or a codec, fp16, whose sums are by no algorithm */
+/** @param algorithm - an algorithm, or the codec fp16, which uses none */
 function adder(p: number, rng: Rng, size: number, algorithm = 'ring', segment = 1 + rng.int(40)) {
   const world = new World({
     strategy: allreduce,
@@ -68,7 +68,7 @@ function adder(p: number, rng: Rng, size: number, algorithm = 'ring', segment = 
 t.comment('seed', seed)
 
 for (const algorithm of ['ring', 'halving-doubling', 'recursive-doubling']) {
-  t.test(`${algorithm}: all ranks hold the sum of the promised order, bit for bit, whatever the order of arrival`, async t => {
+  t.test(`${algorithm}: all ranks get the sum in the guaranteed order, bit for bit, whatever the order of arrival`, async t => {
     for (let p = 1; p <= 8; p++) {
       for (let round = 0; round < 12; round++) {
         const rng = createRng(`${seed}/${algorithm}/${p}/${round}`)
@@ -108,7 +108,7 @@ for (const algorithm of ['ring', 'halving-doubling', 'recursive-doubling']) {
   })
 }
 
-t.test('a rank that contributes 2^i makes every sum a readable bitmask: nothing twice, nothing lost', async t => {
+t.test("when rank i contributes 2^i, the sum's bits show that nothing is duplicated or lost", async t => {
   for (let p = 1; p <= 8; p++) {
     const rng = createRng(`${seed}/mask/${p}`)
     const world = adder(p, rng, 200)
@@ -128,7 +128,7 @@ t.test('recursive doubling sends n floats log2 p times', async t => {
   for (const trainer of world.trainers.values()) t.equal(trainer.bytesSent, 2 * 3 * (37 + 3) * 4)
 })
 
-t.test('hierarchical: the sum is whole on every rank, the same bits, and only first ranks send across nodes', async t => {
+t.test("hierarchical: every rank gets the same complete sum, and only each node's first rank sends across nodes", async t => {
   for (let p = 1; p <= 9; p++) {
     for (const nodes of [1, 2, 3, 4]) {
       const rng = createRng(`${seed}/hierarchical/${p}/${nodes}`)
@@ -163,7 +163,7 @@ t.test('segments grow with the array, from 1 to 4 MiB', async t => {
   t.same([0, 4096, 7e6, 26e6, 40e6, 100e6, 4e9].map(mebibytes), [1, 1, 1, 2, 3, 4, 4])
 })
 
-t.test('auto follows ranks and size, not the nodes that ranks happen to lie on', async t => {
+t.test('auto depends on the world size and array size, and not on the placement of the ranks', async t => {
   const of = (nodes: (string | undefined)[], length: number) => algorithmNamed('auto', { nodes, length }).name
   t.equal(of(['a', 'a', 'b', 'b'], 1e6), 'halving-doubling')
   t.equal(of([undefined, undefined, undefined, undefined], 1e6), 'halving-doubling')
@@ -171,7 +171,7 @@ t.test('auto follows ranks and size, not the nodes that ranks happen to lie on',
   t.equal(of(['a', 'b', 'c'], 100), 'ring')
 })
 
-t.test('a freeze and a new generation without the dead, at any point, apply every step once and nothing by half', async t => {
+t.test('after a failure and a new generation at any point, every step is applied once and completely', async t => {
   for (let round = 0; round < 150; round++) {
     const rng = createRng(`${seed}/fault/${round}`)
     const p = 2 + rng.int(6)
@@ -180,7 +180,7 @@ t.test('a freeze and a new generation without the dead, at any point, apply ever
     const nodeOf = (name: string) => `n${Number(name.slice(1)) % 3}`
     world.init.nodeOf = nodeOf
     const all = names(p)
-    // step k adds the ranks' mask of the generation that applied it
+    // Step k adds the rank mask of the generation that applied it.
     world.init.engine.gradients = trainer => trainer.arenas.gradients.fill(2 ** all.indexOf(trainer.name))
     const last = 6
     for (const trainer of world.trainers.values()) trainer.lastStep = last
@@ -194,9 +194,9 @@ t.test('a freeze and a new generation without the dead, at any point, apply ever
       world.run(() => count++ === until || world.alive.every(x => x.applied === last))
       const mask = living.reduce((m, name) => m + 2 ** all.indexOf(name), 0)
       const over = world.alive.every(x => x.applied === last)
-      // survivors freeze at different moments, so that some apply the step that others do not
+      // Survivors freeze at different times, so some apply a step that others do not.
       if (!over) {
-        // what the dead alone had applied is lost with it
+        // A step that only the dead rank had applied is lost with it.
         const victim = living[rng.int(living.length)]
         world.kill(victim)
         living = living.filter(name => name !== victim)
@@ -244,7 +244,7 @@ t.test('a computation of an older generation is not counted', async t => {
   ])
 })
 
-t.test('wrong names and options are refused by name', async t => {
+t.test('invalid names and options are refused by name', async t => {
   t.throws(() => strategyNamed('paxos'), { name: 'InvalidParametersError', message: /paxos.*allreduce/ })
   t.throws(() => allreduce.create({ algorithm: 'star' }), { name: 'InvalidParametersError', message: /star.*ring/ })
   t.throws(() => allreduce.create({ segment: 0 }), { name: 'InvalidParametersError', message: /segment/ })

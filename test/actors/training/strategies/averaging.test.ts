@@ -20,7 +20,7 @@ interface Init {
   statistics?: number
 }
 
-/** Trainers with a quadratic each in double precision, minimum at (i, i), from x = start(i). */
+/** Creates float64 trainers, each with a quadratic whose minimum is at (i, i), starting from x = start(i). */
 function world(
   strategy: string,
   n: number,
@@ -51,7 +51,7 @@ function world(
   const begin = () => {
     world.group(1, names(n), () => 0)
   }
-  // parameters are there before the group event, as a driver has them
+  // The parameters are set before the group event, as in a real trainer.
   world.group(0, names(n), () => 0)
   for (const x of world.alive) {
     world.freeze(x.name)
@@ -62,7 +62,7 @@ function world(
   return world
 }
 
-/** Runs until everybody has applied `steps`. Whoever has waits for an idle timer that is far longer than a step. */
+/** Runs until every trainer has applied `steps`. Those that have finished wait for an idle timer that is far longer than a step. */
 function run(w: World, steps: number): number[] {
   for (const x of w.alive) x.lastStep = steps
   const through = () => w.alive.every(x => x.applied === steps && (x.state.exchange === undefined || x.state.variant.overlap))
@@ -73,7 +73,7 @@ function run(w: World, steps: number): number[] {
 const mean = (x: number[]) => x.reduce((a, b) => a + b, 0) / x.length
 const distance = (x: number[]) => Math.sqrt(x.reduce((s, v) => s + (v - mean(x)) ** 2, 0) / x.length)
 
-t.test('on a ring the consensus distance contracts at 1/3 + (2/3)cos(2π/n) a round', async t => {
+t.test('on a ring, the consensus distance contracts by 1/3 + (2/3)cos(2π/n) per round', async t => {
   for (const n of [3, 5, 8, 12]) {
     const start = (i: number) => Math.cos((2 * Math.PI * i) / n)
     const before = distance(names(n).map((_, i) => start(i)))
@@ -121,7 +121,7 @@ t.test('moshpit is exact after as many rounds as dimensions on a full grid, and 
   }
 })
 
-t.test('NoLoCo is its formula, whoever is left over included', async t => {
+t.test('NoLoCo matches its formula, including for an unpaired trainer', async t => {
   const [h, a, b] = [3, 0.6, 0.8]
   for (const n of [2, 5]) {
     const w = world('noloco', n, 'formula', { options: { h, 'outer-momentum': a, 'outer-lr': b } })
@@ -146,7 +146,7 @@ t.test('NoLoCo is its formula, whoever is left over included', async t => {
   }
 })
 
-t.test('NoLoCo gives running statistics no momentum: they are the mean of the two', async t => {
+t.test('NoLoCo averages the running statistics of a pair without momentum', async t => {
   const w = world('noloco', 2, 'statistics', { options: { h: 3, 'outer-momentum': 0.9 }, start: () => 1, statistics: 1 })
   run(w, 12)
   let expected = 1
@@ -161,14 +161,14 @@ t.test('NoLoCo gives running statistics no momentum: they are the mean of the tw
 })
 
 for (const strategy of ['d-psgd', 'moshpit', 'noloco']) {
-  t.test(`${strategy}: without gradients the mean over trainers stays, and they come together`, async t => {
+  t.test(`${strategy}: without gradients, the trainers converge and their mean is preserved`, async t => {
     const w = world(strategy, 6, 'mean', { rate: 0, options: strategy === 'noloco' ? { h: 1 } : {} })
     const found = run(w, 40)
     t.ok(Math.abs(mean(found) - 2.5) < 1e-12)
     t.ok(distance(found) < 0.05, `${distance(found)}`)
   })
 
-  t.test(`${strategy}: losses, a death, a join and a leave stop nobody`, async t => {
+  t.test(`${strategy}: training continues through lost messages, a failure, a join and a leave`, async t => {
     for (let round = 0; round < 8; round++) {
       const options = { patience: 20, ...(strategy === 'noloco' ? { h: 2 } : {}) }
       const w = world(strategy, 4, `faults/${round}`, { loss: 0.02, options })
@@ -207,9 +207,9 @@ for (const strategy of ['d-psgd', 'moshpit', 'noloco']) {
   })
 }
 
-t.test('copies that take longer than the patience are waited for as long as those who send them are there', async t => {
+t.test('transfers may outlast the timeout as long as their senders are alive', async t => {
   for (const strategy of ['d-psgd', 'moshpit', 'noloco']) {
-    // Of four, two of NoLoCo's may leave the others behind while they wait.
+    // With four NoLoCo trainers, two may advance while the others wait.
     const n = strategy === 'noloco' ? 2 : 4
     const w = world(strategy, n, 'slow copies', {
       rate: 0,
@@ -222,7 +222,7 @@ t.test('copies that take longer than the patience are waited for as long as thos
   }
 })
 
-t.test('a newcomer whose messages take longer than it waits before it asks again takes the last copy that it is sent', async t => {
+t.test('a joining trainer whose messages are slower than its retries uses the last copy that it receives', async t => {
   const w = world('moshpit', 1, 'slow', { options: { patience: 100_000 } })
   t.ok(w.run(() => w.alive.every(x => x.applied >= 5)))
   w.init.latency = 400
@@ -233,7 +233,7 @@ t.test('a newcomer whose messages take longer than it waits before it asks again
   t.ok(w.run(() => w.trainers.get('t03')!.applied >= 3, 200_000))
 })
 
-t.test('one that lost its round goes on with that of those who wait for it', async t => {
+t.test('a trainer that lost its round adopts the round of the peers that wait for it', async t => {
   const w = world('d-psgd', 4, 'lost', { options: { patience: 1_000_000 } })
   t.ok(w.run(() => w.alive.every(x => x.applied >= 10)))
   w.freeze('t02')

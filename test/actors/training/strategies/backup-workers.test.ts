@@ -1,4 +1,4 @@
-// Allreduce over the first gradients of a step: who counts, that nobody waits for the others, and that all hold the same.
+// Tests allreduce over the first gradients of a step: which ranks count, that none waits for the rest, and that all get the same sum.
 import assert from 'node:assert/strict'
 import t from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
@@ -66,7 +66,7 @@ t.test('the first N gradients count, once each, the same on all ranks', async t 
   t.pass('in 80 groups')
 })
 
-t.test('a straggler, whichever rank it is, slows nobody, and is where all are when they end', async t => {
+t.test('a straggler of any rank slows no other rank, and ends with the same state', async t => {
   for (let straggler = 0; straggler < 4; straggler++) {
     const time = (backups: number) => {
       const { world, seen } = masks(4, backups, { computeDelay: ({ name }) => (name === `t${straggler}` ? 5 : 1) })
@@ -83,7 +83,7 @@ t.test('a straggler, whichever rank it is, slows nobody, and is where all are wh
   }
 })
 
-t.test('where fewer ranks have samples than count, all of those are waited for', async t => {
+t.test('if fewer ranks have samples than are needed, the step waits for all of them', async t => {
   const { world, seen } = masks(4, 1, { sharers: 2 })
   for (const trainer of world.trainers.values()) trainer.lastStep = 5
   world.group(1, names(4), () => 0)
@@ -91,7 +91,7 @@ t.test('where fewer ranks have samples than count, all of those are waited for',
   for (const all of seen.values()) t.ok(all.every(({ ranks }) => ranks.length === 2))
 })
 
-t.test('deaths and lost messages: survivors are at most a step apart and go on without a step applied twice', async t => {
+t.test('after failures and lost messages, survivors are at most one step apart and apply no step twice', async t => {
   for (let round = 0; round < 100; round++) {
     const rng = createRng(`${seed}/deaths/${round}`)
     const p = 2 + rng.int(5)
@@ -130,14 +130,14 @@ t.test('deaths and lost messages: survivors are at most a step apart and go on w
   t.pass('in 100 groups')
 })
 
-t.test('a rank that was not told who counts asks', async t => {
+t.test('a rank that missed the list of counted ranks asks for it', async t => {
   const { world } = masks(3, 1)
   let lost = 0
   const { strategy } = world.init
   world.init.strategy = {
     ...strategy,
     step(state, event, env) {
-      // the first four messages come before their receivers have begun
+      // The first four messages arrive before their receivers have started.
       if (event.type === 'message' && lost < 4) {
         lost++
         return []
@@ -151,7 +151,7 @@ t.test('a rank that was not told who counts asks', async t => {
   t.equal(lost, 4)
 })
 
-t.test('options that make no sense with it are refused', async t => {
+t.test('incompatible options are refused', async t => {
   for (const options of [{ algorithm: 'ring' }, { codec: 'fp16' }, { aggregate: 'median' }, { stages: 2 }]) {
     t.throws(() => allreduce.create({ 'backup-workers': 1, ...options }), {
       name: 'InvalidParametersError',

@@ -1,4 +1,4 @@
-// Gradients that come a bucket at a time, last layers first: what is exchanged early is what is exchanged at once, sooner.
+// Tests gradients that arrive in buckets, last layers first. Exchanging them early must give the same result sooner.
 import assert from 'node:assert/strict'
 import t from 'tap'
 import { overChannels, strategyNamed } from '../../../../actors/training/strategies/index.ts'
@@ -13,7 +13,7 @@ const STEPS = 3
 
 t.comment('seed', seed)
 
-/** A group of `p` that trains {@link STEPS} steps; the parameters are the sum of all gradients. */
+/** Creates a group of `p` ranks that trains {@link STEPS} steps. The parameters are the sum of all gradients. */
 function train(p: number, init: Partial<WorldInit> & { size: number }): World {
   const world = new World({
     strategy: allreduce,
@@ -66,7 +66,7 @@ t.test('every rank sends floats of the first bucket before the last stage has en
   t.equal(early.size, 4)
 })
 
-t.test('stages are refused where only a whole gradient is of use, and by strategies that send none', async t => {
+t.test('buckets are refused by strategies that need the whole gradient or send no gradients', async t => {
   for (const options of [{ codec: 'fp16' }, { codec: 'powersgd:2' }, { aggregate: 'median' }, { 'trainer-momentum': 0.9 }]) {
     t.throws(() => allreduce.create({ stages: 2, ...options }), { name: 'InvalidParametersError', message: /'stages'.*choose one/ })
   }

@@ -7,7 +7,7 @@ import { realWorkload, simulate, type Workload } from '../../../../experiments/s
 const CLASSES = 10
 const SIZE = 16
 
-/** Ten clouds of points that touch: small enough to be learned to the end in a second. */
+/** Ten touching clusters of points. The dataset is small enough to be learned in a second. */
 function clouds(): BasicDataset {
   const rng = createRng('clouds')
   const centres = Array.from({ length: CLASSES * SIZE }, () => 0.8 * rng.normal())
@@ -41,8 +41,8 @@ const dataset = fromBasic(clouds(), 'clouds')
 const BATCH = 20
 
 /**
- * Accuracy of a classifier that 15 trainers have trained by allreduce with `options`, in virtual time. The first `liars` say, all alike, −0.1 times the mean
- * of the gradients of their samples: near enough to nothing to pass for one of the others.
+ * Returns the accuracy of a classifier that 15 simulated trainers train by allreduce with `options`. The first `liars` trainers all send
+ * −0.1 times the mean gradient of their samples, which is small enough to look like an honest gradient.
  *
  * @see Xie, Koyejo & Gupta 2020, arXiv 1903.03936, inner-product manipulation
  */
@@ -70,11 +70,11 @@ async function accuracyUnderAttack(options: Record<string, string | number>, lia
   const run = { strategy: strategyNamed('allreduce'), options, trainers: 15, workload: attacked, batch: BATCH, budget: 60_000, seed: 1 }
   const { final } = await simulate({ ...run, computeMs: 1 })
   await workload.close()
-  // a run that diverged has learned nothing
+  // A run that diverged has learned nothing.
   return final?.accuracy ?? 0
 }
 
-/** With 6 liars of 15, centred clipping stays within 3 points of no attack, and Krum falls to chance. */
+/** With 6 Byzantine trainers of 15, centred clipping stays within 3 points of the accuracy without an attack. Krum falls to chance. */
 export async function robust(t: Test): Promise<void> {
   const clipping = { aggregate: 'centered-clipping:1', 'trainer-momentum': 0.9 }
   const [quiet, held] = [await accuracyUnderAttack(clipping, 0), await accuracyUnderAttack(clipping, 6)]

@@ -10,7 +10,7 @@ t.comment('seed', seed)
 
 const allreduce = strategyNamed('allreduce')
 
-t.test('casts lose what their precision says, and 8 bits by blocks are near a quarter of the bytes', async t => {
+t.test('casts lose only what their precision implies, and blockwise 8-bit codes take about a quarter of the bytes', async t => {
   const rng = createRng(seed)
   const x = Float32Array.from({ length: 10_000 }, () => rng.normal())
   for (const [name, relative, size] of [
@@ -20,7 +20,7 @@ t.test('casts lose what their precision says, and 8 bits by blocks are near a qu
   ] as const) {
     const codec = codecNamed(name)
     const words = new Float32Array(codec.words(x.length))
-    // movements of a model with a context are sums over millions of samples, and gradients may be tiny
+    // The parameter deltas of a sequence model are sums over millions of samples, and gradients may be tiny.
     for (const unit of [1, 1e30, 1e-6]) {
       const given = x.map(v => v * unit)
       codec.encode(given, words, { seed: 1 })
@@ -38,10 +38,10 @@ t.test('casts lose what their precision says, and 8 bits by blocks are near a qu
   t.ok(10_000 / codecNamed('top-k:0.01').words(10_000) === 50)
 })
 
-t.test('casts of long arrays add every float to its own place', async t => {
+t.test('casts of long arrays add every float at the right position', async t => {
   const rng = createRng(seed)
   const n = 100_000 + rng.int(5000)
-  // what every cast holds exactly: each block of 8-bit codes has a 127
+  // Every cast represents these values exactly, because each block of 8-bit codes contains 127.
   const x = Float32Array.from({ length: n }, (_, i) => (i % 1000 === 0 || i === n - 1 ? 127 : rng.int(255) - 127))
   for (const name of ['none', 'fp16', 'bf16', 'int8']) {
     const codec = codecNamed(name)
@@ -52,7 +52,7 @@ t.test('casts of long arrays add every float to its own place', async t => {
   }
 })
 
-t.test('QSGD is right in the mean', async t => {
+t.test('QSGD is unbiased', async t => {
   const x = Float32Array.of(0.5, -0.1, 0.02, 0)
   const codec = codecNamed('qsgd')
   const words = new Float32Array(codec.words(4))
@@ -67,7 +67,7 @@ t.test('QSGD is right in the mean', async t => {
   )
 })
 
-t.test('what a codec with feedback sends and keeps is what it was given', async t => {
+t.test('with error feedback, the sent values and the residual add up to the input', async t => {
   const rng = createRng(`${seed}/feedback`)
   for (const name of ['top-k:0.05', 'threshold:0.5', 'sign']) {
     const codec = codecNamed(name)
@@ -82,7 +82,7 @@ t.test('what a codec with feedback sends and keeps is what it was given', async 
   }
 })
 
-t.test('a threshold sends every float beyond it, few of them as a list and many as a bitmap', async t => {
+t.test('a threshold codec sends every float above it, as a list if they are few and as a bitmap if they are many', async t => {
   for (const name of ['threshold:0.5', 'adaptive-threshold:0.5']) {
     const codec = codecNamed(name)
     const words = new Float32Array(codec.words(1000))
@@ -107,7 +107,7 @@ t.test('a threshold sends every float beyond it, few of them as a list and many 
   }
 })
 
-t.test('all ranks apply the same, and every codec reaches the minimum; without feedback top-k does not', async t => {
+t.test('all ranks apply the same update and every codec reaches the minimum, except top-k without feedback', async t => {
   const dense = train(4, { algorithm: 'ring' }, 150, 0.1)
   t.ok(dense.error < 1e-4)
   for (const [options, bound] of [
@@ -123,7 +123,7 @@ t.test('all ranks apply the same, and every codec reaches the minimum; without f
     const { error } = train(4, options, 150, 0.1)
     t.ok(error < bound, `${JSON.stringify(options)}: ${error}`)
   }
-  // what cancels between the ranks is always the largest: without feedback nothing else is ever sent
+  // The components that cancel between ranks are always the largest, so without feedback nothing else is ever sent.
   const masked = (rank: number, gradients: Float32Array) => {
     for (let i = 0; i < SIZE / 10; i++) gradients[i] += rank % 2 === 0 ? 100 : -100
   }
@@ -133,7 +133,7 @@ t.test('all ranks apply the same, and every codec reaches the minimum; without f
   t.ok(kept < dropped / 2, `with feedback: ${kept}, without: ${dropped}`)
 })
 
-t.test('every strategy that moves updates takes a codec, and reaches the minimum with what was left out', async t => {
+t.test('every strategy that sends updates accepts a codec, and reaches the minimum with error feedback', async t => {
   for (const [strategy, options] of [
     ['local-sgd', { h: 4, codec: 'int8' }],
     ['local-sgd', { h: 4 }],
@@ -153,63 +153,60 @@ t.test('every strategy that moves updates takes a codec, and reaches the minimum
   }
 })
 
-t.test(
-  'PowerSGD of sufficient rank is exact, of less it is not; with what was left out it gets there, and bytes follow its factors',
-  async t => {
-    const [rows, columns, extra] = [20, 25, 100]
-    const matrices = [{ offset: 50, rows, columns }]
-    const once = (options: object, of: number, steps = 1) => {
-      const world = new World({
-        strategy: allreduce,
-        options: { algorithm: 'ring', ...options },
-        rng: createRng(`${seed}/power`),
-        size: rows * columns + extra,
-        tail: 3,
-        matrices,
-        engine: {
-          gradients({ name, arenas: { gradients } }) {
-            // every rank's own, of which the sum has rank `of`
-            const rng = createRng(`${seed}/factors`)
-            const own = createRng(`${seed}/factors/${name}`)
-            for (let i = 0; i < gradients.length; i++) gradients[i] = own.normal()
-            gradients.fill(0, 50, 50 + rows * columns)
-            for (let k = 0; k < of; k++) {
-              const [a, b] = [rows, columns].map(n => Array.from({ length: n }, () => rng.normal()))
-              const share = 0.5 + own.float()
-              for (let i = 0; i < rows; i++) for (let j = 0; j < columns; j++) gradients[50 + i * columns + j] += share * a![i]! * b![j]!
-            }
-            gradients.set([0, 1, 0], rows * columns + extra)
-          },
-          apply({ arenas: { gradients, parameters } }) {
-            for (let i = 0; i < parameters.length; i++) parameters[i] += gradients[i]
+t.test('PowerSGD is exact only at sufficient rank, converges with error feedback, and sends only its factors', async t => {
+  const [rows, columns, extra] = [20, 25, 100]
+  const matrices = [{ offset: 50, rows, columns }]
+  const once = (options: object, of: number, steps = 1) => {
+    const world = new World({
+      strategy: allreduce,
+      options: { algorithm: 'ring', ...options },
+      rng: createRng(`${seed}/power`),
+      size: rows * columns + extra,
+      tail: 3,
+      matrices,
+      engine: {
+        gradients({ name, arenas: { gradients } }) {
+          // Each trainer has its own matrix, and their sum has rank `of`.
+          const rng = createRng(`${seed}/factors`)
+          const own = createRng(`${seed}/factors/${name}`)
+          for (let i = 0; i < gradients.length; i++) gradients[i] = own.normal()
+          gradients.fill(0, 50, 50 + rows * columns)
+          for (let k = 0; k < of; k++) {
+            const [a, b] = [rows, columns].map(n => Array.from({ length: n }, () => rng.normal()))
+            const share = 0.5 + own.float()
+            for (let i = 0; i < rows; i++) for (let j = 0; j < columns; j++) gradients[50 + i * columns + j] += share * a![i]! * b![j]!
           }
+          gradients.set([0, 1, 0], rows * columns + extra)
+        },
+        apply({ arenas: { gradients, parameters } }) {
+          for (let i = 0; i < parameters.length; i++) parameters[i] += gradients[i]
         }
-      })
-      for (const name of names(4)) world.add(name).lastStep = steps
-      world.group(1, names(4), () => 0)
-      t.ok(world.run(() => world.alive.every(x => x.applied === steps && allreduce.settled(x.state)), 100_000))
-      const [first, ...others] = world.alive
-      for (const other of others) t.same(other.arenas.parameters, first.arenas.parameters, 'the same bits everywhere')
-      return { sum: first.arenas.parameters, bytes: world.alive.reduce((all, x) => all + x.bytesSent, 0) }
-    }
-    const apart = (a: Float32Array, b: Float32Array) => Math.hypot(...a.map((x, i) => x - b[i])) / Math.hypot(...b)
-    for (const r of [1, 2, 5]) {
-      const plain = once({}, r)
-      const exact = once({ codec: `powersgd:${r}` }, r)
-      t.ok(apart(exact.sum, plain.sum) < 1e-5, `rank ${r}: ${apart(exact.sum, plain.sum)}`)
-      // every float that is summed goes 2(p-1) times, over all ranks: P, what is no matrix, the tail, and Q
-      t.equal(exact.bytes, 6 * 4 * (rows * r + extra + 3 + r * columns))
-      t.ok(r > 1 || exact.bytes < plain.bytes)
-    }
-    const plain = once({}, 5, 40).sum
-    t.ok(apart(once({ codec: 'powersgd:1' }, 5).sum, once({}, 5).sum) > 0.1)
-    const late = apart(once({ codec: 'powersgd:1' }, 5, 40).sum, plain)
-    t.ok(late < 0.2, `what one step leaves out comes later: ${late}`)
-    t.ok(apart(once({ codec: 'powersgd:1', 'error-feedback': false }, 5, 40).sum, plain) > 0.3)
+      }
+    })
+    for (const name of names(4)) world.add(name).lastStep = steps
+    world.group(1, names(4), () => 0)
+    t.ok(world.run(() => world.alive.every(x => x.applied === steps && allreduce.settled(x.state)), 100_000))
+    const [first, ...others] = world.alive
+    for (const other of others) t.same(other.arenas.parameters, first.arenas.parameters, 'the same bits everywhere')
+    return { sum: first.arenas.parameters, bytes: world.alive.reduce((all, x) => all + x.bytesSent, 0) }
   }
-)
+  const apart = (a: Float32Array, b: Float32Array) => Math.hypot(...a.map((x, i) => x - b[i])) / Math.hypot(...b)
+  for (const r of [1, 2, 5]) {
+    const plain = once({}, r)
+    const exact = once({ codec: `powersgd:${r}` }, r)
+    t.ok(apart(exact.sum, plain.sum) < 1e-5, `rank ${r}: ${apart(exact.sum, plain.sum)}`)
+    // Over all ranks, every summed float is sent 2(p-1) times. These are P, the non-matrix tensors, the step statistics and Q.
+    t.equal(exact.bytes, 6 * 4 * (rows * r + extra + 3 + r * columns))
+    t.ok(r > 1 || exact.bytes < plain.bytes)
+  }
+  const plain = once({}, 5, 40).sum
+  t.ok(apart(once({ codec: 'powersgd:1' }, 5).sum, once({}, 5).sum) > 0.1)
+  const late = apart(once({ codec: 'powersgd:1' }, 5, 40).sum, plain)
+  t.ok(late < 0.2, `what one step leaves out comes later: ${late}`)
+  t.ok(apart(once({ codec: 'powersgd:1', 'error-feedback': false }, 5, 40).sum, plain) > 0.3)
+})
 
-t.test('what was sent and what is kept is all that was contributed, whenever a generation breaks off', async t => {
+t.test('the sent values and residuals add up to all contributions, whenever a generation is interrupted', async t => {
   const topK = codecNamed('top-k:0.05').words(SIZE) + 3
   const [rows, columns] = [20, SIZE / 20]
   for (const [codec, kept] of [
@@ -239,7 +236,7 @@ t.test('what was sent and what is kept is all that was contributed, whenever a g
     world.group(0, names(3), () => 0)
     for (let generation = 1; generation <= 40; generation++) {
       const ends = world.time + 4 * rng.float()
-      // every other time while one has a step that another has not
+      // Every second interruption happens while one rank is a step ahead of another.
       const uneven = () => generation % 2 === 0 || world.alive.some(x => x.applied !== world.alive[0].applied)
       world.run(() => world.time > ends && uneven())
       for (const name of names(3)) world.freeze(name)
@@ -263,7 +260,7 @@ t.test('what was sent and what is kept is all that was contributed, whenever a g
   }
 })
 
-t.test('DGC: momentum is corrected, masked where something was sent, and the share warms up', async t => {
+t.test('DGC corrects the momentum, masks it where values were sent, and warms up the sparsity', async t => {
   const arenas = {
     gradients: new Float32Array(4),
     outgoing: new Float32Array(16),
@@ -296,13 +293,13 @@ t.test('DGC: momentum is corrected, masked where something was sent, and the sha
     [1, 10, 11, 21, 31, 41, 1000].map(step => codecAt(coding, step)),
     [0.25, 0.25, 0.0625, 0.015625, 0.00390625, 0.001, 0.001].map(share => `top-k:${share}`)
   )
-  // 10,000 floats: a quarter of them first, and it is what travels
+  // At first, a quarter of the 10,000 floats is sent.
   const { bytes } = train(2, { codec: 'top-k:0.01', 'warm-up': 2 }, 4, 0.1)
   t.equal(bytes, 4 * (2 * (2 * (SIZE / 4) + 3) + 2 * (2 * Math.ceil(SIZE / 16) + 3)))
   t.ok(train(2, { codec: 'top-k:0.05', 'momentum-correction': 0.9, 'warm-up': 20 }, 300, 0.01).error < 0.05)
 })
 
-t.test('an adaptive threshold falls while nothing passes, rises while more than 1 % do, and what is left out is clipped', async t => {
+t.test('an adaptive threshold falls while nothing passes and rises while over 1 % does, and the residual is clipped', async t => {
   const codec = codecNamed('adaptive-threshold:0.01')
   const memory = new Float32Array(codec.memory)
   const words = new Float32Array(codec.words(1000))
@@ -325,12 +322,12 @@ t.test('an adaptive threshold falls while nothing passes, rises while more than 
   t.ok(Math.abs(residual[0] - 5 * memory[0]) < 1e-6 && residual[1] === -residual[0] && Math.abs(residual[2] - 0.01) < 1e-8)
 })
 
-t.test('of a sparse codec, every rank sends the words p - 1 times', async t => {
+t.test('with a sparse codec, every rank sends its payload p - 1 times', async t => {
   const { bytes } = train(4, { codec: 'top-k:0.1' }, 3, 0.1)
   t.equal(bytes, 3 * 3 * 4 * (2 * (SIZE / 10) + 3))
 })
 
-t.test('unknown codecs and aggregations list the known; what makes no sense says why', async t => {
+t.test('errors for unknown codecs and aggregations list the known ones, and invalid combinations give a reason', async t => {
   const wrong = (strategy: string, options: object, message: RegExp) =>
     t.throws(() => strategyNamed(strategy).create({ ...options }), { name: 'InvalidParametersError', message })
   wrong('allreduce', { codec: 'zip' }, /unknown codec 'zip'.*top-k.*qsgd/)
@@ -352,7 +349,7 @@ t.test('unknown codecs and aggregations list the known; what makes no sense says
   wrong('allreduce', { codec: 'top-k', 'trainer-momentum': 0.9, 'momentum-correction': 0.9 }, /both add momentum/)
 })
 
-t.test('words of a liar change nothing', async t => {
+t.test('a malformed payload changes nothing', async t => {
   const rng = createRng(`${seed}/hostile`)
   for (const name of ['top-k:0.1', 'threshold:0.1']) {
     const codec = codecNamed(name)

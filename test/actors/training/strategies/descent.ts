@@ -9,7 +9,7 @@ export const SIZE = 600
 
 export type Lie = (rank: number, gradients: Float32Array, honest: Float32Array) => void
 
-/** Trainers on the quadratic with minimum at 1, 2, … over all floats; `lie` may change what one says, the tail behind its gradients too. */
+/** Creates trainers on a quadratic with its minimum at 1, 2, …. `lie` may alter a trainer's gradients and step statistics. */
 export function run(strategy: string, p: number, options: object, steps: number, rate: number, lie?: Lie) {
   const world = new World({
     strategy: strategyNamed(strategy),
@@ -45,7 +45,7 @@ function errorOf(parameters: Float32Array): number {
   return Math.sqrt(squares / SIZE)
 }
 
-/** p ranks of an allreduce, who must hold the same bits. */
+/** Runs p ranks of an allreduce, which must end bit-identical. */
 export function train(p: number, options: object, steps: number, rate: number, lie?: Lie) {
   const world = run('allreduce', p, options, steps, rate, lie)
   const [first, ...others] = [...world.trainers.values()].map(x => x.arenas.parameters)
@@ -53,7 +53,7 @@ export function train(p: number, options: object, steps: number, rate: number, l
   return { error: errorOf(first), bytes: [...world.trainers.values()][0].bytesSent }
 }
 
-/** Four trainers of any strategy, who hold the model at the end of a run. */
+/** Runs four trainers of any strategy, which hold the model at the end. */
 export function descend(strategy: string, options: object, rate: number, steps: number, lie?: Lie) {
   const world = run(strategy, 4, options, steps, rate, lie)
   const { strategy: core } = world.init

@@ -1,6 +1,6 @@
 import { type Arenas, type ArithmeticEffect, view } from '../../../../actors/training/strategies/index.ts'
 
-/** The arithmetic effects as formulas in double precision: what the kernels do, without their rounding. */
+/** The arithmetic effects in float64. They match the kernels, apart from rounding. */
 export function carryOutDouble(effect: ArithmeticEffect, arenas: Arenas): void {
   const into = view(arenas, effect.into)
   if (effect.type === 'fill') {

@@ -1,4 +1,4 @@
-// Error feedback: what a codec leaves out of one update is added to the next, once and in the same unit.
+// Tests error feedback: the residual of one update is added to the next, exactly once and in the same units.
 import t from 'tap'
 import { codecNamed } from '../../../../actors/training/compression/codecs.ts'
 import { type Arenas, runArithmetic, strategyNamed } from '../../../../actors/training/strategies/index.ts'
@@ -10,7 +10,7 @@ t.comment('seed', seed)
 
 const [rows, columns] = [6, 10]
 const SIZE = rows * columns
-/** Samples of each trainer's steps: as many, fewer at the end of an epoch, none. */
+/** The sample counts of each trainer's steps: full batches, a short one at the end of an epoch, and empty ones. */
 const counts = [96, 96, 12, 0, 96, 1]
 
 for (const [strategy, codec] of [
@@ -21,7 +21,7 @@ for (const [strategy, codec] of [
   ['local-sgd', 'top-k:0.1'],
   ['local-sgd', 'powersgd:1']
 ] as const) {
-  t.test(`${strategy}, ${codec}: what was sent and what is left are all updates, however many samples each had`, async t => {
+  t.test(`${strategy}, ${codec}: the sent values and the residual add up to all updates, for any sample counts`, async t => {
     const mean = (name: string, step: number) => {
       const rng = createRng(`${seed}/${name}/${step}`)
       return Float32Array.from({ length: SIZE }, () => (counts[step - 1] === 0 ? 0 : rng.normal()))
@@ -61,7 +61,7 @@ for (const [strategy, codec] of [
   })
 }
 
-t.test('one gradient that is no number silences a trainer for one step, and what waited elsewhere still comes', async t => {
+t.test('a NaN gradient silences a trainer for one step, and the other residuals are still sent', async t => {
   for (const codec of ['sign', 'threshold:0.5', 'adaptive-threshold:0.5']) {
     for (const wrong of [Number.NaN, Number.POSITIVE_INFINITY]) {
       const { words, memory } = codecNamed(codec)

@@ -13,7 +13,7 @@ t.comment('seed', seed)
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 const stateOf = (trainer: TestTrainer): GossipState => trainer.state
 
-/** Trainers with a quadratic each, minimum at (i, i, …): the gradient at x is x − i. */
+/** Creates trainers, each with a quadratic whose minimum is at (i, i, …). The gradient at x is x − i. */
 function quadratics(
   p: number,
   rng: Rng,
@@ -42,7 +42,7 @@ function quadratics(
   return world
 }
 
-/** A share that `trainer` gave and that nobody alive has merged. */
+/** A push-sum message that `trainer` sent and that no live trainer has merged. */
 function owed(world: World, trainer: TestTrainer): number {
   const { pending } = stateOf(trainer)
   if (pending === undefined) return 0
@@ -53,7 +53,7 @@ function owed(world: World, trainer: TestTrainer): number {
 
 const mass = (world: World) => world.alive.reduce((sum, x) => sum + stateOf(x).weight + owed(world, x), 0)
 
-/** Root of the mean squared distance of the live trainers' parameters from their mean. */
+/** Returns the root mean square distance of the live trainers' parameters from their mean. */
 function consensusDistance(world: World): number {
   const all = world.alive.map(x => x.arenas.parameters)
   let squares = 0
@@ -64,7 +64,7 @@ function consensusDistance(world: World): number {
   return Math.sqrt(squares / all.length)
 }
 
-/** Tells everyone alive, each at a moment of its own, who lives and who died. */
+/** Sends the membership to every live trainer, each at a different time. */
 function tell(world: World, dead: string[]): void {
   for (const trainer of world.alive) {
     world.at(world.init.rng.float() * 2, () => {
@@ -74,58 +74,61 @@ function tell(world: World, dead: string[]): void {
 }
 
 for (const loss of [0, 0.15]) {
-  t.test(`the sum of weights is conserved with what is in flight, through joins, leaves and deaths, ${loss * 100} % lost`, async t => {
-    for (let round = 0; round < 20; round++) {
-      const rng = createRng(`${seed}/mass/${loss}/${round}`)
-      const p = 2 + rng.int(7)
-      const world = quadratics(p, rng, { loss })
-      world.group(1, names(p), () => 0)
-      let expected = 1
-      let next = p
-      for (let event = 0; event < 12; event++) {
-        let worst = 0
-        let left = rng.int(300)
-        world.run(() => {
-          worst = Math.max(worst, Math.abs(mass(world) - expected))
-          return left-- === 0
-        })
-        t.ok(worst < 1e-12, `round ${round}, event ${event}: off by ${worst}`)
-        const victim = world.alive[rng.int(world.alive.length)]
-        const kind = rng.int(3)
-        // where everyone who has parameters dies nobody can join; that is a checkpoint's case
-        const safe = world.alive.filter(x => x !== victim && stateOf(x).phase === 'training').length > 0
-        if (kind === 0 && safe) {
-          world.kill(victim.name)
-          const before = expected
-          expected = mass(world)
-          t.ok(expected <= before + 1e-12, 'a death mints nothing')
-          tell(world, [victim.name])
-        } else if (kind === 1) {
-          const name = `t${next++}`
-          world.add(name)
-          world.group(1, [name], () => 0, names(p))
-          tell(world, [])
-          world.give(name, { type: 'peers', alive: world.alive.map(x => x.name), dead: [] })
-        } else if (safe && stateOf(victim).phase === 'training') {
-          world.give(victim.name, { type: 'leave' })
-          t.ok(world.run(() => gossip.settled(victim.state)))
-          t.equal(stateOf(victim).weight, 0)
-          world.kill(victim.name)
-          tell(world, [victim.name])
+  t.test(
+    `the total weight, including messages in flight, is conserved through joins, leaves and failures, with ${loss * 100} % loss`,
+    async t => {
+      for (let round = 0; round < 20; round++) {
+        const rng = createRng(`${seed}/mass/${loss}/${round}`)
+        const p = 2 + rng.int(7)
+        const world = quadratics(p, rng, { loss })
+        world.group(1, names(p), () => 0)
+        let expected = 1
+        let next = p
+        for (let event = 0; event < 12; event++) {
+          let worst = 0
+          let left = rng.int(300)
+          world.run(() => {
+            worst = Math.max(worst, Math.abs(mass(world) - expected))
+            return left-- === 0
+          })
+          t.ok(worst < 1e-12, `round ${round}, event ${event}: off by ${worst}`)
+          const victim = world.alive[rng.int(world.alive.length)]
+          const kind = rng.int(3)
+          // No trainer can join if all that have parameters die. Checkpoints cover that case.
+          const safe = world.alive.filter(x => x !== victim && stateOf(x).phase === 'training').length > 0
+          if (kind === 0 && safe) {
+            world.kill(victim.name)
+            const before = expected
+            expected = mass(world)
+            t.ok(expected <= before + 1e-12, 'a death mints nothing')
+            tell(world, [victim.name])
+          } else if (kind === 1) {
+            const name = `t${next++}`
+            world.add(name)
+            world.group(1, [name], () => 0, names(p))
+            tell(world, [])
+            world.give(name, { type: 'peers', alive: world.alive.map(x => x.name), dead: [] })
+          } else if (safe && stateOf(victim).phase === 'training') {
+            world.give(victim.name, { type: 'leave' })
+            t.ok(world.run(() => gossip.settled(victim.state)))
+            t.equal(stateOf(victim).weight, 0)
+            world.kill(victim.name)
+            tell(world, [victim.name])
+          }
         }
+        // At the end all trainers stop, and the messages in flight arrive.
+        for (const trainer of world.alive) trainer.lastStep = 0
+        tell(world, [])
+        t.ok(world.run(() => world.alive.every(x => gossip.settled(x.state))))
+        world.run()
+        const sum = world.alive.reduce((s, x) => s + stateOf(x).weight, 0)
+        t.ok(Math.abs(sum - expected) < 1e-12 && sum > 0)
       }
-      // at the end everyone stops, and what is in flight arrives
-      for (const trainer of world.alive) trainer.lastStep = 0
-      tell(world, [])
-      t.ok(world.run(() => world.alive.every(x => gossip.settled(x.state))))
-      world.run()
-      const sum = world.alive.reduce((s, x) => s + stateOf(x).weight, 0)
-      t.ok(Math.abs(sum - expected) < 1e-12 && sum > 0)
     }
-  })
+  )
 }
 
-t.test('when a partition heals no share counts twice', async t => {
+t.test('no push-sum message counts twice when a partition heals', async t => {
   for (let round = 0; round < 30; round++) {
     const rng = createRng(`${seed}/partition/${round}`)
     const p = 2 + rng.int(5)
@@ -134,7 +137,7 @@ t.test('when a partition heals no share counts twice', async t => {
     world.group(1, all, () => 0)
     let left = 50 + rng.int(200)
     world.run(() => left-- === 0)
-    // every trainer thinks, from a moment of its own, that some of the others died
+    // Each trainer starts to believe at a different time that some of the others have died.
     for (const name of all) {
       world.at(rng.float() * 3, () => {
         const dead = all.filter(x => x !== name && rng.int(2) === 0)
@@ -219,7 +222,7 @@ t.test('a joiner whose donor dies asks another', async t => {
   t.ok(world.run(() => world.trainers.get('t02')!.applied > 3))
 })
 
-t.test('however many have died, a newcomer is given parameters and those that live go on giving', async t => {
+t.test('after any number of failures, a joiner receives parameters and the survivors keep sending', async t => {
   const world = quadratics(2, createRng(`${seed}/replaced`))
   world.group(1, names(2), () => 0)
   for (let round = 0; round < 100; round++) {
@@ -237,7 +240,7 @@ t.test('however many have died, a newcomer is given parameters and those that li
   t.ok(world.run(() => world.alive.every((x, i) => stateOf(x).nextShare > given[i] + 10), 100_000))
 })
 
-t.test('a leaver hands its weight on, also past another that leaves', async t => {
+t.test('a leaving trainer hands over its weight, even if another is leaving too', async t => {
   for (let round = 0; round < 20; round++) {
     const world = quadratics(4, createRng(`${seed}/leave/${round}`))
     world.group(1, names(4), () => 0)
@@ -250,7 +253,7 @@ t.test('a leaver hands its weight on, also past another that leaves', async t =>
   }
 })
 
-t.test('alone it trains, and the last to leave just leaves', async t => {
+t.test('a single trainer trains, and the last trainer leaves without a handover', async t => {
   const world = quadratics(1, createRng(`${seed}/alone`))
   world.group(1, ['t00'], () => 0)
   t.ok(world.run(() => world.trainers.get('t00')!.applied === 10))
@@ -259,7 +262,7 @@ t.test('alone it trains, and the last to leave just leaves', async t => {
   t.ok(gossip.settled(world.trainers.get('t00')!.state))
 })
 
-t.test('a share that is offered twice counts once', async t => {
+t.test('a push-sum message that is offered twice counts once', async t => {
   const state = gossip.create({})
   const group = {
     job: 'j',
@@ -289,7 +292,7 @@ t.test('a share that is offered twice counts once', async t => {
   t.equal(state.weight, 0.75)
 })
 
-t.test('bytes that no trainer sends change nothing', async t => {
+t.test('malformed messages change nothing', async t => {
   const rng = createRng(`${seed}/hostile`)
   const state = gossip.create({})
   const group = {
@@ -332,7 +335,7 @@ t.test('bytes that no trainer sends change nothing', async t => {
   t.ok(state.weight <= 0.5 && state.incoming.size <= 5)
 })
 
-t.test('a checkpoint keeps weight and clock, with the share in flight; a broken one is refused', async t => {
+t.test('a checkpoint holds the weight and clock, including a message in flight, and a damaged one is refused', async t => {
   const world = quadratics(2, createRng(`${seed}/checkpoint`))
   world.group(1, names(2), () => 0)
   world.run(() => stateOf(world.trainers.get('t00')!).pending !== undefined)

@@ -32,11 +32,11 @@ export class TestTrainer {
   readonly rng: Rng
   arenas!: Arenas
   dead = false
-  /** Raised by a group or a freeze: what belongs to an older epoch never reaches the core. */
+  /** Incremented by a group or freeze event. Events of an older epoch never reach the strategy. */
   epoch = 0
   generation = 0
   applied = 0
-  /** Steps applied, in order; a test asserts that none comes twice. */
+  /** The applied steps in order, so that a test can assert that none repeats. */
   log: number[] = []
   /** Computation stops after this step. */
   lastStep = Infinity
@@ -54,9 +54,9 @@ export class TestTrainer {
 }
 
 /**
- * Trainers on real memory and a virtual clock: transfers only land where they were named, messages of a pair keep their order and
- * everything else comes in an order the seed decides. It also watches the contract: nobody writes to a range that is being sent or
- * received, a transfer is as long as its landing, and after a freeze nothing is applied.
+ * Simulates trainers with real memory and a virtual clock. A transfer is written only to a posted receive, messages between a pair keep
+ * their order, and the seed decides the order of everything else. It also checks the contract: nothing writes to a range that is being sent
+ * or received, a transfer is as long as its receive buffer, and nothing is applied after a freeze.
  */
 export class World {
   readonly init: WorldInit
@@ -80,7 +80,7 @@ export class World {
     return [...this.trainers.values()].filter(t => !t.dead)
   }
 
-  /** What all trainers have in hand before their first group: as from a checkpoint. */
+  /** The state that all trainers have before their first group, as if from a checkpoint. */
   load({ parameters, state }: { parameters: ArrayLike<number>; state?: ArrayLike<number> }): void {
     for (const trainer of this.trainers.values()) {
       const floats = (from: ArrayLike<number>) => {
@@ -92,7 +92,7 @@ export class World {
     }
   }
 
-  /** Gives every trainer of `names` the group; synchronous strategies get exactly these ranks. */
+  /** Sends the group to every trainer in `names`. Synchronous strategies get exactly these ranks. */
   group(generation: number, names: string[], steps: (name: string) => number, founders: string[] = names): void {
     const members = [...founders].sort().map(trainer => ({ trainer, ...(this.init.nodeOf && { node: this.init.nodeOf(trainer) }) }))
     for (const name of names) {
@@ -133,7 +133,7 @@ export class World {
     for (const effect of effects) this.#carryOut(trainer, effect, event)
   }
 
-  /** Runs until `done` or until nothing is left to happen. @returns whether `done` became true */
+  /** Runs until `done` is true or no events are left. Returns whether `done` became true. */
   run(done: () => boolean = () => false, limit = 5_000_000): boolean {
     for (let i = 0; !done(); i++) {
       assert.ok(i < limit, 'the world never comes to rest')
@@ -149,7 +149,7 @@ export class World {
     return this.#when(this.time + delay, run)
   }
 
-  /** Moments of one time keep their order, which two delays to it would lose by rounding. */
+  /** Events at the same time keep their order, which rounding would break if each were scheduled by a delay. */
   #when(time: number, run: () => void): ScheduledEvent {
     const moment = { time, sequence: this.#order++, run }
     this.#queue.push(moment)
@@ -244,7 +244,7 @@ export class World {
         this.#free(trainer, whole, 'compute')
         const { epoch } = trainer
         if (effect.step > trainer.lastStep) {
-          // asynchronous jobs say so
+          // Asynchronous jobs report this.
           const { generation, step } = effect
           if (!this.init.strategy.synchronous)
             this.at(0, () => trainer.epoch === epoch && this.give(name, { type: 'idle', generation, step }))
@@ -312,10 +312,10 @@ export class World {
     }
   }
 
-  /** Nobody else reads or writes `range` of `trainer`. */
+  /** Asserts that nothing else reads or writes `range` of `trainer`. */
   #free(trainer: TestTrainer, range: Range, what: string): void {
     for (const send of trainer.sends.values()) {
-      // a peer that has the bytes reads them no more, even where its receipt is still on its way
+      // A peer that has received the bytes no longer reads them, even if its receipt is still in flight.
       if (!send.delivered && overlap(send.range, range)) assert.fail(`${trainer.name}: ${what} a range that is being sent as ${send.id}`)
     }
     for (const [id, receive] of trainer.receives) {
@@ -343,7 +343,7 @@ export class World {
       this.#free(to, target.into, `${transfer.id} lands in`)
       view(to.arenas, target.into).set(view(from.arenas, transfer.range))
       from.bytesSent += transfer.range.length * 4
-      // the receipt takes its own time
+      // The receipt has its own latency.
       this.at(this.#delay(this.init.latency ?? 0.1), () => {
         if (from.epoch !== epochs[0] || from.sends.get(transfer.id) !== transfer) return
         from.sends.delete(transfer.id)

@@ -5,7 +5,7 @@ import { realWorkload, rememberSamples, simulate } from '../../../../experiments
 
 const data = 'digits?train=4000&test=1000'
 
-/** Accuracy of a perceptron that `trainers` have trained on drawn digits by allreduce with `options`, in virtual time. */
+/** Returns the accuracy of an MLP that simulated trainers train on synthetic digits by allreduce with `options`. */
 async function accuracy(
   options: Record<string, string | number | boolean>,
   run: {
@@ -26,7 +26,7 @@ async function accuracy(
   return final?.accuracy ?? 0
 }
 
-/** Top-k at 1 % with error feedback comes within a point of the dense result on a perceptron, and without it does not. */
+/** On an MLP, top-k at 1 % comes within a point of the dense result with error feedback, but not without it. */
 export async function sparse(t: Test): Promise<void> {
   const run = { trainers: 4, batch: 16, samples: 48_000, lr: 0.05, momentum: 0.9, seed: 1 }
   const dense = await accuracy({}, run)

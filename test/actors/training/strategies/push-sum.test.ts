@@ -12,7 +12,7 @@ const stateOf = (trainer: TestTrainer): GossipState => trainer.state
 const SIZE = 3
 const RATE = 0.05
 
-/** Trainers with a quadratic each in double precision, minimum at (i, i, i). */
+/** Creates float64 trainers, each with a quadratic whose minimum is at (i, i, i). */
 function world(
   strategy: string,
   p: number,
@@ -43,7 +43,7 @@ function world(
   return world
 }
 
-/** Σw and the first float of Σx = Σ w·z, with what is in flight. */
+/** Returns Σw and the first float of Σx = Σ w·z, including messages in flight. */
 function mass(world: World): { w: number; x: number } {
   let w = 0
   let x = 0
@@ -63,7 +63,7 @@ function mass(world: World): { w: number; x: number } {
 }
 
 for (const strategy of ['gosgd', 'sgp', 'osgp']) {
-  t.test(`${strategy}: without gradients Σw and Σx are conserved with what is in flight, to 1e-12·n`, async t => {
+  t.test(`${strategy}: without gradients, Σw and Σx are conserved to 1e-12·n, including messages in flight`, async t => {
     for (const n of [2, 3, 8]) {
       const w = world(strategy, n, `mass/${n}`, { rate: 0 })
       w.group(1, names(n), () => 0)
@@ -82,7 +82,7 @@ for (const strategy of ['gosgd', 'sgp', 'osgp']) {
   })
 }
 
-t.test('a death takes its own (x, w) and what it had acknowledged, and nothing else', async t => {
+t.test('a failed trainer loses only its own (x, w) and the messages that it had acknowledged', async t => {
   for (const strategy of ['sgp', 'osgp']) {
     for (let round = 0; round < 20; round++) {
       const w = world(strategy, 5, `death/${round}`, { rate: 0 })
@@ -116,7 +116,7 @@ t.test('over the exponential graph the mean is exact after log2 n rounds for n =
     for (const trainer of w.alive) trainer.arenas.parameters.fill(Number(trainer.name.slice(1)))
     const rounds = Math.ceil(Math.log2(n))
     for (const trainer of w.alive) trainer.lastStep = rounds
-    // whoever is through its rounds answers, and begins none
+    // A trainer that has finished its rounds still answers, but starts no more.
     t.ok(
       w.run(() => {
         for (const x of w.alive) if (x.applied >= rounds && !stateOf(x).rounds.over) w.give(x.name, { type: 'drain' })
@@ -138,11 +138,11 @@ t.test('one step is x - αg(z), whatever the weight: z moves by α/w·g', async 
   trainer.arenas.parameters.fill(2)
   trainer.arenas.gradients.fill(1)
   w.give('t01', { type: 'gradients', generation: 1, step: 1, samples: 1, rate: RATE })
-  // weights sum to 1 over two trainers: w = 0.25 is half the mean
+  // The weights of two trainers sum to 1, so w = 0.25 is half the mean.
   t.ok(Math.abs(trainer.arenas.parameters[0] - (2 - RATE * 2)) < 1e-15)
 })
 
-t.test('a gradient of osgp is as stale as shares were merged since it was begun; sgp has none', async t => {
+t.test("an osgp gradient's staleness is the number of messages merged since it started, and sgp has no staleness", async t => {
   for (const strategy of ['sgp', 'osgp']) {
     const w = world(strategy, 2, 'staleness', { straggler: 8 })
     const slow = w.trainers.get('t00')!
@@ -169,7 +169,7 @@ t.test('a gradient of osgp is as stale as shares were merged since it was begun;
   }
 })
 
-t.test('SGP trains to the minimum of the sum, also past a straggler and with messages lost', async t => {
+t.test('SGP reaches the minimum of the sum, even with a straggler and lost messages', async t => {
   for (const [strategy, options] of [
     ['sgp', {}],
     ['sgp', { topology: 'ring' }],
@@ -183,7 +183,7 @@ t.test('SGP trains to the minimum of the sum, also past a straggler and with mes
         straggler: 3
       })
       w.group(1, names(4), () => 0)
-      // Over time: after a lost message some step alone for a while, towards their own minima.
+      // This is measured over time, because after a lost message some trainers briefly move towards their own minima.
       const moments = Array.from({ length: 20 }, (_, i) => 120 + 20 * i)
       let mean = 0
       for (const step of moments) {
@@ -195,7 +195,7 @@ t.test('SGP trains to the minimum of the sum, also past a straggler and with mes
   }
 })
 
-t.test('SGP waits for its round, OSGP lets tau steps go by', async t => {
+t.test('SGP waits for its round, and OSGP runs up to tau steps ahead', async t => {
   const lead = (strategy: string, options: object) => {
     const w = world(strategy, 4, `lead/${strategy}`, { options: { patience: 3_600_000, ...options }, straggler: 10 })
     w.group(1, names(4), () => 0)
@@ -212,7 +212,7 @@ t.test('SGP waits for its round, OSGP lets tau steps go by', async t => {
   t.ok(four >= 4 && four <= 4 * 4, `${four}`)
 })
 
-t.test('a newcomer takes half of a donor and falls in with the rounds', async t => {
+t.test("a joining trainer takes half of a donor's weight and synchronizes with the rounds", async t => {
   for (const strategy of ['sgp', 'osgp']) {
     const w = world(strategy, 3, 'join', { options: { patience: 20 } })
     w.group(1, names(3), () => 0)
@@ -228,8 +228,8 @@ t.test('a newcomer takes half of a donor and falls in with the rounds', async t 
   }
 })
 
-t.test('after many replacements all step at the rate itself: newcomers learn what the weights are by now', async t => {
-  // with tau 1 some steps come while half of the weight is on its way
+t.test('after many replacements all trainers step at the configured learning rate, because joiners learn the current weights', async t => {
+  // With tau 1, some steps happen while half of the weight is in flight.
   for (const [strategy, off] of [
     ['sgp', 0.05],
     ['osgp', 0.6]
@@ -259,7 +259,7 @@ t.test('after many replacements all step at the rate itself: newcomers learn wha
   }
 })
 
-t.test("gossip's merge is GoSGD's times (1 + τ/n)⁻¹, and GoSGD's where nobody is behind", async t => {
+t.test("gossip's merge is GoSGD's times (1 + τ/n)⁻¹, and equals it when no trainer is behind", async t => {
   const factorOf = (strategy: string, steps: number) => {
     const core = strategyNamed(strategy)
     const env = { now: 0, random: createRng(seed) }
@@ -269,13 +269,13 @@ t.test("gossip's merge is GoSGD's times (1 + τ/n)⁻¹, and GoSGD's where nobod
     core.step(a, { type: 'group', group: group('a', 0), step: 0 }, env)
     core.step(b, { type: 'group', group: group('b', 1), step: 0 }, env)
     const given = core.step(b, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)
-    // a's own shares stay on their way
+    // The messages that a sent stay in flight.
     for (let step = 1; step <= steps; step++) core.step(a, { type: 'gradients', generation: 1, step, samples: 1, rate: 1 }, env)
     const [receive] = core.step(a, { type: 'message', from: 'b', body: given.find(e => e.type === 'message')!.body }, env)
     const merged = core.step(a, { type: 'landed', id: (receive as { id: string }).id }, env)
     return (merged.find(e => e.type === 'blend') as { factor: number }).factor
   }
-  // a gave half away once it had stepped: 0.25 comes to 0.25
+  // After its step, a sent half of its weight, so 0.25 is merged with 0.25.
   t.equal(factorOf('gosgd', 1), 0.5)
   t.equal(factorOf('gossip', 1), 0.5)
   t.equal(factorOf('gosgd', 5), 0.5)

@@ -1,4 +1,4 @@
-// Every strategy goes on from a checkpoint: parameters, arena `state` and what `checkpoint` gives, all by way of a file.
+// Tests that every strategy resumes from a checkpoint file, which holds the parameters, arena `state` and the result of `checkpoint`.
 import t from 'tap'
 import { strategies } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
@@ -22,9 +22,9 @@ const options: Record<string, object> = {
 }
 
 /**
- * Quadratics with a minimum each; the minimum of their sum is 1.5.
+ * Each trainer has a quadratic with its own minimum. The minimum of their sum is 1.5.
  *
- * @param at - told when `t0` of a synchronous strategy is where a checkpoint of step 12 is written
+ * @param at - called when `t0` of a synchronous strategy reaches the checkpoint of step 12
  */
 function world(strategy: string, label: string, at?: (x: TestTrainer) => void): World {
   const { rounds } = strategies.get(strategy)!
@@ -53,7 +53,7 @@ function world(strategy: string, label: string, at?: (x: TestTrainer) => void): 
   return w
 }
 
-/** Trains until everybody has applied `steps` in all, and nothing is under way. */
+/** Trains until every trainer has applied `steps` in total and nothing is in flight. */
 function train(w: World, steps: number): boolean {
   for (const x of w.alive) x.lastStep = steps
   const home = () => w.alive.every(x => x.applied === steps)
@@ -66,7 +66,7 @@ function train(w: World, steps: number): boolean {
 const distance = (x: TestTrainer) => Math.hypot(...Array.from(x.arenas.parameters, v => v - 1.5)) / Math.sqrt(SIZE)
 
 for (const [name, strategy] of strategies) {
-  t.test(`${name}: goes on from a checkpoint`, async t => {
+  t.test(`${name}: resumes from a checkpoint`, async t => {
     let file = ''
     const write = (x: TestTrainer) => {
       const { parameters, state } = x.arenas
@@ -88,14 +88,14 @@ for (const [name, strategy] of strategies) {
     const resumed = distance(again.alive[0])
     t.ok(train(again, 24))
     for (const [i, x] of again.alive.entries()) {
-      // Among the trainers' own minima, which lie within 1.5 of the sum's, momentum may carry it either way.
+      // Momentum may carry it either way among the trainers' own minima, which are within 1.5 of the sum's.
       t.ok(distance(x) < Math.max(1.5, 0.97 * resumed), `and trains on: from ${resumed} to ${distance(x)}`)
       if (strategy.synchronous) t.same(x.arenas.parameters, whole.alive[i].arenas.parameters, 'to the bits of a run that never stopped')
     }
   })
 }
 
-t.test('what a strategy keeps across steps is in its checkpoint', async t => {
+t.test('a checkpoint contains all the state that a strategy keeps across steps', async t => {
   const weights = new Map<string, number>()
   for (const name of ['gossip', 'gosgd', 'sgp', 'osgp']) {
     const w = world(name, 'kept')
@@ -109,7 +109,7 @@ t.test('what a strategy keeps across steps is in its checkpoint', async t => {
     t.throws(() => w.init.strategy.restore({}, { weight: 'all' }), { name: 'MalformedError' })
   }
   t.ok([...weights.values()].every(w => w > 0))
-  // the outer momentum lies behind the anchor, and NoLoCo's behind its slow parameters
+  // The outer momentum is stored after the anchor, and NoLoCo's after its slow parameters.
   for (const name of ['bmuf', 'slowmo', 'diloco', 'noloco']) {
     const w = world(name, 'kept')
     w.group(1, names(P), () => 0)

@@ -11,12 +11,12 @@ const SIZE = 6
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 const rankOf = (name: string) => Number(name.slice(1))
 
-/** Gradient of the mean loss of one rank at x: a quadratic with its own curvature and minimum. */
+/** Returns the gradient of one rank's mean loss at x. Each rank has a quadratic with its own curvature and minimum. */
 function slope(rank: number, i: number, x: number): number {
   return (1 + 0.3 * Math.sin(rank + i)) * (x - Math.cos(3 * rank + i))
 }
 
-/** What rank r trains in step k: not the same number everywhere, and none now and then. */
+/** The number of samples of rank r in step k. It varies, and is sometimes zero. */
 const samplesOf = (rank: number, step: number) => (rank === 1 && step % 5 === 0 ? 0 : 1 + ((rank + step) % 3))
 
 /** Runs `strategy` on p ranks for `steps` steps. @returns the parameters of every rank */
@@ -31,7 +31,7 @@ function train(strategy: string, options: Record<string, unknown>, p: number, st
     rate: RATE,
     samples: ({ name }, step) => samplesOf(rankOf(name), step),
     engine: {
-      // of the sum of the samples' losses, as the contract of engines says
+      // The engine contract requires the gradient of the summed loss.
       gradients({ name, arenas: { gradients, parameters } }, step) {
         const n = samplesOf(rankOf(name), step)
         for (let i = 0; i < SIZE; i++) gradients[i] = n * slope(rankOf(name), i, parameters[i])
@@ -50,7 +50,7 @@ function train(strategy: string, options: Record<string, unknown>, p: number, st
   return { world, parameters: [...world.trainers.values()].map(x => Array.from(x.arenas.parameters)) }
 }
 
-/** The same by formulas: SGD on the whole batch. */
+/** The reference, which is SGD on the whole batch. */
 function wholeBatch(p: number, steps: number): number[] {
   const x = new Array(SIZE).fill(0)
   for (let step = 1; step <= steps; step++) {
@@ -65,7 +65,7 @@ function wholeBatch(p: number, steps: number): number[] {
   return x
 }
 
-/** Rounds by formulas; `outer` is told the mean movement and says where the next round begins. */
+/** The reference for rounds. `outer` receives the mean parameter delta and returns the start of the next round. */
 function roundsBy(p: number, steps: number, h: number, outer: (anchor: number[], mean: number[], last: boolean) => number[]): number[] {
   let anchor = new Array(SIZE).fill(0)
   for (let first = 1; first <= steps; first += h) {
@@ -99,7 +99,7 @@ for (const [strategy, options] of [
   ['allreduce', { algorithm: 'halving-doubling' }],
   ['local-sgd', { h: 1 }]
 ] as const) {
-  t.test(`${strategy} ${JSON.stringify(options)} is one big batch: to 1e-12 over 1,000 steps in double precision`, async t => {
+  t.test(`${strategy} ${JSON.stringify(options)} equals one large batch to 1e-12 over 1,000 steps in float64`, async t => {
     for (const p of [1, 2, 4, 5]) {
       const expected = wholeBatch(p, 1000)
       const { parameters } = train(strategy, options, p, 1000)
@@ -107,20 +107,20 @@ for (const [strategy, options] of [
     }
   })
 
-  t.test(`${strategy} ${JSON.stringify(options)} is one big batch: to 1e-6 a step in float32`, async t => {
+  t.test(`${strategy} ${JSON.stringify(options)} equals one large batch to 1e-6 per step in float32`, async t => {
     const { parameters } = train(strategy, options, 4, 1, { double: false })
     for (const x of parameters) t.ok(distance(x, wholeBatch(4, 1)) < 1e-6)
   })
 }
 
-t.test('local SGD with h = 8 is not one big batch, and is its own formula', async t => {
+t.test('local SGD with h = 8 differs from one large batch, and matches its own formula', async t => {
   const { parameters } = train('local-sgd', { h: 8 }, 4, 100)
   const expected = roundsBy(4, 100, 8, (anchor, mean) => anchor.map((x, i) => x + mean[i]))
   for (const x of parameters) t.ok(distance(x, expected) < 1e-12)
   t.ok(distance(parameters[0], wholeBatch(4, 100)) > 1e-3)
 })
 
-t.test('BMUF, SlowMo and DiLoCo are their formulas', async t => {
+t.test('BMUF, SlowMo and DiLoCo match their formulas', async t => {
   const p = 3
   const steps = 50
   const h = 4
@@ -135,7 +135,7 @@ t.test('BMUF, SlowMo and DiLoCo are their formulas', async t => {
     t.ok(distance(train('bmuf', { h, 'block-rate': 0.9 }, p, steps).parameters[1], expected) < 1e-12)
   }
   {
-    // Nesterov: W and the restart point apart
+    // With Nesterov momentum, W and the restart point differ.
     const delta = new Array(SIZE).fill(0)
     let w = new Array(SIZE).fill(0)
     const expected = roundsBy(p, steps, h, (_, mean, last) => {
@@ -229,7 +229,7 @@ function masks(strategy: string, options: Record<string, unknown>, p: number, rn
   return { world, committed, setRanks: (n: number) => (ranks = n) }
 }
 
-t.test('deaths and freezes at any point: whole rounds count once, and unfinished ones not at all', async t => {
+t.test('after failures and freezes at any point, complete rounds count once and unfinished ones not at all', async t => {
   for (let round = 0; round < 80; round++) {
     const rng = createRng(`${seed}/fault/${round}`)
     const p = 2 + rng.int(5)
@@ -297,15 +297,15 @@ t.test("BMUF's momentum follows the number of ranks, and a round that begins ahe
     }
     return living.map(name => committed.get(name)!.arenas.parameters[0])
   }
-  // W = 15 = Δ, and on from W + 3/4 Δ
+  // W = 15 = Δ, and the next round starts from W + 3/4 Δ.
   t.same(round(1, names(4), 1), new Array(4).fill(26.25))
   for (const name of ['t02', 't03']) world.kill(name)
   setRanks(2)
-  // Δ = 3/4·15 + 3, W = 15 + Δ, and on from W + Δ/2
+  // Δ = 3/4·15 + 3, W = 15 + Δ, and the next round starts from W + Δ/2.
   t.same(round(2, names(2), 2), new Array(2).fill(36.375))
 })
 
-t.test('wrong options are refused by name', async t => {
+t.test('invalid options are refused by name', async t => {
   for (const [strategy, options, message] of [
     ['local-sgd', { h: 0 }, /'h'.*local-sgd/],
     ['local-sgd', { 'average-optimizer': 1 }, /average-optimizer/],

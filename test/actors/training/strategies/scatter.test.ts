@@ -1,4 +1,4 @@
-// Sums of what dense codecs encode: by slices, each added up and encoded anew by one rank.
+// Tests allreduce with dense codecs, in which one rank sums and re-encodes each slice.
 import t from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
@@ -9,7 +9,7 @@ t.comment('seed', seed)
 
 const TAIL = 3
 
-/** One step of p ranks, of which one has no samples; @returns what each rank was given, what all applied, and the most bytes a rank sent */
+/** Runs one step of p ranks, one of which has no samples. Returns each rank's input, the applied update, and the most bytes sent. */
 function once(p: number, size: number, options: object, statistics = 0) {
   const rng = createRng(`${seed}/${p}/${size}`)
   const given = names(p).map((_, rank) =>
@@ -46,7 +46,7 @@ for (const [codec, share, of] of [
   ['int8', 1 / 254, largest],
   ['qsgd', 1 / 127, norm]
 ] as const) {
-  t.test(`${codec}: all ranks hold the same bits, as near to the sum as two roundings leave it, and tails are exact`, async t => {
+  t.test(`${codec}: all ranks get the same bits, within two roundings of the sum, and the step statistics are exact`, async t => {
     for (let p = 2; p <= 8; p++) {
       const rng = createRng(`${seed}/${codec}/${p}`)
       for (const size of [1 + rng.int(p + 2), 2 * rng.int(200) + 1 + p]) {
@@ -68,7 +68,7 @@ for (const [codec, share, of] of [
   })
 }
 
-t.test('bytes are what the codec promises, however many ranks there are', async t => {
+t.test('the traffic is what the codec specifies, for any number of ranks', async t => {
   const size = 32_768
   for (const [codec, share] of [
     ['fp16', 0.5],

@@ -35,14 +35,14 @@ function encode(m: ShardMessage): Uint8Array {
   return (effects[0] as { body: Uint8Array }).body
 }
 
-t.test('what is told is read again', async t => {
+t.test('every message survives encoding and decoding', async t => {
   fc.assert(
     fc.property(anything, m => t.same(decodeShard(encode(m)), m)),
     { seed }
   )
 })
 
-t.test('bytes cut short, added to or changed are refused or read within their bounds', async () => {
+t.test('truncated, extended or altered messages are refused or read within their bounds', async () => {
   const damage = fc.record({ at: fc.nat(), to: fc.nat(255), more: fc.uint8Array({ maxLength: 5 }) })
   fc.assert(
     fc.property(anything, damage, (m, { at, to, more }) => {

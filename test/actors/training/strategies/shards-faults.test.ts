@@ -5,9 +5,9 @@ import { all, model, names, SIZE, seed, stateOf, world } from './shards.ts'
 t.comment('seed', seed)
 
 for (const strategy of all) {
-  t.test(`${strategy}: owners die, join and leave, messages are lost, and it goes on`, async t => {
+  t.test(`${strategy}: training continues while owners die, join and leave, and messages are lost`, async t => {
     for (let round = 0; round < 2; round++) {
-      // Where messages are lost steps take longer: else the others make thousands while one waits to ask again.
+      // Steps take longer when messages are lost. Otherwise the others would take thousands while one trainer waits to retry.
       const w = world(strategy, 4, `faults/${round}`, round === 0 ? {} : { loss: 0.02, computeTime: () => 20, latency: 0.4 })
       const alive = () => w.alive.map(x => x.name)
       const tell = (dead: string[]) => {
@@ -54,48 +54,45 @@ for (const strategy of all) {
 }
 
 for (const strategy of ['softsync', 'ssp']) {
-  t.test(
-    `${strategy}: two come at nearly the same time, until none of the founders is left, and then one has nothing to train`,
-    async t => {
-      const w = world(strategy, 3, 'replaced', { loss: 0.02, rate: 0.01 })
-      const random = w.init.rng.fork('victims')
-      const tell = (dead: string[]) => {
-        const alive = () => w.alive.map(x => x.name)
-        for (const name of alive()) w.at(random.float(), () => w.give(name, { type: 'peers', alive: alive(), dead }))
-      }
-      const kill = (x: TestTrainer) => {
-        w.kill(x.name)
-        tell([x.name])
-      }
-      const step = (trainers: TestTrainer[], steps: number) => {
-        const before = trainers.map(x => x.applied)
-        return w.run(() => trainers.every((x, i) => x.applied >= before[i] + steps), 300_000)
-      }
-      t.ok(step(w.alive, 5))
-      let next = 3
-      for (let round = 0; round < 3; round++) {
-        kill(w.alive[random.int(w.alive.length)])
-        const came = [0, 1].slice(0, round < 2 ? 2 : 1).map(() => {
-          const x = w.add(`t0${next++}`)
-          w.group(1, [x.name], () => 0, names(3))
-          tell([])
-          return x
-        })
-        t.ok(step(came, 5), `round ${round}: the newcomers train`)
-        if (round > 0) kill(w.trainers.get(names(3).find(name => !w.trainers.get(name)!.dead) ?? came[0].name)!)
-        t.ok(step(w.alive, 5), `round ${round}: and so do all`)
-      }
-      const [resting, ...others] = w.alive
-      resting.lastStep = resting.applied + 1
-      t.ok(step(others, 20), 'nobody waits for one at rest')
-      kill(others[0])
-      t.ok(step(others.slice(1), 20), 'nor does who owns a shard after its owner died')
+  t.test(`${strategy}: pairs of trainers join almost simultaneously until no initial member is left, and then one has no data`, async t => {
+    const w = world(strategy, 3, 'replaced', { loss: 0.02, rate: 0.01 })
+    const random = w.init.rng.fork('victims')
+    const tell = (dead: string[]) => {
+      const alive = () => w.alive.map(x => x.name)
+      for (const name of alive()) w.at(random.float(), () => w.give(name, { type: 'peers', alive: alive(), dead }))
     }
-  )
+    const kill = (x: TestTrainer) => {
+      w.kill(x.name)
+      tell([x.name])
+    }
+    const step = (trainers: TestTrainer[], steps: number) => {
+      const before = trainers.map(x => x.applied)
+      return w.run(() => trainers.every((x, i) => x.applied >= before[i] + steps), 300_000)
+    }
+    t.ok(step(w.alive, 5))
+    let next = 3
+    for (let round = 0; round < 3; round++) {
+      kill(w.alive[random.int(w.alive.length)])
+      const came = [0, 1].slice(0, round < 2 ? 2 : 1).map(() => {
+        const x = w.add(`t0${next++}`)
+        w.group(1, [x.name], () => 0, names(3))
+        tell([])
+        return x
+      })
+      t.ok(step(came, 5), `round ${round}: the newcomers train`)
+      if (round > 0) kill(w.trainers.get(names(3).find(name => !w.trainers.get(name)!.dead) ?? came[0].name)!)
+      t.ok(step(w.alive, 5), `round ${round}: and so do all`)
+    }
+    const [resting, ...others] = w.alive
+    resting.lastStep = resting.applied + 1
+    t.ok(step(others, 20), 'nobody waits for one at rest')
+    kill(others[0])
+    t.ok(step(others.slice(1), 20), 'nor does who owns a shard after its owner died')
+  })
 }
 
 for (const strategy of ['softsync', 'ssp', 'easgd']) {
-  t.test(`${strategy}: a shard that newcomers take over has every update once`, async t => {
+  t.test(`${strategy}: a shard that joining trainers take over contains every update once`, async t => {
     const options = strategy === 'softsync' ? { n: 0 } : strategy === 'easgd' ? { t: 1 } : {}
     const w = world(strategy, 3, 'once', { options, latency: 0.4, rate: 0.01 })
     let trainers = 3
@@ -115,7 +112,7 @@ for (const strategy of ['softsync', 'ssp', 'easgd']) {
   })
 }
 
-t.test('the gap of SSP stays within s where owners die', async t => {
+t.test('the gap of SSP stays within s when owners die', async t => {
   for (const s of [0, 2]) {
     let most = 0
     const trainers: TestTrainer[] = []
@@ -139,7 +136,7 @@ t.test('the gap of SSP stays within s where owners die', async t => {
   }
 })
 
-t.test('who leaves hands its shards on with their arrays and every update', async t => {
+t.test('a leaving trainer hands over its shards with their optimizer state and every update', async t => {
   for (const strategy of all) {
     const w = world(strategy, 4, 'leaves', {
       minimum: () => 1,
@@ -176,10 +173,10 @@ t.test('who leaves hands its shards on with their arrays and every update', asyn
   }
 })
 
-t.test('who once owned shards of others does not bring back what they were then', async t => {
+t.test('a trainer that once owned other shards does not restore their old values', async t => {
   for (const strategy of all.filter(name => name !== 'fasgd')) {
     const w = world(strategy, 3, 'once', { minimum: () => 1, rate: 0.1 })
-    // Founders begin before their channels stand: the first sees nobody, and takes all.
+    // Initial members start before their channels are open, so the first sees no peers and takes all shards.
     w.give('t00', { type: 'peers', alive: ['t00'], dead: [] })
     t.ok(w.run(() => w.trainers.get('t00')!.applied >= 2))
     const tell = (dead: string[]) => {
@@ -196,13 +193,13 @@ t.test('who once owned shards of others does not bring back what they were then'
         most = Math.max(most, ...model(w).map(v => (Number.isNaN(v) ? 0 : Math.abs(v - 1))))
         return w.alive.every((x, i) => x.applied >= steps[i] + 10)
       })
-      // AdaGrad's sums go with an owner, and make its next step a long one.
+      // AdaGrad's sums are lost with an owner, which makes the next step large.
       t.ok(most < 0.2, `${strategy}: ${most} from the minimum after ${name} died`)
     }
   }
 })
 
-t.test('SSP goes on after a death, where more shards wait for the dead than can be answered at once', async t => {
+t.test('SSP continues after a failure, even if more shards wait for the dead trainer than can be answered at once', async t => {
   for (const s of [0, 3]) {
     const w = world('ssp', 4, `answers/${s}`, { options: { s, shards: 32, slots: 2 }, size: 64 })
     t.ok(w.run(() => w.alive.every(x => x.applied >= 5)))
@@ -215,7 +212,7 @@ t.test('SSP goes on after a death, where more shards wait for the dead than can 
   }
 })
 
-t.test('a shard whose owner died goes on from the newest copy', async t => {
+t.test('a shard whose owner died is restored from the newest copy', async t => {
   const w = world('softsync', 4, 'newest', { options: { shards: 1, momentum: 0 }, steps: 25 })
   t.ok(w.run(() => w.alive.every(x => x.applied === 25 && stateOf(x).requests.length === 0)))
   const owner = w.alive.find(x => stateOf(x).owned.size > 0)!

@@ -38,12 +38,12 @@ for (const [delay, computeDelay] of Object.entries(delays)) {
   })
 }
 
-t.test('fixed rates diverge beyond αL = 2 sin(π/(2(2τ+1))) and not below', async t => {
+t.test('fixed learning rates diverge above αL = 2 sin(π/(2(2τ+1))) and not below it', async t => {
   for (const tau of [1, 2, 5]) {
     const limit = 2 * Math.sin(Math.PI / (2 * (2 * tau + 1)))
     for (const factor of [0.95, 1.05]) {
       const curvature = 2
-      // by turns, so that every gradient is as old as there are other trainers
+      // The trainers take turns, so each gradient's staleness is the number of other trainers.
       const w = world('softsync', tau + 1, `limit/${tau}/${factor}`, {
         size: 1,
         rate: (factor * limit) / curvature,
@@ -88,7 +88,7 @@ t.test('with momentum m on gradients one update old the limit is αL = 1 - m', a
   }
 })
 
-t.test('staleness-aware rates hold where fixed ones diverge', async t => {
+t.test('staleness-aware learning rates converge where fixed ones diverge', async t => {
   const at = (rule: string) => {
     const w = world('softsync', 12, `rule/${rule}`, {
       rate: 0.5,
@@ -114,7 +114,7 @@ t.test('DC-ASGD with λ = 0 is asynchronous SGD, bit for bit', async t => {
       double: false,
       latency: 1e-9,
       steps: 50,
-      // far enough apart that transfers cannot change the order of arrival
+      // The trainers are far enough apart that transfers cannot change the order of arrival.
       computeDelay: x => 1 + 0.137 * Number(x.name.slice(1))
     })
     t.ok(w.run(() => w.alive.every(x => x.applied === 50 && stateOf(x).requests.length === 0), 300_000))
@@ -125,8 +125,8 @@ t.test('DC-ASGD with λ = 0 is asynchronous SGD, bit for bit', async t => {
   t.notSame(end('dc-asgd', { lambda: 0.5 }), plain)
 })
 
-t.test('DC-ASGD, FASGD and Downpour are their formulas', async t => {
-  // two trainers by turns: every gradient but the first is one update old
+t.test('DC-ASGD, FASGD and Downpour match their formulas', async t => {
+  // Two trainers take turns, so every gradient except the first is one update old.
   const turns = (strategy: string, options: object, steps: number) => {
     const w = world(strategy, 2, 'formula', {
       size: 1,
@@ -177,8 +177,8 @@ t.test('DC-ASGD, FASGD and Downpour are their formulas', async t => {
   }
 })
 
-t.test('Downpour goes on at its pace after a resume, and after the death of an owner', async t => {
-  // so far from the minimum that the gradient hardly changes: the k-th update moves by α/√k
+t.test('Downpour keeps its step size after a resume and after the failure of an owner', async t => {
+  // This far from the minimum the gradient hardly changes, so the k-th update moves by α/√k.
   const w = world('downpour', 2, 'anew', { options: { shards: 2 }, minimum: () => 1e6, rate: 1 })
   const largest = (updates: number) => {
     const x = w.alive[0]
@@ -201,7 +201,7 @@ t.test('Downpour goes on at its pace after a resume, and after the death of an o
   t.ok(resumed < 0.3, `after a resume the longest is ${resumed}`)
 })
 
-t.test('trainers that round at random do so each in a way of its own', async t => {
+t.test("each trainer's stochastic rounding is independent", async t => {
   const seeds: number[] = []
   const strategy = strategyNamed('softsync')
   const w = world('softsync', 3, 'rounding', {
@@ -222,7 +222,7 @@ t.test('trainers that round at random do so each in a way of its own', async t =
   t.equal(new Set(seeds).size, seeds.length)
 })
 
-t.test('running statistics count in the model by the steps that made them', async t => {
+t.test('running statistics are weighted by the steps that produced them', async t => {
   const w = world('softsync', 2, 'weights', { steps: 5 })
   w.trainers.get('t01')!.lastStep = 2
   const weightOf = (state: unknown) => (w.init.strategy.checkpoint(state) as { weight: number }).weight
@@ -235,7 +235,7 @@ t.test('running statistics count in the model by the steps that made them', asyn
   )
 })
 
-t.test('Downpour pushes sums and fetches at their own paces', async t => {
+t.test('Downpour pushes sums and fetches at separate intervals', async t => {
   const w = world('downpour', 3, 'paces', { options: { 'n-push': 2, 'n-fetch': 3 }, steps: 60 })
   t.ok(w.run(() => w.alive.every(x => x.applied === 60 && stateOf(x).requests.length === 0)))
   const clock = w.alive.flatMap(x => [...stateOf(x).owned.values()]).map(o => o.clock)
@@ -251,13 +251,13 @@ t.test('the gap of SSP never exceeds s, and s = 0 is synchronous SGD', async t =
       options: { s, shards: 3 },
       steps,
       computeDelay(x, step) {
-        // everybody computes the step after those it has applied, or waits to
+        // Every trainer is computing the step after those that it has applied, or is waiting to.
         most = Math.max(most, step - 1 - Math.min(...trainers.map(other => other.applied)))
         return -(x.name === 't00' ? 5 : 1) * Math.log(1 - x.rng.float())
       }
     })
     trainers.push(...w.alive)
-    // what synchronous SGD has after each step, and how far from it the gradients of the next one are taken
+    // This is the state of synchronous SGD after each step, and how far from it the next gradients are computed.
     const synchronous = [0]
     for (let step = 0; step < steps; step++) synchronous.push(synchronous[step] - 0.05 * (synchronous[step] - 2))
     let apart = 0
@@ -291,7 +291,7 @@ t.test('an exchange of EASGD conserves Σx_i + x̃', async t => {
   }
 })
 
-t.test('where answers of EASGD are lost, trainers and centre still come together, within where they began', async t => {
+t.test("if EASGD's replies are lost, the trainers and the centre still converge, within their starting range", async t => {
   const w = world('easgd', 4, 'lost', { rate: 0, options: { t: 1, a: 0.3 }, steps: 60, loss: 0.05 })
   for (const x of w.alive) x.arenas.parameters.fill(Number(x.name.slice(1)) + 1)
   t.ok(w.run(() => w.alive.every(x => x.applied === 60 && stateOf(x).requests.length === 0)))
@@ -301,7 +301,7 @@ t.test('where answers of EASGD are lost, trainers and centre still come together
 })
 
 for (const strategy of all) {
-  t.test(`${strategy}: trains to the minimum of the sum, and everybody ends with the model`, async t => {
+  t.test(`${strategy}: reaches the minimum of the sum, and every trainer ends with the model`, async t => {
     const w = world(strategy, 4, 'minimum', {
       rate: strategy === 'downpour' ? 0.3 : 0.04,
       minimum: i => 1.2 + 0.2 * i,
@@ -309,7 +309,7 @@ for (const strategy of all) {
       options: strategy === 'softsync' ? { momentum: 0 } : {}
     })
     t.ok(w.run(() => w.alive.every(x => x.applied >= 100), 300_000))
-    // A border that nobody has reached, so that no gradients are still to come when the first drains.
+    // No trainer has reached this limit yet, so no gradients are still to come when the first one drains.
     const last = Math.max(...w.alive.map(x => x.applied)) + 2
     for (const x of w.alive) x.lastStep = last
     t.ok(w.run(() => w.alive.every(x => x.applied === last && stateOf(x).requests.length === 0), 300_000))
@@ -324,7 +324,7 @@ for (const strategy of all) {
   })
 }
 
-t.test('at the end every gradient is in the model, pushed or not, whatever its update waited for', async t => {
+t.test('at the end, the model includes every gradient, whether or not it was pushed or was waiting', async t => {
   for (const [strategy, options, steps, updates] of [
     ['downpour', { 'n-push': 50, 'n-fetch': 50 }, [49, 49, 49], 3],
     ['softsync', { momentum: 0 }, [4, 5, 5], 5],
@@ -334,7 +334,7 @@ t.test('at the end every gradient is in the model, pushed or not, whatever its u
       const w = world(strategy, 3, `end/${loss}`, { options: { shards: 2, ...options }, minimum: () => 5, rate: 0.1, loss })
       for (const [i, x] of w.alive.entries()) x.lastStep = steps[i]!
       t.ok(w.run(() => w.alive.every((x, i) => x.applied === steps[i] && stateOf(x).requests.length === 0)))
-      // whoever hears of it first tells the others
+      // The first trainer to learn of it notifies the others.
       w.give('t01', { type: 'drain' })
       const ended = (x: TestTrainer) => stateOf(x).ending === 'over' && w.init.strategy.settled(x.state)
       t.ok(
@@ -353,7 +353,7 @@ t.test('at the end every gradient is in the model, pushed or not, whatever its u
   }
 })
 
-t.test('wrong options and bytes that no trainer sends change nothing', async t => {
+t.test('invalid options and malformed messages change nothing', async t => {
   t.throws(() => strategyNamed('softsync').create({ rule: 'new' }), { name: 'InvalidParametersError', message: /stale, fixed/ })
   t.throws(() => strategyNamed('easgd').create({ momentum: 0.5 }), { name: 'InvalidParametersError', message: /no option 'momentum'/ })
   const rng = createRng(`${seed}/hostile`)

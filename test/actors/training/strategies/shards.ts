@@ -3,7 +3,7 @@ import { ownerOf, type ShardsState } from '../../../../actors/training/strategie
 import { createRng } from '../../../../common/index.ts'
 import { type TestTrainer, World, type WorldInit } from './harness.ts'
 
-/** Of all that these tests draw. */
+/** The seed of all random values in these tests. */
 export const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
 
 export const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
@@ -11,7 +11,7 @@ export const stateOf = (x: TestTrainer): ShardsState => x.state
 export const SIZE = 6
 export const all = ['softsync', 'downpour', 'fasgd', 'dc-asgd', 'ssp', 'easgd', 'eamsgd']
 
-/** Trainers with the same quadratic or one each: gradient at x is curvature · (x − minimum of the trainer), of 2 samples' sum. */
+/** Creates trainers with a shared quadratic or one each. The gradient of two samples' sum is curvature · (x − the trainer's minimum). */
 export function world(
   strategy: string,
   n: number,

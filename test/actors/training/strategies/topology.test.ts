@@ -10,7 +10,7 @@ import {
 
 const names = (n: number) => Array.from({ length: n }, (_, i) => `t${String(i).padStart(2, '0')}`)
 
-t.test('graphs are symmetric and connected, and nobody is his own neighbour', async t => {
+t.test('graphs are symmetric and connected, and have no self-loops', async t => {
   for (const graph of graphNames) {
     for (let n = 1; n <= 17; n++) {
       const all = names(n)
@@ -29,7 +29,7 @@ t.test('graphs are symmetric and connected, and nobody is his own neighbour', as
   t.same(neighboursOf('exponential', names(8), 't00', ''), ['t01', 't02', 't04', 't06', 't07'])
 })
 
-t.test('in every round everybody sends to one and hears from the one that sends to it', async t => {
+t.test('in every round, each trainer sends to one peer and receives from the peer that sends to it', async t => {
   for (const schedule of scheduleNames) {
     for (let n = 2; n <= 12; n++) {
       const all = names(n)
@@ -46,7 +46,7 @@ t.test('in every round everybody sends to one and hears from the one that sends 
   t.same(onePeer('ring', ['a'], 'a', 3), { to: undefined, from: undefined })
 })
 
-t.test('matchings pair both ways, and groups of a grid are the same for all of their members', async t => {
+t.test('matchings are symmetric, and all members of a grid group agree on the group', async t => {
   for (let n = 1; n <= 12; n++) {
     const all = names(n)
     for (let round = 0; round < 10; round++) {

@@ -2,13 +2,13 @@ import type { ExchangeStrategy, Group } from '../../../../actors/training/strate
 import type { Rng } from '../../../../common/index.ts'
 import type { TestTrainer } from './harness.ts'
 
-/** What a test's trainer does when its strategy says so; both see the real arenas. */
+/** The actions of a simulated trainer, which its strategy triggers. Both see the real arenas. */
 export interface Engine {
   /** Writes the gradients of `step` into arena `gradients`. */
   gradients(trainer: TestTrainer, step: number): void
-  /** Applies arena `gradients` to arena `parameters`. @param ranks - whose gradients they are, where not all count */
+  /** Applies arena `gradients` to arena `parameters`. @param ranks - the contributing ranks, if not all count */
   apply(trainer: TestTrainer, step: number, scale: number, ranks?: readonly number[]): void
-  /** The trainer's state is what all have agreed on. */
+  /** Called when all ranks have agreed on the trainer's state. */
   commit?(trainer: TestTrainer, step: number): void
 }
 
@@ -20,26 +20,26 @@ export interface WorldInit {
   tail?: number
   /** The node of a trainer. */
   nodeOf?: (trainer: string) => string
-  /** Floats of the optimizer's state. */
+  /** The number of floats in the optimizer's state. */
   optimizer?: number
   statistics?: number
   matrices?: Group['matrices']
-  /** Gradients come a bucket at a time. @default whole */
+  /** The buckets in which gradients arrive. By default they arrive all at once. */
   buckets?: number[]
-  /** Arenas of double precision, where a test looks for the algorithm's exact behaviour instead of its bits. */
+  /** Uses float64 arenas, for tests of an algorithm's exact behaviour instead of its rounding. */
   double?: boolean
-  /** What the events of `gradients` say. */
+  /** The values that `gradients` events report. */
   samples?: (trainer: TestTrainer, step: number) => number
   rate?: number
   /** Ranks that have samples in each step. @default all */
   sharers?: number
   engine: Engine
-  /** Mean time of a transfer or message, and of a computation of `trainer`. */
+  /** The mean duration of a transfer or message, and of a computation on `trainer`. */
   latency?: number
-  /** Mean time of a transfer where it is another. */
+  /** The mean duration of a transfer, if it differs from that of a message. */
   transfer?: number
   computeTime?: (trainer: string) => number
-  /** The very time of a computation, where it is not drawn from an exponential distribution. */
+  /** The exact duration of a computation, instead of one from an exponential distribution. */
   computeDelay?: (trainer: TestTrainer, step: number) => number
   /** Probability that a transfer breaks, and that a message is lost. */
   loss?: number

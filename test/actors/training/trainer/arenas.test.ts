@@ -2,7 +2,7 @@ import t from 'tap'
 import { bytesOf, stateHash } from '../../../../actors/training/trainer/arenas.ts'
 import { checksum } from '../../../../native/index.ts'
 
-t.test('the hash of a large state is that of all its bytes, and leaves the thread to others in between', async t => {
+t.test('hashing a large state covers all its bytes and yields to the event loop', async t => {
   const views = [5_000_000, 3].map(length => Float32Array.from({ length }, (_, i) => i))
   let turned = false
   setImmediate(() => {

@@ -2,7 +2,7 @@ import t from 'tap'
 import { dividePorts, onFreePort, portWarnings, withIpv4Fallback } from '../../../../actors/training/trainer/network/bulk-ports.ts'
 import { InUseError } from '../../../../common/index.ts'
 
-t.test('lanes never take the last port that a trainer could have', t => {
+t.test('data connections never take the last port that a trainer needs', t => {
   t.same(dividePorts([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007] })
   t.same(portWarnings(dividePorts([7000, 7007], 4), 4), [])
   t.same(dividePorts([7000, 7000], 1), { endpoints: [7000, 7000], lanes: [7001, 7000] }, 'none is left for lanes')
@@ -11,7 +11,7 @@ t.test('lanes never take the last port that a trainer could have', t => {
   t.end()
 })
 
-t.test('taken ports are passed over, other problems are not', async t => {
+t.test('ports in use are skipped, but other errors are thrown', async t => {
   const tried: string[] = []
   const listen = (free: string) => async (addresses: string[]) => {
     tried.push(...addresses)
@@ -28,7 +28,7 @@ t.test('taken ports are passed over, other problems are not', async t => {
   await t.rejects(onFreePort(addresses, [5000, 5003], broken), /no such interface/)
 })
 
-t.test('an IPv6 address that has gone keeps no trainer from listening', async t => {
+t.test('a vanished IPv6 address does not prevent a trainer from listening', async t => {
   const [four, six] = ['/ip4/10.0.0.1/tcp/0', '/ip6/2001:db8::1/tcp/0']
   const listen = async (addresses: string[]) => {
     if (addresses.includes(six)) throw new Error('EADDRNOTAVAIL')

@@ -5,7 +5,7 @@ import { createIdentity, createMesh, savedAuthority } from '../../../../mesh/ind
 
 const DAY = 86_400_000
 
-t.test('a trainer that runs for months has a valid certificate all the time, though its node is silent for a while', async t => {
+t.test("a trainer's certificate stays valid for months, even if its node is silent for a while", async t => {
   let now = Date.now()
   const wallClock = () => now
   const node = createMesh(createIdentity(), wallClock)

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { holdDevice, holdDeviceNow } from '../../../../actors/training/trainer/device-hold.ts'
 
-t.test('one process of a machine holds a GPU', { skip: process.platform !== 'linux' && 'only Linux has abstract names' }, async t => {
+t.test('only one process on a machine holds a GPU', { skip: process.platform !== 'linux' && 'only Linux has abstract names' }, async t => {
   const uuid = `GPU-test-${process.pid}`
   const release = await holdDevice(uuid)
   await t.rejects(holdDevice(uuid, { timeoutMs: 0 }), { name: 'InUseError', message: new RegExp(`holds ${uuid}`) })

@@ -1,4 +1,4 @@
-// The engine's thread works on the arenas themselves, where there are arenas, with the bits of the way by copies.
+// Tests that the engine's thread works directly on the arenas, if there are any, with the same results as with copies.
 import t, { type Test } from 'tap'
 import type { GraphRunner } from '../../../../actors/training/engines/onnx-runner.ts'
 import { startThread } from '../../../../actors/training/engines/onnx-thread.ts'
@@ -39,7 +39,7 @@ async function start(t: Test, memory: Memory, snapshot: boolean, training = grap
   return engine
 }
 
-t.test('gradients land in arenas with the bits of the way by copies', { skip }, async t => {
+t.test('gradients written to arenas are bit-identical to copied ones', { skip }, async t => {
   const reference = copied()
   const expected = await (await start(t, reference, false)).forwardBackward(batch())
   for (const snapshot of [false, true]) {
@@ -56,13 +56,13 @@ t.test('gradients land in arenas with the bits of the way by copies', { skip }, 
   }
 })
 
-t.test('in stages the gradients are the same, and what is said to be ready stays as it is', async t => {
+t.test('bucketed gradients are the same, and a bucket does not change once it is ready', async t => {
   const reference = copied()
   const whole = await start(t, reference, false)
   const staged = trainingGraph(model, { stages: 3 })
   for (const memory of [copied(), ...(arenasAvailable ? [mapped()] : [])]) {
     const engine = await start(t, memory, false, staged)
-    // the second batch of a size finds its memory made, the third needs less of it
+    // The second batch of a size reuses the memory, and the third needs less of it.
     for (const count of [10, 10, 4, 10]) {
       const given = () => batch(count)
       const expected = await whole.forwardBackward(given())
@@ -81,7 +81,7 @@ t.test('in stages the gradients are the same, and what is said to be ready stays
   }
 })
 
-t.test('the next computation sees what was written to the arena, an evaluation only what it is given', { skip }, async t => {
+t.test('the next computation sees writes to the arena, but an evaluation sees only its arguments', { skip }, async t => {
   const memory = mapped()
   const engine = await start(t, memory, false)
   const first = await engine.forwardBackward(batch())
@@ -97,7 +97,7 @@ t.test('the next computation sees what was written to the arena, an evaluation o
   t.ok(Math.abs(lossSum - scored.lossSum) < 1e-5 * scored.lossSum, 'the graph that trains adds in another order')
 })
 
-t.test('memory that no other thread can reach is refused', async t => {
+t.test('memory that is not shared between threads is refused', async t => {
   const memory = { parameters: new Float32Array(total), gradients: new Float32Array(total + TAIL) }
   await t.rejects(startThread({ graph, provider: 'cpu', threads: 1, ...memory }), { name: 'InvalidParametersError' })
 })

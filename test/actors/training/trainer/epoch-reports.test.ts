@@ -2,7 +2,7 @@ import t from 'tap'
 import { commit, createLedger } from '../../../../actors/jobs/ledger/index.ts'
 import { EpochReports } from '../../../../actors/training/trainer/loops/epoch-reports.ts'
 
-t.test('the epochs of a run are told when they have changed, not those of the run that it goes on from', async t => {
+t.test("a run's epochs are reported when they change, except those from before it was resumed", async t => {
   const ledger = createLedger({ job: 'j', samples: 4, rangeSize: 2, epochs: 3 })
   for (const range of [0, 1]) commit(ledger, 0, range, 'a')
   const reported: number[][] = []

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { JobSteps, stepsTaken } from '../../../../actors/training/trainer/loops/job-steps.ts'
 
-t.test('a slow trainer that follows a fast one as the writer of checkpoints gives them higher numbers', t => {
+t.test('checkpoint numbers keep increasing when a slow trainer takes over from a fast one', t => {
   const steps = new JobSteps()
   steps.setFurthest(10)
   t.equal(steps.count(12), 12, 'the one that is furthest goes by its own')
@@ -15,7 +15,7 @@ t.test('a slow trainer that follows a fast one as the writer of checkpoints give
   t.end()
 })
 
-t.test('steps of all trainers follow from the samples, whoever trained them', async t => {
+t.test("the job's step count follows from the samples, whichever trainer trained them", async t => {
   let samples = 320
   const progress = { step: 30, epoch: 5, position: 0 }
   const first = stepsTaken({ batch: 8 }, 2, () => samples, { progress })

@@ -14,11 +14,11 @@ const message: fc.Arbitrary<TrainerMessage> = fc.oneof(
   fc.record({ type: fc.constant('weight' as const), round: number, weight: fc.double({ min: 0, max: 1e6, noNaN: true }) })
 )
 
-t.test('every message survives the wire', async t => {
+t.test('every message survives encoding and decoding', async t => {
   fc.assert(fc.property(message, m => t.same(decodeMessage(encodeMessage(m)), m)))
 })
 
-t.test('bytes that are no message are refused, whatever they are', async () => {
+t.test('any malformed message is refused', async () => {
   fc.assert(
     fc.property(fc.uint8Array({ maxLength: 30 }), bytes => {
       try {
@@ -30,13 +30,13 @@ t.test('bytes that are no message are refused, whatever they are', async () => {
   )
 })
 
-t.test('a weight that no trainer can have is refused', async t => {
+t.test('an impossible weight is refused', async t => {
   for (const weight of [-1, Number.NaN, Number.POSITIVE_INFINITY, 1e7]) {
     t.throws(() => decodeMessage(encodeMessage({ type: 'weight', round: 1, weight })), MalformedError)
   }
 })
 
-t.test('a model is named with options, and what makes no sense is refused by name', async t => {
+t.test('a model name can have options, and invalid ones are refused by name', async t => {
   t.same(parseModelName('lenet'), { name: 'lenet' })
   t.same(parseModelName('mlp?hidden=8,4&activation=tanh'), { name: 'mlp', options: { activation: 'tanh', hidden: [8, 4] } })
   t.ok(buildNamedModel('mlp?hidden=8', { shape: [1, 2, 2], classes: 3 }))

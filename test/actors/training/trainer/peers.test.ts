@@ -3,7 +3,7 @@ import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import { AdmissionError, silentLogger } from '../../../../common/index.ts'
 import type { BulkEndpoint } from '../../../../mesh/bulk/index.ts'
 
-t.test('why a peer cannot be connected to is known, as long as it is of the group', async t => {
+t.test('the reason why a peer is unreachable is remembered while it is in the group', async t => {
   const signal = new AbortController()
   const endpoint = {
     onChannel() {},

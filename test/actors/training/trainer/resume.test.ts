@@ -1,5 +1,5 @@
 // starts processes
-// One trainer's run on a real engine: resuming and accumulating give what they must.
+// Tests resuming and gradient accumulation with one trainer on a real engine.
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -28,7 +28,7 @@ async function step(run: TrainingRun, from: number, to: number): Promise<void> {
   run.apply(1)
 }
 
-t.test('a run that goes on from a checkpoint has the bits of one that never stopped', async t => {
+t.test('a resumed run is bit-identical to an uninterrupted one', async t => {
   const optimizers: OptimizerSpec[] = [
     { name: 'adam', clipNorm: 1 },
     { name: 'lars', weightDecay: 0.001 }
@@ -50,7 +50,7 @@ t.test('a run that goes on from a checkpoint has the bits of one that never stop
   }
 })
 
-t.test('a step in pieces is the step in one, up to rounding', async t => {
+t.test('a step with accumulated gradients equals a single step, up to rounding', async t => {
   const whole = await open({ batch: 24 })
   const pieces = await open({ batch: 8, accumulate: 3 })
   for (const [from, to] of [

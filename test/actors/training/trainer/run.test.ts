@@ -41,7 +41,7 @@ async function open(t: Test, model: Uint8Array, change: Partial<JobSpec> = {}, b
   return run
 }
 
-/** One step of a group by hand: positions from `start` on, split evenly, gradients summed on the first run and applied by all. */
+/** Runs one step of a group: splits the positions from `start` evenly, sums the gradients on the first run, and applies them on all. */
 async function step(runs: TrainingRun[], start: number, end: number, epoch = 0): Promise<number> {
   const share = (end - start) / runs.length
   for (const [rank, run] of runs.entries())
@@ -60,7 +60,7 @@ function distance(a: Float32Array, b: Float32Array): number {
   return Math.max(...a.map((value, i) => Math.abs(value - b[i]!)))
 }
 
-t.test('a regression learns the numbers of its data', async t => {
+t.test('a regression model learns its targets', async t => {
   const x = Float32Array.from({ length: 64 * 3 }, (_, i) => Math.sin(i * i))
   const y = Float32Array.from({ length: 64 * 2 }, (_, i) => {
     const [a, b, c] = x.subarray(3 * (i >> 1)) as unknown as [number, number, number]
@@ -83,7 +83,7 @@ t.test('a regression learns the numbers of its data', async t => {
   })
 })
 
-t.test('strategies with rules of their own are handed gradients with the decay of the optimizer', async t => {
+t.test('strategies with their own update rule receive gradients that include the weight decay', async t => {
   const gradients = async (strategy: string) => {
     const run = await open(t, network('dropout'), { strategy, optimizer: { name: 'sgd', weightDecay: 0.5 } })
     const { denominator } = await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 16 }))
@@ -96,7 +96,7 @@ t.test('strategies with rules of their own are handed gradients with the decay o
   t.ok(distance(softsync.of, plain.of) > 0.1)
 })
 
-t.test('which elements dropout drops follows from seed, epoch and sample, not from how the batch is split', async t => {
+t.test('the dropout mask depends on the seed, epoch and sample, and not on how the batch is split', async t => {
   const model = network('dropout')
   const one = await open(t, model)
   const two = [await open(t, model), await open(t, model)]
@@ -118,12 +118,12 @@ t.test('which elements dropout drops follows from seed, epoch and sample, not fr
   t.equal((await evaluateRun(order)).loss, loss, 'nothing falls when the model is scored')
 })
 
-t.test('running statistics are the mean over trainers, weighted by samples, and score and leave with the model', async t => {
+t.test('running statistics are averaged over trainers by sample count, and are used for evaluation and export', async t => {
   const model = network('batch normalization')
   const two = [await open(t, model), await open(t, model)]
   const statistics = (run: TrainingRun) => run.arenas.parameters.slice(run.engine.layout.total)
   t.same(statistics(two[0]!), Float32Array.of(0, 0, 0, 0, 1, 1, 1, 1))
-  // What each would have by itself.
+  // These are the statistics that each trainer would have alone.
   const alone = [await open(t, model), await open(t, model)]
   await alone[0]!.compute(await alone[0]!.batches.read({ epoch: 0, start: 0, end: 16 }))
   await alone[1]!.compute(await alone[1]!.batches.read({ epoch: 0, start: 16, end: 32 }))
@@ -187,7 +187,7 @@ t.test('a simulated trainer takes the same steps, with running statistics and dr
   t.ok(Math.abs(mine.loss - theirs.loss) < 1e-3, `loss ${mine.loss} and ${theirs.loss}`)
 })
 
-t.test('where gradients go elsewhere the running statistics take the step all the same, and the weights stay', async t => {
+t.test('if gradients are applied elsewhere, a step updates the running statistics but not the weights', async t => {
   const model = network('batch normalization')
   const [applied, sent, fresh] = [await open(t, model), await open(t, model), await open(t, model)]
   for (const [run, scale] of [
@@ -208,7 +208,7 @@ t.test('where gradients go elsewhere the running statistics take the step all th
   )
 })
 
-t.test('losses of numbers take one number a class and report no accuracy', async t => {
+t.test('regression losses take one target per class and report no accuracy', async t => {
   const run = await open(t, network('dropout'), { loss: 'mse' })
   const first = await step([run], 0, 64)
   for (let i = 0; i < 5; i++) await step([run], 0, 64)
@@ -216,7 +216,7 @@ t.test('losses of numbers take one number a class and report no accuracy', async
   t.strictSame(Object.keys(await evaluateRun(run)), ['loss'])
 })
 
-t.test('gradients that nobody wants any more leave nothing in those that follow', async t => {
+t.test('abandoned gradients do not affect later ones', async t => {
   const run = await open(t, network('dropout'), { accumulate: 4 })
   await run.compute(await run.batches.read({ epoch: 0, start: 0, end: 16 }))
   const expected = run.arenas.gradients.slice()

@@ -8,7 +8,7 @@ import { MalformedError } from '../../../../common/index.ts'
 const folder = t.testdir()
 const path = join(folder, 'x.safetensors')
 
-t.test('whatever is written is read again, bit for bit', async t => {
+t.test('any tensors are read back bit for bit', async t => {
   const shape = fc.array(fc.integer({ min: 0, max: 4 }), { maxLength: 3 })
   const tensors = fc.uniqueArray(fc.tuple(fc.string({ minLength: 1, maxLength: 12 }), shape), { selector: ([name]) => name, maxLength: 5 })
   await fc.assert(
@@ -41,7 +41,7 @@ t.test('a file that cannot be written leaves nothing behind', async t => {
   )
 })
 
-t.test('a damaged file is refused with its name, and nothing of the claimed size is allocated', async t => {
+t.test('a damaged file is refused by name, without allocating the size that it claims', async t => {
   await writeSafetensors(path, [{ name: 'w', shape: [4], data: Float32Array.of(1, 2, 3, 4) }])
   const good = await readFile(path)
   await fc.assert(

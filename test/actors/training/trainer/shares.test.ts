@@ -1,4 +1,4 @@
-// Who trains which samples, where the last ones of a step may be left out: every sample counts once an epoch.
+// Tests how samples are assigned when a step may exclude its slowest ranks. Every sample must count once per epoch.
 import assert from 'node:assert/strict'
 import t from 'tap'
 import { type Progress, parseProgress, samplesOf } from '../../../../actors/jobs/records.ts'
@@ -8,7 +8,7 @@ import { createRng } from '../../../../common/index.ts'
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
 t.comment('seed', seed)
 
-t.test('every sample of an epoch counts once, whoever is left out and however groups change', async t => {
+t.test('every sample of an epoch counts once, whichever ranks are excluded and however the group changes', async t => {
   for (let round = 0; round < 200; round++) {
     const rng = createRng(`${seed}/${round}`)
     const count = 1 + rng.int(200)
@@ -18,14 +18,14 @@ t.test('every sample of an epoch counts once, whoever is left out and however gr
     let progress: Progress = { step: 0, epoch: 0, position: 0 }
     for (let generation = 0; progress.epoch === 0; generation++) {
       const world = 1 + rng.int(6)
-      // a job may go on with others than it had, or with none
+      // A job may continue with different trainers, or with none.
       const backups = rng.int(4)
       const ranks = Array.from({ length: world }, (_, rank) => new BatchSlices({ spec: { batch }, count, world, rank, backups }))
       for (let step = rng.int(10); step >= 0 && progress.epoch === 0; step--) {
         const shares = ranks.map(rank => rank.next(progress))
         const having = shares.flatMap(({ start, end }, rank) => (start < end ? [rank] : []))
         assert.ok(backups === 0 || shares.every(({ sharers }) => sharers === having.length))
-        // the same rank is always last, and else it is chance
+        // Either the same rank is always last, or a random one is.
         const order = having.map(rank => ({ rank, late: rank === straggler ? 2 : rng.float() })).sort((a, b) => a.late - b.late)
         const counted = order.slice(0, Math.max(1, world - backups)).map(({ rank }) => rank)
         counted.sort((a, b) => a - b)
@@ -35,7 +35,7 @@ t.test('every sample of an epoch counts once, whoever is left out and however gr
         for (const other of next) assert.deepEqual(other, next[0])
         progress = { step: progress.step + 1, ...next[0]! }
         assert.ok((progress.returned?.length ?? 0) <= 6)
-        // as a checkpoint holds it
+        // This is the form in which a checkpoint stores it.
         assert.deepEqual(parseProgress(JSON.parse(JSON.stringify({ seed: 1, ...progress }))), progress)
         assert.equal(
           samplesOf(progress, count),

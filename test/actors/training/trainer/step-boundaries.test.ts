@@ -2,7 +2,7 @@ import t from 'tap'
 import { BoundaryTasks, dueAt, evaluatedEpoch } from '../../../../actors/training/trainer/loops/step-boundaries.ts'
 import { jobOf } from '../job/jobs.ts'
 
-t.test('a checkpoint and a score are due every so many steps, or where an epoch ends', async t => {
+t.test('checkpoints and evaluations are due at their step intervals, or at the end of an epoch', async t => {
   const spec = { checkpointEvery: 10, evaluateEvery: 4 }
   const due = Array.from({ length: 20 }, (_, i) => dueAt(spec, i, i + 1, false))
   t.same(
@@ -24,7 +24,7 @@ t.test('a checkpoint and a score are due every so many steps, or where an epoch 
   )
 })
 
-t.test('what falls due while the model is scored is due after the next step, once', async t => {
+t.test('work that falls due during an evaluation runs once, after the next step', async t => {
   const started: { step: number; epoch: number | undefined; end(): void }[] = []
   let step = 0
   const tasks = new BoundaryTasks(jobOf({ evaluateEvery: 2 }).spec, 0, (_, epoch) => {
@@ -51,7 +51,7 @@ t.test('what falls due while the model is scored is due after the next step, onc
   ])
 })
 
-t.test('a score belongs to the epoch that has ended, also where the next one has begun', async t => {
+t.test('an evaluation belongs to the epoch that has ended, even if the next one has started', async t => {
   t.equal(evaluatedEpoch({ step: 8, epoch: 1, position: 0 }), 0)
   t.equal(evaluatedEpoch({ step: 10, epoch: 1, position: 64 }, 0), 0)
   t.equal(evaluatedEpoch({ step: 10, epoch: 1, position: 64 }), 1)

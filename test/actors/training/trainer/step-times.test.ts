@@ -1,7 +1,7 @@
 import t from 'tap'
 import { StepTimes } from '../../../../actors/training/trainer/loops/step-times.ts'
 
-t.test('the exchange counts from the gradients on, and with rounds what comes after the step', async t => {
+t.test('exchange time starts when the gradients are ready, and includes an averaging round after the step', async t => {
   let now = 0
   const step = (times: StepTimes) => {
     times.stepRequested()

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { STOP_TIMEOUT_MS, StopTimeout } from '../../../../actors/training/trainer/stop-timeout.ts'
 
-t.test('a stopped trainer that nobody dismisses ends, but not while it writes its checkpoint', async t => {
+t.test('a stopped trainer exits by itself after a timeout, but not while it writes its checkpoint', async t => {
   const timers: { delay: number; callback: () => void }[] = []
   let ended = 0
   const setTimer = (delay: number, callback: () => void) => {

@@ -3,7 +3,7 @@ import { trainedState } from '../../../../actors/training/checkpoint/trained-sta
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import type { ParameterInfo } from '../../../../models/index.ts'
 
-t.test('momentum is told with the rate inside, whichever way the optimizer keeps it', async t => {
+t.test('exported momentum includes the learning rate, however the optimizer stores it', async t => {
   const tensor = (name: string, offset: number, lrMult: number): ParameterInfo =>
     ({ name, shape: [1], offset, size: 1, lrMult, decayMult: 1, filler: { type: 'constant', value: 0 } }) as ParameterInfo
   const training = {

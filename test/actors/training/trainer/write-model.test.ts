@@ -5,7 +5,7 @@ import { InferenceSession, Tensor } from '../../../../actors/training/onnx-runti
 import { sharedFloats } from '../../../../actors/training/trainer/arenas.ts'
 import { buildNamedModel, initialise, parameterLayout } from '../../../../models/index.ts'
 
-t.test('a model that is too large for one file has its values beside it, and any runtime opens both', async t => {
+t.test('a model that is too large for one file is saved with external data that any runtime can open', async t => {
   const graph = buildNamedModel('mlp?hidden=16', { shape: [4], classes: 3 } as Parameters<typeof buildNamedModel>[1])
   const layout = parameterLayout(graph)
   const parameters = sharedFloats(layout.total)
