@@ -1,26 +1,10 @@
-import { existsSync } from 'node:fs'
-import { dirname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { refuseCredentials } from '../datasets/storage/credentials.ts'
-import { isRemote, toPath } from '../datasets/storage/location.ts'
-import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts, withOptions } from '../datasets/uri.ts'
+import { BUILT_IN_NAMES } from '../datasets/uri.ts'
 import { flag, list, text } from './options.ts'
 import { number, type Parser } from './parse.ts'
 
-/** The flags that say how to read a dataset. Each becomes an option of the dataset's URI, so the URI alone describes the data. */
-export interface DataFlags {
-  label?: string[]
-  input?: string[]
-  testData?: string
-  testFraction?: number
-  augment?: string
-  tokenizer?: string
-  skipBad?: boolean
-  dataOption?: string[]
-}
-
-/** The options whose values are paths. */
-const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
+export { type DataFlags, dataUri } from '../library/data-uri.ts'
 
 const location: Parser<string> = (_, value) => {
   refuseCredentials(value)
@@ -41,40 +25,4 @@ export function addDataOptions(command: Command): Command {
     .addOption(flag('--tokenizer <file>', 'a Hugging Face tokenizer.json that splits text into tokens', location))
     .option('--skip-bad', 'skip files and samples that cannot be read, and report how many')
     .addOption(list('--data-option <name=value>', "an option of the data's format (docs/data.md); may be repeated", location))
-}
-
-/**
- * Returns the dataset URI with the flags as its options. Paths become absolute, because the node that opens it has another working
- * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
- */
-export function dataUri(data: string, flags: DataFlags, cwd: string): string {
-  const { label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption = [] } = flags
-  const named = { label, input, 'test-data': testData, 'test-fraction': testFraction, augment, tokenizer, 'skip-bad': skipBad && 1 }
-  const options: UriParts['options'] = [
-    ...Object.entries(named).flatMap(([name, values]) => [values ?? []].flat().map((value): [string, string] => [name, String(value)])),
-    ...dataOption.map((option): [string, string] => [option.split('=', 1)[0]!, option.includes('=') ? option.replace(/^.*?=/s, '') : '1'])
-  ]
-  const parts = parseUri(withOptions(data, options))
-  const builtIn = parts.prefix === undefined && BUILT_IN_NAMES.includes(parts.location)
-  const absoluteUri = (uri: string): string => {
-    const inner = parseUri(uri)
-    return joinUri({ ...inner, location: absolute(inner.location, cwd) })
-  }
-  return joinUri({
-    ...parts,
-    location: builtIn ? parts.location : absolute(parts.location, cwd),
-    options: parts.options.map(([name, value]) => [name, PATH_OPTIONS.includes(name) && value !== '' ? absoluteUri(value) : value])
-  })
-}
-
-/** Resolves a path, a pair of paths with a comma between them, or a glob pattern. */
-function absolute(given: string, cwd: string): string {
-  if (isRemote(given)) return given
-  for (const paths of [[given], given.split(',')]) {
-    const resolved = paths.map(path => resolve(cwd, toPath(path)))
-    if (resolved.every(path => existsSync(path))) return resolved.join(',')
-  }
-  const wildcard = given.search(/[*?[{]/)
-  const isPattern = wildcard >= 0 && existsSync(dirname(resolve(cwd, toPath(`${given.slice(0, wildcard)}_`))))
-  return isPattern ? resolve(cwd, toPath(given)) : given
 }

@@ -5,6 +5,7 @@ import { InvalidParametersError } from '../common/index.ts'
 import { parseUri } from '../datasets/uri.ts'
 import { type JobFlags, jobSpec } from './job-spec.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
+import { checkMlflow } from './tracking/mlflow-client.ts'
 
 export interface RunFlags extends JobFlags {
   /** The run folder. @default runs/MODEL-DATA-TIME */
@@ -15,6 +16,8 @@ export interface RunFlags extends JobFlags {
   snapshot?: string
   /** Whether nobody follows the job, so that it needs no run folder. */
   detach?: boolean
+  /** The URL of an MLflow tracking server that receives the run's parameters, metrics and model. */
+  mlflow?: string
 }
 
 export interface RunContext {
@@ -35,6 +38,7 @@ export interface PreparedRun {
 
 /** Validates the job and claims its run folder, so that bad input is rejected before anything starts. */
 export async function prepareRun(context: RunContext, flags: RunFlags): Promise<PreparedRun> {
+  checkMlflow(flags)
   if (flags.resume !== undefined) {
     if (flags.snapshot !== undefined)
       throw new InvalidParametersError('--resume takes a run and --snapshot takes a Caffe snapshot: give one of the two')

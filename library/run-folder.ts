@@ -20,6 +20,7 @@ import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../ac
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
 /** The version of the folder's layout and of `config.json`, whose `version` field names the release instead. */
 const FORMAT_VERSION = 1
@@ -48,13 +49,14 @@ export interface SyncOptions extends CallOptions {
 }
 
 /**
- * Stores the results of a run: `config.json`, `metrics.jsonl`, `checkpoints/` and `model.onnx`. The metrics grow line by line, and all
- * other files are written atomically. A checkpoint is complete once its manifest exists.
+ * Stores the results of a run: `config.json`, `metrics.jsonl`, `tensorboard/`, `checkpoints/` and `model.onnx`. The metrics grow line by
+ * line, and all other files are written atomically. A checkpoint is complete once its manifest exists.
  */
 export class RunFolder {
   /** An absolute path. */
   readonly path: string
   readonly #metrics: number
+  readonly #tensorboard: TensorBoardWriter
   /** Whether the metrics may end in the middle of a line. */
   #cut = false
   /** The content id of each downloaded file, by name. */
@@ -71,6 +73,7 @@ export class RunFolder {
     this.path = path
     this.#made = made
     this.#metrics = metrics
+    this.#tensorboard = new TensorBoardWriter(path)
   }
 
   /**
@@ -136,6 +139,7 @@ export class RunFolder {
     this.#cut = true
     wrap(this.path, () => writeFileSync(this.#metrics, line))
     this.#cut = false
+    wrap(this.path, () => this.#tensorboard.record(event))
   }
 
   /** Downloads the job's new files. An incomplete checkpoint does not block the others. @returns all files downloaded so far */
@@ -209,6 +213,7 @@ export class RunFolder {
 
   close(): void {
     closeSync(this.#metrics)
+    this.#tensorboard.close()
   }
 
   /** Closes the folder and, if the run never started, removes what was created for it. */

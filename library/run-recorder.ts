@@ -2,7 +2,8 @@ import pLimit from 'p-limit'
 import type { EmbeddedNode, JobEvent } from '../actors/training/service-types.ts'
 import { GradmeshError } from '../common/index.ts'
 import type { JobSource } from './follow.ts'
-import type { RunFolder, SyncOptions } from './run-folder.ts'
+import { type RunFolder, readConfig, type SyncOptions } from './run-folder.ts'
+import { MlflowTracker } from './tracking/mlflow.ts'
 
 /** Writes a job into its run folder. Checkpoints are downloaded as they appear, so that they outlive the node that wrote them. */
 export class RunRecorder {
@@ -11,18 +12,21 @@ export class RunRecorder {
   readonly #job: string
   readonly #options: SyncOptions
   readonly #downloads = pLimit(1)
+  readonly #mlflow: MlflowTracker | undefined
   #metricsMissing = false
 
-  constructor(folder: RunFolder, source: JobSource, job: string, options: SyncOptions) {
+  constructor(folder: RunFolder, source: JobSource, job: string, { mlflow: url, ...options }: SyncOptions & { mlflow?: string }) {
     this.#folder = folder
     this.#source = source
     this.#job = job
     this.#options = options
+    if (url !== undefined) this.#mlflow = new MlflowTracker({ url, folder: folder.path, config: readConfig(folder.path), ...options })
   }
 
   /** Records the job's next event. A failure to write is only a warning, because a full disk must not stop training. */
   record(event: JobEvent): void {
     const { warn, signal } = this.#options
+    this.#mlflow?.record(event)
     try {
       this.#folder.append(event)
     } catch (error) {
@@ -50,6 +54,8 @@ export class RunRecorder {
       const kept = embedded.keepFiles(this.#job)
       const reason = (cause as Error).message
       throw new GradmeshError(`cannot save the job's files to ${this.#folder.path}: ${reason}; they are kept in ${kept}`, { cause })
+    } finally {
+      await this.#mlflow?.finish()
     }
   }
 }

@@ -45,6 +45,12 @@ export class Session {
     return this.#folder
   }
 
+  /** Whether the job may run on other machines, which can get arrays in memory only as shared data. */
+  async hasOtherNodes(): Promise<boolean> {
+    const { node, signal } = this.#options
+    return node !== undefined && (await node.status({ signal })).members.length > 1
+  }
+
   /** Returns the caller's node, or else starts an embedded one. */
   async node(trainers: JobSpec['trainers'], engines?: (string | URL)[]): Promise<NodeService> {
     const { node, signal } = this.#options

@@ -61,7 +61,7 @@ export async function train(options: TrainOptions): Promise<Run> {
       const { job, warnings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
       folder.begin(job, spec, new Date(), resumed)
-      const recorder = new RunRecorder(folder, { service }, job, { warn })
+      const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
       const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
       if (state === 'done') return { job, out: folder.path, model: folder.model as string, step, accuracy, loss }
       const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
@@ -88,8 +88,7 @@ async function flagsOf(session: Session, options: TrainOptions): Promise<RunFlag
   }
   if (typeof data === 'object') {
     data = await writeArrays(await session.folder(), data, sampleShape)
-    // Trainers on other machines can get the arrays only from this node.
-    shareData ??= options.node !== undefined && (await options.node.status()).members.length > 1
+    shareData ??= await session.hasOtherNodes()
   }
   return { ...options, model, data, shareData }
 }

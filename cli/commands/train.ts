@@ -164,6 +164,7 @@ export function trainCommand(context: Context): Command {
       'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override its settings'
     )
     .option('--snapshot <file>', 'resume from a Caffe .solverstate file and the weights that it refers to')
+    .option('--mlflow <url>', 'log the parameters, metrics and model to this MLflow tracking server (docs/tracking.md)')
     .option('--share-data', 'serve the files of --data from this node to trainers on other nodes (docs/storage.md)')
     .option('--detach', 'submit the job and exit (requires a running node)')
     .option('--embedded', 'use local trainers even if a node runs on this machine')
@@ -226,7 +227,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, following)
             else stopJob(context, target, job, following)
           }
-          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]))
+          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), flags.mlflow)
           await remote.finish()
           conclude(context, flags, spec, view, folder, remote)
         } finally {
@@ -284,8 +285,15 @@ async function closeTarget({ embedded }: Target): Promise<void> {
 }
 
 /** Shows the job and records it in its run folder until it ends. */
-async function followInto(context: Context, target: Target, job: string, folder: RunFolder, signal: AbortSignal): Promise<JobView> {
-  const recorder = new RunRecorder(folder, target, job, { signal, warn: message => context.output.warn(message) })
+async function followInto(
+  context: Context,
+  target: Target,
+  job: string,
+  folder: RunFolder,
+  signal: AbortSignal,
+  mlflow?: string
+): Promise<JobView> {
+  const recorder = new RunRecorder(folder, target, job, { signal, mlflow, warn: message => context.output.warn(message) })
   let evaluated = false
   const view = await showJob({
     source: target,
@@ -338,12 +346,13 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
 function resumeCommand(
   { mesh }: Context,
-  { embedded, dataRoot = [], engineModule = [], node, shareData }: TrainFlags,
+  { embedded, dataRoot = [], engineModule = [], node, shareData, mlflow }: TrainFlags,
   out: string
 ): string {
   const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
   const engines = engineModule.map(file => ` --engine-module ${quote(file)}`).join('')
-  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${atNode(node)}`
+  const tracker = mlflow === undefined ? '' : ` --mlflow ${quote(mlflow)}`
+  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${tracker}${atNode(node)}`
 }
 
 /** Handles Ctrl-C if the job runs on another node, where it continues. */
