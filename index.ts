@@ -108,3 +108,4 @@ export {
   trainingGraph
 } from './models/index.ts'
 export { type HttpOptions, type HttpServer, serveHttp, serveRuns } from './web/index.ts'
+export { type ModelServer, type ReplicaOptions, type ServeOptions, serveModel } from './web/serving/index.ts'

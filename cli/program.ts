@@ -26,6 +26,7 @@ import { predictCommand } from './commands/predict.ts'
 import { psCommand } from './commands/ps.ts'
 import { recoverCommand } from './commands/recover.ts'
 import { revokeCommand } from './commands/revoke.ts'
+import { serveCommand } from './commands/serve.ts'
 import { simulateCommand } from './commands/simulate.ts'
 import { stateCommand } from './commands/state.ts'
 import { statusCommand } from './commands/status.ts'
@@ -46,6 +47,7 @@ const commands = [
   testCommand,
   predictCommand,
   featuresCommand,
+  serveCommand,
   uiCommand,
   statusCommand,
   jobsCommand,

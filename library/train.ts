@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/index.ts'
 import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
-import type { LayerBuilder } from '../models/index.ts'
+import { type LayerBuilder, printYaml } from '../models/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
 import { TRAIN_OPTIONS } from './option-names.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
@@ -83,8 +83,8 @@ async function flagsOf(session: Session, options: TrainOptions): Promise<RunFlag
     }
     const description = model.description()
     sampleShape = description.model.input as number[]
-    model = join(await session.folder(), `${String(description.model.name).replace(/[^\w-]/g, '_')}.json`)
-    await writeFile(model, JSON.stringify(description))
+    model = join(await session.folder(), `${String(description.model.name).replace(/[^\w-]/g, '_')}.yaml`)
+    await writeFile(model, printYaml(description))
   }
   if (typeof data === 'object') {
     data = await writeArrays(await session.folder(), data, sampleShape)

@@ -33,7 +33,7 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  library: ['common', 'common/text', 'mesh', 'actors/jobs', 'actors/training', 'actors/inference', 'models', 'datasets'],
+  library: ['common', 'common/text', 'native', 'mesh', 'actors/jobs', 'actors/training', 'actors/inference', 'models', 'datasets'],
   web: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
   cli: [
     'library',
@@ -81,6 +81,7 @@ const deepImports: { from: string; to: string; reason: string }[] = [
   { from: 'library/', to: 'actors/', reason: 'the same' },
   { from: 'library/', to: 'datasets/', reason: 'the same' },
   { from: 'library/', to: 'mesh/state/index.ts', reason: 'the same' },
+  { from: 'library/tracking/', to: 'native/kernels/checksum.ts', reason: 'the same' },
   { from: 'web/', to: 'actors/inference/', reason: 'the same' },
   { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
   { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
@@ -107,6 +108,7 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     to: 'mesh/bulk/index.ts',
     reason: "a trainer's process moves bulk bytes and nothing else of the mesh: it starts without loading libp2p"
   },
+  { from: 'index.ts', to: 'web/serving/index.ts', reason: 'the HTTP API starts without loading the code that serves models' },
   { from: 'index.ts', to: 'common/errors.ts', reason: 'the package exports the errors but not the rest of common' },
   { from: 'actors/runtime/sandbox/face.ts', to: 'common/errors.ts', reason: 'the same, of the package as deployed code sees it' }
 ]

@@ -16,6 +16,8 @@ const entries = [
   'experiments/compare/worker',
   'actors/inference/job/process',
   'actors/inference/job/thread',
+  'actors/inference/serving/replica',
+  'actors/inference/serving/replica-thread',
   'actors/training/model/prepare-worker',
   'actors/training/engines/engine-worker',
   'actors/training/engines/probe-process',

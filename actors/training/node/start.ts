@@ -21,6 +21,7 @@ import {
 } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import { inferenceKind } from '../../inference/job/kind.ts'
+import { servingKind } from '../../inference/serving/kind.ts'
 import { featuresOf, type JobKind, NodeAgent, version } from '../../jobs/index.ts'
 import {
   Actors,
@@ -149,6 +150,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   const kinds = [
     trainingKind({ data, shared, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
     inferenceKind(shared),
+    servingKind,
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

@@ -1,0 +1,95 @@
+import { once } from 'node:events'
+import type { Command } from 'commander'
+import { endingOf } from '../../actors/inference/serving/served-model.ts'
+import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../../actors/training/service-types.ts'
+import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
+import { plain } from '../../common/text/index.ts'
+import type { ModelServer, ReplicaOptions } from '../../web/serving/index.ts'
+import type { Context } from '../context.ts'
+import { otherNode } from '../control/discover.ts'
+import { withModelPaths, withNode } from '../inference-run.ts'
+import { atNode, flag, list, nodeCommand, text } from '../options.ts'
+import { integer, where } from '../parse.ts'
+import { nodeLogger } from '../terminal/logger.ts'
+
+interface ServeFlags extends ReplicaOptions {
+  port?: number
+  host?: string
+  allowHost?: string[]
+  maxBatch?: number
+  detach?: boolean
+  embedded?: boolean
+  node?: string
+}
+
+export function serveCommand(context: Context): Command {
+  return nodeCommand('serve', 'run replicas of a trained model on the mesh, and answer HTTP requests for it (docs/serving.md)')
+    .argument(
+      '<model>',
+      "a run folder, a job's id, an ONNX file, or a Caffe net with --weights; or the name of a model that is being served"
+    )
+    .addOption(flag('--weights <file>', 'the weights of a Caffe net, as a .caffemodel file', text))
+    .addOption(flag('--name <name>', "the model's name in URLs (default: the name of its folder or file)", text))
+    .addOption(flag('--replicas <n>', 'the most replicas, each on one device (default: 2, or 1 without a node)', integer(1, MAX_SLOTS)))
+    .addOption(flag('--max-batch <n>', 'combine requests into batches of up to this many samples (default: 256)', integer(1, 65_536)))
+    .addOption(flag('--port <n>', 'the TCP port; 0 selects a free one (default: 8000, or a free one if that is taken)', integer(0, 65_535)))
+    .addOption(flag('--host <address>', 'the address to listen on (default: 127.0.0.1)', text))
+    .addOption(list('--allow-host <name>', 'a further host name that requests may use, such as that of a proxy; may be repeated', text))
+    .addOption(
+      flag('--priority <n>', `scheduling priority from 0 to ${MAX_PRIORITY} (default: ${DEFAULT_PRIORITY})`, integer(0, MAX_PRIORITY))
+    )
+    .addOption(flag('--where <labels>', 'use only nodes with these labels, such as gpu=h200; device=cpu selects CPUs', where))
+    .option('--wait', 'wait for devices or labels that the mesh does not have yet, instead of failing')
+    .option('--detach', 'start the replicas and exit, without an entry point (requires a running node)')
+    .option('--embedded', "use this machine's devices directly even if a node runs on it")
+    .action((model: string, flags: ServeFlags) => serve(context, model, flags))
+}
+
+async function serve(context: Context, given: string, flags: ServeFlags): Promise<void> {
+  const { output, mesh } = context
+  if (flags.embedded && (flags.detach || flags.node !== undefined)) {
+    throw new InvalidParametersError('--embedded runs the replicas inside this command, so it cannot be combined with --detach or --node')
+  }
+  if (flags.detach && (flags.port ?? flags.host ?? flags.allowHost ?? flags.maxBatch) !== undefined) {
+    throw new InvalidParametersError('--detach opens no entry point, so --port, --host, --allow-host and --max-batch do not apply')
+  }
+  const { serveModel, startReplicas } = await import('../../web/serving/index.ts')
+  await withModelPaths(context, given, flags, ({ model, weights }, signal) =>
+    withNode(context, { ...flags, trainers: flags.replicas ?? 1 }, signal, async service => {
+      const options = { ...flags, weights, allowedHosts: flags.allowHost, logger: nodeLogger(output, 'warn'), signal }
+      if (flags.detach) {
+        const job = await startReplicas(service, model, options)
+        output.record({ type: 'submitted', job })
+        return output.line(`job ${job} is queued; open an entry point on any node: ${mesh} serve ${job}${atNode(flags.node)}`)
+      }
+      let server: ModelServer | undefined
+      server = await serveModel(service, model, {
+        ...options,
+        token: context.env['GRADMESH_HTTP_TOKEN'] || undefined,
+        next: async (): Promise<NodeService | undefined> => server && otherNode(context, server.job),
+        onChange(replicas, message) {
+          output.record({ type: 'replicas', replicas, message })
+          output.line(message === undefined ? `replicas: ${replicas}` : `waiting: ${plain(message)}`)
+        }
+      })
+      await runUntilInterrupted(context, server, signal)
+    })
+  )
+}
+
+/** Ctrl-C stops the replicas only if this command started them. */
+async function runUntilInterrupted({ output, mesh }: Context, server: ModelServer, signal: AbortSignal): Promise<void> {
+  const { job, name, url, token, submitted } = server
+  output.record({ type: 'serving', job, name, url, token })
+  output.line(`serving ${name} (job ${job}) at ${url}/v2/models/${name}`)
+  output.line(`send this header with each request: Authorization: Bearer ${token}`)
+  const interrupted = signal.aborted ? undefined : once(signal, 'abort').then(() => undefined)
+  const last = await Promise.race([server.ended, interrupted])
+  if (last === undefined && submitted) {
+    await server.stop()
+    return output.line(`job ${job} was stopped`)
+  }
+  await server.close()
+  if (last?.state === 'failed') throw new GradmeshError(endingOf(last))
+  output.line(last === undefined ? `the replicas keep running; stop them: ${mesh} stop ${job}` : endingOf(last))
+}
