@@ -38,7 +38,7 @@ t.test('a run leaves its configuration, metrics, checkpoints and model', async t
   )
   t.equal(readFileSync(join(out, 'model.onnx'), 'utf8'), 'a model')
   t.same(readdirSync(join(out, 'checkpoints', '000004')).sort(), ['manifest.json', 'model.safetensors'])
-  t.same(readdirSync(out).sort(), ['checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx'], 'and nothing temporary')
+  t.same(readdirSync(out).sort(), ['checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx', 'tensorboard'], 'and nothing temporary')
 })
 
 t.test('a folder that this user may not write to is one line', t => {

@@ -11,7 +11,17 @@ import { version } from '../../actors/jobs/version.ts'
 import { FASHION_MNIST_DEBIAN } from '../../datasets/formats/fashion-mnist.ts'
 import { findToolsPython } from './programs.ts'
 
-const { path: python, skip } = findToolsPython('pip', 'setuptools', 'pandas', 'pyarrow', 'sklearn', 'nbconvert', 'ipykernel', 'mypy', 'ruff')
+const { path: python, skip } = findToolsPython(
+  'pip',
+  'setuptools',
+  'pandas',
+  'pyarrow',
+  'sklearn',
+  'nbconvert',
+  'ipykernel',
+  'mypy',
+  'ruff'
+)
 const root = fileURLToPath(new URL('../..', import.meta.url))
 const notebook = join(root, 'examples', 'features.ipynb')
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-python-'))
@@ -36,7 +46,8 @@ t.before(async () => {
   // pip builds inside the source folder, so it gets a copy, laid out as in the npm package.
   const source = join(folder, 'package', 'python')
   mkdirSync(source, { recursive: true })
-  for (const name of ['pyproject.toml', 'README.md', 'gradmesh']) cpSync(join(root, 'python', name), join(source, name), { recursive: true })
+  for (const name of ['pyproject.toml', 'README.md', 'gradmesh'])
+    cpSync(join(root, 'python', name), join(source, name), { recursive: true })
   symlinkSync(join(root, 'cli'), join(folder, 'package', 'cli'))
   const offline = ['--no-index', '--no-build-isolation', '--no-deps', '--disable-pip-version-check']
   await run(['-m', 'pip', 'install', ...offline, '--target', join(folder, 'site'), source])
