@@ -56,6 +56,7 @@ export async function predictUpload(model: Model, content: Uint8Array, extension
 async function predictAll(model: Model, dataset: Dataset): Promise<Prediction[]> {
   const { inputs, scores, interpretation } = model.signature
   const { count } = dataset.train
+  if (dataset.test.count > 0) throw new InvalidParametersError('the upload has a training split and a test split; send one of them')
   if (count > MAX_SAMPLES) throw new TooLargeError(`the upload has ${count} samples, but the limit is ${MAX_SAMPLES}; use mesh predict`)
   const predictions: Prediction[] = []
   for (let start = 0; start < count; start += SAMPLES_PER_BATCH) {
