@@ -12,8 +12,12 @@ import type { DataStorage, FileEntry, Listing, ReadOptions } from './types.ts'
 
 /** Several threads of a process each have a storage, and many systems allow a process only 1024 open files. */
 const MAX_OPEN_FILES = 64
-/** Reads up to this size are synchronous, because a round trip through the thread pool costs more than they do. */
+/** Reads up to this size are synchronous while the system serves them from its cache, because the thread pool costs more than they do. */
 const MAX_SYNCHRONOUS_BYTES = 256 * 1024
+/** A synchronous read that takes longer than this has waited for a disk or a file server. */
+const SLOW_READ_MS = 0.2
+/** After two slow reads in a row, this many go to the thread pool, where they overlap. */
+const POOLED_READS = 256
 /** Node.js reads less than 2 GiB in one call. */
 const MAX_READ_BYTES = 2 ** 30
 
@@ -33,6 +37,8 @@ export class LocalStorage implements DataStorage {
   /** Open files by path, with the least recently used one first. */
   private readonly openFiles = new Map<string, OpenFile>()
   private readonly maxSynchronousBytes: number
+  private lastReadWasSlow = false
+  private pooledReadsLeft = 0
 
   /** @param mayBlock - false on a thread that must not wait for a disk */
   constructor(dataRoots?: string[], mayBlock = true) {
@@ -72,8 +78,8 @@ export class LocalStorage implements DataStorage {
         if (options?.signal?.aborted) throwIfAborted(options.signal, `reading ${file.displayName}`)
         const wanted = Math.min(length - done, MAX_READ_BYTES)
         const count =
-          length <= this.maxSynchronousBytes
-            ? readSync(open.descriptor, bytes, done, wanted, offset + done)
+          length <= this.maxSynchronousBytes && this.pooledReadsLeft-- <= 0
+            ? this.readNow(open, bytes.subarray(done), offset + done)
             : (await readAsync(open.descriptor, bytes, done, wanted, offset + done)).bytesRead
         if (count === 0) throw changedError(file)
         done += count
@@ -94,6 +100,15 @@ export class LocalStorage implements DataStorage {
   async close(): Promise<void> {
     for (const open of this.openFiles.values()) release(open)
     this.openFiles.clear()
+  }
+
+  private readNow({ descriptor }: OpenFile, into: Uint8Array, position: number): number {
+    const started = performance.now()
+    const count = readSync(descriptor, into, 0, into.length, position)
+    const slow = performance.now() - started > SLOW_READ_MS
+    this.pooledReadsLeft = slow && this.lastReadWasSlow ? POOLED_READS : 0
+    this.lastReadWasSlow = slow
+    return count
   }
 
   /** Returns the first path that `given` stands for and that exists. */
