@@ -1,4 +1,4 @@
-// Members whose clocks differ.
+// Tests members whose clocks differ.
 import { join } from 'node:path'
 import t from 'tap'
 import { writeKeyFile } from '../../mesh/index.ts'

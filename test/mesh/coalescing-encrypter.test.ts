@@ -6,7 +6,7 @@ import { coalescingEncrypter } from '../../mesh/coalescing-encrypter.ts'
 import { sides } from './control/fixtures.ts'
 import { until } from './fixtures.ts'
 
-/** Two ends of a connection, the first of them gathering what it sends, and the messages that the second got. */
+/** Creates both ends of a connection, the first of which coalesces its writes, and collects the messages that the second receives. */
 async function ends(): Promise<{ near: MultiaddrConnection; far: MultiaddrConnection; messages: number[][] }> {
   const [near, far] = multiaddrConnectionPair()
   const plain = { protocol: '/plain/1.0.0', secureOutbound: async connection => ({ connection }) } as ConnectionEncrypter
@@ -16,7 +16,7 @@ async function ends(): Promise<{ near: MultiaddrConnection; far: MultiaddrConnec
   return { near, far, messages }
 }
 
-t.test('what one turn of the event loop sends is one message, in order', async t => {
+t.test('the writes of one event-loop turn become one message, in order', async t => {
   const { near, messages } = await ends()
   near.send(new Uint8Array([1]))
   Promise.resolve()
@@ -28,7 +28,7 @@ t.test('what one turn of the event loop sends is one message, in order', async t
   t.same(messages, [[1, 2, 3], [4]])
 })
 
-t.test('much is sent at once, and a connection that is closed has said all', async t => {
+t.test('large writes are sent immediately, and closing a connection flushes it', async t => {
   const { near, far, messages } = await ends()
   const large = new Uint8Array(100_000).fill(7)
   near.send(large)
@@ -69,7 +69,7 @@ t.test('what has arrived is read to its end without an exception', async t => {
     globalThis.RangeError = original
   })
   globalThis.RangeError = new Proxy(original, {
-    // as a function, without new: that is how the decoder makes it
+    // The decoder calls it as a function, without `new`.
     apply(target, _, [text]) {
       const error = target(text)
       made.push(error.stack ?? error.message)
@@ -80,7 +80,7 @@ t.test('what has arrived is read to its end without an exception', async t => {
   t.same(made, [], "each costs more than the message: see whether Noise's decoder has changed")
 })
 
-/** A connection that closed a moment ago, and whose muxer has not been told. */
+/** A connection that has just closed, and whose muxer has not been notified yet. */
 function closing(): EventTarget {
   const log = Object.assign(() => {}, { trace: () => {}, error: () => {}, enabled: false, newScope: (): unknown => log })
   const send = () => {

@@ -7,7 +7,7 @@ import { Connections, type ConnectionsInit } from '../../mesh/connections.ts'
 import { openState } from '../../mesh/index.ts'
 import { folder, node, recorder, together, until } from './fixtures.ts'
 
-t.test('a node whose disk is full goes on, and says that it cannot keep addresses', async t => {
+t.test('a node with a full disk keeps running, and reports that it cannot save addresses', async t => {
   const logger = recorder()
   const full = () => {
     throw new Error('database or disk is full')
@@ -19,12 +19,12 @@ t.test('a node whose disk is full goes on, and says that it cannot keep addresse
   t.match(logger.lines, [/^warn .*disk is full$/, /^warn .*disk is full$/])
 })
 
-t.test('a peer that was named without its id is dialed there again when it is lost', async t => {
+t.test('a peer that was given without its id is redialed at that address when it is lost', async t => {
   const keyFile = join(folder(t), 'key')
   writeKeyFile(keyFile)
   const a = await node(t, { keyFile })
   const portOf = (n: typeof a) => Number(n.mesh.addresses()[0]!.split('/')[4])
-  // Stands for a name, or a router, that leads to wherever the node is now.
+  // This stands in for a DNS name or a router that leads to the node's current address.
   let port = portOf(a)
   const router = createServer(socket => {
     const onward = connect(port, '127.0.0.1')

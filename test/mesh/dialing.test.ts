@@ -4,7 +4,7 @@ import { Worker } from 'node:worker_threads'
 import t from 'tap'
 import { admittedBy, host, newAuthority } from './fixtures.ts'
 
-/** Listens on ports of loopback and takes nobody in: the kernel drops what comes once its queue is full, as a firewall does. */
+/** Listens on loopback ports without accepting. Once the backlog is full, the kernel drops new connections as a firewall would. */
 async function silentPorts(t: { teardown(callback: () => unknown): void }, count: number): Promise<number[]> {
   const worker = new Worker(
     `const { parentPort, workerData } = require('node:worker_threads')
@@ -20,7 +20,7 @@ async function silentPorts(t: { teardown(callback: () => unknown): void }, count
   t.teardown(() => worker.terminate())
   const [ports] = (await once(worker, 'message')) as [number[]]
   for (const port of ports) {
-    // A backlog of one holds two.
+    // A backlog of one holds two connections.
     for (let i = 0; i < 2; i++) {
       const socket = connect(port, '127.0.0.1').on('error', () => {})
       t.teardown(() => socket.destroy())
@@ -30,7 +30,7 @@ async function silentPorts(t: { teardown(callback: () => unknown): void }, count
   return ports
 }
 
-t.test('addresses that never answer do not keep a peer from being reached at a good one', async t => {
+t.test('unresponsive addresses do not prevent reaching a peer at a good one', async t => {
   const founder = newAuthority()
   const [a, b] = [await host(t, founder), await host(t, admittedBy(founder))]
   const silent = (await silentPorts(t, 4)).map(port => `/ip4/127.0.0.1/tcp/${port}`)
@@ -38,7 +38,7 @@ t.test('addresses that never answer do not keep a peer from being reached at a g
   t.equal(connection.remotePeer.toString(), b.peer)
 })
 
-t.test('an address that another peer has by now gives way to the next', async t => {
+t.test('an address that now belongs to another peer is skipped', async t => {
   const founder = newAuthority()
   const [a, b, other] = [await host(t, founder), await host(t, admittedBy(founder)), await host(t, newAuthority())]
   const taken = other.addresses()[0]!.split('/p2p/')[0]!

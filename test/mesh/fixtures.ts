@@ -9,7 +9,7 @@ import { type Mesh, type MeshInit, openState, type State, startMesh } from '../.
 
 export const loopback = ['/ip4/127.0.0.1/tcp/0']
 
-/** What a test needs of tap's context. */
+/** The part of tap's context that the fixtures need. */
 interface Test {
   teardown(callback: () => unknown): void
 }
@@ -39,7 +39,7 @@ export function folder(t: Test): string {
   return path
 }
 
-/** A logger that keeps its lines. */
+/** Creates a logger that records its lines. */
 export function recorder(): Logger & { lines: string[] } {
   const lines: string[] = []
   const logger: Logger & { lines: string[] } = {
@@ -57,7 +57,7 @@ export function newAuthority(): Authority {
   return createMesh(createIdentity())
 }
 
-/** An authority of the mesh of `member`, admitted by it without a network. */
+/** Creates an authority in the mesh of `member`, which admits it without a network. */
 export function admittedBy(member: Authority): Authority {
   const invite = parseInvite(member.invite([]), Date.now())
   const joiner = createAuthority({ identity: createIdentity(), mesh: member.mesh, invite })
@@ -72,7 +72,7 @@ export async function host(t: Test, authority: Authority, init: Partial<HostInit
   return made
 }
 
-/** Two hosts of one mesh with a connection. */
+/** Creates two connected hosts of one mesh. */
 export async function pair(t: Test): Promise<[Host, Host]> {
   const founder = newAuthority()
   const [a, b] = [await host(t, founder), await host(t, admittedBy(founder))]
@@ -85,11 +85,11 @@ export interface TestNode {
   mesh: Mesh
   state: State
   directory: string
-  /** Stops and frees the folder, as the end of a process does. */
+  /** Stops the node and releases its folder, as a process exit would. */
   end(): Promise<void>
 }
 
-/** A node of its own folder, or of `directory`; it ends with the test. */
+/** Starts a node in a new folder or in `directory`. It stops when the test ends. */
 export async function node(t: Test, init: Partial<MeshInit> & { directory?: string } = {}): Promise<TestNode> {
   const directory = init.directory ?? folder(t)
   const state = openState(directory)
@@ -108,7 +108,7 @@ export async function node(t: Test, init: Partial<MeshInit> & { directory?: stri
   return { mesh, state, directory, end }
 }
 
-/** Waits until all of `nodes` see exactly each other alive. */
+/** Waits until each of `nodes` sees exactly those nodes as alive. */
 export async function together(...nodes: TestNode[]): Promise<void> {
   const all = nodes
     .map(n => n.mesh.peer)

@@ -8,7 +8,7 @@ import {
   verifySignature
 } from '../../mesh/identity/index.ts'
 
-t.test('a signature holds for its signer and its data only', async t => {
+t.test('a signature is valid only for its signer and its data', async t => {
   const [a, b] = [createIdentity(), createIdentity()]
   const data = new Uint8Array([1, 2, 3])
   const signature = a.sign(data)
@@ -21,7 +21,7 @@ t.test('a signature holds for its signer and its data only', async t => {
   t.equal(verifySignature(a.peer, data, signature), false)
 })
 
-t.test('an identity comes back from its bytes, and from its seed', async t => {
+t.test('an identity can be restored from its bytes and from its seed', async t => {
   const a = createIdentity()
   const back = identityFromBytes(a.bytes())
   t.equal(back.peer, a.peer)

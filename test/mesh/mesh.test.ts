@@ -13,7 +13,7 @@ const none = new Uint8Array(0)
 const stateOf = (n: { mesh: { members(): { peer: string; state: string }[] } }, peer: string) =>
   n.mesh.members().find(m => m.peer === peer)?.state
 
-t.test('one joins through the founder, one through the joiner, and one when the founder is gone', async t => {
+t.test('nodes join through the creator, through another joiner, and after the creator is gone', async t => {
   const a = await node(t)
   t.equal(a.mesh.source, 'founded')
   const b = await node(t, { invite: a.mesh.invite() })
@@ -27,13 +27,13 @@ t.test('one joins through the founder, one through the joiner, and one when the 
   await a.end()
   const d = await node(t, { invite })
   await together(b, c, d)
-  // The founder's own invites name other members too, and any of them honours it.
+  // The creator's invites also list other members, and any of them accepts the invite.
   t.ok(parseInvite(byFounder, Date.now()).addresses.length > 1)
   const e = await node(t, { invite: byFounder })
   await together(b, c, d, e)
 })
 
-t.test('members ask each other, and see what each has', async t => {
+t.test("members send requests to each other, and see each other's capabilities", async t => {
   const a = await node(t, { labels: { rack: '7' } })
   const b = await node(t, {
     invite: a.mesh.invite(),
@@ -61,7 +61,7 @@ t.test('members ask each other, and see what each has', async t => {
   await until(() => b.mesh.records.get('motto', 'x') !== undefined, 'a record is on the other node')
 })
 
-t.test('who has gone while a node was down is missed for a while, then forgotten for good', async t => {
+t.test('a member that left while a node was down is missed for a while, and then forgotten', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   await together(a, b)
@@ -78,7 +78,7 @@ t.test('who has gone while a node was down is missed for a while, then forgotten
   t.same(known(), [b.mesh.peer])
 })
 
-t.test('where records fill the mesh, jobs end and write checkpoints all the same', async t => {
+t.test("jobs can end and write checkpoints even if the mesh's record store is full", async t => {
   const { records } = (await node(t)).mesh
   const full = { name: 'OverloadedError' }
   t.throws(() => {
@@ -88,7 +88,7 @@ t.test('where records fill the mesh, jobs end and write checkpoints all the same
   t.throws(() => records.put('job', 'job-2', none), full)
 })
 
-t.test('some decide on one value', async t => {
+t.test('several nodes agree on one value', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   const c = await node(t, { invite: a.mesh.invite() })
@@ -105,7 +105,7 @@ t.test('some decide on one value', async t => {
   t.same((await b.mesh.agreement.learn('key/2', voters))?.value, new Uint8Array([9]))
 })
 
-t.test('a restarted node is who it was and finds its mesh through any survivor', async t => {
+t.test('a restarted node keeps its identity and finds its mesh through any survivor', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   const c = await node(t, { invite: a.mesh.invite() })
@@ -124,14 +124,14 @@ t.test('a restarted node is who it was and finds its mesh through any survivor',
   await together(again, b, third)
 })
 
-t.test('after a restart of all nodes they find one another where they were', async t => {
+t.test('after all nodes restart, they find each other at their old addresses', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   await together(a, b)
   await Promise.all([a.end(), b.end()])
   const again = await Promise.all([a, b].map(({ directory }) => node(t, { directory })))
   await together(...again)
-  // Where another process has the port by now, any will do.
+  // If another process has taken the port, any port is accepted.
   const port = Number(/tcp\/(\d+)/.exec(again[0]!.mesh.addresses()[0]!)![1])
   await again[0]!.end()
   const thief = createServer().listen(port, '127.0.0.1')
@@ -140,7 +140,7 @@ t.test('after a restart of all nodes they find one another where they were', asy
   await together(await node(t, { directory: a.directory }), again[1]!)
 })
 
-t.test('survivors reach a node that comes back at the same address and knows nobody, though they had forgotten it', async t => {
+t.test('survivors reconnect to a forgotten node that returns at the same address and knows no peers', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite(), membership: { forgetAfter: 500 } })
   await together(a, b)
@@ -156,7 +156,7 @@ t.test('survivors reach a node that comes back at the same address and knows nob
   t.equal(again.mesh.peer, a.mesh.peer)
 })
 
-t.test('a lost connection is made again', async t => {
+t.test('a lost connection is re-established', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   await together(a, b)
@@ -165,10 +165,10 @@ t.test('a lost connection is made again', async t => {
   t.same(a.mesh.alive(), b.mesh.alive())
 })
 
-t.test('nodes with the same key file form one mesh, whoever is first', async t => {
+t.test('nodes with the same key file form one mesh, whichever starts first', async t => {
   const keyFile = join(folder(t), 'mesh.key')
   writeKeyFile(keyFile)
-  // Each is told of the next before any has an address, as in one command for all machines.
+  // Each is given the next one before any has an address, as when one command starts all machines.
   const ports = await freePorts(3)
   const addresses = ports.map(port => `/ip4/127.0.0.1/tcp/${port}`)
   const nodes = await Promise.all(addresses.map((address, i) => node(t, { keyFile, listen: [address], peers: [addresses[(i + 1) % 3]!] })))
@@ -185,7 +185,7 @@ t.test('nodes with the same key file form one mesh, whoever is first', async t =
   t.not(stranger.mesh.name, nodes[0]!.mesh.name)
 })
 
-t.test('the saved membership comes before a key file, an invite before both', async t => {
+t.test('the saved membership takes precedence over a key file, and an invite over both', async t => {
   const keyFile = join(folder(t), 'mesh.key')
   writeKeyFile(keyFile)
   const [a, b] = [await node(t), await node(t)]
@@ -199,7 +199,7 @@ t.test('the saved membership comes before a key file, an invite before both', as
   t.equal(invited.mesh.name, b.mesh.name)
   t.match(invited.mesh.warnings[0], /is given up/)
   await invited.end()
-  // To a member an invite of its own mesh only says where the others are, even when it has expired.
+  // For a member, an invite to its own mesh only supplies addresses, even if it has expired.
   const old = createInvite(
     b.mesh.host.authority.identity,
     b.mesh.host.authority.chain()!,
@@ -235,7 +235,7 @@ t.test('a wrong, malformed or expired invite gets one line, on the other side to
   t.match(await refused('gm1nonsense'), /^the invite is malformed/)
   t.match(await refused('nonsense'), /^the invite is malformed/)
 
-  // The mesh named in it is not that of the node at its address.
+  // The invite names a different mesh from that of the node at its address.
   const elsewhere = createInvite(b.mesh.host.authority.identity, b.mesh.host.authority.chain()!, a.mesh.addresses(), Date.now(), 3_600_000)
   t.match(await refused(elsewhere), new RegExp(`refused this node: mesh ${b.mesh.name} was asked for, this is mesh ${a.mesh.name}`))
   await until(() => logger.lines.some(line => /^warn refused 127\.0\.0\.1: mesh \w+ was asked for/.test(line)), 'the member says so too')
@@ -266,7 +266,7 @@ t.test('a node with the wrong key is waiting and is told why', async t => {
   )
 })
 
-t.test('a joiner says where it looked when nobody answers, and a peer without an invite is no way in', async t => {
+t.test('a joiner lists the addresses that did not answer, and a peer address alone does not admit it', async t => {
   const a = await node(t)
   const invite = a.mesh.invite()
   const address = a.mesh.addresses()[0]!
@@ -278,7 +278,7 @@ t.test('a joiner says where it looked when nobody answers, and a peer without an
   t.match(await failure(node(t, { peers: [address] })), { name: 'AdmissionError', message: /join it with --invite/ })
 })
 
-t.test('what cannot be listened on is named', async t => {
+t.test('an address that cannot be listened on is named in the error', async t => {
   const a = await node(t)
   const [listen] = a.mesh.addresses()[0]!.split('/p2p/')
   t.match(await failure(node(t, { listen: [listen!] })), { name: 'InUseError', exitCode: 2, message: new RegExp(`${listen} is in use`) })
@@ -305,7 +305,7 @@ t.test('starting and leaving can be aborted', async t => {
   t.match(await failure(a.mesh.leave({ signal: AbortSignal.abort() })), { name: 'AbortedError' })
 })
 
-t.test('a node that leaves is seen to have left, and founds anew when it starts again', async t => {
+t.test('a node that leaves is seen to have left, and creates a new mesh when it starts again', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   const c = await node(t, { invite: a.mesh.invite() })
@@ -328,7 +328,7 @@ t.test('a node that leaves is seen to have left, and founds anew when it starts 
   await together(a, b, back)
 })
 
-t.test('a revoked node is put out by all, is told so, and stays out after restarts', async t => {
+t.test('a revoked node is removed by all members, is notified, and stays out after restarts', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   const c = await node(t, { invite: a.mesh.invite() })
@@ -349,7 +349,7 @@ t.test('a revoked node is put out by all, is told so, and stays out after restar
   t.match(await failure(c.mesh.host.connect(late.mesh.peer, late.mesh.addresses())), { name: 'AdmissionError', message: /was revoked/ })
 })
 
-t.test('trainers of a mesh reach each other and nobody else', async t => {
+t.test('trainers can reach only the trainers of their own mesh', async t => {
   const a = await node(t)
   const b = await node(t, { invite: a.mesh.invite() })
   const other = await node(t)
@@ -367,7 +367,7 @@ t.test('trainers of a mesh reach each other and nobody else', async t => {
   t.not(a.mesh.alive().includes(one.peer), true, 'a trainer is no member')
 })
 
-t.test('a handler that is registered in `prepare` is there for the first request', async t => {
+t.test('a handler that is registered in `prepare` is ready for the first request', async t => {
   const a = await node(t)
   let early = 0
   const joined = Promise.withResolvers<Error | undefined>()

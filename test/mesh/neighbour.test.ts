@@ -2,7 +2,7 @@ import t from 'tap'
 import { AdmissionError } from '../../common/index.ts'
 import { node, recorder, together } from './fixtures.ts'
 
-t.test('a node that nothing names a mesh for joins by the invite of a neighbour, and remembers it', async t => {
+t.test("a node without a specified mesh joins with a neighbour's invite, and remembers it", async t => {
   const first = await node(t)
   const neighbour = async () => first.mesh.invite()
   const second = await node(t, { neighbour })
@@ -13,14 +13,17 @@ t.test('a node that nothing names a mesh for joins by the invite of a neighbour,
   t.equal(again.mesh.name, first.mesh.name)
 })
 
-t.test('where the neighbour has gone it founds a mesh, and says so; who names peers is not led to another mesh', async t => {
-  const gone = await node(t)
-  const invite = gone.mesh.invite()
-  await gone.end()
-  const neighbour = async () => invite
-  const logger = recorder()
-  const alone = await node(t, { neighbour, logger })
-  t.equal(alone.mesh.source, 'founded')
-  t.match(logger.lines.join('\n'), /warn creating a new mesh instead: no member answers/)
-  await t.rejects(node(t, { neighbour, peers: alone.mesh.addresses() }), AdmissionError)
-})
+t.test(
+  'if the neighbour is gone, a node creates a mesh and reports that; a node with explicit peers does not join another mesh',
+  async t => {
+    const gone = await node(t)
+    const invite = gone.mesh.invite()
+    await gone.end()
+    const neighbour = async () => invite
+    const logger = recorder()
+    const alone = await node(t, { neighbour, logger })
+    t.equal(alone.mesh.source, 'founded')
+    t.match(logger.lines.join('\n'), /warn creating a new mesh instead: no member answers/)
+    await t.rejects(node(t, { neighbour, peers: alone.mesh.addresses() }), AdmissionError)
+  }
+)

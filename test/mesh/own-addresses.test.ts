@@ -9,14 +9,14 @@ t.teardown(() => {
   syncBuiltinESMExports()
 })
 
-/** From now on this machine seems to have these addresses. */
+/** Makes this machine appear to have these addresses. */
 function machineHas(...addresses: string[]): void {
   const entries = addresses.map(address => ({ address, family: address.includes(':') ? 'IPv6' : 'IPv4' }))
   Object.assign(os, { networkInterfaces: () => ({ all: entries }) })
   syncBuiltinESMExports()
 }
 
-t.test('addresses that a machine gets or loses while its node runs are told', async t => {
+t.test('addresses that a machine gains or loses while its node runs are announced', async t => {
   machineHas('127.0.0.1')
   const a = await node(t, { listen: ['/ip4/0.0.0.0/tcp/0'], mdns: false })
   const b = await node(t, { invite: a.mesh.invite() })
@@ -47,14 +47,14 @@ t.test('by default a node listens on IPv6 too, on the same ports when it starts 
   t.same(again.mesh.addresses(), addresses)
 })
 
-t.test('a machine with no address but loopback is told of', async t => {
+t.test('a machine with only a loopback address is reported', async t => {
   machineHas('127.0.0.1')
   const open = await node(t, { listen: undefined, mdns: false })
   t.match(open.mesh.warnings, [/no address but loopback/])
   t.same((await node(t)).mesh.warnings, [])
 })
 
-t.test('where a machine has many addresses, those at which peers have reached it are told first', async t => {
+t.test('if a machine has many addresses, those at which peers have reached it are announced first', async t => {
   machineHas(...Array.from({ length: 9 }, (_, i) => `10.1.2.${i}`), '127.0.0.2')
   const a = await node(t, { listen: ['/ip4/0.0.0.0/tcp/0'], mdns: false })
   const b = await node(t, { invite: a.mesh.invite(), peers: [a.mesh.addresses().at(-1)!] })
@@ -62,7 +62,7 @@ t.test('where a machine has many addresses, those at which peers have reached it
   await together(a, b)
 })
 
-t.test('given addresses are told before those of the machine, and nobody listens on them', async t => {
+t.test("configured addresses are announced before the machine's own, and are not listened on", async t => {
   machineHas('127.0.0.1', '172.17.0.2')
   const a = await node(t, {
     listen: ['/ip4/0.0.0.0/tcp/0'],

@@ -198,7 +198,7 @@ t.test('a layer that Caffe cannot express is rejected by name', async t => {
   for (const [model, message] of wrong) t.throws(() => toCaffeNet(model), { name: 'InvalidParametersError', message })
 })
 
-t.test('multiply-adds are the published ones', async t => {
+t.test('multiply-add counts match the published ones', async t => {
   const counts = { alexnet: 724_406_816, resnet18: 1_814_073_344, resnet50: 4_089_184_256, 'mobilenet-v2': 300_774_272, lenet: 2_293_000 }
   for (const [name, count] of Object.entries(counts)) t.equal(summarise(buildModel(name, modelInput(name))).multiplyAdds, count, name)
 })

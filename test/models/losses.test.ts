@@ -41,7 +41,7 @@ const plain: Partial<Record<LossName, (x: number[], t: number[]) => number>> = {
 }
 
 for (const loss of Object.keys(losses) as LossName[]) {
-  t.test(`${loss}: its value, its gradient, the same in onnxruntime`, async t => {
+  t.test(`${loss}: its value and gradient are correct, and match in ONNX Runtime`, async t => {
     const { train, outputs } = trainingParts(line(), { loss })
     const given = feeds(loss)
     const values = evaluate(train, given)

@@ -7,7 +7,7 @@ import { trainingParts } from '../../models/training.ts'
 import { normal } from './reference/check.ts'
 import { start } from './reference/training.ts'
 
-t.test('graphs for a GPU have the forms that CUDA has kernels for', t => {
+t.test('graphs for a GPU use only the operator forms that have CUDA kernels', t => {
   for (const name of ['cifar10-quick', 'resnet20']) {
     const [forCpu, forGpu] = [false, true].map(portable => trainingParts(buildModel(name, modelInput(name)), { portable }))
     const uneven = ({ train }: typeof forCpu) =>

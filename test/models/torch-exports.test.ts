@@ -50,7 +50,7 @@ function file(
   return toBinary(ModelProtoSchema, model)
 }
 
-/** Both models have the same loss and gradients. */
+/** Asserts that both models have the same loss and gradients. */
 async function alike(t: Test, plain: Graph, exported: Graph, initializers: Record<string, Tensor>): Promise<void> {
   const feeds = new Map([
     ['data', normal(rng, [3, 2, 5, 5])],
@@ -87,7 +87,7 @@ linear: USER_OUTPUT`,
 
 for (const [version, signature] of Object.entries(signatures)) {
   t.test(
-    `of an optimised export the module's parameters are trained, not its buffers and the exporter's constants (PyTorch ${version})`,
+    `in an optimized export, the module's parameters are trained, but not its buffers or the exporter's constants (PyTorch ${version})`,
     t => {
       const initializers = {
         'fc.bias': random(3),
@@ -279,7 +279,7 @@ t.test('sizes that an exporter computes from constants are known statically', t 
     })
   )
   t.ok(trainingParts(same))
-  // unflatten(-1, (2, 5)) finds its dimension by (-1 + rank) mod rank
+  // unflatten(-1, (2, 5)) computes its dimension as (-1 + rank) mod rank.
   const parted = loadOnnx(
     file({ 'fc.weight': random(4, 50) }, undefined, e => {
       const at = e.op('Mod', [e.op('Add', [e.ints([-1]), e.ints([4])]), e.ints([4])])

@@ -4,7 +4,10 @@ import { buildModel, exportModel, initialise, loadOnnx, modelInput, modelNames, 
 const mnist = { shape: [1, 28, 28], classes: 10 }
 const cifar = { shape: [3, 32, 32], classes: 10 }
 
-/** Published counts: of Caffe's model files, He 2015 (0.27 million), PyTorch's model zoo, char-rnn's log, minGPT (0.09 million without the head). */
+/**
+ * The published parameter counts, from Caffe's model files, He 2015 (0.27 million), PyTorch's model zoo, char-rnn's log and minGPT (0.09
+ * million without the head).
+ */
 const counts: Record<string, number> = {
   lenet: 431_080,
   mlp: 784 * 1024 + 1024 + 1024 * 1024 + 1024 + 10 * 1024 + 10,

@@ -6,7 +6,7 @@ import { arenasAvailable, availableMemory, createArena, liveMappings, nativeRepo
 
 const skip = arenasAvailable ? false : `no arenas here: ${nativeReport().problem}`
 
-t.test('an arena is whole pages of zeros, and every mapping of it shows the same memory', { skip }, async t => {
+t.test('an arena consists of whole zeroed pages, and every mapping shows the same memory', { skip }, async t => {
   const arena = createArena(10_000)
   t.ok(arena.bytes >= 10_000 && arena.bytes % 4096 === 0 && arena.bytes % arena.page === 0)
   t.equal(sumSquares(arena.floats()), 0)
@@ -38,7 +38,7 @@ t.test('another thread works on the same memory', { skip }, async t => {
   arena.close()
 })
 
-t.test('a closed arena has no memory left to touch', { skip }, async t => {
+t.test("a closed arena's memory is inaccessible", { skip }, async t => {
   const arena = createArena(4096)
   const view = arena.floats()
   const shared = arena.share()
@@ -52,7 +52,7 @@ t.test('a closed arena has no memory left to touch', { skip }, async t => {
   t.throws(() => openArena(shared), NotFoundError)
 })
 
-t.test('what is not an arena is not opened', { skip }, async t => {
+t.test('a descriptor that is not an arena is refused', { skip }, async t => {
   const arena = createArena(4096)
   const shared = arena.share()
   const other = createArena(4096)

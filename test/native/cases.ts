@@ -3,7 +3,7 @@ import { createRng, type Rng } from '../../common/index.ts'
 const bits = new Uint32Array(1)
 const float = new Float32Array(bits.buffer)
 
-/** Floats that kernels trip over: every kind, ties of rounding, equal magnitudes. */
+/** Edge cases for kernels: every class of float, rounding ties and equal magnitudes. */
 const SPECIAL = [
   0,
   -0,
@@ -24,7 +24,7 @@ const SPECIAL = [
   2.98e-8
 ]
 
-/** One of a wide spread: ordinary values, special ones, any bits at all. */
+/** Returns an ordinary value, a special value or an arbitrary bit pattern. */
 export function anyFloat(rng: Rng): number {
   const kind = rng.int(10)
   if (kind < 6) return Math.fround((rng.float() * 2 - 1) * 10 ** (rng.int(7) - 3))
@@ -37,7 +37,7 @@ export function tameFloat(rng: Rng): number {
   return Math.fround((rng.float() * 2 - 1) * 10 ** (rng.int(4) - 2))
 }
 
-/** `n` floats at an address that is no multiple of a vector, inside memory whose borders are watched. */
+/** Allocates `n` floats at an address that is not vector-aligned, with guard values on both sides. */
 export function offset(n: number, rng: Rng, draw: (rng: Rng) => number = anyFloat): Float32Array {
   const lead = rng.int(17)
   const memory = new Float32Array(lead + n + 5).fill(12345)
@@ -46,25 +46,25 @@ export function offset(n: number, rng: Rng, draw: (rng: Rng) => number = anyFloa
   return view
 }
 
-/** Lengths round vectors, blocks and pieces. */
+/** Lengths near the sizes of vectors, blocks and pieces. */
 export function lengths(rng: Rng): number[] {
   return [0, 1, 7, 15, 16, 17, 31, 63, 64, 65, 100 + rng.int(400), 4095, 4096, 4097, 8192 + rng.int(3000)]
 }
 
-/** The bits of everything behind a view, borders included, with every NaN alike. */
+/** Returns the bits of a view's whole buffer, including the guards, with all NaNs normalized. */
 export function bitsOf(view: Float32Array | Uint32Array | Uint8Array): string {
   if (!(view instanceof Float32Array)) return Buffer.from(view.buffer as ArrayBuffer).toString('base64')
   const all = new Uint32Array(view.buffer).map(b => ((b & 0x7fffffff) > 0x7f800000 ? 0x7fc00000 : b))
   return Buffer.from(all.buffer).toString('base64')
 }
 
-/** A copy at the same place of memory of its own. */
+/** Copies a view to the same offset of a new buffer. */
 export function twin<T extends Float32Array | Uint32Array | Uint8Array>(view: T): T {
   const Kind = view.constructor as new (buffer: ArrayBufferLike, offset: number, length: number) => T
   return new Kind(view.buffer.slice(0), view.byteOffset, view.length)
 }
 
-/** A seed that the environment may fix. */
+/** The seed, which the environment can set. */
 export function seeded(): { seed: number; rng: Rng } {
   const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 32))
   return { seed, rng: createRng(seed) }

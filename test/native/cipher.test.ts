@@ -17,7 +17,7 @@ const { seed } = seeded()
 const key = fc.uint8Array({ minLength: CIPHER_KEY_BYTES, maxLength: CIPHER_KEY_BYTES })
 const text = fc.uint8Array({ maxLength: 3000 })
 
-/** The message of `text` as node:crypto makes it, number `n` under `key`. */
+/** Encrypts `text` with node:crypto as message number `n` under `key`. */
 function message(key: Uint8Array, n: number, text: Uint8Array): Buffer {
   const nonce = Buffer.alloc(12)
   nonce.writeBigUInt64BE(BigInt(n), 4)
@@ -33,10 +33,10 @@ function seal(cipher: Cipher, text: Uint8Array): Uint8Array {
   return sealed
 }
 
-/** Opens a message in place. */
+/** Decrypts a message in place. */
 const opens = (cipher: Cipher, sealed: Uint8Array) => cipher.open(sealed, 0, sealed.length, sealed, 2)
 
-t.test('the addon and node:crypto seal to the same bytes, and each opens what the other sealed', async t => {
+t.test("the addon and node:crypto produce the same ciphertext, and each decrypts the other's", async t => {
   if (nativeReport().arenas)
     t.not(createCipher(new Uint8Array(CIPHER_KEY_BYTES)).constructor, NodeCipher, 'the addon finds OpenSSL in this Node')
   else t.comment(`only node:crypto: ${nativeReport().problem}`)
@@ -59,7 +59,7 @@ t.test('the addon and node:crypto seal to the same bytes, and each opens what th
   )
 })
 
-t.test('what is longer than a message becomes several, opened together', async t => {
+t.test('data longer than one message is split into several, which are decrypted together', async t => {
   const key = new Uint8Array(CIPHER_KEY_BYTES).fill(3)
   for (const length of [MAX_TEXT_BYTES, MAX_TEXT_BYTES + 1, 240_000]) {
     const text = Buffer.from(Uint32Array.from({ length: 60_000 }, (_, i) => i * seed).buffer, 0, length)
@@ -75,7 +75,7 @@ t.test('what is longer than a message becomes several, opened together', async t
   }
 })
 
-t.test('what was changed, or sealed with another key, is not genuine', async () => {
+t.test('altered data, or data encrypted with another key, fails authentication', async () => {
   fc.assert(
     fc.property(key, text, fc.nat(), (key, text, where) => {
       return [createCipher, (key: Uint8Array) => new NodeCipher(key)].every(create => {
@@ -89,7 +89,7 @@ t.test('what was changed, or sealed with another key, is not genuine', async () 
   )
 })
 
-t.test('messages are opened in their order only, each once, also where the key was replaced', async t => {
+t.test('messages decrypt only in order and only once, also across a key change', async t => {
   const key = new Uint8Array(CIPHER_KEY_BYTES).fill(seed)
   const texts = Array.from({ length: 14 }, (_, i) => new Uint8Array(i).fill(i))
   const creators = [(rekey?: number) => createCipher(key, rekey), (rekey?: number) => new NodeCipher(key, rekey)]
@@ -110,7 +110,7 @@ t.test('messages are opened in their order only, each once, also where the key w
   }
 })
 
-t.test('nothing is written or read beside what was given, whatever length a message claims', async t => {
+t.test('nothing outside the given buffers is read or written, whatever length a message claims', async t => {
   t.throws(() => createCipher(new Uint8Array(16)), { name: 'InvalidParametersError', message: /32 bytes, not 16/ })
   const key = new Uint8Array(CIPHER_KEY_BYTES)
   for (const create of [() => createCipher(key), () => new NodeCipher(key)]) {

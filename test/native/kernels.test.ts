@@ -1,4 +1,4 @@
-// Every implementation of the kernels that this machine can run gives the bits of the TypeScript twins, on any floats.
+// Tests that every kernel implementation that this machine supports matches the TypeScript reference bit for bit, on any floats.
 import t from 'tap'
 import type { Rng } from '../../common/index.ts'
 import { int8Bytes, type Kernels, kernelLevels, nativeReport, SGD_FORMS } from '../../native/index.ts'
@@ -64,7 +64,7 @@ const cases: Record<keyof Kernels, Case> = {
   checksum: (n, r) => [bytes(n % 2 === 0 ? n : 5 * n, r, true), r.uint32()]
 }
 
-/** Calls one implementation on copies; what it gives back and what it leaves in memory. */
+/** Calls one implementation on copies of the arguments, and returns its result and the resulting memory. */
 function outcome(kernels: Kernels, name: keyof Kernels, args: Argument[]): string[] {
   const copies = args.map(a => (Array.isArray(a) ? a.map(twin) : typeof a === 'object' ? twin(a) : a))
   const result = (kernels[name] as (...args: unknown[]) => unknown)(...copies)
@@ -75,7 +75,7 @@ if (others.length === 0) t.comment(`only the twins are here: ${nativeReport().pr
 t.comment(`seed ${seed}; levels ${others.map(([level]) => level).join(' ')}`)
 
 for (const [level, kernels] of others) {
-  t.test(`${level}: every kernel gives the twin's bits on any floats, lengths and addresses, and touches nothing beside them`, async t => {
+  t.test(`${level}: every kernel matches the reference on any floats, lengths and addresses, and touches no other memory`, async t => {
     for (const [name, make] of Object.entries(cases) as [keyof Kernels, Case][]) {
       for (const n of lengths(rng)) {
         const args = make(n, rng)
@@ -102,7 +102,7 @@ for (const [level, kernels] of others) {
   })
 }
 
-t.test('conversions of more than the caches hold give the bits of those of its pieces, at any address', async t => {
+t.test('conversions of arrays larger than the caches match those of their pieces, at any address', async t => {
   const PIECE = 2 ** 20
   const n = 4 * PIECE + 1 + rng.int(5000)
   const some = offset(10_007, rng, tameFloat)
@@ -130,7 +130,7 @@ t.test('conversions of more than the caches hold give the bits of those of its p
   }
 })
 
-t.test('updates of more than the caches hold give the bits of those of its pieces', async t => {
+t.test('updates of arrays larger than the caches match those of their pieces', async t => {
   const PIECE = 2 ** 20
   const n = 4 * PIECE + 1 + rng.int(5000)
   const some = offset(10_007, rng, r => r.float())
@@ -153,7 +153,7 @@ t.test('updates of more than the caches hold give the bits of those of its piece
   }
 })
 
-t.test('halves and bfloats of every pattern come back as they were', async t => {
+t.test('every fp16 and bf16 bit pattern survives a round trip', async t => {
   const patterns = new Uint8Array(Uint16Array.from({ length: 65536 }, (_, i) => i).buffer)
   for (const [level, k] of kernelLevels()) {
     for (const [pack, unpack, quiet, infinite] of [
@@ -170,14 +170,14 @@ t.test('halves and bfloats of every pattern come back as they were', async t => 
   }
 })
 
-t.test('the checksum is CRC-32C, in pieces as in one', async t => {
+t.test('the checksum is CRC-32C, whether it is computed in pieces or at once', async t => {
   for (const [level, k] of kernelLevels()) {
     t.equal(k.checksum(Buffer.from('123456789')), 0xe3069283, level)
     t.equal(k.checksum(Buffer.from('6789'), k.checksum(Buffer.from('12345'))), 0xe3069283, level)
   }
 })
 
-t.test('what int8 blocks lose is at most half a unit of the block', async t => {
+t.test('the error of an int8 block is at most half its quantization step', async t => {
   const x = offset(9000, rng, tameFloat)
   const packed = new Uint8Array(int8Bytes(x.length))
   const back = new Float32Array(x.length)
@@ -190,7 +190,7 @@ t.test('what int8 blocks lose is at most half a unit of the block', async t => {
   }
 })
 
-t.test('top-k are the largest, equals by index', async t => {
+t.test('top-k selects the largest values, and breaks ties by index', async t => {
   const x = Float32Array.of(1, -3, 2, 3, -3, 0)
   const indices = new Uint32Array(3)
   const values = new Float32Array(3)
@@ -201,7 +201,7 @@ t.test('top-k are the largest, equals by index', async t => {
   t.same([...indices.subarray(0, 2)], [1, 3])
 })
 
-t.test('threshold: what was taken from the residual is what arrives', async t => {
+t.test('threshold: the receiver gets exactly what was removed from the residual', async t => {
   const residual = Float32Array.of(0.5, -2, 1, 3, -1)
   const arrived = new Float32Array(5)
   const words = new Uint32Array(5)

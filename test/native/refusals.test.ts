@@ -1,4 +1,4 @@
-// Wrong arguments of kernels and arenas are named, whether the addon or the twins do the work, and reach no memory.
+// Tests that both the addon and the reference kernels name invalid arguments, and never let them reach memory.
 import t from 'tap'
 import { InvalidParametersError } from '../../common/index.ts'
 import { checked, int8Bytes, type Kernels, kernelLevels } from '../../native/index.ts'
@@ -11,7 +11,7 @@ function detached(n: number): Float32Array {
   return x
 }
 
-/** Calls that must be refused, with what the message must hold. */
+/** Calls that must be refused, each with its expected message. */
 const wrong: [string, (k: Kernels) => unknown, RegExp][] = [
   ['unequal lengths', k => k.add(floats(3), floats(4)), /add .*3 and 4/],
   ['unequal lengths of several', k => k.average(floats(3), [floats(3), floats(2)]), /average .*3 and 2/],
@@ -48,7 +48,7 @@ for (const [level, unchecked] of kernelLevels()) {
     }
   })
 
-  t.test(`${level}: indices of a peer that lie outside change nothing`, async t => {
+  t.test(`${level}: out-of-range indices from a peer change nothing`, async t => {
     const into = floats(4)
     t.notOk(kernels.scatterAdd(into, Uint32Array.of(0, 4), floats(2)))
     t.notOk(kernels.decodeThreshold(Uint32Array.of(1, 0x80000004), 1, into))
@@ -56,7 +56,7 @@ for (const [level, unchecked] of kernelLevels()) {
   })
 
   if (level === 'typescript') continue
-  t.test(`${level}: a call that came round the checks is refused by the addon itself`, async t => {
+  t.test(`${level}: the addon itself refuses a call that bypasses the checks`, async t => {
     for (const [what, call] of wrong) {
       if (/threshold|form|detached/.test(what)) continue
       t.throws(() => call(unchecked), what)
@@ -66,7 +66,7 @@ for (const [level, unchecked] of kernelLevels()) {
   })
 }
 
-t.test('views at odd addresses are read where they are', async t => {
+t.test('views at odd addresses are read in place', async t => {
   for (const [level, unchecked] of kernelLevels()) {
     const bytes = new Uint8Array(101)
     const x = Float32Array.from({ length: 25 }, (_, i) => i)

@@ -7,7 +7,7 @@ import { createSession, type NativeTensor } from '../../native/index.ts'
 const training = trainingGraph(buildModel('mlp', { shape: [6], classes: 3 }))
 const skip = createSession(training.train, 1) === undefined && 'there is no addon here, or it is not for this system'
 
-/** A batch and first parameters. */
+/** A batch and the initial parameters. */
 function feedsOf(count: number): Record<string, ort.Tensor> {
   const rng = createRng(1)
   const { data, labels } = training.inputs
@@ -25,34 +25,38 @@ function feedsOf(count: number): Record<string, ort.Tensor> {
 }
 
 for (const provider of ['cpu', 'cuda', 'webgpu']) {
-  t.test(`${provider}: outputs are those of the package, and lie where they shall; or neither has it`, { skip }, async t => {
-    const options = { executionProviders: [provider], intraOpNumThreads: 1, logSeverityLevel: 4 as const }
-    const peer = await ort.InferenceSession.create(training.train, options).catch((error: Error) => error)
-    if (peer instanceof Error && provider !== 'cpu') return t.throws(() => createSession(training.train, 1, provider))
-    if (peer instanceof Error) throw peer
-    const session = createSession(training.train, 1, provider)!
-    t.same([session.inputNames, session.outputNames], [peer.inputNames, peer.outputNames])
-    const feeds = feedsOf(5)
-    const expected = await peer.run(feeds)
-    const places = Object.fromEntries(
-      Object.entries(expected).map(([name, { dims, size }]) => [name, new ort.Tensor('float32', new Float32Array(size), dims)])
-    )
-    const first = session.outputNames[0]!
-    const made = session.run(feeds, { ...places, [first]: null })
-    t.same(Object.keys(made), [first], 'what has no place is given')
-    for (const [name, { data, dims }] of Object.entries(expected)) {
-      const found: NativeTensor = made[name] ?? places[name]!
-      t.same(found.dims, dims, name)
-      // A GPU may add in another order the next time.
-      const bound = provider === 'cpu' ? 0 : 1e-4
-      const near = (data as Float32Array).every((value, i) => Math.abs(value - (found.data as Float32Array)[i]!) <= bound)
-      t.ok(near, name)
+  t.test(
+    `${provider}: outputs match the package's and are written to the given memory, or neither supports the provider`,
+    { skip },
+    async t => {
+      const options = { executionProviders: [provider], intraOpNumThreads: 1, logSeverityLevel: 4 as const }
+      const peer = await ort.InferenceSession.create(training.train, options).catch((error: Error) => error)
+      if (peer instanceof Error && provider !== 'cpu') return t.throws(() => createSession(training.train, 1, provider))
+      if (peer instanceof Error) throw peer
+      const session = createSession(training.train, 1, provider)!
+      t.same([session.inputNames, session.outputNames], [peer.inputNames, peer.outputNames])
+      const feeds = feedsOf(5)
+      const expected = await peer.run(feeds)
+      const places = Object.fromEntries(
+        Object.entries(expected).map(([name, { dims, size }]) => [name, new ort.Tensor('float32', new Float32Array(size), dims)])
+      )
+      const first = session.outputNames[0]!
+      const made = session.run(feeds, { ...places, [first]: null })
+      t.same(Object.keys(made), [first], 'what has no place is given')
+      for (const [name, { data, dims }] of Object.entries(expected)) {
+        const found: NativeTensor = made[name] ?? places[name]!
+        t.same(found.dims, dims, name)
+        // A GPU may add in a different order on each run.
+        const bound = provider === 'cpu' ? 0 : 1e-4
+        const near = (data as Float32Array).every((value, i) => Math.abs(value - (found.data as Float32Array)[i]!) <= bound)
+        t.ok(near, name)
+      }
+      await peer.release()
     }
-    await peer.release()
-  })
+  )
 }
 
-t.test('what is no model, or no tensor of its, is refused by name', { skip }, t => {
+t.test('invalid models and unknown tensors are refused by name', { skip }, t => {
   t.throws(() => createSession(new Uint8Array(10), 1), /protobuf/i)
   t.throws(() => createSession(training.train, 1, 'abacus'), /unsupported execution provider: abacus/)
   const session = createSession(training.train, 1)!

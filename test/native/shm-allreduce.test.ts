@@ -20,7 +20,7 @@ const skip = !shmAllreduceAvailable && 'no native layer'
 
 t.comment('seed', seed)
 
-/** Arrays of `world` ranks, and their parts in sums of them. */
+/** Creates the arrays of `world` ranks, and each rank's side of their allreduce. */
 function group(world: number, floats: number) {
   const arrays = Array.from({ length: world }, () => createArena(Math.max(1, floats) * 4).floats(0, floats))
   const sums = arrays.map((array, rank) => createShmAllreduce(array, rank, world))
@@ -32,7 +32,7 @@ function group(world: number, floats: number) {
 
 const bytesOf = (array: Float32Array) => new Uint8Array(array.buffer, 0, array.byteLength)
 
-/** An ended sum; the timer keeps the process alive, which a sum does not. */
+/** Waits for an allreduce to end. The timer keeps the process alive, which the allreduce does not. */
 function run(sum: ShmAllreduce, slices: ShmSlice[]): Promise<void> {
   const timer = setInterval(() => {}, 1000)
   return new Promise<void>((resolve, reject) => {
@@ -40,7 +40,7 @@ function run(sum: ShmAllreduce, slices: ShmSlice[]): Promise<void> {
   }).finally(() => clearInterval(timer))
 }
 
-t.test('sums have the bits of the order that the slices name, of every algorithm', { skip }, async t => {
+t.test('for every algorithm, the sum is bit-identical to the order that the slices specify', { skip }, async t => {
   const rng = createRng(seed)
   for (const algorithm of ['ring', 'halving-doubling', 'recursive-doubling', 'hierarchical']) {
     for (const [world, floats] of [
@@ -63,7 +63,7 @@ t.test('sums have the bits of the order that the slices name, of every algorithm
   }
 })
 
-t.test('what a node ends with is spread over its ranks', { skip }, async t => {
+t.test("a node's result is broadcast to its ranks", { skip }, async t => {
   const { arrays, sums } = group(3, 40_000)
   const before = sharedMemorySums(hierarchical(['a', 'a', 'a']), 3, 40_000, [0])
   const after = { slices: [{ owner: 0, start: 0, end: 40_000, order: [0] }] }
@@ -76,7 +76,7 @@ t.test('what a node ends with is spread over its ranks', { skip }, async t => {
   for (const sum of sums) sum.close()
 })
 
-t.test('the log says what is summed in shared memory, and names the option where it could be', t => {
+t.test('the log says what is reduced in shared memory, and names the option that would enable it', t => {
   t.match(describeSharedMemory([0, 1], 2, undefined), /^sums gradients in memory shared with 1 of 1 others$/)
   t.match(describeSharedMemory([0, 1], 4, 'hierarchical'), /^sums gradients in memory shared with 1 of 3 others$/)
   t.match(describeSharedMemory([0, 1], 4, undefined), /^could sum .* 1 of 3 others.*--strategy-option algorithm=hierarchical/)
@@ -124,7 +124,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   for (const sum of sums) sum.close()
 })
 
-t.test('another sum is refused while one is under way, and harms it not', { skip }, async t => {
+t.test('a second allreduce is refused while one is in progress, and does not disturb it', { skip }, async t => {
   const floats = 3_000_000
   const { arrays, sums } = group(2, floats)
   const slices = sumOrder(algorithmNamed('ring', { nodes: [undefined, undefined], length: floats }), 2, floats)
@@ -141,7 +141,7 @@ t.test('another sum is refused while one is under way, and harms it not', { skip
   for (const sum of sums) sum.close()
 })
 
-t.test('who gives up writes no more, and the others end without a sum', { skip }, async t => {
+t.test('a rank that aborts stops writing, and the others end without a sum', { skip }, async t => {
   const { arrays, sums } = group(3, 300_000)
   const slices = sumOrder(algorithmNamed('ring', { nodes: [undefined, undefined, undefined], length: 300_000 }), 3, 300_000)
   const waiting = [0, 1].map(rank => run(sums[rank], slices))

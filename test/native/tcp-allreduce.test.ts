@@ -51,7 +51,7 @@ const whole = (kind: 'send' | 'reduce' | 'place', peer: number, end: number): Tc
   { start: 0, end, actions: [{ kind, peer, step: 0 }] }
 ]
 
-t.test('both ends of every transfer have the same step, which rises behind a receipt and never falls', async t => {
+t.test('both ends of a transfer have the same step, which increases after a receive and never decreases', async t => {
   for (const name of algorithms) {
     for (const world of [2, 3, 4, 5, 8, 13, 16]) {
       const algorithm = algorithmNamed(name, { nodes: Array.from({ length: world }, () => `n${rng.int(3)}`), length: 10_000 })
@@ -75,9 +75,9 @@ t.test('both ends of every transfer have the same step, which rises behind a rec
   }
 })
 
-t.test("sums have the bits of their algorithm's order, whole or by buckets, round after round", { skip }, async t => {
+t.test("sums are bit-identical to their algorithm's order, whole or in buckets, over many rounds", { skip }, async t => {
   for (const name of algorithms) {
-    // The longest has more pieces than a step is ahead of the next.
+    // The longest array has more pieces than one step may lead the next by.
     for (const [world, length] of [
       [2, 1],
       [2, 1_200_000 + rng.int(20_000)],
@@ -98,7 +98,7 @@ t.test("sums have the bits of their algorithm's order, whole or by buckets, roun
       const expected = arrays.map(array => array.slice())
       addUp(sumOrder(algorithm, world, length), expected)
       const buckets = [rng.int(length), rng.int(length), 0].sort((a, b) => b - a)
-      // Each rank at its own pace: one may be a sum ahead of another.
+      // Each rank runs at its own pace, so one may be an allreduce ahead of another.
       const right = sums.map(async (sum, rank) => {
         for (const parts of [[0], buckets].map(buckets => nativeBuckets({ algorithm, rank, world, length }, buckets))) {
           arrays[rank].set(given[rank])
@@ -113,7 +113,7 @@ t.test("sums have the bits of their algorithm's order, whole or by buckets, roun
   }
 })
 
-t.test('what travels is encrypted and counted; a piece that is changed, repeated or cut short is not added', { skip }, async t => {
+t.test('traffic is encrypted and counted, and an altered, repeated or truncated piece is not added', { skip }, async t => {
   const [PIECE, TAG] = [16_384, 16]
   const key = randomBytes(32)
   const sender = createTcpAllreduce(arrayOf(2 * PIECE).fill(1))
@@ -179,7 +179,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   refused([], /closed/)
 })
 
-t.test('who gives up writes no more, and the other ends without a sum', { skip }, async t => {
+t.test('a rank that aborts stops writing, and the other ends without a sum', { skip }, async t => {
   const length = 3_000_000
   const arrays = [arrayOf(length).fill(1), arrayOf(length).fill(2)]
   const sums = arrays.map(array => createTcpAllreduce(array))
@@ -211,7 +211,7 @@ t.test('a thousand aborted generations leave no mapping, descriptor or thread', 
   await generation()
   const [before, mappings] = [held(), liveMappings()]
   for (let i = 0; i < 1000; i++) await generation()
-  // Node starts threads of its own, and arenas of the tests before are collected meanwhile; a leak would be of hundreds.
+  // Node.js starts its own threads, and earlier tests' arenas are collected meanwhile. A leak would amount to hundreds.
   const after = held()
   t.ok(after.descriptors < before.descriptors + 10 && after.threads < before.threads + 10, JSON.stringify({ before, after }))
   t.ok(liveMappings() <= mappings)

@@ -1,5 +1,5 @@
 // starts processes
-// An arena lives as long as anybody has it open and no longer, whoever is killed meanwhile; it has no name that could be left behind.
+// An arena exists exactly as long as some process has it open, even if processes are killed. It has no file name that could leak.
 import { type ChildProcess, fork } from 'node:child_process'
 import { once } from 'node:events'
 import { readdirSync, readlinkSync } from 'node:fs'
@@ -34,7 +34,7 @@ const hasOpen = (pid: number, id: string) =>
     }
   })
 
-t.test('memory outlives the process that made it, killed or not, while another has it open', { skip }, async t => {
+t.test('memory outlives its creator, killed or not, while another process has it open', { skip }, async t => {
   const { child, arena } = await holder('make')
   const mine = openArena(arena)
   t.equal(mine.floats()[1], 42)
@@ -49,7 +49,7 @@ t.test('memory outlives the process that made it, killed or not, while another h
   t.notOk(hasOpen(process.pid, arena.id))
 })
 
-t.test('a process killed with an arena open leaves nothing, here or in any file system', { skip }, async t => {
+t.test('a process that is killed with an open arena leaves nothing in memory or in any file system', { skip }, async t => {
   const named = readdirSync('/dev/shm').filter(name => name.includes('gradmesh') || name.startsWith('gm-'))
   const mine = createArena(1 << 20)
   const { child, arena } = await holder(mine.share())
@@ -66,7 +66,7 @@ t.test('a process killed with an arena open leaves nothing, here or in any file 
   )
 })
 
-t.test('a process ends with links and sums open, whatever their threads do', { skip }, async t => {
+t.test('a process can exit with links and allreduces open, whatever their threads are doing', { skip }, async t => {
   const script = `
     const { ADD, createArena, createShmAllreduce, createShmLink } = await import('./native/index.ts')
     const token = new Uint8Array(16)

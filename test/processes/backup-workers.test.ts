@@ -1,9 +1,9 @@
 // starts processes
-// Three trainers of which two count in a step: every sample of an epoch counts once, whoever comes too late.
+// Two of three trainers count in each step. Every sample of an epoch must count once, whichever trainer is late.
 import t from 'tap'
 import { embedded, train } from './embedded.ts'
 
-t.test('steps take the first two of three trainers, and an epoch all samples', async t => {
+t.test('each step uses the first two of three trainers, and each epoch uses all samples', async t => {
   const node = await embedded(t, 3)
   const count = 330
   const { events, losses } = await train(node, {
@@ -17,11 +17,11 @@ t.test('steps take the first two of three trainers, and an epoch all samples', a
   t.same(epochs, [count, count])
   t.ok(losses.every(Number.isFinite))
   const counted = losses.map((_, i) => events.filter(e => e.type === 'metrics' && e.step === i + 1 && e.computeMs > 0).length)
-  // what the last steps have to tell may come after the job's end
+  // The reports of the last steps may arrive after the job has ended.
   t.ok(
     counted.every(ranks => ranks <= 2),
     counted.join()
   )
-  // 330 samples are 20 batches and a part of one
+  // 330 samples are 20 full batches and a partial one.
   t.ok(counted.length >= 2 * 11)
 })

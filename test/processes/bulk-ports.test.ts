@@ -4,7 +4,7 @@ import { createServer, type Server } from 'node:net'
 import t from 'tap'
 import { Cluster, spec, Watch } from './cluster.ts'
 
-/** Holds the first of some ports that hardly anything else uses. */
+/** Occupies the first port of a range that other programs rarely use. */
 async function holdPort(): Promise<{ server: Server; port: number }> {
   for (;;) {
     const port = 20_000 + Math.floor(Math.random() * 10_000)
@@ -14,13 +14,13 @@ async function holdPort(): Promise<{ server: Server; port: number }> {
   }
 }
 
-t.test('trainers find a port within --bulk-ports beside the lanes of others, and whatever else holds one', async t => {
+t.test("trainers find a free port within --bulk-ports, despite other trainers' data connections and other programs", async t => {
   const { server, port } = await holdPort()
   t.teardown(() => server.close())
   const cluster = await Cluster.create(t)
   const { client } = await cluster.join('a', ['--cpus', '3', '--bulk-ports', `${port}-${port + 11}`])
   for (const trainers of [2, 1]) {
-    // Longer than the test: the first job's lanes are there when the second one's trainer comes.
+    // The job outlasts the test, so its data connections are open when the second job's trainer starts.
     const { job } = await client.submit(spec({ trainers, epochs: 1000 }))
     const watch = new Watch(client, job)
     await watch.event(`a job of ${trainers} to train`, e => e.type === 'metrics')

@@ -1,5 +1,5 @@
 // starts processes
-// A solver of Caffe's and its second stage, as somebody who comes from Caffe runs them.
+// Runs a Caffe solver and its second stage, as a Caffe user would.
 import { mkdir, readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
@@ -17,7 +17,7 @@ layer { name: "loss" type: "SoftmaxWithLoss" bottom: "ip" bottom: "label" top: "
 const solver = (maxIter: number, rate: number) => `net: "nets/small.prototxt" test_iter: 5 test_interval: 10 base_lr: ${rate} momentum: 0.9
 weight_decay: 0.0005 lr_policy: "fixed" max_iter: ${maxIter} display: 5 snapshot: 20 snapshot_prefix: "out/small" random_seed: 1`
 
-t.test('iterations, tests, reports and snapshots are those of the solver, and a second stage goes on with its own', async t => {
+t.test('iterations, tests, reports and snapshots follow the solver, and a second stage continues with its own settings', async t => {
   const cluster = await Cluster.create(t)
   const folder = join(cluster.folder, 'caffe')
   await mkdir(join(folder, 'nets'), { recursive: true })

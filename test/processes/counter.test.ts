@@ -2,9 +2,9 @@
 import t from 'tap'
 import { CounterCluster } from '../actors/runtime/counter/cluster.ts'
 
-// `npm run test:counter` torments the same nodes at length.
+// `npm run test:counter` runs a longer version of this test.
 t.test(
-  'a counter on five nodes goes on without the first two, stops and says so without three, and loses no acknowledged increment',
+  'a counter on five nodes survives the loss of the first two, fails with an error without three, and loses no acknowledged increment',
   async t => {
     const cluster = await CounterCluster.start()
     t.teardown(() => cluster.close())
@@ -36,7 +36,7 @@ t.test(
   }
 )
 
-t.test('a node that missed the beginning of an actor, and comes up alone, does not begin it anew', async t => {
+t.test("a node that missed an actor's creation and starts alone does not create it again", async t => {
   const cluster = await CounterCluster.start(3)
   t.teardown(() => cluster.close())
   const [a, b, c] = cluster.nodes

@@ -12,7 +12,7 @@ import { silentLogger, systemClock } from '../../common/index.ts'
 import { join, type RunningNode } from '../../index.ts'
 import { until } from './cluster.ts'
 
-/** A module of two actors; their validator is their own, so that bundling it is quick. */
+/** A module with two actors. They have their own validator, so that bundling is fast. */
 const counter = (step: number, version = 1) => `
 import { actor, call, event, NotFoundError } from 'gradmesh'
 import { writeFileSync, readFileSync } from 'node:fs'
@@ -135,7 +135,7 @@ t.test('a module that one node deploys runs on all of them', async t => {
   )
 })
 
-t.test('streams go both ways, and events come out', async t => {
+t.test('streams work in both directions, and events are delivered', async t => {
   const rogue = world.running[1]!.at({ name: 'rogue' } as any, 'streams')
   t.same(await list(rogue.stream('upTo' as never, 4 as never)), [0, 1, 2, 3])
   const [first] = [rogue.stream('upTo' as never, 1e9 as never)[Symbol.asyncIterator]()]
@@ -151,12 +151,12 @@ t.test('streams go both ways, and events come out', async t => {
   t.same(await next, { done: false, value: { value: 3, trace } })
   const streamed = world.running[2]!.at({ name: 'counter' } as any, 'streamed')
   t.same(await list(streamed.stream('each' as never, 2 as never)), [1, 2])
-  // Ends the process of both, which live side by side.
+  // This ends the process that hosts both actors.
   await t.rejects(ask(0, 'rogue/streamed', 'exit'), { name: 'OutcomeUnknownError' })
   t.equal(await ask(0, 'counter/streamed', 'get'), 2, 'what a stream has changed is kept')
 })
 
-t.test('a call that is wrong is a typed error, and all live on', async t => {
+t.test('an invalid call gives a typed error, and nothing crashes', async t => {
   await t.rejects(ask(0, 'nobody/a', 'get'), { name: 'NotFoundError', message: /neither registered .* nor deployed/ })
   await t.rejects(ask(1, 'counter/a', 'absent'), { name: 'NotFoundError', message: /no method "absent"/ })
   await t.rejects(ask(1, 'counter/a', 'add', 'much'), { name: 'InvalidParametersError', message: /a number is expected/ })
@@ -183,7 +183,7 @@ t.test('a call that is wrong is a typed error, and all live on', async t => {
   t.equal(new Set(homes).size, 1, 'the one that is placed near the other')
 })
 
-t.test('a bundle whose code or signature is wrong runs nowhere: its callers are told, and the nodes live on', async t => {
+t.test('a bundle with bad code or a bad signature runs nowhere, its callers get an error, and the nodes survive', async t => {
   const spoil = async (name: string, file: string, change: (bytes: Uint8Array) => Uint8Array) => {
     const { version } = await world.deploy(
       `import { actor } from 'gradmesh'\nexport const A = actor('${name}', { calls: { hello: () => 1 } })`
@@ -203,7 +203,7 @@ t.test('a bundle whose code or signature is wrong runs nowhere: its callers are 
   t.equal(await ask(1, 'rogue/a', 'hello'), 'hello')
 })
 
-t.test('a process keeps to its scratch folder, and nothing leaves it', async t => {
+t.test('a process is confined to its scratch folder', async t => {
   const key = path(world.folder, '0', 'control.token')
   const denied = { message: /the policy denies|a deployed actor has no|not a constructor/ }
   await t.rejects(ask(0, 'rogue/a', 'read', key), denied)
@@ -260,7 +260,7 @@ t.test("the policy grants files, child processes and addons, but never the node'
   await until('its child to end with it', async () => (await command()) === '')
 })
 
-t.test('one that never yields, one that allocates without end and one that ends are each the end of their process only', async t => {
+t.test('an actor that never yields, allocates endlessly or exits ends only its own process', async t => {
   t.equal(await ask(2, 'rogue/a', 'hello'), 'hello again')
   await t.rejects(ask(0, 'rogue/a', 'spin'), { name: 'OutcomeUnknownError', message: /computed for 0.8 s without yielding/ })
   await t.rejects(ask(1, 'rogue/b', 'fill'), { name: 'OutcomeUnknownError', message: /MiB of memory|memory/ })
@@ -269,7 +269,7 @@ t.test('one that never yields, one that allocates without end and one that ends 
   t.equal(await ask(0, 'rogue/d', 'hello'), 'hello again')
 })
 
-t.test('a process whose actors have nothing to do is not killed for its age', async t => {
+t.test('a process whose actors are idle is not killed for its age', async t => {
   const folder = path(world.folder, 'aged')
   const assets = await writeAssets(folder)
   const file = path(folder, 'idle.mjs')
@@ -303,7 +303,7 @@ t.test('a process whose actors have nothing to do is not killed for its age', as
   t.same(sandbox.limits, limits, 'the next one may use what the policy says then')
 })
 
-t.test('versions roll out, back and away', async t => {
+t.test('versions can be rolled out, rolled back and removed', async t => {
   const version = async () => (await world.running[1]!.actors.actors()).find(a => a.address === 'counter/a')?.version
   const before = await version()
   const deployed = await world.deploy(counter(10, 2))
@@ -325,7 +325,7 @@ t.test('versions roll out, back and away', async t => {
   t.equal(await ask(0, 'counter/a', 'get'), 410, 'and what they kept is found again')
 })
 
-t.test('an actor goes on elsewhere when its node is gone', async t => {
+t.test('an actor fails over when its node is gone', async t => {
   const { node } = (await world.running[0]!.actors.actors()).find(a => a.address === 'counter/a')!
   const gone = world.running.findIndex(n => n.peer === node)
   await world.running[gone]!.close()

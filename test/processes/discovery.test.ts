@@ -1,6 +1,6 @@
 // starts processes
-// Nodes that are told no address find each other by mDNS: two network namespaces stand for two machines of one network. Each has a private
-// address, the only kind that mDNS answers with, and a public one, which libp2p by itself would tell nobody.
+// Tests mDNS discovery with two network namespaces, which stand for two machines on one network. Each has a private address, which is the
+// only kind that mDNS announces, and a public one, which libp2p would not announce by itself.
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import t from 'tap'
@@ -11,7 +11,7 @@ import { Cluster, until } from './cluster.ts'
 const here = `gm-${process.pid}-a`
 const there = `gm-${process.pid}-b`
 
-/** Joins two namespaces by a cable. @returns why that cannot be done here */
+/** Connects two namespaces with a virtual cable. Returns the reason if that is impossible here. */
 function connect(): string | undefined {
   if (process.getuid?.() !== 0) return 'only root may make network namespaces'
   const ip = (...words: string[]) => execFileSync('ip', words, { stdio: ['ignore', 'ignore', 'pipe'] })
@@ -35,7 +35,7 @@ t.teardown(() => {
     try {
       execFileSync('ip', ['netns', 'delete', namespace], { stdio: 'ignore' })
     } catch {
-      // Was not made.
+      // It was never created.
     }
   }
 })

@@ -1,5 +1,5 @@
 // starts processes
-// The command with an embedded mesh, as a newcomer runs it.
+// Runs the command with an embedded mesh, as a new user would.
 import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, utimesSync } from 'node:fs'
 import { readdir, readFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
@@ -14,7 +14,7 @@ import { embedded, train } from './embedded.ts'
 const MODEL = 'mlp?hidden=16'
 const small = ['--model', MODEL, '--data', 'digits?train=640&test=200', '--trainers', '2', '--batch', '16', '--seed', '1']
 
-/** Process ids of the trainers of an embedded mesh: the children of the command, by the kernel's list. */
+/** Returns the process ids of an embedded mesh's trainers, which are the command's children. */
 async function childrenOf(pid: number): Promise<number[]> {
   const found: number[] = []
   for (const task of await readdir(`/proc/${pid}/task`).catch(() => [])) {
@@ -24,7 +24,7 @@ async function childrenOf(pid: number): Promise<number[]> {
   return found
 }
 
-/** Whether it runs: one that has ended may wait for whoever adopted it to take note. */
+/** Returns whether a process is running. One that has exited may remain as a zombie until it is reaped. */
 function alive(pid: number): boolean {
   try {
     return !/\) [ZX] /.test(readFileSync(`/proc/${pid}/stat`, 'latin1'))
@@ -33,11 +33,11 @@ function alive(pid: number): boolean {
   }
 }
 
-t.test('a run leaves its configuration, metrics, checkpoints and a model that scores what was reported', async t => {
+t.test('a run writes its configuration, metrics, checkpoints and a model with the reported accuracy', async t => {
   const cluster = await Cluster.create(t)
   const out = join(cluster.folder, 'out')
   mkdirSync(join(cluster.folder, 'gradmesh'))
-  // Of embedded meshes that began two minutes ago: one was killed, one lives.
+  // These belong to embedded meshes that started two minutes ago. One was killed, and one is still running.
   const [dead, held] = [1, 2].map(() => openState(mkdtempSync(join(cluster.folder, 'gradmesh', `embedded-mesh-${hostname()}-`))))
   dead!.close()
   t.teardown(() => {
@@ -98,12 +98,12 @@ t.test('a killed command takes its trainers down with it', async t => {
   t.equal(trainers.length, 2)
   const killed = performance.now()
   run.child.kill('SIGKILL')
-  // The bound of the design is a second; a busy machine may be late, never idle for ever.
+  // The design limit is one second. A busy machine may take longer, but must not hang.
   await until('the trainers to be gone', () => (trainers.some(alive) ? undefined : true), 10_000)
   t.comment(`the trainers were gone ${Math.round(performance.now() - killed)} ms after the command was killed`)
 })
 
-t.test('a trainer that is killed is started again and takes part again; closing the terminal leaves a checkpoint', async t => {
+t.test('a killed trainer is restarted and rejoins, and closing the terminal leaves a checkpoint', async t => {
   const cluster = await Cluster.create(t)
   const out = join(cluster.folder, 'out')
   const args = ['train', '--json', ...small, '--epochs', '1000', '--log-every', '1', '--checkpoint-every', '1000000', '--out', out]
@@ -121,7 +121,7 @@ t.test('a trainer that is killed is started again and takes part again; closing 
     return one > 0 && sizes.lastIndexOf(2) > one ? sizes : undefined
   })
   t.equal(seen[0], 2)
-  // Its kernel and its shell say so to the whole group, each by itself, and nothing can be written any more.
+  // The kernel and the shell each signal the whole process group, and the terminal is no longer writable.
   run.child.stdout!.destroy()
   run.child.stderr!.destroy()
   for (let i = 0; i < 2; i++) process.kill(-run.child.pid!, 'SIGHUP')
@@ -129,39 +129,42 @@ t.test('a trainer that is killed is started again and takes part again; closing 
   t.equal((await readdir(join(out, 'checkpoints'))).length, 1)
 })
 
-t.test('Ctrl-C leaves a checkpoint, prints what resumes, exits 130; resuming ends as if nothing had happened', async t => {
-  const cluster = await Cluster.create(t)
-  const out = join(cluster.folder, 'out')
-  // Longer than the test: it is interrupted wherever it has come to.
-  const run = cluster.command(['train', ...small, '--epochs', '1000', '--log-every', '1', '--out', out])
-  await until('steps', () => (/step \d/.test(run.output()) ? true : undefined))
-  run.child.kill('SIGINT')
-  await ended(run.child)
-  t.equal(run.child.exitCode, 130, run.output().slice(-1000))
-  t.match(run.output(), /mesh train --resume/)
+t.test(
+  'Ctrl-C saves a checkpoint, prints how to resume and exits with 130, and the resumed run ends like an uninterrupted one',
+  async t => {
+    const cluster = await Cluster.create(t)
+    const out = join(cluster.folder, 'out')
+    // The job outlasts the test, and is interrupted at an arbitrary step.
+    const run = cluster.command(['train', ...small, '--epochs', '1000', '--log-every', '1', '--out', out])
+    await until('steps', () => (/step \d/.test(run.output()) ? true : undefined))
+    run.child.kill('SIGINT')
+    await ended(run.child)
+    t.equal(run.child.exitCode, 130, run.output().slice(-1000))
+    t.match(run.output(), /mesh train --resume/)
 
-  const config = await readFile(join(out, 'config.json'), 'utf8')
-  const refused = cluster.command(['train', '--resume', out, '--optimizer', 'adam'])
-  await ended(refused.child)
-  t.equal(refused.child.exitCode, 2)
-  t.match(refused.output(), /^error: .*momentum \(sgd\).*mean, square, step \(adam\).*\n$/)
-  t.equal(await readFile(join(out, 'config.json'), 'utf8'), config, 'the run is as it was')
+    const config = await readFile(join(out, 'config.json'), 'utf8')
+    const refused = cluster.command(['train', '--resume', out, '--optimizer', 'adam'])
+    await ended(refused.child)
+    t.equal(refused.child.exitCode, 2)
+    t.match(refused.output(), /^error: .*momentum \(sgd\).*mean, square, step \(adam\).*\n$/)
+    t.equal(await readFile(join(out, 'config.json'), 'utf8'), config, 'the run is as it was')
 
-  const stopped = Number((await readdir(join(out, 'checkpoints'))).sort().at(-1))
-  const epochs = Math.floor(stopped / 20) + 1
-  const resumed = cluster.command(['train', '--resume', out, '--epochs', String(epochs)])
-  await ended(resumed.child)
-  t.equal(resumed.child.exitCode, 0, resumed.output().slice(-1000))
-  t.notMatch(resumed.output(), /waits for/, 'it begins at once')
+    const stopped = Number((await readdir(join(out, 'checkpoints'))).sort().at(-1))
+    const epochs = Math.floor(stopped / 20) + 1
+    const resumed = cluster.command(['train', '--resume', out, '--epochs', String(epochs)])
+    await ended(resumed.child)
+    t.equal(resumed.child.exitCode, 0, resumed.output().slice(-1000))
+    t.notMatch(resumed.output(), /waits for/, 'it begins at once')
 
-  const straight = cluster.command(['train', ...small, '--epochs', String(epochs), '--out', join(cluster.folder, 'straight')])
-  await ended(straight.child)
-  const state = (folder: string) => readFile(join(folder, 'checkpoints', String(epochs * 20).padStart(8, '0'), 'state.safetensors'))
-  t.ok((await state(out)).equals(await state(join(cluster.folder, 'straight'))), 'the same parameters and momentum, bit for bit')
-})
+    const straight = cluster.command(['train', ...small, '--epochs', String(epochs), '--out', join(cluster.folder, 'straight')])
+    await ended(straight.child)
+    const state = (folder: string) => readFile(join(folder, 'checkpoints', String(epochs * 20).padStart(8, '0'), 'state.safetensors'))
+    t.ok((await state(out)).equals(await state(join(cluster.folder, 'straight'))), 'the same parameters and momentum, bit for bit')
+  }
+)
 
 for (const strategy of ['allreduce', 'gossip']) {
-  t.test(`${strategy}: when the only trainer is killed the job goes on from its last checkpoint`, async t => {
+  t.test(`${strategy}: if the only trainer is killed, the job resumes from its last checkpoint`, async t => {
     const cluster = await Cluster.create(t)
     const args = ['--model', MODEL, '--data', 'digits?train=1600&test=20', '--trainers', '1', '--batch', '16', '--epochs', '1000']
     const run = cluster.command([
@@ -188,7 +191,7 @@ for (const strategy of ['allreduce', 'gossip']) {
   })
 }
 
-t.test('runs that are over before their first report is due tell how they went all the same', async t => {
+t.test('runs that end before their first report is due still report their results', async t => {
   const node = await embedded(t, 2)
   for (const strategy of ['allreduce', 'gossip']) {
     const { events } = await train(node, {

@@ -20,7 +20,7 @@ function worst(a: Run, b: Run, steps: number): number {
   return Math.max(...a.losses.slice(0, steps).map((loss, i) => Math.abs(loss - b.losses[i]!)))
 }
 
-t.test('2 trainers of batch 32 and 4 of batch 16 are one trainer of batch 64: LeNet, its first update and ten losses', async t => {
+t.test('on LeNet, 2 trainers with batch size 32 and 4 with 16 match one trainer with 64, in the first update and ten losses', async t => {
   const spec = { batch: 64, checkpointEvery: 1, seed: 3 }
   const one = await embedded(t, 1)
   const reference = await train(one, spec)
@@ -60,26 +60,23 @@ t.test('losses of 200 steps agree to 1e-4 on a smooth model', async t => {
   }
 })
 
-t.test(
-  'two runs with the same seed and trainers are the same, bit for bit, summed in shared memory or over streams; another seed is not',
-  async t => {
-    const spec = { data: 'digits?train=300&test=50', trainers: 2, batch: 32, epochs: 2 }
-    const node = await embedded(t, 2)
-    const apart = await startEmbedded({ trainers: 2, fabrics: ['stream'] })
-    t.teardown(() => apart.close())
-    const [a, b, c] = [await train(node, spec), await train(apart, spec), await train(node, { ...spec, seed: 2 })]
-    const sent = (run: Run) => Math.max(...run.events.map(e => (e.type === 'metrics' ? e.bytesSent : 0)))
-    if (shmAllreduceAvailable) t.ok(sent(a!) < 100_000, `${sent(a!)} bytes of gradients in shared memory`)
-    t.ok(sent(b!) > 10_000_000, `${sent(b!)} bytes of gradients over streams`)
-    const state = [...a!.files.keys()].filter(name => name.endsWith('state.safetensors'))
-    t.equal(state.length, 2)
-    for (const name of state) {
-      t.equal(a!.files.get(name), b!.files.get(name), name)
-      t.not(a!.files.get(name), c!.files.get(name))
-    }
-    t.same(a!.losses, b!.losses)
+t.test('runs with the same seed and trainers are bit-identical in shared memory and over streams, and another seed differs', async t => {
+  const spec = { data: 'digits?train=300&test=50', trainers: 2, batch: 32, epochs: 2 }
+  const node = await embedded(t, 2)
+  const apart = await startEmbedded({ trainers: 2, fabrics: ['stream'] })
+  t.teardown(() => apart.close())
+  const [a, b, c] = [await train(node, spec), await train(apart, spec), await train(node, { ...spec, seed: 2 })]
+  const sent = (run: Run) => Math.max(...run.events.map(e => (e.type === 'metrics' ? e.bytesSent : 0)))
+  if (shmAllreduceAvailable) t.ok(sent(a!) < 100_000, `${sent(a!)} bytes of gradients in shared memory`)
+  t.ok(sent(b!) > 10_000_000, `${sent(b!)} bytes of gradients over streams`)
+  const state = [...a!.files.keys()].filter(name => name.endsWith('state.safetensors'))
+  t.equal(state.length, 2)
+  for (const name of state) {
+    t.equal(a!.files.get(name), b!.files.get(name), name)
+    t.not(a!.files.get(name), c!.files.get(name))
   }
-)
+  t.same(a!.losses, b!.losses)
+})
 
 t.test('a batch that does not divide the data loses no sample, and --global-batch splits one total', async t => {
   const node = await embedded(t, 3)

@@ -18,7 +18,7 @@ t.test('a job waits for a second node, outlives the command that submitted it, a
       '2',
       '--wait'
     ],
-    // Longer than the test: nothing depends on how fast it trains.
+    // The job outlasts the test, so nothing depends on the training speed.
     ...['--batch', '8', '--epochs', '1000', '--seed', '1', '--log-every', '5', '--out', `${cluster.folder}/out`]
   ])
   const job = await until('the job', () => /job (\w+), results/.exec(train.output())?.[1])

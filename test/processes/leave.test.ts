@@ -4,14 +4,14 @@ import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, ended, spec, until, Watch } from './cluster.ts'
 
-t.test('a node that leaves hands its trainer back: the job goes on without a pause, and the mesh forgets the node', async t => {
+t.test('when a node leaves, the job continues without a pause and the mesh forgets the node', async t => {
   const cluster = await Cluster.create(t)
   await cluster.join('a')
   await cluster.join('b')
   await cluster.join('c')
   const [a, b, c] = cluster.nodes
   await cluster.members(3)
-  // Longer than the test: the command may take its time.
+  // The job outlasts the test, so the command may be slow.
   const { job } = await a!.client.submit(spec({ epochs: 1000, lr: 0.002 }))
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
@@ -19,7 +19,7 @@ t.test('a node that leaves hands its trainer back: the job goes on without a pau
   await Promise.all([ended(leave.child), ended(c!.process)])
   t.equal(leave.child.exitCode, 0, leave.output())
   t.equal(c!.process.exitCode, 0, c!.output().slice(-500))
-  // Asked for and not read from the events: the one that left may have watched over the job, and takes its last word with it.
+  // The status is queried instead of read from events, because the leaving node may have hosted the coordinator and its last events.
   await until('the job to go on with two trainers', async () => (await a!.client.job(job)).members.length === 2)
   const left = watch.events.length
   const whole = await watch.event('a whole epoch without it', e => e.type === 'epoch' && watch.events.indexOf(e) >= left)
@@ -38,7 +38,7 @@ t.test('a node that leaves hands its trainer back: the job goes on without a pau
   t.equal(members.find(m => m.peer === c!.peer)?.state ?? 'left', 'left')
 })
 
-t.test('a node that leaves a job of gossip hands the weight of its trainer on', async t => {
+t.test("a node that leaves a gossip job hands over its trainer's weight", async t => {
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
   const b = await cluster.join('b')
@@ -58,7 +58,7 @@ t.test('a node that leaves a job of gossip hands the weight of its trainer on', 
   t.ok(Math.abs(strategy.weight - 1) < 1e-9, `it has ${strategy.weight} of the weight`)
 })
 
-t.test('a node that is put out of the mesh ends with the reason, and may not come back', async t => {
+t.test('a revoked node exits with the reason, and cannot rejoin', async t => {
   const cluster = await Cluster.create(t)
   await cluster.join('a')
   const b = await cluster.join('b')
@@ -71,7 +71,7 @@ t.test('a node that is put out of the mesh ends with the reason, and may not com
   await t.rejects(cluster.join('b'), /b ended with 2: .*removed from the mesh/s)
 })
 
-t.test('a node that ends alone saves its job first, which goes on from there when the node is back', async t => {
+t.test('a single node saves its job before it stops, and resumes it after a restart', async t => {
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
   const { job } = await a.client.submit(spec({ epochs: 1000, lr: 0.002, logEvery: 1 }))
@@ -94,7 +94,7 @@ t.test('a node that ends alone saves its job first, which goes on from there whe
   t.equal(samples, step * 8, 'what counts is what the checkpoint holds')
 })
 
-t.test('nodes that end in the same moment save their job, which goes on from there when they are back', async t => {
+t.test('nodes that stop simultaneously save their job, and resume it after a restart', async t => {
   const cluster = await Cluster.create(t)
   for (const name of ['a', 'b', 'c']) await cluster.join(name)
   await cluster.members(3)
@@ -108,9 +108,9 @@ t.test('nodes that end in the same moment save their job, which goes on from the
   await Promise.all(ending.map(node => ended(node.process)))
   const saved = ending.map(node => ({ name: node.name, step: Number(/is saved at step (\d+)/.exec(node.output())?.[1] ?? -1) }))
   saved.sort((a, b) => b.step - a.step)
-  // One may have applied a step that the others were just about to.
+  // One trainer may be a step ahead of the others.
   t.ok(saved[0]!.step >= seen - 1, `${JSON.stringify(saved)}, after step ${seen}`)
-  // Who has the latest comes first: on a busy machine two may be at work before the third is up.
+  // The node with the latest step starts first, because on a busy machine two may resume before the third is up.
   for (const { name } of saved) await cluster.join(name)
   const life = new Watch(cluster.nodes[0]!.client, job)
   const second = await life.event('the next generation', e => e.type === 'generation' && e.generation > 1)

@@ -1,5 +1,5 @@
 // starts processes
-// What the native layer's build and choice do on machines unlike this one.
+// Tests how the addon is built and selected on machines that differ from this one.
 import { execFile } from 'node:child_process'
 import { appendFileSync, cpSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -27,7 +27,7 @@ function run(args: string[], env: Record<string, string>): Promise<Ended> {
   })
 }
 
-// A copy of the package that nothing was built in, on a machine whose path has no compiler.
+// This is an unbuilt copy of the package, on a machine without a compiler on the PATH.
 const bare = join(folder, 'bare')
 mkdirSync(bare)
 cpSync(join(root, 'native'), join(bare, 'native'), { recursive: true })
@@ -51,7 +51,7 @@ t.test('an installation without a compiler succeeds and says what is missing', a
   t.match(JSON.parse(stdout), { level: 'typescript', arenas: false, problem: /not built; build it: node .*build\.mjs/ })
 })
 
-t.test('GRADMESH_NATIVE says what does the work', async t => {
+t.test('GRADMESH_NATIVE selects the implementation', async t => {
   for (const [level] of kernelLevels()) {
     t.match(JSON.parse((await run(report(root), { GRADMESH_NATIVE: level })).stdout), { level })
   }
@@ -61,7 +61,7 @@ t.test('GRADMESH_NATIVE says what does the work', async t => {
   t.equal((await run([join(bare, 'native/build.mjs')], { ...noCompiler, GRADMESH_NATIVE: 'off' })).stderr, '', 'nothing is built either')
 })
 
-t.test('training with GRADMESH_NATIVE=off has the losses that it has with the native layer, bit for bit', async t => {
+t.test('training with GRADMESH_NATIVE=off gives bit-identical losses to the addon', async t => {
   const before = process.env['GRADMESH_NATIVE']
   t.teardown(() => {
     if (before === undefined) delete process.env['GRADMESH_NATIVE']
@@ -69,7 +69,7 @@ t.test('training with GRADMESH_NATIVE=off has the losses that it has with the na
   })
   const runs = []
   for (const native of ['on', 'off']) {
-    // trainers are processes, and take it from here
+    // Trainers are child processes, and inherit the variable.
     process.env['GRADMESH_NATIVE'] = native
     const node = await embedded(t, 2)
     runs.push(await train(node, { data: 'digits?train=160&test=20', trainers: 2, batch: 16, optimizer: { name: 'adam' } }))
@@ -84,7 +84,7 @@ t.test('training with GRADMESH_NATIVE=off has the losses that it has with the na
   t.ok(off!.sent > 1_000_000, `without it gradients are sent: ${off!.sent} bytes, with it ${on!.sent}`)
 })
 
-t.test('what was built of other sources is not loaded', async t => {
+t.test('an addon that was built from other sources is not loaded', async t => {
   const { artifactOf } = (await import(pathToFileURL(join(bare, 'native/artifact.mjs')).href)) as { artifactOf(part: string): string }
   const before = artifactOf('core')
   mkdirSync(dirname(before), { recursive: true })

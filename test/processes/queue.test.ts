@@ -8,11 +8,11 @@ const samples = 320
 // The trainers inherit this.
 process.env['NODE_OPTIONS'] = SLOW_DEVICE
 
-t.test('two jobs share four slots; one gives way to an urgent job by a checkpoint, and each of its samples still counts once', async t => {
+t.test('two jobs share four slots; an urgent job preempts one at a checkpoint, and each of its samples still counts once', async t => {
   const node = await embedded(t, 4)
   const job = (id: string) => node.job(id)
   const comes = (what: string, id: string, test: (job: JobStatus) => boolean) => until(what, async () => [await job(id)].find(test))
-  // Longer than the test: nothing depends on how fast they train.
+  // The jobs outlast the test, so nothing depends on the training speed.
   const long = spec({ data: `digits?train=${samples}&test=20`, epochs: 10_000 })
   const one = (await node.submit({ ...long, trainers: { min: 2, max: 3 } })).job
   await comes('the first job to have three', one, ({ members }) => members.length === 3)
@@ -44,7 +44,7 @@ t.test('two jobs share four slots; one gives way to an urgent job by a checkpoin
     epochs,
     epochs.map((_, epoch) => [epoch, { committed: samples, duplicated: 0 }])
   )
-  // what a job uses is booked every so many seconds
+  // A job's usage is recorded every few seconds.
   for (const id of [one, two]) await comes(`${id} to have used devices`, id, ({ deviceSeconds }) => deviceSeconds > 0)
 })
 

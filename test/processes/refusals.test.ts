@@ -1,5 +1,5 @@
 // starts processes
-// What a user gets wrong: one line that says what to do, exit code 2, and nothing left behind. It starts processes: the real command.
+// Tests user errors with the real command. Each must give one line that says what to do, exit with code 2, and leave nothing behind.
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
@@ -38,7 +38,7 @@ const train = (out: string, ...flags: string[]) => [
   ...flags
 ]
 
-t.test('jobs that cannot be', async t => {
+t.test('impossible jobs are refused', async t => {
   const cluster = await Cluster.create(t)
   const out = join(cluster.folder, 'out')
   const file = join(cluster.folder, 'file')
@@ -51,7 +51,7 @@ t.test('jobs that cannot be', async t => {
   await refused(t, cluster, train(out, '--strategy', 'gossip', '--scale-lr'), /--scale-lr.*gossip/)
 })
 
-t.test('data that is absent, truncated, not IDX, or labelled out of range', async t => {
+t.test('data that is missing, truncated, not IDX or labelled out of range is refused', async t => {
   const cluster = await Cluster.create(t)
   const out = join(cluster.folder, 'out')
   const data = (name: string) => train(out, '--data', `idx:${join(cluster.folder, name)}`)
@@ -71,7 +71,7 @@ t.test('data that is absent, truncated, not IDX, or labelled out of range', asyn
   await refused(t, cluster, train(out, '--data', 'imagenet'), /imagenet.*digits/)
 })
 
-t.test('a port in use, an invite that is none or expired, more devices than there are', async t => {
+t.test('a port in use, an invalid or expired invite, and too many devices are refused', async t => {
   const cluster = await Cluster.create(t)
   const server = createServer().listen(0, '127.0.0.1')
   await new Promise(resolve => server.once('listening', resolve))
@@ -88,7 +88,7 @@ t.test('a port in use, an invite that is none or expired, more devices than ther
   writeKeyFile(key)
   const node = await cluster.join('node', ['--key', key])
   const { addresses } = await node.client.status()
-  // Made by whoever holds the key, three days ago, for a day.
+  // A holder of the key created this invite three days ago, valid for one day.
   const yesterday = keyAuthority(createIdentity(), readKeyFile(key), () => Date.now() - 3 * 86_400_000).invite(addresses, 86_400_000)
   await refused(t, cluster, join_('late', ...loopback, '--invite', yesterday), /expired/)
   await refused(
@@ -100,7 +100,7 @@ t.test('a port in use, an invite that is none or expired, more devices than ther
   await refused(t, cluster, ['join', '--state-dir', join(cluster.folder, 'node'), '--cpus', '1', ...loopback], /held by another/)
 })
 
-t.test('a GPU on which nothing runs is not passed over in silence', async t => {
+t.test('a GPU that cannot run anything is reported', async t => {
   const cluster = await Cluster.create(t)
   await writeFile(join(cluster.folder, 'nvidia-smi'), '#!/bin/sh\necho "0, GPU-1, Accelerator 9, 81559"\n', { mode: 0o755 })
   const env = { PATH: `${cluster.folder}:${process.env['PATH']}` }

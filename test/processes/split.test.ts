@@ -6,7 +6,7 @@ import { Cluster, spec, Watch } from './cluster.ts'
 const all = 2000
 const data = `digits?train=${all}&test=20`
 
-t.test('of two nodes one is killed: the job pauses, says so, and goes on when it is back', async t => {
+t.test('if one of two nodes is killed, the job pauses, reports that, and resumes when the node is back', async t => {
   const cluster = await Cluster.create(t)
   await cluster.join('a')
   await cluster.join('b')
@@ -32,7 +32,7 @@ t.test('of two nodes one is killed: the job pauses, says so, and goes on when it
   t.same(watch.epochs(), new Map([0, 1].map(epoch => [epoch, { committed: all, duplicated: 0 }])))
 })
 
-t.test('of two nodes one is killed under --on-split continue: the other goes on alone', async t => {
+t.test('if one of two nodes is killed under --on-split continue, the other continues alone', async t => {
   const cluster = await Cluster.create(t)
   await cluster.join('a')
   await cluster.join('b')

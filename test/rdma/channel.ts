@@ -1,6 +1,6 @@
 /**
- * The channel's tests over UCX's real transports, between two processes (far.ts is the other): over verbs in the virtual machine, over shared memory
- * and TCP outside it. `npm run test:rdma` runs all three.
+ * Tests the channel over UCX's real transports, between this process and far.ts. It uses verbs inside the virtual machine, and shared
+ * memory and TCP outside it. `npm run test:rdma` runs all three.
  */
 import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
@@ -15,13 +15,13 @@ import { boarded, exchange, far, open, until } from './near.ts'
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
 t.comment('seed', seed)
 
-t.test('a channel between two processes goes over to RDMA, and transfers of all sizes arrive', async t => {
+t.test('a channel between two processes upgrades to RDMA, and transfers of all sizes arrive', async t => {
   const pair = await open(t)
   await boarded(pair)
   await Promise.all([0, 1, 4096, 262_045, 3_000_000].map(size => exchange(t, pair, `${size}`, size)))
 })
 
-/** Prints how long `run` takes, after a few that do not count. */
+/** Prints how long `run` takes, after a few warm-up calls. */
 async function time(what: string, runs: number, run: (i: number) => Promise<unknown>): Promise<void> {
   const times: number[] = []
   for (let i = -5; i < runs; i++) {
@@ -35,7 +35,7 @@ async function time(what: string, runs: number, run: (i: number) => Promise<unkn
   t.comment(`${what}, p50 / p99: ${p50} / ${p99} ms (${over})`)
 }
 
-t.test('messages and transfers come back over RDMA, one after the other', async t => {
+t.test('messages and transfers are echoed over RDMA, one after another', async t => {
   const pair = await open(t)
   await boarded(pair)
   const { channel } = pair
@@ -57,17 +57,17 @@ const registered = (): { mrn: number }[] => JSON.parse(execFileSync('rdma', ['-j
 
 const deviceless = !overVerbs && 'it asks the kernel about a device'
 
-t.test('a transfer is written by the device, from memory that was registered before', { skip: deviceless }, async t => {
+t.test('the device writes a transfer from memory that was registered earlier', { skip: deviceless }, async t => {
   const pair = await open(t)
   await boarded(pair)
-  /** The kernel numbers the memory regions of a device as they come; the rings of a further link are the last. */
+  /** The kernel numbers a device's memory regions in sequence, so the rings of a new link come last. */
   const registrations = async () => {
     const link = await pair.near.way.begin('peer', true)
     const regions = registered()
     link.abandon()
     return Math.max(...regions.map(region => region.mrn))
   }
-  // UCX's own buffers come with their first use
+  // UCX allocates its own buffers on first use.
   await exchange(t, pair, 'first', 3_000_000)
   const [one, another] = [await registrations(), await registrations()]
   const received = () => Number(readFileSync('/sys/class/infiniband/rxe0/ports/1/hw_counters/rdma_recvs', 'utf8'))
@@ -79,9 +79,9 @@ t.test('a transfer is written by the device, from memory that was registered bef
 })
 
 t.test('a peer with a wrong key is refused, and the channel stays on the stream', async t => {
-  // Who is turned away without a word finds out by this. It leaves an emulated processor time for a right key.
+  // A peer that is rejected silently notices through this timeout. It is long enough for a valid key on an emulated CPU.
   const watchdog = settings.transports === 'tcp' ? 100 : 1000
-  // Who connects shows what the other one told it: both tell something wrong, since either may be it.
+  // The dialer presents the key that the other side gave it. Either side may dial, so both give a wrong key.
   for (const lie of ['first half', 'second half'] as const) {
     const pair = await open(t, { watchdog, lie }, { watchdog, lie })
     const refused = async () => pair.near.fails.length > 0 && (await far('status')).fails.length > 0
@@ -93,7 +93,7 @@ t.test('a peer with a wrong key is refused, and the channel stays on the stream'
   }
 })
 
-t.test('a thousand aborted generations leave no registration, and nothing of theirs lands in a later one', async t => {
+t.test('a thousand aborted generations leak no registration, and none of their data reaches a later one', async t => {
   const pair = await open(t)
   await boarded(pair)
   const held = [pair.near.way.held, (await far('status')).held]
@@ -106,7 +106,7 @@ t.test('a thousand aborted generations leave no registration, and nothing of the
 
 t.test('a thousand aborted links leave no registration and no memory', async t => {
   const way = createRdmaTransport({ ...settings, ringBytes: 65_536 })
-  // UCX keeps no process alive
+  // UCX does not keep the process alive.
   const timer = setInterval(() => {}, 1000)
   t.teardown(() => {
     clearInterval(timer)
@@ -115,7 +115,7 @@ t.test('a thousand aborted links leave no registration and no memory', async t =
   const abort = async (links: number) => {
     for (let i = 0; i < links; i++) (await way.begin('peer', true)).abandon()
     await until(() => way.held === 0, 'giving all back')
-    // buffers let go of their memory a turn after they are found to be garbage
+    // Buffers release their memory one turn after they are collected.
     for (let turn = 0; turn < 3; turn++) {
       collect()
       await new Promise(resolve => setImmediate(resolve))
@@ -130,12 +130,13 @@ t.test('a thousand aborted links leave no registration and no memory', async t =
 setFlagsFromString('--expose-gc')
 const collect = runInNewContext('gc') as () => void
 
-// UCX 1.13 emulates puts without a device; what that answers on a connection that has just broken ends the process ("ucp_request.inl:346 Fatal: unexpected
-// error: Endpoint timeout", in one of ten runs). Verbs answer no puts, and fast-ways.test.ts breaks shared memory in the same way.
+// Without a device, UCX 1.13 emulates puts. In one of ten runs, its reply on a connection that has just broken aborts the process
+// ("ucp_request.inl:346 Fatal: unexpected error: Endpoint timeout"). Verbs send no replies to puts, and fast-ways.test.ts covers the same
+// failure for shared memory.
 const emulated = !overVerbs && 'UCX ends processes whose connection breaks in the middle of an emulated put: over verbs it is done'
 
 t.test(
-  'when a generation ends in the middle of a transfer its landing regions go, and the next has new ones',
+  'a generation that ends in mid-transfer releases its receive regions, and the next one gets new ones',
   { skip: emulated },
   async t => {
     const pair = await open(t)
@@ -163,7 +164,7 @@ t.test(
   }
 )
 
-t.test('when the fabric goes in the middle of a transfer, it goes on over the stream', { skip: emulated }, async t => {
+t.test('if the fabric fails in mid-transfer, the transfer continues on the stream', { skip: emulated }, async t => {
   const pair = await open(t)
   await boarded(pair)
   const size = 8_000_000

@@ -7,7 +7,7 @@ import { createRdmaTransport, type RdmaOptions } from '../../mesh/bulk/transport
 import { createTrainer, pattern, type Trainer } from '../mesh/bulk/hosts.ts'
 
 const transports = process.env['GRADMESH_TEST_UCX_TLS'] ?? 'tcp'
-/** Over the virtual machine's device; else UCX plays one, over its shared memory or TCP. */
+/** Whether the virtual machine's device is used. Otherwise UCX emulates one over shared memory or TCP. */
 export const overVerbs = transports === 'rc_verbs'
 
 const GENERATIONS = 1000
@@ -20,7 +20,7 @@ export const settings: RdmaOptions = {
   watchdog: 10_000
 }
 
-/** What an end tells the other one that is not so: its token, of which who connects shows the first half before it has an endpoint. */
+/** The false value that an end gives its peer. It is the token, whose first half the dialer presents before it has an endpoint. */
 export type Lie = 'first half' | 'second half'
 
 export interface EndOptions {
@@ -31,10 +31,10 @@ export interface EndOptions {
   ports?: RdmaOptions['ports']
 }
 
-/** A trainer that exchanges by RDMA alone, beside its stream. */
+/** A trainer whose only transport besides the stream is RDMA. */
 export interface End extends Trainer {
   way: ReturnType<typeof createRdmaTransport>
-  /** Why it left a way, as it was told. */
+  /** The reported reasons for abandoning a transport. */
   fails: string[]
 }
 
@@ -69,9 +69,10 @@ function lying(way: FastTransport, lie: Lie): FastTransport {
 }
 
 /**
- * One side of a thousand generations that end in the middle of a transfer into the same memory, as a trainer's is. Every fiftieth is left to its end.
+ * Runs one side of a thousand generations that reuse the same memory, as a trainer does. Each ends in mid-transfer, except that every
+ * fiftieth completes.
  *
- * @returns how many of these held what they were not sent
+ * @returns the number of completed generations that received wrong data
  */
 export async function generations(channel: BulkChannel, seed: string, sends: boolean): Promise<number> {
   const rng = createRng(seed).fork(String(sends))
@@ -87,7 +88,7 @@ export async function generations(channel: BulkChannel, seed: string, sends: boo
       if (!sends && Buffer.compare(into, from) !== 0) wrong++
       continue
     }
-    // it ends with FencedError, unless it was quick
+    // It fails with FencedError, unless it has already finished.
     work.catch(() => {})
     for (let turns = rng.int(6); turns > 0; turns--) await new Promise(resolve => setImmediate(resolve))
     channel.cancel(other => other === id)

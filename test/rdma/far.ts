@@ -1,4 +1,4 @@
-/** The other end of the channels of near.ts, in a process of its own: opens, sends and receives as it is told over IPC. */
+/** The peer process for the channels of near.ts. It opens, sends and receives as commanded over IPC. */
 import type { BulkChannel } from '../../mesh/bulk/index.ts'
 import { pattern } from '../mesh/bulk/hosts.ts'
 import { type End, type EndOptions, generations, openEnd } from './end.ts'
@@ -7,7 +7,7 @@ let end: End | undefined
 let channel: Promise<BulkChannel>
 
 const orders = {
-  /** Opens a new end in place of the one before. */
+  /** Opens a new end, which replaces the previous one. */
   async open(options: EndOptions) {
     await end?.stop()
     const opened = await openEnd(options)

@@ -8,7 +8,7 @@ interface Entry {
   device?: [number, number]
 }
 
-/** A kernel's initial file system: what `cpio -H newc` would write. */
+/** Builds an initramfs in the format of `cpio -H newc`. */
 export function cpio(entries: Entry[]): Buffer {
   const parts: Buffer[] = []
   const hex = (n: number) => n.toString(16).padStart(8, '0')
@@ -21,7 +21,7 @@ export function cpio(entries: Entry[]): Buffer {
   return Buffer.concat(parts)
 }
 
-/** Files of the kernel modules `names` and of all that they depend on, in the order in which they can be loaded. */
+/** Returns the files of the kernel modules `names` and their dependencies, in load order. */
 export function modules(folder: string, names: readonly string[]): string[] {
   const files = new Map<string, string>()
   for (const entry of readdirSync(folder, { recursive: true, withFileTypes: true })) {
@@ -30,7 +30,7 @@ export function modules(folder: string, names: readonly string[]): string[] {
   const ordered: string[] = []
   const add = (name: string) => {
     const file = files.get(canonical(name))
-    // what is no file is built into the kernel
+    // A module without a file is built into the kernel.
     if (file === undefined || ordered.includes(file)) return
     const depends = /\0depends=([^\0]*)\0/.exec(readFileSync(file, 'latin1'))?.[1] ?? ''
     for (const other of depends.split(',').filter(Boolean)) add(other)

@@ -1,4 +1,4 @@
-/** What `npm run test:rdma` runs inside its virtual machine, from a bundle. It ends with 0 when all of it passed. */
+/** `npm run test:rdma` runs a bundle of this file inside its virtual machine. It exits with 0 if all tests passed. */
 import { spawn, spawnSync } from 'node:child_process'
 import { availableParallelism, release } from 'node:os'
 import { ucxReport } from '../../native/index.ts'
@@ -38,7 +38,7 @@ console.log(`Linux ${release()} on ${cpus}, Node ${process.version}, UCX ${JSON.
 say('ibv_devices')
 check(/rxe0/.test(say('rdma', 'link')), 'Soft-RoCE device rxe0 is there')
 
-/** A bundle beside this one. */
+/** Refers to a bundle in the same folder as this one. */
 const beside = (name: string) => process.argv[1]!.replace(/inside(?=\.js$)/, name)
 
 await part('the native part alone: rings, strangers, lies, links given up at every stage, a lost worker', () =>
@@ -54,7 +54,7 @@ await part('two ports: a transfer over both at once, a wrong key on one, one tha
   await program(process.execPath, beside('rails'))
   say('rdma', 'link', 'delete', 'rxe1')
 })
-// last, since it ends without the device
+// This runs last, because it removes the device.
 await part('two trainers: steps over the stream, over RDMA, and over RDMA that goes in the middle', () => trainers(beside('trainer'), true))
 
 console.log(`== what this does not prove

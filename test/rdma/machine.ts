@@ -3,30 +3,30 @@ import { writeFileSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import { initramfs, modules } from './initramfs.ts'
 
-/** A kernel that is unpacked somewhere. */
+/** An unpacked kernel. */
 export interface Kernel {
   version: string
-  /** File that qemu boots. */
+  /** The file that QEMU boots. */
   image: string
-  /** Folder of its modules. */
+  /** The folder of its modules. */
   modules: string
 }
 
 const PASSED = 'rdma inside: passed'
-/** What the firmware sends to clear the screen. */
+/** The escape sequences with which the firmware clears the screen. */
 const TERMINAL = new RegExp(`${String.fromCharCode(27)}(c|\\[[0-9;?]*[A-Za-z])`, 'g')
 const wanted = ['virtio_pci', '9pnet_virtio', '9p', 'dummy', 'crc32_generic', 'rdma_rxe', 'ib_uverbs', 'rdma_ucm', 'ib_umad']
 
 /**
- * Emulated, every instruction counts. Time is read from the processor's own counter, which qemu keeps even between processors, and not from a
- * device, which takes a hundred times as long and which Node and UCX do all the time; what protects a kernel from its users, or checks itself, is left out.
+ * These options speed up the emulation. The kernel reads the time from the CPU's counter, which QEMU synchronizes between CPUs, because a
+ * clock device is a hundred times slower and Node.js and UCX read it constantly. Kernel hardening and self-checks are off.
  */
 const parameters = [
   'console=ttyS0 quiet loglevel=3 panic=-1 no_timer_check random.trust_cpu=on',
   'tsc=reliable mitigations=off init_on_alloc=0 cryptomgr.notests apparmor=0'
 ].join(' ')
 
-/** What the kernel runs first: modules, the host's files read-only, Soft-RoCE on an interface of its own, then the tests. */
+/** The init script. It loads modules, mounts the host's files read-only, starts Soft-RoCE on its own interface, and runs the tests. */
 function init(root: string, names: string[]): string {
   const library = process.env['GRADMESH_UCX_LIBRARY']
   return `#!/bin/busybox sh
@@ -39,10 +39,10 @@ for d in proc sys dev; do mount --bind /$d /host/$d; done
 mkdir -p /dev/shm
 mkdir /tree; mount --bind /host${root} /tree
 for d in tmp run dev/shm var/tmp; do mount -t tmpfs tmpfs /host/$d; done
-# the tree itself may lie under one of them
+# The source tree may be under one of them.
 [ -e /host${root}/package.json ] || { mkdir -p /host${root}; mount --bind /tree /host${root}; }
 ulimit -l unlimited
-# a queue pair gives up after seven times this, which an emulated processor may need for an answer; what is lost the watchdog finds
+# A queue pair gives up after seven times this, which an emulated CPU may need to answer. The watchdog detects real losses.
 export UCX_RC_VERBS_TIMEOUT=4s UCX_KEEPALIVE_INTERVAL=inf
 ${library === undefined ? '' : `export GRADMESH_UCX_LIBRARY='${library}'`}
 export PATH=${join(root, 'node_modules', '.bin')}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp TMPDIR=/tmp
@@ -53,12 +53,12 @@ poweroff -f
 }
 
 /**
- * Boots `kernel` on an emulated processor and runs the tests there (inside.ts); all it says goes to the terminal.
+ * Boots `kernel` on an emulated CPU and runs the tests (inside.ts) there. All its output goes to the terminal.
  *
- * @param root - the tree, which is there under the same path
- * @param initrd - file to write the kernel's first files to
- * @param limit - ms
- * @returns what went wrong
+ * @param root - the source tree, which is mounted under the same path
+ * @param initrd - the path at which the initramfs is written
+ * @param limit - the time limit in milliseconds
+ * @returns a description of the failure, if there was one
  */
 export function boot(kernel: Kernel, root: string, initrd: string, limit: number): Promise<string | undefined> {
   const files = modules(kernel.modules, wanted)
@@ -67,7 +67,7 @@ export function boot(kernel: Kernel, root: string, initrd: string, limit: number
     files.map(file => basename(file))
   )
   writeFileSync(initrd, initramfs('/bin/busybox', files, script))
-  // KVM is not tried: where this machine is itself a virtual one it may end qemu in the middle
+  // KVM is not used, because under nested virtualization it can crash QEMU.
   const options = {
     accel: 'tcg,thread=multi',
     cpu: 'max',
@@ -83,7 +83,7 @@ export function boot(kernel: Kernel, root: string, initrd: string, limit: number
   const machine = spawn('qemu-system-x86_64', ['-nographic', '-no-reboot', ...args], { stdio: ['ignore', 'pipe', 'inherit'] })
   let output = ''
   machine.stdout.on('data', (piece: Buffer) => {
-    // cut only from the front, where it was looked at
+    // Only the front is trimmed, because it has already been searched.
     output = (output + piece).slice(-100_000)
     process.stdout.write(piece.toString().replaceAll(TERMINAL, ''))
   })

@@ -1,4 +1,4 @@
-/** This end of the channels in channel.ts and rails.ts; it starts the process of the other one (far.ts). */
+/** This process's end of the channels in channel.ts and rails.ts. It starts the peer process (far.ts). */
 import { fork } from 'node:child_process'
 import t from 'tap'
 import { pattern } from '../mesh/bulk/hosts.ts'
@@ -6,7 +6,7 @@ import { until as untilWithin } from '../mesh/fixtures.ts'
 import { type EndOptions, openEnd } from './end.ts'
 import type { Orders } from './far.ts'
 
-// beside the program, as a source and as a bundle
+// The file is next to this one, both as a source and as a bundle.
 const child = fork(process.argv[1]!.replace(/\w+(?=\.[jt]s$)/, 'far'))
 t.teardown(() => child.disconnect())
 const waiting = new Map<number, PromiseWithResolvers<never>>()
@@ -16,16 +16,16 @@ child.on('message', ({ id, result, error }: { id: number; result: never; error?:
   waiting.delete(id)
 })
 child.once('exit', (code, signal) => {
-  // an assertion of UCX's own, as `npm run test:rdma` knows it
+  // This is UCX's own assertion, which `npm run test:rdma` recognizes.
   if (signal === 'SIGABRT') process.abort()
   for (const { reject } of waiting.values()) reject(new Error(`the other process ended with ${code}`))
 })
 let orders = 0
 
-/** An emulated processor takes its time. */
+/** An emulated CPU is slow. */
 export const until = (condition: () => boolean | Promise<boolean>, what: string) => untilWithin(condition, what, 300_000)
 
-/** Has the other process do something. */
+/** Sends a command to the peer process. */
 export function far<K extends keyof Orders>(name: K, ...args: Parameters<Orders[K]>): ReturnType<Orders[K]> {
   const answer = Promise.withResolvers<never>()
   waiting.set(++orders, answer)
@@ -40,7 +40,7 @@ export async function open(t: { teardown(callback: () => unknown): void }, own: 
   return { near, channel }
 }
 
-/** Waits until both sides travel by RDMA, or one has said why not. */
+/** Waits until both sides use RDMA, or one has reported why it cannot. */
 export async function boarded({ near, channel }: Awaited<ReturnType<typeof open>>): Promise<void> {
   let fails: string[] = []
   await until(async () => {

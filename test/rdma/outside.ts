@@ -1,4 +1,4 @@
-/** The two trainers outside the virtual machine, over the transports of UCX that `npm run test:rdma` names in GRADMESH_TEST_UCX_TLS. */
+/** Runs the two trainers outside the virtual machine, over the UCX transports that `npm run test:rdma` sets in GRADMESH_TEST_UCX_TLS. */
 import { join } from 'node:path'
 import { trainers } from './trainers.ts'
 

@@ -1,16 +1,16 @@
-/** A channel over two ports, in the virtual machine: inside.ts has made the second device. */
+/** Tests a channel over two ports in the virtual machine, where inside.ts has created the second device. */
 import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import t from 'tap'
 import { boarded, exchange, far, open, until } from './near.ts'
 
-/** Of rxe1 and rxe0: the one that goes is tried first afterwards. */
+/** These are for rxe1 and rxe0. The one that fails is tried first afterwards. */
 const ports = [['10.78.0.1/24'], ['10.77.0.1/24']]
 const SIZE = 4_000_000
-/** Packets that SIZE bytes each way take at least. */
+/** The minimum number of packets for SIZE bytes in each direction. */
 const PACKETS = (2 * SIZE) / 4096
 
-/** Packets that the kernel counts on each port during `work`. */
+/** Returns the packets that the kernel counts on each port during `work`. */
 async function counted(work: () => Promise<void>): Promise<number[]> {
   const read = () =>
     ['rxe1', 'rxe0'].map(name => Number(readFileSync(`/sys/class/infiniband/${name}/ports/1/hw_counters/sent_pkts`, 'utf8')))
@@ -19,10 +19,10 @@ async function counted(work: () => Promise<void>): Promise<number[]> {
   return read().map((packets, i) => packets - before[i]!)
 }
 
-/** Packets that SIZE bytes each way take over one port: twice as many where UCX puts in small pieces. */
+/** The packets for SIZE bytes in each direction over one port. There are twice as many if UCX writes in small pieces. */
 let alone = 0
 
-t.test('where one side has one port, the other keeps to that network', async t => {
+t.test('if one side has only one port, the other uses only that network', async t => {
   const pair = await open(t, { ports }, { ports: ports.slice(1) })
   await boarded(pair)
   const [idle, used] = await counted(() => exchange(t, pair, 'one', SIZE))
@@ -30,7 +30,7 @@ t.test('where one side has one port, the other keeps to that network', async t =
   alone = used!
 })
 
-t.test('a transfer goes over both ports, half over each', async t => {
+t.test('a transfer is split evenly over both ports', async t => {
   const pair = await open(t, { ports }, { ports })
   await boarded(pair)
   await Promise.all([0, 1, 4096, 262_045].map(size => exchange(t, pair, `${size}`, size)))
@@ -48,14 +48,14 @@ t.test('a wrong key on the second rail is refused', async t => {
   await exchange(t, pair, 'after', 300_000)
 })
 
-t.test('when a port goes in the middle of a transfer, nothing is lost, and the channel comes back over the other', async t => {
+t.test('if a port fails in mid-transfer, nothing is lost and the channel recovers over the other', async t => {
   const pair = await open(t, { ports }, { ports })
   await boarded(pair)
   const work = exchange(t, pair, 'cut', 3 * SIZE)
   await until(() => pair.channel.statistics.bytesReceived > SIZE / 4, 'the first bytes')
   execFileSync('ip', ['address', 'delete', ports[0]![0]!, 'dev', 'dummy1'])
   await work
-  // the first may have been over before the address was gone
+  // The first transfer may have finished before the address was removed.
   await exchange(t, pair, 'behind the cut', 300_000)
   const back = async () => pair.near.fails.length > 0 && pair.channel.kind === 'rdma' && (await far('status')).kind === 'rdma'
   await until(back, 'RDMA again')

@@ -3,24 +3,24 @@ import { once } from 'node:events'
 import type { Fabric, Members, Order, Told } from './trainer.ts'
 
 const STEPS = 20
-/** From the removal of a link to a trainer's notice that it goes on without, ms; an emulated device has 8 s to answer. */
+/** The time in milliseconds from a link's removal until a trainer reports the failover. An emulated device has 8 s to answer. */
 const NOTICED = 10_000
 
 const losses = (told: Told[]) => told.flatMap(t => ('step' in t ? [t.loss] : []))
 const kinds = (told: Told[]) => [...new Set(told.flatMap(t => ('step' in t ? [t.kind] : [])))].join(', then ')
 
-/** Says whether `what` holds; where it does not, this process ends with 1. */
+/** Prints whether `what` holds. If it does not, this process exits with 1. */
 export function check(holds: boolean, what: string): void {
   console.log(`${holds ? 'ok' : 'not ok'} - ${what}`)
   if (!holds) process.exitCode = 1
 }
 
 /**
- * Two trainer processes (trainer.ts), whose group this process names in place of a mesh: 20 steps of LeNet over the stream, then over RDMA, then,
- * where that has a device, again while this is removed in the middle. Only the time in which they notice that has a limit.
+ * Runs two trainer processes (trainer.ts), whose group this process defines instead of a mesh. They train LeNet for 20 steps over the
+ * stream and then over RDMA. With a device, they train again while it is removed. Only the time to detect that is limited.
  *
- * @param program - what to start as a trainer
- * @param device - whether there is one; without, UCX plays it over shared memory or TCP
+ * @param program - the trainer's program
+ * @param device - whether there is an RDMA device; otherwise UCX emulates one over shared memory or TCP
  */
 export async function trainers(program: string, device: boolean): Promise<void> {
   const began = performance.now()
@@ -51,7 +51,7 @@ export async function trainers(program: string, device: boolean): Promise<void> 
     rdma.every(told => kinds(told) === 'rdma'),
     'all steps over rdma'
   )
-  // What diverges is equal to anything that does.
+  // Any two diverged runs would compare as equal.
   check(losses(stream[0]!).every(Number.isFinite), `losses fall from ${losses(stream[0]!)[0]} to ${losses(stream[0]!).at(-1)}`)
   const same = (told: Told[]) => losses(told).every((loss, i) => Object.is(loss, losses(stream[0]!)[i]))
   check(rdma.every(same), `losses are those of the stream bit for bit (${losses(rdma[0]!).at(-1)})`)
@@ -78,13 +78,13 @@ export async function trainers(program: string, device: boolean): Promise<void> 
 }
 
 /**
- * @param trainer - stands still meanwhile, and the other one with it: the steps that are left would else be over first
- * @returns from when on this trainer, and the other one, can notice it
+ * @param trainer - is paused meanwhile, which also stops its peer; otherwise the remaining steps would finish first
+ * @returns the times from which this trainer and its peer can notice the removal
  */
 function removeLink(trainer: ChildProcess): [number, number] {
   trainer.kill('SIGSTOP')
   const began = Date.now()
-  // ends only when nobody has the device open any more
+  // This ends only when no process has the device open.
   spawn('rdma', ['link', 'delete', 'rxe0'], { stdio: 'ignore' })
   spawnSync('ip', ['link', 'set', 'dummy0', 'down'])
   while (String(spawnSync('rdma', ['link']).stdout).includes('rxe0'));
@@ -97,7 +97,7 @@ async function hello(child: ChildProcess) {
   return Promise.race([once(child, 'message').then(([message]) => message), ended])
 }
 
-/** What a trainer tells until its steps are done. */
+/** Collects a trainer's reports until it has finished its steps. */
 function follow(child: ChildProcess, order: Order, onTold: (told: Told) => void): Promise<Told[]> {
   const told: Told[] = []
   return new Promise((resolve, reject) => {

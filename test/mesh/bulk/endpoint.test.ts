@@ -22,11 +22,11 @@ async function works(left: BulkChannel, right: BulkChannel): Promise<boolean> {
   return Buffer.compare(from, into) === 0
 }
 
-t.test('whoever dials, both ends have one channel, on a connection of its own', async t => {
+t.test('whichever end dials, both get one channel on its own connection', async t => {
   const [a, b] = await trainers(t, 2)
   const opened: BulkChannel[] = []
   b.endpoint.onChannel(channel => opened.push(channel))
-  // a connection that control would use
+  // The control protocols would use this connection.
   await a.host.dial(b.host.getMultiaddrs())
   const left = await a.endpoint.connect(b.peer, b.endpoint.endpoints())
   await until(() => opened.length === 1)
@@ -42,7 +42,7 @@ t.test('whoever dials, both ends have one channel, on a connection of its own', 
   t.pass('its connection went with it, the other one stayed')
 })
 
-t.test('dials from both sides at once resolve to one channel, again and again', async t => {
+t.test('simultaneous dials from both sides always resolve to one channel', async t => {
   const [a, b] = await trainers(t, 2)
   for (let round = 0; round < 10; round++) {
     const connects = [
@@ -76,21 +76,21 @@ t.test('five trainers that all dial one another at once have a full set of chann
   }
 })
 
-t.test('when only one of two simultaneous dials can work, it serves both', async t => {
+t.test('if only one of two simultaneous dials can succeed, both ends use it', async t => {
   const [low, high] = await trainers(t, 2)
-  // the side whose dial would win cannot reach the other
+  // The side whose dial would win cannot reach the other.
   const connects = [
     low.endpoint.connect(high.peer, ['/ip4/127.0.0.1/tcp/1']).catch(error => error),
     high.endpoint.connect(low.peer, low.endpoint.endpoints())
   ]
   const [left, right] = await Promise.all(connects)
   t.equal(right.peer, low.peer)
-  // whether its own failed first or the other's came first, it can have the channel
+  // It gets the channel whether its own dial fails first or the other dial arrives first.
   t.ok(left.name === 'UnreachableError' || left === low.endpoint.channel(high.peer))
   t.ok(await works(low.endpoint.channel(high.peer)!, right))
 })
 
-t.test('a peer that is not allowed waits until it is, and is refused when that takes too long', async t => {
+t.test('a peer that is not yet allowed waits, and is refused after a timeout', async t => {
   const [a, b] = await trainers(t, 2)
   const [strict] = await trainers(t, 1, { pendingTimeoutMs: 200 })
   strict.endpoint.allow(() => false)
@@ -107,7 +107,7 @@ t.test('a peer that is not allowed waits until it is, and is refused when that t
   })
 })
 
-t.test('a peer that is allowed no longer loses its channel, and what was under way is fenced', async t => {
+t.test('a peer that is no longer allowed loses its channel, and its transfers are fenced', async t => {
   const [a, b] = await trainers(t, 2)
   const left = await a.endpoint.connect(b.peer, b.endpoint.endpoints())
   await until(() => b.endpoint.channel(a.peer) !== undefined)
@@ -120,7 +120,7 @@ t.test('a peer that is allowed no longer loses its channel, and what was under w
   t.equal(b.endpoint.channel(a.peer), undefined)
 })
 
-t.test('a trainer that lost the channel gets a new one in place of the old', async t => {
+t.test('a trainer that lost its channel gets a new one, which replaces the old', async t => {
   const [a, b] = await trainers(t, 2)
   for (const [from, to] of [
     [a, b],
@@ -130,7 +130,7 @@ t.test('a trainer that lost the channel gets a new one in place of the old', asy
     await until(() => to.endpoint.channel(from.peer) !== undefined)
     const old = to.endpoint.channel(from.peer)!
     const waiting = old.send('x', new Uint8Array(5)).catch(error => error.name)
-    // the endpoint is made anew on the same host, as after a crash that the other side has not noticed
+    // The endpoint is recreated on the same host, as after a crash that the other side has not noticed.
     await from.endpoint.close()
     from.endpoint = createBulkEndpoint(from.host)
     from.endpoint.allow(() => true)
@@ -141,7 +141,7 @@ t.test('a trainer that lost the channel gets a new one in place of the old', asy
   }
 })
 
-t.test('what cannot be connected says why', async t => {
+t.test('a failed connection reports the reason', async t => {
   const [a, b] = await trainers(t, 2, { connectTimeout: 2000 })
   const plain = await createTestHost()
   t.teardown(() => plain.stop())
@@ -168,7 +168,7 @@ t.test('what cannot be connected says why', async t => {
   await t.rejects(a.endpoint.connect(b.peer, b.endpoint.endpoints()), { name: 'UnreachableError', message: /was closed/ })
 })
 
-t.test('a closed endpoint closes its channels and takes no more', async t => {
+t.test('a closed endpoint closes its channels and accepts no more', async t => {
   const [a, b] = await trainers(t, 2)
   const left = await a.endpoint.connect(b.peer, b.endpoint.endpoints())
   await b.endpoint.close()
@@ -177,7 +177,7 @@ t.test('a closed endpoint closes its channels and takes no more', async t => {
   await t.rejects(a.endpoint.connect(b.peer, b.endpoint.endpoints()), { name: 'VersionError' })
 })
 
-t.test('on hosts with admission, members get a channel and strangers none', async t => {
+t.test('with admission, members get a channel and non-members do not', async t => {
   const founder = newAuthority()
   const hosts = await Promise.all([host(t, founder), host(t, admittedBy(founder)), host(t, newAuthority())])
   const [a, b, stranger] = hosts.map(({ libp2p, admission }) => createBulkEndpoint(libp2p as Libp2p, { admitted: admission }))
@@ -191,7 +191,7 @@ t.test('on hosts with admission, members get a channel and strangers none', asyn
   t.equal(a.channel(hosts[2].peer), undefined)
 })
 
-t.test('streams that do not greet are few and short-lived', async t => {
+t.test('streams without a handshake are limited in number and lifetime', async t => {
   const [a] = await trainers(t, 1, { pendingTimeoutMs: 4000 })
   const stranger = await createTestHost()
   t.teardown(() => stranger.stop())

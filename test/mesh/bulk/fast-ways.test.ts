@@ -14,11 +14,11 @@ const skip = 'absent' in here && `no shared memory here: ${here.absent}`
 function shm(identity?: string): FastTransport {
   const way = createShmTransport(identity, 1 << 20)
   if ('absent' in way) throw new Error(way.absent)
-  // a busy machine takes its time
+  // A busy machine needs a generous timeout.
   return { ...way, limit: 120_000 }
 }
 
-/** A way whose links break when `broken` says so, before or after what they were asked. */
+/** A transport whose links break when `broken` says so, either before or after the requested operation. */
 function brittle(way: FastTransport, broken: (call: string) => boolean): FastTransport {
   return {
     ...way,
@@ -95,7 +95,7 @@ interface Checks {
   same(a: unknown, b: unknown, says: string): boolean
 }
 
-/** Transfers both ways and numbered messages at once, all checked. */
+/** Sends transfers in both directions and numbered messages concurrently, and checks all of them. */
 async function exercise(t: Checks, pair: Awaited<ReturnType<typeof createPair>>, sizes: number[], round: number): Promise<void> {
   const got: [number[], number[]] = [[], []]
   const stop = [pair.left, pair.right].map((channel, side) =>
@@ -130,14 +130,14 @@ async function exercise(t: Checks, pair: Awaited<ReturnType<typeof createPair>>,
   for (const callback of stop) callback()
 }
 
-t.test('two trainers of one host go over to shared memory, and all kinds of transfers arrive', { skip }, async t => {
+t.test('two trainers on one host upgrade to shared memory, and all kinds of transfers arrive', { skip }, async t => {
   const fails: string[] = []
   const pair = await createPair({ ways: [shm()], onTravel: (_peer, _kind, reason) => reason && fails.push(reason.message) })
   t.teardown(() => pair.stop())
   await boarded(pair, 'shm', fails)
   t.equal(pair.left.encryption, 'none')
   await exercise(t, pair, [0, 1, 7, 4096, 262_043, 262_044, 262_045, 1_000_003, 5_000_000], 1)
-  // larger than the ring, one way, while nothing else goes
+  // This transfer is larger than the ring, and nothing else is sent meanwhile.
   const sent = pattern(9_000_000, 3)
   const into = new Uint8Array(sent.length)
   await Promise.all([pair.right.receive('large', into), pair.left.send('large', sent)])
@@ -158,7 +158,7 @@ t.test('messages queued before a close arrive over shared memory', { skip }, asy
   t.equal(count, 100)
 })
 
-t.test('trainers of different hosts stay on the stream, and so do those that were told to', { skip }, async t => {
+t.test('trainers on different hosts stay on the stream, as do those configured to', { skip }, async t => {
   const [pair, plain] = await Promise.all([createPair({ ways: [shm('a')] }), createPair({ ways: [] })])
   t.teardown(() => Promise.all([pair.stop(), plain.stop()]))
   const other = shm('b')
@@ -167,13 +167,13 @@ t.test('trainers of different hosts stay on the stream, and so do those that wer
   t.equal(plain.left.kind, 'stream')
 })
 
-t.test('a transfer goes on over the stream from the first frame that was not taken, wherever shared memory breaks', { skip }, async t => {
+t.test('wherever shared memory breaks, a transfer continues on the stream from the first unconsumed frame', { skip }, async t => {
   const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 31))
   t.comment('seed', seed)
   const rng = createRng(seed)
   for (const call of ['complete', 'before publish', 'after publish', 'consume']) {
     for (let round = 0; round < 2; round++) {
-      // what is exercised takes more calls of each kind than that
+      // The exercise makes more calls of each kind than this.
       let calls = call === 'complete' ? 0 : rng.int(10)
       let side = 0
       const fails: string[] = []
@@ -200,7 +200,7 @@ t.test('a transfer goes on over the stream from the first frame that was not tak
   }
 })
 
-t.test('when one fast way fails the next is taken', { skip }, async t => {
+t.test('if one transport fails, the next is used', { skip }, async t => {
   let calls = 5
   const pair = await createPair({ ways: [brittle(shm(), at => at === 'before publish' && calls-- === 0), { ...shm(), kind: 'rdma' }] })
   t.teardown(() => pair.stop())
@@ -209,7 +209,7 @@ t.test('when one fast way fails the next is taken', { skip }, async t => {
   await exercise(t, pair, [2_000_000], 2)
 })
 
-/** A pair whose shared memory plays RDMA, and that counts the links which either side has open, and has made. */
+/** A pair whose shared memory stands in for RDMA. It counts the links that each side has created and still has open. */
 async function renewable(broken: (made: number) => boolean = () => false) {
   const links = { open: 0, made: 0 }
   const fails: string[] = []
@@ -228,7 +228,7 @@ async function renewable(broken: (made: number) => boolean = () => false) {
   return { pair, links, fails }
 }
 
-t.test('links are made anew by either side or both, at any point of transfers, and nothing is lost', { skip }, async t => {
+t.test('either or both sides can recreate links at any point of a transfer without losing data', { skip }, async t => {
   const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 31))
   t.comment('seed', seed)
   const rng = createRng(seed)
@@ -250,7 +250,7 @@ t.test('links are made anew by either side or both, at any point of transfers, a
   t.same([pair.left.statistics.transfersReceived, pair.right.statistics.transfersReceived], [36, 36])
 })
 
-t.test('a link that cannot be made anew has one more try', { skip }, async t => {
+t.test('a link that cannot be recreated is tried once more', { skip }, async t => {
   const [once, never] = await Promise.all([renewable(made => made === 3), renewable(made => made > 2)])
   t.teardown(() => Promise.all([once.pair.stop(), never.pair.stop()]))
   for (const { pair } of [once, never]) pair.a.endpoint.renew()
@@ -262,7 +262,7 @@ t.test('a link that cannot be made anew has one more try', { skip }, async t => 
   t.ok(never.links.made <= 6, 'and no third')
 })
 
-t.test('a peer that does not give its link up loses the channel, and the link is closed', { skip }, async t => {
+t.test('a peer that does not release its link loses the channel, and the link is closed', { skip }, async t => {
   const { leftWire: left, rightWire: right } = channelPair()
   const calls: string[] = []
   const way = {
@@ -287,7 +287,7 @@ t.test('a peer that does not give its link up loses the channel, and the link is
   t.ok(calls.includes('close'))
 })
 
-t.test('shared memory, to which no peer writes, is kept', { skip }, async t => {
+t.test('a shared-memory link is kept, because no peer writes to this side of it', { skip }, async t => {
   const pair = await createPair({ ways: [shm()] })
   t.teardown(() => pair.stop())
   await boarded(pair, 'shm', [])
@@ -295,7 +295,7 @@ t.test('shared memory, to which no peer writes, is kept', { skip }, async t => {
   t.equal(pair.left.kind, 'shm')
 })
 
-t.test('a way that is not allowed is not tried', async t => {
+t.test('a transport that is not allowed is not tried', async t => {
   t.same(await availableTransports(['stream']), [])
   t.same(
     (await availableTransports(['shm'])).map(way => way.kind),
@@ -303,7 +303,7 @@ t.test('a way that is not allowed is not tried', async t => {
   )
 })
 
-t.test('others are told of the fabrics that the user allows, under the name that is stated', async t => {
+t.test('peers learn the fabrics that the user allows, under the stated name', async t => {
   const found: Fabric[] = [
     { kind: 'roce', device: 'mlx5_0:1', rate: 100 },
     { kind: 'shm', device: 'host' },

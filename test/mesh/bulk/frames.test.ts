@@ -15,7 +15,7 @@ interface Seen {
   body: string
 }
 
-/** Collects frames; checks that a chunk's pieces add up. */
+/** Collects frames, and checks that the pieces of a chunk add up to its length. */
 function collector(): FrameSink & { seen: Seen[] } {
   const seen: Seen[] = []
   let chunk: { head: Seen; length: number; bytes: number[] } | undefined
@@ -60,7 +60,7 @@ const frame = fc.oneof(
   })
 )
 
-/** Hand `bytes` over in pieces of the given lengths, over and over. */
+/** Passes `bytes` on in pieces, cycling through the given lengths. */
 function feed(parser: FrameParser, bytes: Uint8Array, cuts: number[]): void {
   for (let at = 0, i = 0; at < bytes.length; i++) {
     const next = at + (cuts[i % cuts.length] ?? 1)
@@ -69,7 +69,7 @@ function feed(parser: FrameParser, bytes: Uint8Array, cuts: number[]): void {
   }
 }
 
-t.test('frames come out as they went in, however the bytes are cut', t => {
+t.test('frames are parsed unchanged, however the bytes are split', t => {
   fc.assert(
     fc.property(fc.array(frame, { maxLength: 12 }), fc.array(fc.integer({ min: 1, max: 70 }), { minLength: 1 }), (frames, cuts) => {
       const bytes = Buffer.concat(frames.map(f => encodeFrame(f.type, f.handle, f.value, f.body)))
@@ -83,7 +83,7 @@ t.test('frames come out as they went in, however the bytes are cut', t => {
   t.end()
 })
 
-t.test('random bytes end in MalformedError or in frames, never in anything else', t => {
+t.test('random bytes give only frames or MalformedError', t => {
   fc.assert(
     fc.property(fc.uint8Array({ maxLength: 600 }), fc.array(fc.integer({ min: 1, max: 70 }), { minLength: 1 }), (bytes, cuts) => {
       try {
@@ -98,7 +98,7 @@ t.test('random bytes end in MalformedError or in frames, never in anything else'
   t.end()
 })
 
-t.test('a frame with one byte changed is another frame or is refused; the parser stays within its bounds', t => {
+t.test('a frame with one changed byte is parsed or refused, and the parser stays within its bounds', t => {
   fc.assert(
     fc.property(frame, fc.nat(), fc.integer({ min: 1, max: 255 }), (f, where, flip) => {
       const bytes = encodeFrame(f.type, f.handle, f.value, f.body)
@@ -118,7 +118,7 @@ t.test('a frame with one byte changed is another frame or is refused; the parser
   t.end()
 })
 
-t.test('lengths beyond a limit are refused on the header alone, before any memory is taken', t => {
+t.test('a length over the limit is refused from the header alone, before any allocation', t => {
   const cases: [number, number][] = [
     [FrameType.chunk, MAX_CHUNK_BYTES],
     [FrameType.message, MAX_MESSAGE_BYTES],
@@ -147,7 +147,7 @@ t.test('lengths beyond a limit are refused on the header alone, before any memor
   t.end()
 })
 
-t.test('a stopped parser takes nothing, also when it was stopped by what it told', t => {
+t.test('a stopped parser accepts nothing, even if one of its own callbacks stopped it', t => {
   const sink = collector()
   const parser = new FrameParser({
     ...sink,

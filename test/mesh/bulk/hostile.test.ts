@@ -16,7 +16,7 @@ const settled = (promise: Promise<unknown>) =>
 
 type Hostile = ReturnType<typeof hostilePair>
 
-/** Runs `attack` against a channel with one region of 100 bytes named, as handle 1, inside a larger buffer. */
+/** Runs `attack` against a channel that has posted one 100-byte receive, as handle 1, inside a larger buffer. */
 async function attacked(attack: (hostile: Hostile) => void) {
   const hostile = hostilePair()
   let closed: Error | undefined
@@ -31,7 +31,7 @@ async function attacked(attack: (hostile: Hostile) => void) {
   return { closed, memory, received: await received, ended: hostile.pipe.ended }
 }
 
-t.test('whatever a peer writes beyond what was named for it ends the channel, and nothing of it lands', async t => {
+t.test('a write outside a posted receive ends the channel, and none of it reaches memory', async t => {
   const bytes = (n: number) => new Uint8Array(n).fill(0x55)
   const attacks: Record<string, { attack: (h: Hostile) => void; says: RegExp; landed?: number }> = {
     'a chunk longer than the region': { attack: h => h.say(FrameType.chunk, 1, 0, bytes(101)), says: /sent 101 bytes .* has 100/ },
@@ -124,7 +124,7 @@ t.test('whatever a peer writes beyond what was named for it ends the channel, an
   }
 })
 
-t.test('garbage after a good greeting ends the channel', async t => {
+t.test('garbage after a valid handshake ends the channel', async t => {
   const rng = createRng(seed)
   for (let i = 0; i < 50; i++) {
     const garbage = Uint8Array.from({ length: HEADER_BYTES + rng.int(200) }, () => rng.int(256))
@@ -134,7 +134,7 @@ t.test('garbage after a good greeting ends the channel', async t => {
   }
 })
 
-t.test('chunks of a cancelled region are dropped until the peer says it stopped; after that they are hostile', async t => {
+t.test('chunks for a cancelled receive are dropped until the peer confirms, and are a protocol violation after that', async t => {
   const { channel, say, seen } = hostilePair()
   let closed: Error | undefined
   channel.onClose(error => {
@@ -160,7 +160,7 @@ t.test('chunks of a cancelled region are dropped until the peer says it stopped;
   t.equal(memory[10], 0)
 })
 
-t.test('a region cancelled while a chunk is half in takes none of the other half', async t => {
+t.test('a receive that is cancelled in the middle of a chunk gets none of the rest', async t => {
   const { channel, raw, seen } = hostilePair()
   const memory = new Uint8Array(100)
   const received = settled(channel.receive('x', memory))
@@ -175,7 +175,7 @@ t.test('a region cancelled while a chunk is half in takes none of the other half
   t.equal(memory[50], 0)
 })
 
-t.test('a peer that makes us answer and does not read is cut off at a bound', async t => {
+t.test('a peer that provokes replies without reading them is disconnected at a limit', async t => {
   const { channel, pipe, raw } = hostilePair()
   let closed: Error | undefined
   channel.onClose(error => {
@@ -190,7 +190,7 @@ t.test('a peer that makes us answer and does not read is cut off at a bound', as
   t.match(closed, { name: 'OverloadedError', message: /does not read/ })
 })
 
-t.test('a peer that falls silent is taken for gone; one that only has nothing to say is not', async t => {
+t.test('an unresponsive peer is considered gone, but an idle one is not', async t => {
   let now = 0
   const timers: { at: number; callback: () => void }[] = []
   const clock = {
@@ -222,7 +222,7 @@ t.test('a peer that falls silent is taken for gone; one that only has nothing to
   }
   t.equal(closed, undefined)
   t.ok(seen.length >= 19 && seen.every(frame => frame.type === FrameType.heartbeat), 'and we tell it that we live')
-  // this process stood still: that says nothing of the peer
+  // This process was stalled, which says nothing about the peer.
   advance(60_000)
   t.equal(closed, undefined)
   const waiting = settled(channel.send('x', new Uint8Array(1)))

@@ -5,14 +5,14 @@ import { yamux } from '@libp2p/yamux'
 import { createLibp2p } from 'libp2p'
 import { type BulkChannel, type BulkEndpoint, type BulkEndpointOptions, createBulkEndpoint } from '../../../mesh/bulk/index.ts'
 
-/** A plain host on loopback: TCP, Noise, yamux, and none of libp2p's limits that a test would run into. */
+/** Creates a plain loopback host with TCP, Noise and yamux, and without the libp2p limits that a test would hit. */
 export function createTestHost(address = '127.0.0.1'): Promise<Libp2p> {
   return createLibp2p({
     addresses: { listen: [`/ip4/${address}/tcp/0`] },
     transports: [tcp()],
     connectionEncrypters: [noise()],
     streamMuxers: [yamux()],
-    // on an emulated processor a handshake takes its time
+    // A handshake is slow on an emulated CPU.
     connectionManager: {
       inboundConnectionThreshold: 10_000,
       maxIncomingPendingConnections: 1000,
@@ -46,7 +46,7 @@ export async function createTrainer(options?: BulkEndpointOptions): Promise<Trai
   return trainer
 }
 
-/** Two trainers and both ends of the channel between them, gone over to its lane where `lanes` is true. */
+/** Creates two trainers and the channel between them. If `lanes` is true, it waits until the channel uses its data connections. */
 export async function createPair(
   options?: BulkEndpointOptions,
   others = options
@@ -73,7 +73,7 @@ export async function createPair(
   }
 }
 
-/** Bytes that depend on `seed` and on every position, quick to make. */
+/** Quickly generates bytes that depend on `seed` and on their position. */
 export function pattern(length: number, seed: number, into = new Uint8Array(length)): Uint8Array {
   let x = (seed * 2654435761 + 1) >>> 0
   for (let i = 0; i < length; i++) {
@@ -83,12 +83,17 @@ export function pattern(length: number, seed: number, into = new Uint8Array(leng
   return into
 }
 
-/** Waits until `condition` holds, looking at every turn of the event loop. Bounded by the test's own time limit. */
+/** Polls `condition` at every turn of the event loop. Only the test's own timeout bounds the wait. */
 export async function until(condition: () => boolean): Promise<void> {
   while (!condition()) await new Promise(resolve => setImmediate(resolve))
 }
 
-/** Waits until both ends travel by `kind`. @param reasons - why a way was left, as it is told. @throws Error with the first one, instead of waiting for ever */
+/**
+ * Waits until both ends use the transport `kind`.
+ *
+ * @param reasons - the reported reasons for abandoning a transport
+ * @throws Error with the first reason, instead of waiting forever
+ */
 export async function boarded(pair: { left: BulkChannel; right: BulkChannel }, kind: string, reasons: string[]): Promise<void> {
   await until(() => (pair.left.kind === kind && pair.right.kind === kind) || reasons.length > 0)
   if (reasons.length > 0) throw new Error(`no channel by ${kind}: ${reasons[0]}`)

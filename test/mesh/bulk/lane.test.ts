@@ -16,7 +16,7 @@ import type { Pipe } from '../../../mesh/bulk/transports/tcp/stream-pipe.ts'
 import { CIPHER_KEY_BYTES, createCipher } from '../../../native/index.ts'
 import { createPair, createTrainer, pattern, until } from './hosts.ts'
 
-/** The end that sends, and the end that receives. */
+/** Creates the sending end and the receiving end. */
 async function lane(t: { teardown(callback: () => unknown): void }): Promise<[Pipe, Pipe]> {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
@@ -27,7 +27,7 @@ async function lane(t: { teardown(callback: () => unknown): void }): Promise<[Pi
 
 const quiet = { data() {}, writable() {}, end() {} }
 
-t.test('bytes go one way, in order, and their memory may be used again at once', async t => {
+t.test('bytes flow in one direction and in order, and their memory can be reused immediately', async t => {
   const [left, right] = await lane(t)
   const sent = pattern(30_000_000, 1)
   const got: Buffer[] = []
@@ -50,7 +50,7 @@ t.test('bytes go one way, in order, and their memory may be used again at once',
   left.start({ ...quiet, writable: more })
   more()
   t.ok(parts.length > 0, 'a full socket is not written to')
-  // paused until someone reads
+  // The socket is paused until it has a reader.
   await new Promise(resolve => setImmediate(resolve))
   t.equal(bytes, 0)
   right.resume()
@@ -64,7 +64,7 @@ t.test('bytes go one way, in order, and their memory may be used again at once',
   await right.close()
 })
 
-t.test('a lane that breaks says so', async t => {
+t.test('a broken data connection is reported', async t => {
   const [left, right] = await lane(t)
   left.start(quiet)
   const ended = new Promise(resolve => {
@@ -72,12 +72,12 @@ t.test('a lane that breaks says so', async t => {
   })
   right.resume()
   left.abort(new Error('enough'))
-  // a reset or an end, as the kernel tells it
+  // The kernel may report either a reset or an end of stream.
   await ended
   t.equal(right.writable, false)
 })
 
-t.test('what was changed on its way ends a lane before it counts as received', async t => {
+t.test('data that was altered in transit ends the connection before it counts as received', async t => {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
@@ -117,7 +117,7 @@ t.test('what was changed on its way ends a lane before it counts as received', a
   t.equal(Buffer.compare(into.subarray(0, received), sent.subarray(0, received)), 0)
 })
 
-t.test('an offer serves once, with its own key, and nobody else gets in', async t => {
+t.test('an offer can be used once, and only with its own key', async t => {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   let taken = 0
@@ -136,7 +136,7 @@ t.test('an offer serves once, with its own key, and nobody else gets in', async 
   t.equal(taken, 0)
   const first = await connectIncomingPipe('127.0.0.1', offer)
   await until(() => taken === 1)
-  // the key is used up: whether the handshake fails or the socket is dropped after it, no second lane comes of it
+  // The key has been used. Whether the handshake fails or the socket is dropped afterwards, no second connection results.
   const second = connectIncomingPipe('127.0.0.1', offer).then(
     lane =>
       new Promise(resolve => {
@@ -164,10 +164,10 @@ t.test('a server without the key is refused, whatever it answers', async t => {
   const wrong = { name: 'MalformedError', message: /not encrypted with the key/ }
   const answers: [Uint8Array, { name: string; message: RegExp }][] = [
     [Buffer.alloc(0), refused],
-    // part of a message
+    // This is part of a message.
     [Buffer.of(0, 16, 1, 2, 3), refused],
     [Buffer.concat([Buffer.of(0, 16), pattern(16, 4)]), wrong],
-    // shorter than a proof
+    // This is shorter than a proof.
     [Buffer.alloc(1000), wrong]
   ]
   let asked = 0
@@ -180,7 +180,7 @@ t.test('a server without the key is refused, whatever it answers', async t => {
   for (const [, error] of answers) await t.rejects(connectIncomingPipe('127.0.0.1', offer), error)
 })
 
-t.test('a malformed offer, a port where nobody is, one that never answers', async t => {
+t.test('a malformed offer, a closed port and a silent port all fail', async t => {
   await t.rejects(connectIncomingPipe('127.0.0.1', new Uint8Array(3)), { name: 'MalformedError' })
   const dead = createTcpServer()
   dead.listen(0, '127.0.0.1')
@@ -194,10 +194,10 @@ t.test('a malformed offer, a port where nobody is, one that never answers', asyn
   await t.rejects(connectIncomingPipe('127.0.0.1', offer), { name: 'UnreachableError', message })
 })
 
-t.test('a direction that has no lane is told of, where its bytes come in', async t => {
+t.test('a direction without a data connection is reported at its receiving end', async t => {
   const warnings: string[] = []
   const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
-  // neither is told the key that the other expects
+  // Neither side receives the key that the other expects.
   const { offer } = DataConnectionListener.prototype
   t.capture(DataConnectionListener.prototype, 'offer', async function (this: DataConnectionListener, taken: Parameters<typeof offer>[0]) {
     return (await offer.call(this, taken))?.fill(0, OFFER_BYTES - CIPHER_KEY_BYTES)
@@ -210,7 +210,7 @@ t.test('a direction that has no lane is told of, where its bytes come in', async
   t.equal(left.encryption, 'libp2p')
 })
 
-t.test('lanes are taken where the trainer listens, if that is one address', t => {
+t.test("data connections are accepted on the trainer's listen address, if it has only one", t => {
   const addresses = (...ips: string[]) => ips.map(ip => multiaddr(`/ip4/${ip}/tcp/4001`))
   t.equal(onlyIp(addresses('10.0.0.5', '10.0.0.5')), '10.0.0.5')
   t.equal(onlyIp(addresses('127.0.0.1', '10.0.0.5')), undefined)
@@ -218,7 +218,7 @@ t.test('lanes are taken where the trainer listens, if that is one address', t =>
   t.end()
 })
 
-t.test('lanes are taken on the ports that were given; without a free one the channel stays on Noise', async t => {
+t.test('data connections use the configured ports, and without a free one the channel stays on Noise', async t => {
   const taken = createTcpServer()
   taken.listen(0, '127.0.0.1')
   await once(taken, 'listening')
@@ -236,12 +236,12 @@ t.test('lanes are taken on the ports that were given; without a free one the cha
   t.equal(left.encryption, 'libp2p')
   taken.close()
   let offer: Uint8Array | undefined
-  // Somebody else may have it for a moment.
+  // Another process may hold the port briefly.
   while (offer === undefined) offer = await none.offer(() => {})
   t.equal(offer.length, OFFER_BYTES, 'a port that comes free is taken by the next offer')
 })
 
-t.test('connections that do not greet are bounded, and lanes in use are none of them', async t => {
+t.test('connections without a handshake are limited, and established ones do not count towards the limit', async t => {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
@@ -258,7 +258,7 @@ t.test('connections that do not greet are bounded, and lanes in use are none of 
     const socket = tcpConnect(port, '127.0.0.1')
     socket.on('error', () => {}).on('close', () => closed++)
     strangers.push(socket.resume())
-    // one by one: of a burst the kernel would let some wait for seconds
+    // They connect one by one, because in a burst the kernel would delay some for seconds.
     await once(socket, 'connect')
   }
   await until(() => closed === 5)
@@ -267,7 +267,7 @@ t.test('connections that do not greet are bounded, and lanes in use are none of 
   lane.abort(new Error('done'))
 })
 
-t.test('bytes against the direction of a lane end it', async t => {
+t.test('bytes in the wrong direction end a data connection', async t => {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
@@ -284,7 +284,7 @@ t.test('bytes against the direction of a lane end it', async t => {
   t.match(await ended, { name: 'MalformedError', message: /on the sending end/ })
 })
 
-t.test('messages queued before a close arrive where only the other side has a lane to send over', async t => {
+t.test('messages queued before a close arrive even if only the other side has a data connection', async t => {
   const blocked = createTcpServer()
   blocked.listen(0, '127.0.0.1')
   await once(blocked, 'listening')
@@ -299,7 +299,7 @@ t.test('messages queued before a close arrive where only the other side has a la
   right.onMessage(() => count++)
   let heard = 0
   left.onMessage(() => heard++)
-  // it goes over once its lane is there
+  // It switches once its data connection is ready.
   right.message(new Uint8Array(1))
   await until(() => heard === 1)
   for (let i = 0; i < 1000; i++) left.message(new Uint8Array(1000))

@@ -6,15 +6,15 @@ import { CHUNK_BYTES, HEADER_BYTES } from '../../../mesh/bulk/limits.ts'
 import { copyBytes, joined } from '../../../mesh/bulk/memory.ts'
 import type { Pipe, PipeEvents } from '../../../mesh/bulk/transports/tcp/stream-pipe.ts'
 
-/** Bytes under way in one direction. */
+/** The bytes in flight in one direction. */
 const CAPACITY = 1_000_000
 
-/** One end of a connection within this process. What is written arrives at the other end in turns of the event loop. */
+/** One end of an in-process connection. Written data reaches the other end in later turns of the event loop. */
 export class MemoryPipe implements Pipe {
   readonly chunkBytes = CHUNK_BYTES
   /** The other end. */
   other!: MemoryPipe
-  /** The transport takes no writes while this is set; unset it with `drain`. */
+  /** The transport accepts no writes while this is set. `drain` clears it. */
   full = false
   paused = false
   ended: Error | true | undefined
@@ -25,7 +25,7 @@ export class MemoryPipe implements Pipe {
   #events: PipeEvents | undefined
   #inboxBytes = 0
   #scheduled = false
-  /** The other end has closed: this one ends when all has been read. */
+  /** The other end has closed, so this end finishes once everything has been read. */
   #lastComes = false
   #onEnded = () => {}
   readonly #watch = new FrameParser({
@@ -35,7 +35,7 @@ export class MemoryPipe implements Pipe {
     chunkEnd() {}
   })
 
-  /** @param rng - cuts what arrives into random pieces */
+  /** @param rng - splits the incoming data into random pieces */
   constructor(rng?: Rng) {
     this.#rng = rng
   }
@@ -59,7 +59,7 @@ export class MemoryPipe implements Pipe {
     this.deliver(bytes)
   }
 
-  /** Bytes that need not be frames. */
+  /** Writes raw bytes, which need not be valid frames. */
   deliver(bytes: Uint8Array): void {
     if (this.ended) return
     this.other.#inbox.push(bytes)
@@ -81,7 +81,7 @@ export class MemoryPipe implements Pipe {
     this.#schedule()
   }
 
-  /** Resolves when the other end has read all, as that of a socket. */
+  /** Resolves when the other end has read everything, as for a socket. */
   async close(): Promise<void> {
     this.ended ??= true
     if (this.other.ended) return
@@ -105,7 +105,7 @@ export class MemoryPipe implements Pipe {
     this.#events?.end(error)
   }
 
-  /** With an `rng`, what arrives is written to where it is wanted at once, as a lane does. */
+  /** With an `rng`, incoming data is written directly to its destination, as a data connection does. */
   #put(piece: Uint8Array): Uint8Array {
     const place = this.#rng && this.#events?.place?.()
     if (!place || place.length < piece.length) return piece
@@ -143,20 +143,20 @@ export function pipePair(rng?: Rng): [MemoryPipe, MemoryPipe] {
   return [a, b]
 }
 
-/** One step of going over to lanes; `wait` is a turn of the event loop. */
+/** One step of switching to data connections. `wait` is a turn of the event loop. */
 export type Step = 'left sends' | 'right receives' | 'right sends' | 'left receives' | 'wait'
 export const allSteps: Step[] = ['left sends', 'right receives', 'right sends', 'left receives']
 
 const nobody = { frame() {}, chunkStart() {}, chunkBytes() {}, chunkEnd() {}, end() {} }
 
-/** Two channels over a connection within this process. */
+/** Creates two channels over an in-process connection. */
 export function channelPair(rng?: Rng, options?: WireOptions) {
   const [leftPipe, rightPipe] = pipePair(rng)
   const leftWire = new Wire('right', leftPipe, nobody, options)
   const rightWire = new Wire('left', rightPipe, nobody, options)
   const left = new WireChannel('right', leftWire)
   const right = new WireChannel('left', rightWire)
-  /** Give both ends a lane for each direction, in the order of `steps`. */
+  /** Gives both ends a data connection for each direction, in the order of `steps`. */
   const move = async (steps: Step[]) => {
     const [leftOut, rightIn] = pipePair(rng)
     const [rightOut, leftIn] = pipePair(rng)
@@ -193,7 +193,7 @@ export function hostilePair(options?: WireOptions) {
     /** Frames that the channel sent. */
     seen,
     say: (type: number, handle = 0, value = 0, body?: Uint8Array) => hostile.deliver(encodeFrame(type, handle, value, body)),
-    /** A header whose length field is not that of what follows. */
+    /** Builds a header whose length field does not match the payload. */
     sayHeader(type: number, handle: number, value: number, length: number) {
       const header = new Uint8Array(HEADER_BYTES)
       writeHeader(header, type, handle, value, length)

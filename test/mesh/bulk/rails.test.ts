@@ -5,7 +5,7 @@ const ports = (...addresses: string[]): Port[] => addresses.map(address => [addr
 const rails = (from: Port[], to: Port[], share: RailSubset = 'all', draw = 0) =>
   railsBetween(from, to, share, draw).map(r => `${r.from} ${r.to}`)
 
-t.test('ports that share a network are joined, and no others', async t => {
+t.test('only ports on the same network are paired', async t => {
   const own = ports('10.0.1.1/24', '10.0.2.1/24', '192.168.0.1/24')
   t.same(rails(own, ports('10.0.2.7/24', '10.0.1.7/24', '192.168.1.7/24')), ['10.0.1.1 10.0.1.7', '10.0.2.1 10.0.2.7'])
   t.same(rails(ports('fd00:2::1/64'), ports('fd00:1::7', 'fd00:2::7', '10.0.0.1')), ['fd00:2::1 fd00:2::7'])
@@ -20,13 +20,13 @@ t.test('a port with two addresses is one rail', async t => {
   t.same(rails([['10.0.0.1/24', 'fd00::1/64']], [['10.0.0.2/24', 'fd00::2/64']]), ['10.0.0.1 10.0.0.2'])
 })
 
-t.test('on a routed fabric the nearest are joined, of one family', async t => {
+t.test('on a routed fabric, the nearest addresses of the same family are paired', async t => {
   t.same(rails(ports('10.1.0.1/31', '10.2.0.1/31'), ports('10.2.0.9/31', '10.1.0.9/31')), ['10.1.0.1 10.1.0.9', '10.2.0.1 10.2.0.9'])
   t.same(rails(ports('::1'), ports('10.0.1.7')), [])
   t.same(rails(ports('10.0.0.1'), []), [])
 })
 
-t.test('the halves are all rails between them, and channels begin with each alike', async t => {
+t.test('the two halves cover all rails, and each rail is the first for equally many channels', async t => {
   const [from, to] = [1, 7].map(host => ports(...[1, 2, 3].map(net => `10.0.${net}.${host}/24`))) as [Port[], Port[]]
   t.same([...rails(from, to, 'even', 1), ...rails(from, to, 'odd', 2)].sort(), rails(from, to))
   for (const draw of [0, 1, 2]) {

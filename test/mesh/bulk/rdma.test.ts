@@ -7,14 +7,14 @@ import { connectionManagerProblem, fastest, openedByUcx, restrictToAddress, with
 import { ucxReport } from '../../../native/index.ts'
 import { settings } from '../../rdma/end.ts'
 
-// What needs a connection is in test/rdma: UCX 1.13's connector over TCP ends a process now and then by a failed assertion, when a connection is
-// given up at once.
+// Tests that need a connection are in test/rdma, because UCX 1.13's TCP connector sometimes aborts the process with a failed assertion when
+// a connection is closed immediately.
 const report = ucxReport()
 
-t.test('details that are none are refused', { skip: 'problem' in report && `no UCX here: ${report.problem}` }, async t => {
+t.test('invalid connection details are refused', { skip: 'problem' in report && `no UCX here: ${report.problem}` }, async t => {
   const way = createRdmaTransport(settings)
   t.teardown(() => way.close())
-  // UCX keeps no process alive
+  // UCX does not keep the process alive.
   const timer = setInterval(() => {}, 1000)
   t.teardown(() => clearInterval(timer))
   for (const lie of [
@@ -35,11 +35,11 @@ t.test('details that are none are refused', { skip: 'problem' in report && `no U
 
 const confined = ['setpriv', 'prlimit'].every(tool => spawnSync(tool, ['--version']).status === 0)
 
-t.test("what 'ulimit -l' leaves is read from the system, and the setting to change is named", { skip: !confined && 'no util-linux' }, t => {
+t.test("the 'ulimit -l' limit is read from the system, and the setting to change is named", { skip: !confined && 'no util-linux' }, t => {
   const script = "import('./mesh/bulk/transports/rdma/locked-memory.ts').then(m => console.log(m.shortOfLockedMemory(4194304) ?? 'enough'))"
   const told = (bytes: number) => {
     const command = ['--bounding-set=-ipc_lock', 'prlimit', `--memlock=${bytes}:${bytes}`, process.execPath, '-e', script]
-    // whoever is not root has no such capability to give up
+    // Only root has this capability to drop.
     const [tool, ...args] = process.getuid?.() === 0 ? ['setpriv', ...command] : command.slice(1)
     const { stdout, stderr } = spawnSync(tool!, args, { encoding: 'utf8' })
     return stdout + stderr
@@ -49,7 +49,7 @@ t.test("what 'ulimit -l' leaves is read from the system, and the setting to chan
   t.end()
 })
 
-t.test('RDMA is absent where no connection could be made: by default the kernel lets a process lock 8 MiB', t => {
+t.test('RDMA is unavailable if no connection could be made, as with the default limit of 8 MiB of locked memory', t => {
   t.ok(lockedBytesPerChannel() > 8 * 1024 * 1024)
   t.match(
     connectionManagerProblem('/dev/infiniband/absent'),
@@ -59,7 +59,7 @@ t.test('RDMA is absent where no connection could be made: by default the kernel 
   t.end()
 })
 
-t.test('two sides make equally many further attempts, whatever ports each has', t => {
+t.test('both sides retry equally often, whatever ports each has', t => {
   const [one, two, three] = [1, 2, 3].map(length =>
     createRdmaTransport({ ...settings, ports: Array.from({ length }, (_, i) => [`10.0.${i}.1/24`]) })
   )
@@ -86,7 +86,7 @@ t.test('ports without an address are named, and do not count as a fabric', t => 
   t.end()
 })
 
-t.test('ports that UCX_NET_DEVICES leaves out carry no rail', t => {
+t.test('ports that UCX_NET_DEVICES excludes carry no rail', t => {
   const ports = ['mlx5_0:1', 'mlx5_1:1', 'mlx5_1:2'].map(device => ({ device }))
   t.same(openedByUcx(ports), ports)
   t.same(openedByUcx(ports, 'mlx5_1:2,eth0'), ports.slice(2))
@@ -94,7 +94,7 @@ t.test('ports that UCX_NET_DEVICES leaves out carry no rail', t => {
   t.end()
 })
 
-t.test('where a trainer listens on one address of the fabric, RDMA keeps to it', t => {
+t.test('if a trainer listens on one address of the fabric, RDMA uses only that address', t => {
   const ports = [{ addresses: ['10.0.1.7/24', 'fd00::7/64'] }, { addresses: ['203.0.113.7/24'] }]
   t.same(restrictToAddress('10.0.1.7', ports), [{ addresses: ['10.0.1.7/24'] }])
   t.equal(restrictToAddress('192.168.0.7', ports), ports)
@@ -113,7 +113,7 @@ t.test('missing libraries are reported with the package to install', t => {
     encoding: 'utf8',
     env: { ...process.env, GRADMESH_UCX_LIBRARY: 'libnothing.so' }
   })
-  // without its headers this part is not built at all
+  // Without the headers, this part is not built at all.
   const built = 'version' in report || /libucx0/.test(report.problem)
   t.match(
     stdout,

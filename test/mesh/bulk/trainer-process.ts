@@ -1,4 +1,4 @@
-/** A trainer in a process of its own: takes one transfer after another, and is killed by the test. */
+/** A trainer process that receives transfers one after another until the test kills it. */
 import { createTrainer } from './hosts.ts'
 
 const trainer = await createTrainer()

@@ -12,11 +12,11 @@ t.comment('seed', seed)
 
 const sha = (bytes: Uint8Array) => createHash('sha256').update(bytes).digest('hex')
 
-/** `undefined`: the channel goes over to its lane somewhere in the middle. */
+/** With `undefined`, the channel switches to its data connections during the test. */
 for (const lanes of [true, false, undefined]) {
   const over = lanes === undefined ? 'while the channel goes over to lanes' : lanes ? 'over lanes' : 'over a stream of libp2p'
   t.test(`transfers of random sizes in random order, both ways at once, ${over}, arrive intact`, t => random(t, lanes))
-  t.test(`cancelled in the middle, then a new generation in the same buffers, ${over}`, t => cancelled(t, lanes))
+  t.test(`after a cancellation in mid-transfer, a new generation can use the same buffers, ${over}`, t => cancelled(t, lanes))
 }
 
 async function random(t: Test, lanes?: boolean) {
@@ -47,7 +47,7 @@ async function random(t: Test, lanes?: boolean) {
   t.equal(left.encryption, lanes === false ? 'libp2p' : 'lane')
 }
 
-t.test('views of shared memory can be sent and landed in', async t => {
+t.test('views of shared memory can be sent and received into', async t => {
   const { left, right, stop } = await createPair()
   t.teardown(stop)
   const from = new Float32Array(new SharedArrayBuffer(4_000_000), 400, 500_000).map((_, i) => Math.sin(i))
@@ -79,7 +79,7 @@ async function cancelled(t: Test, lanes?: boolean) {
       canceller.cancel(other => other === id)
       const [sent, received] = await work
       t.match(sent, { status: 'rejected', reason: { name: 'FencedError' } }, `generation ${generation} was fenced`)
-      // when the sender cancelled, all may have been on its way already
+      // All the data may already have been in flight when the sender cancelled.
       if (canceller === left && received.status === 'fulfilled') t.equal(sha(into), digest)
       else t.match(received, { status: 'rejected', reason: { name: 'FencedError' } })
       into.fill(0xff)
@@ -90,7 +90,7 @@ async function cancelled(t: Test, lanes?: boolean) {
   }
 }
 
-t.test('a region whose memory is taken away while bytes land in it ends its transfer, not the channel', async t => {
+t.test('detaching a receive buffer in mid-transfer ends the transfer but not the channel', async t => {
   const { left, right, stop } = await createPair({ lanes: true })
   t.teardown(stop)
   const from = pattern(20_000_000, 5)
@@ -107,7 +107,7 @@ t.test('a region whose memory is taken away while bytes land in it ends its tran
   t.equal(sha(again), sha(from))
 })
 
-t.test('messages go to and fro while a transfer of 50 MB is under way', async t => {
+t.test('messages flow both ways during a transfer of 50 MB', async t => {
   const { left, right, stop } = await createPair()
   t.teardown(stop)
   const from = new Uint8Array(50_000_000)
@@ -124,7 +124,7 @@ t.test('messages go to and fro while a transfer of 50 MB is under way', async t 
   t.ok(echoes >= 5, `${echoes} round trips`)
 })
 
-t.test('a receiver that stops reading stops the sender within a window; it goes on when the receiver does', async t => {
+t.test('a receiver that stops reading stops the sender within one window, and the sender resumes with it', async t => {
   const { a, b, left, right, stop } = await createPair({ lanes: false })
   t.teardown(stop)
   const from = pattern(30_000_000, 4)
@@ -133,7 +133,7 @@ t.test('a receiver that stops reading stops the sender within a window; it goes 
   const work = Promise.all([left.send('big', from), right.receive('big', into)])
   await until(() => right.statistics.bytesReceived > 0)
   stream.pause()
-  // nothing moves any more when a hundred turns of the event loop have seen nothing move
+  // The transfer counts as stopped after a hundred turns of the event loop without progress.
   let last = -1
   for (let still = 0; still < 100; still = left.statistics.bytesSent === last ? still + 1 : 0) {
     last = left.statistics.bytesSent
@@ -146,10 +146,10 @@ t.test('a receiver that stops reading stops the sender within a window; it goes 
   t.equal(sha(into), sha(from))
 })
 
-t.test('a receiver that nobody listens at stops the sender over lanes too', async t => {
+t.test('a receiver without a listener also stops the sender on data connections', async t => {
   const { left, right, stop } = await createPair({ lanes: true })
   t.teardown(stop)
-  // messages that nobody takes make the receiver stop reading
+  // Unconsumed messages make the receiver stop reading.
   const body = new Uint8Array(60_000)
   let sent = 0
   const flood = async () => {
@@ -166,7 +166,7 @@ t.test('a receiver that nobody listens at stops the sender over lanes too', asyn
   }
   await flood()
   const held = left.statistics.bytesSent - right.statistics.bytesReceived
-  // nearly all of it in the kernel, whose socket buffers grow to some 40 MB
+  // Nearly all of it is in the kernel, whose socket buffers grow to about 40 MB.
   t.ok(held < 64_000_000, `${held} bytes are under way`)
   let got = 0
   right.onMessage(() => got++)

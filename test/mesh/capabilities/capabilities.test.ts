@@ -41,7 +41,7 @@ t.test('GPUs are read from the vendor tool’s output', async t => {
   t.equal(parseNvidiaSmi('3, GPU-aa, Odd, Name, 100')[0]!.name, 'Odd, Name')
 })
 
-t.test('lines of another form are passed over', async t => {
+t.test('lines in another format are skipped', async t => {
   const lines = [
     '',
     'No devices were found',
@@ -71,7 +71,7 @@ t.test('lines of another form are passed over', async t => {
   t.ok(parseNvidiaSmi(Array.from({ length: 5000 }, (_, i) => `${i}, GPU-${i}, N, 1`).join('\n')).length <= 256, 'there is a limit')
 })
 
-t.test('a tool that is absent, fails, hangs or floods gives no GPU, within bounds', async t => {
+t.test('a tool that is missing, fails, hangs or floods its output yields no GPU, within time and memory limits', async t => {
   const directory = folder(t)
   const tool = (name: string, script: string) => {
     const path = join(directory, name)
@@ -145,7 +145,7 @@ t.test('a GPU is offered only after a session has run on it', async t => {
   )
 })
 
-t.test('only CUDA tells several GPUs apart', async t => {
+t.test('only CUDA can distinguish several GPUs', async t => {
   const path = join(folder(t), 'nvidia-smi')
   writeFileSync(path, `#!/bin/sh\necho "${H100}"; echo "${A100}"\n`)
   chmodSync(path, 0o755)
@@ -164,7 +164,7 @@ t.test('only CUDA tells several GPUs apart', async t => {
   t.same(await second('webgpu'), [], 'WebGPU would take the one that belongs to somebody else')
 })
 
-t.test('CUDA_VISIBLE_DEVICES leaves a node the GPUs that it names', async t => {
+t.test('CUDA_VISIBLE_DEVICES limits a node to the listed GPUs', async t => {
   const command = join(folder(t), 'nvidia-smi')
   writeFileSync(command, `#!/bin/sh\necho "${H100}"; echo "${A100}"\n`)
   chmodSync(command, 0o755)
@@ -185,7 +185,7 @@ t.test('CUDA_VISIBLE_DEVICES leaves a node the GPUs that it names', async t => {
   t.same(await left(one!), ['gpu:0'], 'also where the whole is not told of')
 })
 
-t.test('fabrics that are up are read from the kernel’s class, by their link layer', async t => {
+t.test("active fabrics are read from the kernel's device class, by link layer", async t => {
   const root = folder(t)
   const port = (device: string, number: number, layer: string, state: string, rate: string) => {
     const path = join(root, device, 'ports', String(number))
@@ -214,7 +214,7 @@ t.test('fabrics that are up are read from the kernel’s class, by their link la
   )
 })
 
-t.test('capabilities survive the wire, and damaged ones are refused', async t => {
+t.test('capabilities survive encoding and decoding, and damaged ones are refused', async t => {
   const value = {
     peer: 'p',
     node: 'node',

@@ -13,7 +13,7 @@ t.test('requests are answered, many at a time, each with its own reply', async t
   const { a, b, ask, answer } = await sides(t)
   answer.handle(ECHO, async (request, { from }) => {
     t.equal(from, a.peer)
-    // Replies in another order than the requests.
+    // The replies come in a different order from the requests.
     if (request[0]! % 2 === 0) await new Promise(resolve => setImmediate(resolve))
     return request
   })
@@ -24,7 +24,7 @@ t.test('requests are answered, many at a time, each with its own reply', async t
   )
 })
 
-t.test('a node asks itself as it asks others', async t => {
+t.test('a node can send requests to itself', async t => {
   const { a, ask } = await sides(t)
   ask.handle(ECHO, (request, { from }) => (from === a.peer ? request : none))
   t.same(await ask.request(a.peer, ECHO, new Uint8Array([7])), new Uint8Array([7]))
@@ -71,7 +71,7 @@ t.test('a large reply does not hold up small ones for long', async t => {
   t.ok(answered > 5, `${answered} requests were answered meanwhile`)
 })
 
-t.test('errors of the closed set come back as themselves, others without their stack', async t => {
+t.test('errors of known types keep their type, and others lose their stack', async t => {
   const { b, ask, answer } = await sides(t)
   answer.handle('/test/known/1.0.0', () => {
     throw new OverloadedError('too much of x')
@@ -85,7 +85,7 @@ t.test('errors of the closed set come back as themselves, others without their s
   t.match(await failure(ask.request(b.peer, '/test/foreign/1.0.0', none)), { name: 'GradmeshError', message: 'oops', retryable: false })
 })
 
-t.test('what nobody answers is told apart from another version', async t => {
+t.test('an unknown protocol is distinguished from a version mismatch', async t => {
   const { b, ask, answer } = await sides(t)
   answer.handle('/test/thing/2.0.0', () => none)
   t.match(await failure(ask.request(b.peer, '/test/thing/1.0.0', none)), {
@@ -99,7 +99,7 @@ t.test('what nobody answers is told apart from another version', async t => {
   t.ok((await failure(ask.request(b.peer, '/test/short/1.0.0', none))) instanceof NotFoundError)
 })
 
-t.test('a deadline or the caller’s signal ends a request, and its handler is told', async t => {
+t.test("a deadline or the caller's signal ends a request, and its handler is notified", async t => {
   const { b, ask, answer } = await sides(t)
   let waiting = 0
   let told = 0
@@ -113,7 +113,7 @@ t.test('a deadline or the caller’s signal ends a request, and its handler is t
     })
   })
   answer.handle(ECHO, request => request)
-  // From here on the stream is open, so that the deadline falls into the handler's time.
+  // The stream is now open, so the deadline expires while the handler runs.
   await ask.request(b.peer, ECHO, none)
   t.match(await failure(ask.request(b.peer, '/test/stuck/1.0.0', none, { deadline: 30 })), {
     name: 'DeadlineError',
@@ -129,7 +129,7 @@ t.test('a deadline or the caller’s signal ends a request, and its handler is t
   t.match(await failure(ask.request(b.peer, ECHO, none, { signal: AbortSignal.abort() })), { name: 'AbortedError' })
 })
 
-t.test('a deadline may have a fraction, or be longer than timers are, with and without an open link', async t => {
+t.test('a deadline may be fractional or exceed the timer limit, with or without an open link', async t => {
   const { a, b, ask, answer } = await sides(t)
   answer.handle(ECHO, request => request)
   ask.handle(ECHO, request => request)
@@ -156,7 +156,7 @@ t.test('the deadline tells the handler how long it has', async t => {
   t.equal(seen[2], undefined)
 })
 
-t.test('a lost connection leaves the outcome unknown; a peer that cannot be reached has seen nothing', async t => {
+t.test('a lost connection leaves the outcome unknown, but an unreachable peer has seen nothing', async t => {
   const { a, b, ask, answer } = await sides(t)
   let waiting = 0
   let told = 0
@@ -186,7 +186,7 @@ t.test('a request dials a member that is not connected', async t => {
   t.equal(a.libp2p.getConnections().length, 1)
 })
 
-t.test('more requests than may wait are refused, and those that wait are answered', async t => {
+t.test('requests beyond the queue limit are refused, and the queued ones are answered', async t => {
   const { b, ask, answer } = await sides(t)
   const { promise: gate, resolve: open } = Promise.withResolvers<void>()
   answer.handle('/test/gated/1.0.0', async request => {
@@ -210,7 +210,7 @@ t.test('more requests than may wait are refused, and those that wait are answere
   t.ok(failed.every(o => o.reason instanceof OverloadedError))
 })
 
-t.test('one-way messages arrive in order, and are dropped when there is no way', async t => {
+t.test('one-way messages arrive in order, and are dropped if the peer is unreachable', async t => {
   const { a, b, ask, answer } = await sides(t)
   const got: number[] = []
   answer.onNotify('/test/note/1.0.0', (from, message) => {
@@ -229,9 +229,9 @@ t.test('one-way messages arrive in order, and are dropped when there is no way',
   t.equal(ask.notify(b.peer, '/test/note/1.0.0', none), false)
 })
 
-t.test('one-way messages that nobody reads are dropped, not kept', async t => {
+t.test('unread one-way messages are dropped instead of buffered', async t => {
   const { b, ask } = await sides(t)
-  // A peer that takes the stream and never reads it.
+  // This peer accepts the stream and never reads it.
   await b.handle('/test/note/1.0.0', stream => stream.pause())
   let dropped = 0
   for (let i = 0; i < 200; i++) {
@@ -272,7 +272,7 @@ t.test('hostile frames end their stream and nothing else', async t => {
   t.equal(a.libp2p.getConnections().length, 1)
 })
 
-t.test('a peer that asks and never reads its replies is refused, not served into memory', async t => {
+t.test('a peer that never reads its replies is refused, so that they do not fill the memory', async t => {
   const { a, b, ask, answer } = await sides(t)
   let served = 0
   answer.handle('/test/huge/1.0.0', () => {
@@ -287,7 +287,7 @@ t.test('a peer that asks and never reads its replies is refused, not served into
     await ask.request(b.peer, ECHO, none)
   }
   t.ok(served >= 8 && served < 60, `${served} of 300 requests were served`)
-  // It reads again: what was served arrives, and the refusals.
+  // Once it reads again, it receives the replies and the refusals.
   let frames = 0
   const reading = (async () => {
     for await (const frame of lp.decode(stream, { maxDataLength: MAX_CONTROL_MESSAGE + 1024 })) {

@@ -4,7 +4,7 @@ import type { Host } from '../../../mesh/host.ts'
 import type { Control } from '../../../mesh/index.ts'
 import { pair } from '../fixtures.ts'
 
-/** Two connected hosts, one that asks and one that answers. */
+/** Creates a connected client host and server host. */
 export interface Sides {
   a: Host
   b: Host

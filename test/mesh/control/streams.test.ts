@@ -18,7 +18,7 @@ t.test('a streamed reply comes in order and waits for its reader', async t => {
     if (item[0] !== (5 + read) % 256 || item.byteLength !== 20_000) t.fail(`item ${read}`)
     read++
     if (read === 20) {
-      // Nothing says when the sender has come to a halt, but it must: 40 MB do not fit in between.
+      // There is no signal for when the sender has stopped, but it must stop, because the buffers cannot hold 40 MB.
       await until(async () => {
         const before = made
         await new Promise(resolve => setTimeout(resolve, 100))
@@ -31,7 +31,7 @@ t.test('a streamed reply comes in order and waits for its reader', async t => {
   t.ok(held < 1000, `${held} of 2000 items were made ahead of the reader`)
 })
 
-t.test('a streamed reply is whole though its sender was done and gone long before it was read', async t => {
+t.test('a streamed reply is complete even if its sender finished long before it was read', async t => {
   const { b, ask, answer } = await sides(t)
   answer.handle('/test/echo/1.0.0', request => request)
   let done = false
@@ -46,14 +46,14 @@ t.test('a streamed reply is whole though its sender was done and gone long befor
       got.push(item[0]!)
       if (got.length > 1) continue
       await until(() => done, 'all is sent')
-      // what is sent now comes after it
+      // Anything that is sent now arrives after it.
       for (let i = 0; i < 20; i++) await ask.request(b.peer, '/test/echo/1.0.0', new Uint8Array([i]))
     }
     t.equal(got.length, items)
   }
 })
 
-t.test('a streamed reply ends on the other side too when its reader is done, aborts or is gone', async t => {
+t.test('a streamed reply also ends on the sender when its reader finishes, aborts or disappears', async t => {
   const { a, b, ask, answer } = await sides(t)
   let running = 0
   let ended = 0
@@ -86,7 +86,7 @@ t.test('a streamed reply ends on the other side too when its reader is done, abo
   t.equal(running, 3)
 })
 
-t.test('a streamed reply fails with what its handler threw, after the items before', async t => {
+t.test("a streamed reply delivers the earlier items and then its handler's error", async t => {
   const { a, b, ask, answer } = await sides(t)
   const handler = async function* () {
     yield new Uint8Array([1])
@@ -108,7 +108,7 @@ t.test('a streamed reply fails with what its handler threw, after the items befo
   t.match(unknown, { name: 'NotFoundError' })
 })
 
-t.test('only so many streamed replies of one peer to one protocol are read at a time, and others are not held up', async t => {
+t.test('concurrent streamed replies are limited per peer and protocol, without blocking others', async t => {
   const { b, ask, answer } = await sides(t)
   answer.handleStream('/test/endless/1.0.0', async function* (_, { signal }) {
     yield new Uint8Array([1])
@@ -130,7 +130,7 @@ t.test('only so many streamed replies of one peer to one protocol are read at a 
   }, 'there is room again')
 })
 
-t.test('who answers with a sequence is told for how long it is read', async t => {
+t.test('a streaming handler learns for how long its reply is read', async t => {
   const { a, b, ask, answer } = await sides(t)
   for (const control of [ask, answer]) {
     control.handleStream('/test/deadline/1.0.0', async function* (_, { deadline = 0 }) {

@@ -4,11 +4,11 @@ import t from 'tap'
 import { Channel } from '../../../mesh/control/channel.ts'
 import { until } from '../fixtures.ts'
 
-/** Bytes of a frame that carries no data, and where its type is. */
+/** The size of a frame without data, and the offset of its type. */
 const HEADER = 12
 const WINDOW_UPDATE = 1
 
-t.test('who sends short messages is told of new room now and then, and never waits for it', async t => {
+t.test('a sender of short messages gets occasional window updates and never waits for one', async t => {
   const [near, far] = multiaddrConnectionPair()
   let updates = 0
   near.addEventListener('message', ({ data }) => {

@@ -20,7 +20,7 @@ const record = (peer: string, incarnation = 0): MemberRecord => ({
 })
 const names = (records: MemberRecord[]) => records.map(r => r.peer)
 
-t.test('records sent least go first, each as often as the limit says', async t => {
+t.test('the least-sent records go first, and each is sent up to the limit', async t => {
   const b = new Broadcasts()
   b.add(record('a'))
   b.add(record('b'))
@@ -32,7 +32,7 @@ t.test('records sent least go first, each as often as the limit says', async t =
   t.equal(b.size, 0)
 })
 
-t.test('a newer record takes the place of an older one and is sent anew', async t => {
+t.test('a newer record replaces an older one and restarts its count', async t => {
   const b = new Broadcasts()
   b.add(record('a', 1))
   b.take(1, 3)
@@ -44,7 +44,7 @@ t.test('a newer record takes the place of an older one and is sent anew', async 
   )
 })
 
-t.test('a member is not told of itself', async t => {
+t.test('a member is not sent its own record', async t => {
   const b = new Broadcasts()
   b.add(record('a'))
   b.add(record('b'))
@@ -53,7 +53,7 @@ t.test('a member is not told of itself', async t => {
   t.same(names(b.take(5, 3)), ['a'])
 })
 
-t.test('in any order of adding and taking each record goes out at most as often as the limit', async t => {
+t.test('for any order of operations, no record is sent more often than the limit', async t => {
   fc.assert(
     fc.property(fc.array(fc.tuple(fc.integer({ min: 0, max: 5 }), fc.integer({ min: 0, max: 4 })), { maxLength: 60 }), actions => {
       const b = new Broadcasts()
@@ -74,7 +74,7 @@ t.test('in any order of adding and taking each record goes out at most as often 
   t.pass()
 })
 
-t.test('a suspicion is longest when nobody confirms it and shortest when enough do', async t => {
+t.test('a suspicion lasts longest without confirmations and shortest with enough of them', async t => {
   const settings = resolveSettings({ suspicionMin: 800, suspicionFactor: 2.5, confirmations: 3 })
   t.equal(suspicionTimeout(0, 5, settings), 2000)
   t.equal(suspicionTimeout(3, 5, settings), 800)
@@ -85,7 +85,7 @@ t.test('a suspicion is longest when nobody confirms it and shortest when enough 
   t.equal(suspicionTimeout(3, 1000, settings), 2400, 'a refutation takes longer to come through a large mesh')
 })
 
-t.test('retransmissions grow with the logarithm of the mesh', async t => {
+t.test('retransmissions grow with the logarithm of the mesh size', async t => {
   const settings = resolveSettings({ retransmit: 4 })
   t.same(
     [1, 5, 99, 9999].map(n => retransmitLimit(n, settings)),

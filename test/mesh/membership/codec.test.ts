@@ -41,7 +41,7 @@ function isMalformedOrFine(bytes: Uint8Array): boolean {
   }
 }
 
-t.test('what is encoded is decoded', async t => {
+t.test('every message survives encoding and decoding', async t => {
   fc.assert(
     fc.property(message, m => {
       t.same(decodeMembership(encodeMembership(m)), { ...m, records: m.records.map(plain) })
@@ -68,7 +68,7 @@ t.test('random bytes and damaged messages give MalformedError and nothing else',
   t.pass()
 })
 
-t.test('what is over a limit is refused', async t => {
+t.test('values over a limit are refused', async t => {
   const fine: MemberRecord = {
     peer: 'a',
     epoch: 1,

@@ -16,7 +16,7 @@ const record = (peer: string, change: Partial<MemberRecord> = {}): MemberRecord 
 const news = (from: string, ...records: MemberRecord[]) =>
   ({ type: 'message', from, message: { kind: 'news', epoch: 1, incarnation: 0, records } }) as const
 
-t.test('who joins through one member is known to all, with its addresses', async t => {
+t.test('a node that joins through one member becomes known to all, with its addresses', async t => {
   const mesh = new SmallMesh()
   for (const name of ['a', 'b', 'c', 'd']) mesh.add(name)
   mesh.step('b', { type: 'join', peers: ['a'] })
@@ -32,7 +32,7 @@ t.test('who joins through one member is known to all, with its addresses', async
   }
 })
 
-t.test('a joiner speaks until it is heard, and no longer', async t => {
+t.test('a joiner retries until it is answered, and then stops', async t => {
   const mesh = new SmallMesh()
   mesh.add('a')
   mesh.add('b')
@@ -53,7 +53,7 @@ t.test('a joiner speaks until it is heard, and no longer', async t => {
   )
 })
 
-t.test('a silent member is suspected, then declared by all; when it speaks again it is back', async t => {
+t.test('a silent member is suspected and then declared dead by all, and it returns when it sends again', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c', 'd', 'e'])
   mesh.silent.add('e')
@@ -67,7 +67,7 @@ t.test('a silent member is suspected, then declared by all; when it speaks again
   for (const name of ['a', 'b', 'c', 'd']) t.ok(mesh.changes.includes(`${name}: alive e`), name)
 })
 
-t.test('a closed connection proves nothing: the member is probed at once, also through others', async t => {
+t.test('after a closed connection, the member is probed immediately, both directly and indirectly', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c', 'd', 'e'])
   mesh.step('a', { type: 'hint', peer: 'b' })
@@ -85,7 +85,7 @@ t.test('a member that cannot be reached directly but through others is not suspe
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   const { step } = mesh
-  // drops what a and b say to each other
+  // This drops the messages between a and b.
   mesh.step = (name, event) => {
     if (event.type === 'message' && [name, event.from].sort().join() === 'a,b') return []
     return step.call(mesh, name, event)
@@ -94,7 +94,7 @@ t.test('a member that cannot be reached directly but through others is not suspe
   t.same(mesh.changes, [])
 })
 
-t.test('only the member itself refutes, by a higher incarnation', async t => {
+t.test('only the member itself can refute a suspicion, with a higher incarnation', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   const before = mesh.states.get('c')!.self.incarnation
@@ -107,7 +107,7 @@ t.test('only the member itself refutes, by a higher incarnation', async t => {
   t.ok(mesh.states.get('c')!.self.incarnation > before)
 })
 
-t.test('old news and news of unknown members change nothing', async t => {
+t.test('stale updates and updates about unknown members change nothing', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   mesh.states.get('a')!.members.get('c')!.incarnation = 5
@@ -117,7 +117,7 @@ t.test('old news and news of unknown members change nothing', async t => {
   t.equal(mesh.sees('a', 'x'), undefined)
 })
 
-t.test('a member that leaves is left for all, and is not declared dead', async t => {
+t.test('all members record a departure as a leave and not as a death', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c', 'd', 'e', 'f', 'g'])
   mesh.step('g', { type: 'leave', proof: Uint8Array.of(7) })
@@ -133,7 +133,7 @@ t.test('a member that leaves is left for all, and is not declared dead', async t
   t.same(mesh.reconnects, [], 'nobody looks for it')
 })
 
-t.test('a restart shows as the death of the old life and a new member', async t => {
+t.test('a restart appears as the death of the old instance and a new member', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   mesh.add('c', { epoch: 2, addresses: ['/memory/elsewhere'] })
@@ -160,7 +160,7 @@ t.test('a restart with a clock that went back takes an epoch above the old one',
   t.equal(mesh.states.get('a')!.members.get('b')!.epoch, 11)
 })
 
-t.test('who left and comes back in a new life is a member again, in the old one it is not', async t => {
+t.test('a member that left can return as a new instance, but not as the old one', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   mesh.step('c', { type: 'leave', proof: noBytes })
@@ -173,7 +173,7 @@ t.test('who left and comes back in a new life is a member again, in the old one 
   t.equal(mesh.sees('a', 'c'), 'alive')
 })
 
-t.test('new addresses reach everybody', async t => {
+t.test('new addresses reach every member', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   mesh.step('c', { type: 'addresses', addresses: ['/memory/new'] })
@@ -182,7 +182,7 @@ t.test('new addresses reach everybody', async t => {
   t.same(mesh.states.get('a')!.members.get('c')!.addresses, ['/memory/new'])
 })
 
-t.test('both halves of a healed partition try the dead again and find each other', async t => {
+t.test('both sides of a healed partition retry their dead members and reconnect', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c', 'd'])
   const { step } = mesh
@@ -211,7 +211,7 @@ t.test('the dead are forgotten after a while', async t => {
   t.ok(mesh.changes.includes('a: forgotten c'))
 })
 
-t.test('a full view takes no newcomer, unless a dead member makes room', async t => {
+t.test('a full view accepts a new member only by evicting a dead one', async t => {
   const mesh = new SmallMesh()
   mesh.add('a', { settings: { maxMembers: 3 } })
   mesh.step('a', news('b', record('b'), record('c'), record('d')))
@@ -222,10 +222,10 @@ t.test('a full view takes no newcomer, unless a dead member makes room', async t
   t.equal(mesh.sees('a', 'c'), undefined)
 })
 
-t.test('a node that stood still itself judges nobody before it has read what came', async t => {
+t.test('a node that was stalled reads its pending messages before it suspects any peer', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
-  // a sends its pings, then stands still for two seconds; the acks lie unread
+  // a sends its pings and then stalls for two seconds, so the acks stay unread.
   const { step } = mesh
   const unread: (() => void)[] = []
   let frozen = true
@@ -247,7 +247,7 @@ t.test('a node that stood still itself judges nobody before it has read what cam
   t.notOk(mesh.changes.some(c => c.startsWith('a:')))
 })
 
-t.test('a node that is suspected wrongly, or hears no relays, gives others more time', async t => {
+t.test('a node that is wrongly suspected, or gets no answer from relays, extends its timeouts', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c', 'd', 'e'])
   const a = mesh.states.get('a')!
@@ -263,7 +263,7 @@ t.test('a node that is suspected wrongly, or hears no relays, gives others more 
   t.equal(a.health, a.settings.healthMax, 'nobody speaks to it, relays neither')
 })
 
-t.test('a member whose incarnations are used up begins a new life', async t => {
+t.test('a member that exhausts its incarnation numbers becomes a new instance', async t => {
   const mesh = new SmallMesh()
   mesh.grow(['a', 'b', 'c'])
   mesh.step('a', news('b', record('a', { state: 'dead', incarnation: 2 ** 32 - 2 })))

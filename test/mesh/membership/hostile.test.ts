@@ -63,7 +63,7 @@ function check(s: MembershipState): void {
   if (s.asked.size > 256 || s.joining.size > 256) throw new Error('it grows with what it is sent')
 }
 
-t.test('whatever members say, the state stays in order, and only the own timer is set', async t => {
+t.test("for any messages from members, the state stays consistent and only the core's own timer is set", async t => {
   fc.assert(
     fc.property(fc.array(event, { minLength: 10, maxLength: 60 }), events => {
       const state = createMembershipState({ self: 'self', epoch: 2, settings: resolveSettings() })

@@ -3,7 +3,7 @@ import t from 'tap'
 import { createRng, InvalidParametersError, MalformedError, systemClock } from '../../../common/index.ts'
 import { createMembership, leaveBytes, type Membership, type MembershipPorts } from '../../../mesh/membership/index.ts'
 
-/** Nodes in one process, whose messages go through bytes. */
+/** Creates nodes in one process, whose messages are serialized to bytes. */
 class Nodes {
   readonly all = new Map<string, Membership>()
   readonly changes: string[] = []
@@ -39,7 +39,7 @@ async function until(condition: () => boolean): Promise<void> {
   }
 }
 
-t.test('nodes find each other, one that is gone is declared, one that comes back is new', async t => {
+t.test('nodes find each other, a failed one is declared dead, and one that returns is a new member', async t => {
   const nodes = new Nodes()
   t.teardown(() => nodes.stop())
   const a = nodes.add('a')
@@ -65,7 +65,7 @@ t.test('nodes find each other, one that is gone is declared, one that comes back
   t.equal(b.member('c')!.epoch, 2)
 })
 
-t.test('a leave is believed with the right signature only', async t => {
+t.test('a leave is accepted only with the right signature', async t => {
   const nodes = new Nodes()
   t.teardown(() => nodes.stop())
   const sign = (self: string) => (bytes: Uint8Array) => Uint8Array.of(self.charCodeAt(0), bytes.length)
@@ -88,7 +88,7 @@ t.test('a leave is believed with the right signature only', async t => {
   t.notOk(nodes.changes.includes('a: left c'))
 })
 
-t.test('a listener may use the membership, and one that throws harms nobody', async t => {
+t.test('a listener can call the membership, and one that throws affects no other', async t => {
   const nodes = new Nodes()
   t.teardown(() => nodes.stop())
   const a = nodes.add('a')
@@ -110,7 +110,7 @@ t.test('a listener may use the membership, and one that throws harms nobody', as
   t.notOk(seen.includes('c'))
 })
 
-t.test('wrong bytes and wrong settings are named', async t => {
+t.test('malformed bytes and invalid settings are refused by name', async t => {
   const nodes = new Nodes()
   t.teardown(() => nodes.stop())
   const a = nodes.add('a')

@@ -9,15 +9,15 @@ import {
   type MembershipState
 } from '../../../mesh/membership/state.ts'
 
-/** Some membership cores with messages that arrive at once, and a clock that the test moves. */
+/** Several membership cores with instant message delivery and a manual clock. */
 export class SmallMesh {
   now = 0
   readonly states = new Map<string, MembershipState>()
-  /** 'who: change whom' in the order of happening. */
+  /** The changes in order, each as 'observer: change member'. */
   readonly changes: string[] = []
   readonly sent: { from: string; to: string; message: MembershipMessage }[] = []
   readonly reconnects: string[] = []
-  /** Names that hear and say nothing. */
+  /** The nodes that neither send nor receive. */
   readonly silent = new Set<string>()
   readonly #wake = new Map<string, number>()
   readonly #random = createRng('small mesh')
@@ -31,7 +31,7 @@ export class SmallMesh {
     return state
   }
 
-  /** `names`, joined through the first of them, and all news of that passed on. */
+  /** Creates `names`, joins them through the first, and lets the membership converge. */
   grow(names: string[]): void {
     for (const name of names) this.add(name)
     for (const name of names.slice(1)) this.step(name, { type: 'join', peers: [names[0]!] })
@@ -69,7 +69,7 @@ export class SmallMesh {
     this.now = end
   }
 
-  /** State of `peer` for `name`. */
+  /** Returns the state of `peer` as `name` sees it. */
   sees(name: string, peer: string): string | undefined {
     return this.states.get(name)!.members.get(peer)?.state
   }

@@ -13,11 +13,11 @@ const read = (bytes: Uint8Array | undefined) => bytes && new TextDecoder().decod
 interface Side {
   host: Host
   records: Records
-  /** Peers that it pushes to and compares with. */
+  /** The peers to which it pushes and with which it synchronizes. */
   peers: Set<string>
 }
 
-/** Hosts of one mesh, each connected to each, with records on top. */
+/** Creates fully connected hosts of one mesh, each with a record service. */
 async function sides(t: { teardown(callback: () => unknown): void; comment(...args: unknown[]): void }, n: number): Promise<Side[]> {
   const seed = `records/${Date.now()}`
   t.comment('seed', seed)
@@ -42,7 +42,7 @@ async function sides(t: { teardown(callback: () => unknown): void; comment(...ar
   )
 }
 
-t.test('a record is on every node, and its next version after it', async t => {
+t.test('a record and its next version reach every node', async t => {
   const all = await sides(t, 3)
   const seen: string[] = []
   all[2]!.records.on('motto', r => seen.push(read(r.payload)!))
@@ -55,7 +55,7 @@ t.test('a record is on every node, and its next version after it', async t => {
   t.same(all[2]!.records.list('motto').length, 1)
 })
 
-t.test('nodes that were apart exchange what each lacks when they compare', async t => {
+t.test('nodes that were disconnected exchange their missing records when they synchronize', async t => {
   const [a, b] = (await sides(t, 2)) as [Side, Side]
   a.peers.clear()
   b.peers.clear()
@@ -73,7 +73,7 @@ t.test('nodes that were apart exchange what each lacks when they compare', async
   t.equal(read(b.records.get('both', 'x')?.payload), 'new')
 })
 
-t.test('without any push the periodic comparison spreads a record', async t => {
+t.test('periodic synchronization spreads a record without any push', async t => {
   const all = await sides(t, 3)
   const [a, b, c] = all as [Side, Side, Side]
   a.peers.clear()
@@ -86,7 +86,7 @@ t.test('without any push the periodic comparison spreads a record', async t => {
   t.pass()
 })
 
-t.test('many large records are compared in several messages', async t => {
+t.test('many large records are synchronized in several messages', async t => {
   const [a, b] = (await sides(t, 2)) as [Side, Side]
   a.peers.clear()
   b.peers.clear()
@@ -96,7 +96,7 @@ t.test('many large records are compared in several messages', async t => {
   t.equal(b.records.get('large', 'k7')!.payload[59_999], 7)
 })
 
-t.test('one node does not write what belongs to another', async t => {
+t.test("a node cannot write another node's records", async t => {
   const [a, b] = (await sides(t, 2)) as [Side, Side]
   for (const { records } of [a, b]) {
     records.define('capabilities', { owner: 'self' })
@@ -137,7 +137,7 @@ t.test('forged, foreign and malformed records change nothing', async t => {
   )
 })
 
-t.test('a record ends with its time, on every node', async t => {
+t.test('a record expires on every node', async t => {
   const [a, b] = (await sides(t, 2)) as [Side, Side]
   a.records.put('short', 'x', text('1'), { ttl: 1500 })
   await until(() => b.records.get('short', 'x') !== undefined || a.records.get('short', 'x') === undefined, 'it is spread')
@@ -145,7 +145,7 @@ t.test('a record ends with its time, on every node', async t => {
   t.same(b.records.list('short'), [])
 })
 
-t.test('durable records, and those of kept kinds, are there after a restart', async t => {
+t.test('durable records and records of persistent kinds survive a restart', async t => {
   const authority = newAuthority()
   const directory = folder(t)
   const one = await host(t, authority)
@@ -187,7 +187,7 @@ t.test('durable records, and those of kept kinds, are there after a restart', as
   third.close()
 })
 
-t.test('what a full store has kept is there after a restart, whatever its kind, until its author is no member any more', async t => {
+t.test('the records of a full store survive a restart, whatever their kind, until their author is no longer a member', async t => {
   const authority = newAuthority()
   const state = openState(folder(t))
   t.teardown(() => state.close())
@@ -212,7 +212,7 @@ t.test('what a full store has kept is there after a restart, whatever its kind, 
   t.same(kv.keys(), [])
 })
 
-t.test('a node whose disk is full hears of every record, writes its own, and says what it cannot keep', async t => {
+t.test('a node with a full disk still receives and writes records, and reports those that it cannot persist', async t => {
   const [a, b] = await pair(t)
   const logger = recorder()
   const full = () => {

@@ -17,7 +17,7 @@ function record(part: Partial<SignedRecord>): SignedRecord {
   return { kind: 'k', key: 'x', author: 'a', sequence: 1, expiry: now + 1000, payload: none, signature: none, certificate: none, ...part }
 }
 
-t.test('whatever the order in which records come, all stores end with the same', async t => {
+t.test('all stores converge, in whatever order the records arrive', async t => {
   const seed = Date.now() % 2 ** 31
   t.comment('seed', seed)
   const some = fc.array(
@@ -47,7 +47,7 @@ t.test('whatever the order in which records come, all stores end with the same',
   )
 })
 
-t.test('only who may write a kind’s key is taken', async t => {
+t.test('a record is accepted only from an author that may write its key', async t => {
   const store = new RecordStore()
   store.define('own', { owner: 'self' })
   store.define('job', { owner: 'first' })
@@ -59,13 +59,13 @@ t.test('only who may write a kind’s key is taken', async t => {
   t.throws(() => store.checkOwner('own', 'b', 'a', now), { name: 'InvalidParametersError' })
   t.throws(() => store.checkOwner('job', 'j', 'a', now), { name: 'InvalidParametersError', message: /belongs to b/ })
   store.checkOwner('other', 'j', 'a', now)
-  // A rule that comes later cleans up.
+  // A rule that is registered later removes the records that violate it.
   store.accept(record({ kind: 'late', key: 'b', author: 'a' }), now)
   store.define('late', { owner: 'self' })
   t.equal(store.get('late', 'b', now), undefined)
 })
 
-t.test("what belonged to one node is anybody's to write once it has expired, though not with an older version", async t => {
+t.test("any node can write another node's key once it has expired, but not with an older version", async t => {
   const store = new RecordStore()
   store.define('job', { owner: 'first' })
   const job = (part: Partial<SignedRecord>) => record({ kind: 'job', expiry: now + 100_000, ...part })
@@ -76,7 +76,7 @@ t.test("what belonged to one node is anybody's to write once it has expired, tho
   t.equal(store.get('job', 'x', now + 20)?.author, 'b')
 })
 
-t.test('an expired record is absent, and an older one that outlives it is no news', async t => {
+t.test('an expired record is absent, and an older version that outlives it is ignored', async t => {
   const store = new RecordStore()
   store.accept(record({ sequence: 5, expiry: now + 10 }), now)
   t.ok(store.get('k', 'x', now + 9))
@@ -90,7 +90,7 @@ t.test('an expired record is absent, and an older one that outlives it is no new
   t.equal(store.get('k', 'x', 0, true), undefined)
 })
 
-t.test('a full store takes news of what it holds, and new keys once others have expired', async t => {
+t.test('a full store accepts updates to its keys, and new keys once others have expired', async t => {
   const store = new RecordStore()
   for (let i = 0; i < 10_000; i++) store.accept(record({ key: `k${i}`, expiry: now + (i === 0 ? 10 : 1000) }), now)
   t.throws(() => store.accept(record({ key: 'one more' }), now), { name: 'OverloadedError' })
@@ -98,7 +98,7 @@ t.test('a full store takes news of what it holds, and new keys once others have 
   t.equal(store.accept(record({ key: 'one more' }), now + 20), true)
 })
 
-t.test('records are what their author signed, and it was a node of the mesh', async t => {
+t.test('a record must be signed by its author, which must be a node of the mesh', async t => {
   const founder = newAuthority()
   const member = admittedBy(founder)
   const time = Date.now()
@@ -138,7 +138,7 @@ t.test('records are what their author signed, and it was a node of the mesh', as
   })
 })
 
-t.test('where the store is full, in number or bytes, there is room for what must still be said', async t => {
+t.test('a store at its count or size limit still has room for essential records', async t => {
   const payload = new Uint8Array(60_000)
   for (const part of [{}, { payload }]) {
     const store = new RecordStore()
@@ -151,7 +151,7 @@ t.test('where the store is full, in number or bytes, there is room for what must
   }
 })
 
-t.test('who has filled the mesh with records is revoked all the same', async t => {
+t.test('a node that has filled the mesh with records can still be revoked', async t => {
   const log: string[] = []
   const records = {
     define: (kind: string, { room }: KindRule) => log.push(`${kind} ${room}`),

@@ -9,7 +9,7 @@ import { folder } from '../fixtures.ts'
 
 const text = (value: string) => new TextEncoder().encode(value)
 
-t.test('what was put is there after the folder is opened again, and each opening has a higher number', async t => {
+t.test('values survive reopening the folder, and each opening gets a higher number', async t => {
   const directory = join(folder(t), 'node')
   const first = openState(directory)
   first.kv('a').put('x', text('one'))
@@ -30,7 +30,7 @@ t.test('what was put is there after the folder is opened again, and each opening
   t.throws(() => second.kv('a').put('big', new Uint8Array(17 * 2 ** 20)), { name: 'InvalidParametersError' })
 })
 
-t.test('a full disk is named, nothing of the change is kept, and once there is room the next one is', async t => {
+t.test('a full disk is reported and discards the change, and the next change succeeds once there is space', async t => {
   let database: DatabaseSync | undefined
   const { exec } = DatabaseSync.prototype
   t.intercept(DatabaseSync.prototype, 'exec', {
@@ -51,7 +51,7 @@ t.test('a full disk is named, nothing of the change is kept, and once there is r
   t.equal(kv.keys().length, 50)
 })
 
-t.test('a folder is held by one opener at a time, in this process too', async t => {
+t.test('a folder has one holder at a time, even within one process', async t => {
   const directory = folder(t)
   const state = openState(directory)
   t.throws(() => openState(directory), { name: 'InUseError', message: /held by another running node/ })
@@ -59,7 +59,7 @@ t.test('a folder is held by one opener at a time, in this process too', async t 
   openState(directory).close()
 })
 
-t.test('the second node takes the next name and says whose name was taken', async t => {
+t.test('the second node takes the next name and reports which name was taken', async t => {
   const base = folder(t)
   const first = openFirstFree(base)
   const second = openFirstFree(base)
@@ -75,7 +75,7 @@ t.test('the second node takes the next name and says whose name was taken', asyn
   for (const { state } of [first, third, again]) state.close()
 })
 
-t.test('a folder that another machine made is passed over, unless it is named', async t => {
+t.test('a folder that another machine created is skipped, unless it is named explicitly', async t => {
   const base = folder(t)
   const original = openFirstFree(base, 'node', 'one machine')
   original.state.close()
@@ -110,7 +110,7 @@ t.test('the death of the process frees the folder', async t => {
   state.close()
 })
 
-t.test('a folder that cannot be made is named', async t => {
+t.test('a folder that cannot be created is named in the error', async t => {
   const file = join(folder(t), 'file')
   writeFileSync(file, '')
   t.throws(() => openState(join(file, 'node')), { name: 'InvalidParametersError', message: /file.node cannot be used/ })

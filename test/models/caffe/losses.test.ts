@@ -76,7 +76,7 @@ t.test('SigmoidCrossEntropyLoss adds the elements of a sample', async t => {
   near(t, await checkTraining(scored(net('loss_param { normalization: VALID }'), [0, 0, 0])), total / 15)
 })
 
-t.test('HingeLoss in both norms', async t => {
+t.test('HingeLoss supports both norms', async t => {
   const labels = [2, 0, 1]
   const net = (norm: string) => scored(layer('loss', 'HingeLoss', ['x', 'label'], 'loss', `hinge_loss_param { norm: ${norm} }`), labels)
   const x = rows(await blobOf(net('L1'), 'x'))

@@ -82,7 +82,7 @@ t.test('lr_mult and decay_mult default to 1, for biases too', async t => {
   )
 })
 
-t.test('fillers', async t => {
+t.test('fillers are read', async t => {
   const filler = (text: string) => {
     const net =
       data() +
@@ -348,7 +348,7 @@ t.test('an invalid transformation is rejected by name', async t => {
   t.doesNotThrow(() => caffeModel(net, grey))
 })
 
-t.test('an older net with Input and a net with states', async t => {
+t.test('older nets with Input, and nets with states, are read', async t => {
   const old =
     'name: "old" input: "img" input_dim: 10 input_dim: 1 input_dim: 4 input_dim: 4 layers { name: "x" type: INNER_PRODUCT bottom: "img" top: "x" inner_product_param { num_output: 3 } }'
   const { train } = caffeModel(parseNet(old, 'old'), { shape: [1, 4, 4] })

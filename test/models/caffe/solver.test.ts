@@ -30,7 +30,7 @@ t.test('test_iter and test_interval of 0 disable testing', async t => {
   t.throws(() => parse('test_iter: 0 test_interval: 5'), { message: /'test_iter' must be 1 or more/ })
 })
 
-t.test('types and policies', async t => {
+t.test('solver types and learning rate policies are read', async t => {
   const type = (text: string) => parse(text).update
   t.same(type('type: "Nesterov" momentum: 0.9'), { type: 'Nesterov', momentum: 0.9 })
   t.same(type('solver_type: ADAM momentum: 0.9 delta: 1e-6'), { type: 'Adam', momentum: 0.9, momentum2: 0.999, delta: 1e-6 })
@@ -97,7 +97,7 @@ t.test('a solver is distinguished from a net by its fields', async t => {
   t.equal(isSolver(''), false)
 })
 
-t.test("Caffe's own solvers", needsCaffeFiles, async t => {
+t.test("Caffe's own solvers are read", needsCaffeFiles, async t => {
   const read = (name: string) => parseSolver(caffeFile(name), name)
   t.match(read('mnist/lenet_solver.prototxt'), {
     policy: { policy: 'inv', gamma: 0.0001, power: 0.75 },

@@ -98,7 +98,7 @@ t.test('shared statistics are converted only once', t => {
   t.end()
 })
 
-t.test('older files: four dimensions, V1 layers, doubles', async t => {
+t.test('older files with four dimensions, V1 layers and doubles are read', async t => {
   const blob = (shape: number[], n: number) => {
     const [num, channels, height, width] = shape
     return message('BlobProto')

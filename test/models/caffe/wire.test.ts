@@ -30,7 +30,7 @@ t.test('the encoding matches the protobuf specification byte for byte', async t 
   t.strictSame([...read.floats('data')], [1, 2, 3], 'one by one and packed')
 })
 
-t.test('floats in hundreds of thousands of pieces are joined once', t => {
+t.test('floats in hundreds of thousands of pieces are concatenated only once', t => {
   const pieces = Buffer.alloc(6 * 500_000, Buffer.from('2a040000803f', 'hex'))
   t.ok(
     decodeMessage(pieces, 'BlobProto', 'x')

@@ -21,7 +21,7 @@ export interface Input {
   fixed?: 'float32' | 'int32' | 'int64' | 'bool'
 }
 
-/** Random values: normal, rounded to float32 so that onnxruntime sees the same. */
+/** Returns normally distributed values, rounded to float32 so that ONNX Runtime sees the same ones. */
 export function normal(rng: Rng, shape: number[], scale = 1): Ref {
   return fround(
     ref(

@@ -4,7 +4,7 @@ import type { Ref } from './tensor.ts'
 /** The argument of a reference operator. It reads the node directly and deliberately avoids the code under test. */
 export interface Call {
   node: GraphNode
-  /** Inputs; undefined where left out. */
+  /** The inputs. An omitted one is undefined. */
   x: (Ref | undefined)[]
   int(name: string, fallback: number): number
   ints(name: string, fallback: number[]): number[]

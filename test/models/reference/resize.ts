@@ -32,7 +32,7 @@ function cubic(a: number, s: number): number[] {
   ]
 }
 
-/** Nearest, linear and cubic, the corners of the cell that an output element falls into weighted by their distance. */
+/** Nearest, linear and cubic interpolation. The corners of an output element's cell are weighted by their distance. */
 const resize: Operator = c => {
   const x = c.x[0]!
   const axes = c

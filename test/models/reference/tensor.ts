@@ -65,7 +65,7 @@ export function zip(f: (...values: number[]) => number, ...inputs: Ref[]): Ref {
   const all = inputs.map(input => broadcast(input, shape))
   const [a, b] = all
   const { data } = out
-  // Lists of arguments would take most of the tests' time.
+  // Building argument lists would take most of the tests' time.
   if (all.length === 1) for (let i = 0; i < data.length; i++) data[i] = f(a[i])
   else if (all.length === 2) for (let i = 0; i < data.length; i++) data[i] = f(a[i], b[i])
   else for (let i = 0; i < data.length; i++) data[i] = f(...all.map(values => values[i]))

@@ -1,5 +1,6 @@
-// Runs the C++ of native/src/core without JavaScript, for sanitizers: every kernel of every level this processor has, on memory of exactly
-// the size it may touch, against the portable one; arenas opened and closed by several threads at once. Exits 1 on a difference.
+// Runs native/src/core without JavaScript, for sanitizers. It compares every kernel at every supported SIMD level with the portable one, on
+// memory of exactly the size that it may touch. It also opens and closes arenas from several threads at once. It exits with 1 on a
+// difference.
 #include <unistd.h>
 
 #include <atomic>
@@ -22,10 +23,10 @@ namespace {
 
 std::mt19937 rng;
 int failures = 0;
-/** Of everything the portable kernels gave: the same under one seed on every kind of processor. */
+/** A digest of all results of the portable kernels. For one seed, it is the same on every CPU. */
 uint32_t digest = 0;
 
-/** Memory whose end a sanitizer watches, beginning at any multiple of 4 bytes. */
+/** Memory that starts at any multiple of 4 bytes, and whose end a sanitizer guards. */
 template <typename T>
 struct Memory {
   size_t lead = rng() % 17, length;
@@ -91,8 +92,8 @@ void expect(bool good, const char* level, const char* what, size_t n) {
 }
 
 /**
- * Calls `run(kernels, memory …)` with both on copies of the same memory and compares all of it afterwards. The memory comes in braces,
- * where every compiler draws it in the same order.
+ * Calls `run(kernels, memory …)` with both implementations on copies of the same memory, and compares all of it afterwards. The memory is
+ * passed in braces, so that every compiler generates it in the same order.
  */
 template <typename Run, typename... T>
 void both(const Kernels& level, const char* what, size_t n, Run run, std::tuple<Memory<T>...> memory) {
@@ -174,7 +175,7 @@ void compare(const Kernels& level, size_t n) {
   expect(checksum(7, b.data(), 3 * n) == checksumByTable(7, b.data(), 3 * n), level.name, "checksum", n);
 }
 
-/** Threads that open, use and close one arena while it is closed by its maker. */
+/** Threads open, use and close one arena while its creator closes it. */
 void arenas(unsigned rounds) {
   for (unsigned round = 0; round < rounds; round++) {
     const std::string id = "driver-" + std::to_string(round);
@@ -212,7 +213,7 @@ void arenas(unsigned rounds) {
   }
 }
 
-/** A descriptor's number that means one arena now and another then: what is opened under the name of the first is never the second. */
+/** Reuses a descriptor number for another arena. Opening it by the first arena's name must never give the second. */
 void reused(unsigned rounds) {
   Mapping* both[2];
   int wrong = 0;

@@ -1,5 +1,6 @@
-// Runs native/src/core/shm-allreduce.cc without JavaScript, for sanitizers: sums of 2 to 5 ranks on threads, whose order of additions is checked
-// bit by bit, and groups of which a rank gives up at any moment. It stands still where a wake-up is lost. Exits 1 on a difference.
+// Runs native/src/core/shm-allreduce.cc without JavaScript, for sanitizers. It runs allreduces of 2 to 5 ranks on threads and checks the
+// order of additions bit for bit, and also lets a rank abort at a random time. It hangs if a wake-up is lost, and exits with 1 on a
+// difference.
 #include <condition_variable>
 #include <cstdio>
 #include <cstring>
@@ -27,7 +28,7 @@ struct Rank {
 
   float* floats() { return reinterpret_cast<float*>(arena->address); }
 
-  /** @returns how the next sum ended */
+  /** Runs the next allreduce and returns its outcome. */
   ShmAllreduce::Outcome run(size_t plan) {
     const ShmAllreduce::Outcome at = sum->begin(plan);
     if (at != ShmAllreduce::Outcome::working) return at;
@@ -39,7 +40,7 @@ struct Rank {
   }
 };
 
-/** A chain that begins behind the owner, and a tree: two orders that differ in their bits. */
+/** A chain that starts after the owner, and a tree. These two orders give different bits. */
 std::vector<int32_t> orderOf(uint32_t owner, uint32_t world, bool tree) {
   std::vector<int32_t> order;
   if (tree && world == 4) return {0, 1, ShmSlice::ADD, 2, 3, ShmSlice::ADD, ShmSlice::ADD};
@@ -123,7 +124,7 @@ void sums(uint32_t world, uint64_t floats, bool tree) {
   release(ranks);
 }
 
-/** One rank gives up at some moment; the others end, whole or not, and a rank that holds the whole sum holds the right one. */
+/** One rank aborts at a random time. The others must end, and any that completes must have the right sum. */
 void givesUp(uint32_t world, uint64_t floats) {
   auto ranks = group(world, floats);
   std::vector<ShmSlice> slices;
@@ -145,7 +146,7 @@ void givesUp(uint32_t world, uint64_t floats) {
   if (begins) ranks[0]->sum->begin(0);
   std::this_thread::sleep_for(pause);
   ranks[0]->sum->stop();
-  // given back: from here on it is other work's
+  // The memory has been released, so other work may now overwrite it.
   for (uint64_t i = 0; i < floats; i++) ranks[0]->floats()[i] = -1;
   for (auto& thread : threads) thread.join();
   for (uint64_t i = 0; i < floats; i++) wrong += ranks[0]->floats()[i] != -1;

@@ -1,5 +1,5 @@
-// Runs native/src/core/tcp-allreduce.cc without JavaScript, for sanitizers: rings and butterflies of ranks on threads, over sockets that buffer next to nothing,
-// and groups of which a rank gives up at any moment. It stands still where a sum waits for itself. Exits 1 on a difference.
+// Runs native/src/core/tcp-allreduce.cc without JavaScript, for sanitizers. It runs rings and butterflies of ranks on threads, over sockets
+// with tiny buffers, and also lets a rank abort at a random time. It hangs on a deadlock, and exits with 1 on a difference.
 #include <dlfcn.h>
 #include <sys/socket.h>
 #include <unistd.h>
@@ -35,7 +35,7 @@ struct Rank {
 
   float* floats() { return reinterpret_cast<float*>(arena->address); }
 
-  /** @returns whether the next sum became whole */
+  /** Runs the next allreduce and returns whether it completed. */
   bool run() {
     failures += !sum->begin(0).empty();
     std::unique_lock<std::mutex> lock(mutex);
@@ -45,7 +45,7 @@ struct Rank {
 };
 using Ranks = std::vector<std::unique_ptr<Rank>>;
 
-/** Of a ring; or, for four ranks, of recursive doubling, where two that swap each wait to add until they have sent. */
+/** The plan of a ring or, for four ranks, of recursive doubling, in which both partners must send before they add. */
 std::vector<TcpAction> programOf(uint32_t slice, uint32_t rank, uint32_t world) {
   if (world == 4) return {{TcpAction::send, rank ^ 1, 0}, {TcpAction::reduce, rank ^ 1, 0}, {TcpAction::send, rank ^ 2, 1}, {TcpAction::reduce, rank ^ 2, 1}};
   const uint32_t left = (rank + world - 1) % world, right = (rank + 1) % world, hop = (rank + 2 * world - slice - 1) % world;
@@ -89,7 +89,7 @@ Ranks group(uint32_t world, uint64_t floats) {
   return ranks;
 }
 
-/** Every rank gives a bit of its own, times what tells floats and rounds apart. @returns whether the sum became whole */
+/** Each rank contributes its own bit, scaled to distinguish elements and rounds. Returns whether the allreduce completed. */
 bool round(Rank& rank, uint32_t r, uint32_t world, uint64_t floats, uint32_t number) {
   auto factor = [&](uint64_t i) { return static_cast<float>((i + number) % 1009); };
   for (uint64_t i = 0; i < floats; i++) rank.floats()[i] = static_cast<float>(1u << r) * factor(i);
@@ -111,14 +111,14 @@ void sums(uint32_t world, uint64_t floats) {
   for (auto& thread : threads) thread.join();
 }
 
-/** The first rank stops at any moment and uses its memory otherwise: the others end, with the right sum or with none. */
+/** The first rank stops at a random time and reuses its memory. The others must end with the right sum or with an error. */
 void givesUp(uint32_t world, uint64_t floats) {
   Ranks ranks = group(world, floats);
   std::vector<std::thread> threads;
   for (uint32_t r = 1; r < world; r++) {
     threads.emplace_back([&, r] {
       round(*ranks[r], r, world, floats, 0);
-      // as the end of their generation would
+      // The end of their generation would do the same.
       ranks[r]->sum.reset();
     });
   }

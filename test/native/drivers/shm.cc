@@ -1,5 +1,5 @@
-// Runs the C++ of native/src/shm without JavaScript, for sanitizers: numbered bytes both ways between two links, consumed at any pace, and
-// links given up at every stage while the other side publishes. It stands still where a wake-up is lost. Exits 1 on a difference.
+// Runs native/src/shm without JavaScript, for sanitizers. It sends numbered bytes both ways between two links at varying speeds, and closes
+// links at every stage while the other side publishes. It hangs if a wake-up is lost, and exits with 1 on a difference.
 #include <condition_variable>
 #include <cstdio>
 #include <cstring>
@@ -41,7 +41,7 @@ bool attach(Side& a, Side& b) {
   return a.link.attach(getpid(), b.link.descriptor(), RING, TOKEN, [&a] { a.notify(); }).empty();
 }
 
-/** Sends `total` numbered bytes while it takes as many; sleeps whenever it can do neither. @returns how many were wrong */
+/** Sends and receives `total` numbered bytes, sleeping whenever it can do neither. Returns the number of wrong bytes. */
 int exchange(Side& side, uint32_t total, uint32_t seed) {
   std::mt19937 random(seed);
   uint32_t head = 0, taken = 0;
@@ -50,7 +50,7 @@ int exchange(Side& side, uint32_t total, uint32_t seed) {
     bool did = false;
     uint32_t room = static_cast<uint32_t>(RING) - (head - side.link.peerConsumed());
     if (head < total && room == 0) {
-      // looked at once more after saying so: it may have been consumed meanwhile
+      // Check again after announcing the wait, because the data may have been consumed meanwhile.
       side.link.starve(true);
       room = static_cast<uint32_t>(RING) - (head - side.link.peerConsumed());
     }
@@ -105,7 +105,7 @@ int main(int argc, char** argv) {
     if (stage > 0) failures += !attach(a, b);
     if (stage > 1) {
       failures += !attach(b, a);
-      // given up while the other side still publishes
+      // The link is closed while the other side is still publishing.
       std::thread other([&] { for (uint32_t i = 1; i <= 200; i++) b.link.publish(i * 8); });
       for (uint32_t i = 1; i < random() % 50; i++) a.link.consume(i * 8);
       a.link.stop();

@@ -1,4 +1,5 @@
-// Two workers of the RDMA part, over UCX's TCP unless the environment says otherwise (npm run test:rdma): rings filled and checked both ways, links given up at every stage, a worker that goes.
+// Runs two RDMA workers, over UCX's TCP unless the environment selects another transport (npm run test:rdma). It fills and checks rings in
+// both directions, closes links at every stage, and stops a worker in mid-transfer.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -15,24 +16,24 @@ const char* setting(const char* name, const char* otherwise) {
   return value == nullptr ? otherwise : value;
 }
 
-/** UCX carries writes over TCP out itself, on the other side's thread. */
+/** Over TCP, UCX performs the writes itself, on the other side's thread. */
 bool overTcp() { return std::string(setting("GRADMESH_TEST_UCX_TLS", "tcp")) == "tcp"; }
 
 const char* address() { return setting("GRADMESH_TEST_UCX_ADDRESS", "127.0.0.1"); }
 
-/** Memory that nobody was given. */
+/** Memory that no peer has been granted. */
 alignas(4096) uint8_t foreign[4096];
 
-/** A worker that can say what is not so. */
+/** A worker that can send false messages. */
 struct Speaker : Worker {
   using Worker::Worker;
 
-  /** Says to the other side of `link` whatever the caller likes. */
+  /** Sends an arbitrary message to the other side of `link`. */
   void say(const std::shared_ptr<Link>& link, Kind kind, uint32_t position, uint32_t length) {
     post([this, link, kind, position, length] { send(*link, kind, position, length, checksum(link->out->base, length % 65536 & ~7u)); });
   }
 
-  /** Puts what is published on `link` from now on where it was not told to. */
+  /** Redirects all further data on `link` to an address that the peer did not grant. */
   void aim(const std::shared_ptr<Link>& link, const uint8_t* at) {
     post([link, at] { link->theirs.address = reinterpret_cast<uintptr_t>(at); });
   }
@@ -46,7 +47,7 @@ struct Speaker : Worker {
 };
 
 decltype(ucx.ucp_worker_progress) progress;
-/** Every worker has always something to do. */
+/** Keeps every worker busy. */
 std::atomic<bool> endless{false};
 
 struct Side {
@@ -111,7 +112,7 @@ void meet(Side& from, Link& own, Link& other, uint16_t port, const Token& shown,
   from.worker->meet(own.id, {other.id, shown, landing, other.packedKey, port == 0 ? "" : address(), "", port, rail, rails});
 }
 
-/** Three rails with the same rings: no run is whole before all have put their stripes, and the registrations outlive the link that made them. */
+/** Three rails share the rings. A run completes only when all have written their stripes, and registrations outlive their link. */
 void striped(Side& a, Side& b, uint32_t& id, std::mt19937& random) {
   constexpr uint32_t RAILS = 3;
   const auto railsOf = [&id](Side& side) {
@@ -177,7 +178,7 @@ int main(int argc, char** argv) {
   Side a, b;
   uint32_t id = 0;
 
-  // both rings round and round
+  // Both rings wrap around many times.
   auto left = make(a, ++id), right = make(b, ++id);
   meet(b, *right, *left, 0, left->token);
   meet(a, *left, *right, b.worker->port(), right->token);
@@ -202,7 +203,7 @@ int main(int argc, char** argv) {
   }
   std::printf("50 rounds both ways\n");
 
-  // other sides that never stop sending hold up neither what is asked for nor the watchdog nor the end
+  // Peers that never stop sending must not block requests, the watchdog or shutdown.
   {
     Side hurried(200);
     auto lonely = make(hurried, ++id);
@@ -214,7 +215,8 @@ int main(int argc, char** argv) {
   }
   std::printf("a busy worker was watched and ended\n");
 
-  // Who was not told of a link gets no endpoint, though others told it of theirs, and the link stays free for who was; then it is nobody's any more.
+  // A worker that was not offered a link gets no endpoint, even if it was offered others. The link stays free for its intended peer, and
+  // for no other after that.
   {
     Side stranger;
     auto own = make(stranger, ++id), late = make(stranger, ++id), awaited = make(b, ++id), right = make(a, ++id);
@@ -234,7 +236,7 @@ int main(int argc, char** argv) {
   }
   std::printf("strangers were turned away\n");
 
-  // the other side sees a long run of bytes at once or not at all
+  // The other side sees a long run of bytes either completely or not at all.
   constexpr uint32_t run = 480 * 1024;
   auto writer = make(a, ++id, 1 << 20), reader = make(b, ++id, 1 << 20);
   meet(b, *reader, *writer, 0, writer->token);
@@ -253,7 +255,7 @@ int main(int argc, char** argv) {
 
   striped(a, b, id, random);
 
-  // the beginning of the token alone opens nothing
+  // The first part of the token alone grants no access.
   {
     Side wary(1000);
     auto thief = make(a, ++id), victim = make(wary, ++id);
@@ -266,7 +268,7 @@ int main(int argc, char** argv) {
     a.worker->close(thief->id);
   }
 
-  // Writes outside of the ring: the device refuses them. UCX carries out those that it emulates, whoever sent them.
+  // The device refuses writes outside the ring. UCX performs emulated writes from any sender.
   if (!overTcp()) {
     for (const bool over : {false, true}) {
       auto liar = make(a, ++id), other = make(b, ++id);
@@ -285,7 +287,7 @@ int main(int argc, char** argv) {
     std::printf("writes outside of the ring were refused\n");
   }
 
-  // A full ring whose other side is silent: nothing that was sent is unconfirmed, and yet it is noticed.
+  // A silent peer is detected even if the ring is full and all sent data has been confirmed.
   {
     std::atomic<bool> over{false};
     Side patient(overTcp() ? 1000 : 10'000), silent;
@@ -302,7 +304,7 @@ int main(int argc, char** argv) {
   }
   std::printf("a silent reader was noticed\n");
 
-  // false announcements: each ends the link of who hears it, and nothing of it lands
+  // Each false announcement ends the receiver's link, and none of its data is received.
   struct Lie {
     Kind kind;
     uint32_t position, length;
@@ -322,7 +324,7 @@ int main(int argc, char** argv) {
   }
   std::printf("%zu lies were seen through\n", std::size(lies));
 
-  // given up at any moment
+  // Links are closed at random times.
   for (int i = 0; i < 200; i++) {
     auto one = make(a, ++id), other = make(b, ++id);
     meet(b, *other, *one, 0, one->token);
@@ -338,7 +340,7 @@ int main(int argc, char** argv) {
   until([&] { return a.worker->held() == 0 && b.worker->held() == 0; }, "giving everything back");
   std::printf("200 links given up, nothing held\n");
 
-  // a worker goes while bytes are under way
+  // A worker stops while bytes are in flight.
   auto last = make(a, ++id), gone = make(b, ++id);
   meet(b, *gone, *last, 0, last->token);
   meet(a, *last, *gone, b.worker->port(), gone->token);
