@@ -74,8 +74,8 @@ function parseSeriesQuery(query: Record<string, string | undefined>): SeriesQuer
   return {
     metrics:
       query.metrics === undefined ? undefined : [...new Set(query.metrics.split(','))].map(m => oneOf<Metric>('metrics', m, METRICS)),
-    x: oneOf('x', query.x ?? 'step', ['step', 'samples', 'time']),
-    by: oneOf('by', query.by ?? 'job', ['job', 'trainer']),
+    x: oneOf('x', query.x ?? 'step', ['step', 'samples', 'time'] as const),
+    by: oneOf('by', query.by ?? 'job', ['job', 'trainer'] as const),
     points: number('points', `a whole number from 1 to ${MAX_POINTS}`, n => Number.isInteger(n) && n >= 1 && n <= MAX_POINTS),
     from: number('from', 'a number', Number.isFinite),
     to: number('to', 'a number', Number.isFinite)
