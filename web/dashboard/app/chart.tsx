@@ -4,7 +4,7 @@ import type { VNode } from 'preact'
 import { useLayoutEffect, useRef, useState } from 'preact/hooks'
 import uPlot from 'uplot'
 import { Swatch } from './components.tsx'
-import { extent, logTicks, nearest, paddedRange, type Values } from './curves.ts'
+import { extent, logTicks, nearest, paddedRange, positive, type Values } from './curves.ts'
 
 export interface Curve {
   label: string
@@ -70,7 +70,9 @@ export function Chart(props: ChartProps): VNode {
   }, [log, curves.map(curve => `${curve.color}${curve.dots}`).join()])
 
   useLayoutEffect(() => {
-    const [low, high] = extent(curves.flatMap(curve => (curves.length > MAX_BANDS ? [curve.y] : [curve.y, curve.raw]))) ?? [1, 1]
+    const [low, high] = extent(
+      curves.flatMap(curve => (curves.length > MAX_BANDS ? [curve.y] : [curve.y, log ? positive(curve.raw) : curve.raw]))
+    ) ?? [1, 1]
     const [min, max] = paddedRange([props.fromZero && !log ? 0 : low, high], log)
     plot.current?.setData(dataOf(curves), false)
     plot.current?.setScale('x', { min: xRange[0], max: xRange[1] })
@@ -141,7 +143,7 @@ function optionsFor(element: HTMLElement, props: () => ChartProps, onCursor: (x?
         ...axis,
         scale: 'x',
         size: 28,
-        space: 70,
+        space: 56,
         grid: { show: false },
         incrs: () => props().xAxis.increments,
         values: (_, ticks) => ticks.map(props().xAxis.format)
@@ -253,8 +255,9 @@ function Tooltip({ chart, x, curves, markers, format, xAxis, xRange }: ChartProp
           <div key={curve.label}>
             <Swatch color={curve.color} />
             <span>{curve.label}</span>
-            <b>{format(curve.y[i] ?? curve.raw[i])}</b>
+
             {curve.y[i] !== null && format(curve.raw[i]) !== format(curve.y[i]) && <small>raw {format(curve.raw[i])}</small>}
+            <b>{format(curve.y[i] ?? curve.raw[i])}</b>
           </div>
         ))}
         {rows.length > shown.length && <small>and {rows.length - shown.length} lower values</small>}

@@ -14,6 +14,11 @@ export function smooth(values: Values, weight: number): Values {
   })
 }
 
+/** Replaces the values that a logarithmic axis cannot show with gaps. */
+export function positive(values: Values): Values {
+  return values.map(value => (value !== null && value > 0 ? value : null))
+}
+
 /** Returns the index of the value that is closest to `x`. `xs` ascends and is not empty. */
 export function nearest(xs: number[], x: number): number {
   let low = 0
@@ -54,9 +59,9 @@ export function paddedRange([min, max]: [number, number], log: boolean): [number
 export function logTicks(min: number, max: number): number[] {
   const decades = Math.log10(max / min)
   const ticks: number[] = []
-  if (decades < 0.8) {
+  if (decades < 1) {
     const unit = 10 ** Math.floor(Math.log10((max - min) / 2))
-    const step = [1, 2, 5].map(factor => factor * unit).find(step => (max - min) / step <= 6) ?? 10 * unit
+    const step = [1, 2, 5].map(factor => factor * unit).find(step => (max - min) / step <= 7) ?? 10 * unit
     for (let i = Math.ceil(min / step); i * step <= max; i++) ticks.push(i * step)
   } else {
     for (let power = Math.floor(Math.log10(min)); power <= Math.log10(max); power += Math.ceil(decades / 6)) {

@@ -1,11 +1,11 @@
 // The charts of one job, of its trainers, or of several runs, with the controls that they share.
 import type { VNode } from 'preact'
-import { useMemo, useState } from 'preact/hooks'
+import { useMemo, useRef } from 'preact/hooks'
 import type { Metric, Series, SeriesResponse, TimelineEntry } from '../../api-types.ts'
 import { Chart, type ChartProps, type Curve, type Range } from './chart.tsx'
 import { jobPath, type PollOptions, usePollAll } from './client.ts'
 import { Card, Choice, colorOf, Empty, Loaded, Swatch } from './components.tsx'
-import { extent, smooth, type Values } from './curves.ts'
+import { extent, positive, smooth, type Values } from './curves.ts'
 import { count, duration, milliseconds, number, percent } from './format.ts'
 import { setQuery } from './route.ts'
 
@@ -72,6 +72,7 @@ const UNSMOOTHED: Metric[] = ['lr', 'testLoss', 'accuracy']
 const MAX_POINTS = 600
 const POINTS_PER_CHART = 8000
 const MAX_DOTS = 60
+const MAX_LEGEND_TRAINERS = 10
 
 interface Settings {
   x: keyof typeof X_AXES
@@ -120,15 +121,15 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
   const current = answer.paths?.join() === paths.join()
 
   // The previous charts stay in place until the data for new settings has arrived.
-  const [shown] = useState<{ view?: ReturnType<typeof viewOf> }>({})
-  shown.view = useMemo(() => {
-    if (!current || answer.value === undefined) return shown.view
+  const shown = useRef<ReturnType<typeof viewOf> | undefined>(undefined)
+  shown.current = useMemo(() => {
+    if (!current || answer.value === undefined) return shown.current
     const identify = (job: number, { trainer }: Series) => (trainer === undefined ? runs?.get(jobs[job]) : trainers?.get(trainer))
     return viewOf(answer.value, runs !== undefined || byTrainer ? SEPARATE : COMBINED, identify, settings)
   }, [answer.value, current, log, smoothing])
 
   const changes = timeline.filter(({ type }) => type === 'generation').slice(1)
-  const markers = shown.view?.x === 'step' ? changes.map(({ step, text }) => ({ x: step, text })) : []
+  const markers = shown.current?.x === 'step' ? changes.map(({ step, text }) => ({ x: step, text })) : []
   const expanded = query.get('chart')
   return (
     <>
@@ -185,7 +186,8 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
           )}
         </span>
       </div>
-      <Loaded from={{ value: shown.view, error: answer.error }}>
+      {byTrainer && trainers.size <= MAX_LEGEND_TRAINERS && <Legend items={[...trainers.values()]} />}
+      <Loaded from={{ value: shown.current, error: answer.error }}>
         {view =>
           view.panels.length === 0 ? (
             <Empty title={zoom ? 'No values in this range' : 'No metrics yet'}>
@@ -193,12 +195,12 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
             </Empty>
           ) : (
             <div class="charts" aria-busy={!current}>
-              {view.panels.map(({ title, unit, format, fromZero = false, curves, legend, notes }) => (
+              {view.panels.map(({ title, unit, format, fromZero = false, curves, log, legend, notes }) => (
                 <div key={title} class={expanded === title ? 'expanded' : undefined}>
                   <Card title={title} aside={<ChartHeader title={title} unit={unit} legend={legend} expanded={expanded === title} />}>
                     <Chart
                       {...{ title, curves, markers, format, fromZero }}
-                      log={view.log}
+                      log={log}
                       xRange={view.xRange}
                       xAxis={X_AXES[view.x]}
                       onZoom={zoomTo}
@@ -265,28 +267,25 @@ function viewOf(
   )
   const panels = layout.map(panel => {
     const metrics = Object.entries(panel.metrics)
+    const log = settings.log && panel !== ACCURACY
     const curves = metrics.flatMap(([metric, label], index) =>
       all
         .filter(series => series.metric === metric)
-        .map(series => curveOf(series, series.identity ?? { label, color: colorOf(index) }, settings))
+        .map(series => curveOf(series, series.identity ?? { label, color: colorOf(index) }, { ...settings, log }))
     )
     const values = curves.flatMap(curve => curve.raw)
     const notFinite = values.filter(value => value === null).length
-    const notPositive = settings.log ? values.filter(value => value !== null && value <= 0).length : 0
+    const notPositive = log ? values.filter(value => value !== null && value <= 0).length : 0
     const notes = [
       notFinite > 0 && `Points that are NaN or infinite: ${count(notFinite)}.`,
       notPositive > 0 && `Points at or below zero, which a log scale hides: ${count(notPositive)}.`
     ]
-    const drawn = curves.map(curve => (settings.log ? { ...curve, raw: positive(curve.raw) } : curve))
-    return { ...panel, curves: drawn, legend: metrics.length > 1 ? curves : [], notes: notes.filter(Boolean).join(' ') }
+
+    return { ...panel, curves, log, legend: metrics.length > 1 ? curves : [], notes: notes.filter(Boolean).join(' ') }
   })
   const [first, last] = settings.zoom ?? extent(all.map(series => series.x)) ?? [0, 1]
   const xRange: Range = first < last ? [first, last] : [Math.max(0, first - 1), last + 1]
   return { ...settings, xRange, panels: panels.filter(({ curves }) => curves.length > 0) }
-}
-
-function positive(values: Values): Values {
-  return values.map(value => (value !== null && value > 0 ? value : null))
 }
 
 function curveOf({ metric, x, y, min, max }: Series, identity: Identity, { log, smoothing }: Settings): Curve {
