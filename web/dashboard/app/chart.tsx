@@ -260,7 +260,7 @@ function Tooltip({ chart, x, curves, markers, format, xAxis, xRange }: ChartProp
             <b>{format(curve.y[i] ?? curve.raw[i])}</b>
           </div>
         ))}
-        {rows.length > shown.length && <small>and {rows.length - shown.length} lower values</small>}
+        {rows.length > shown.length && <small>and {rows.length - shown.length} more</small>}
         {markers
           .filter(marker => Math.abs(marker.x - x) <= tolerance)
           .slice(0, 2)

@@ -1,0 +1,242 @@
+// starts processes
+
+import { existsSync } from 'node:fs'
+import { appendFile, mkdir, readFile, writeFile } from 'node:fs/promises'
+import { delimiter, join, resolve } from 'node:path'
+import { type Browser, chromium, type Locator, type Page } from 'playwright-core'
+import t, { type Test } from 'tap'
+import type { Link, NodeStatus } from '../../web/api-types.ts'
+import { Cluster, ended, jsonLines, spec, until } from '../processes/cluster.ts'
+import { findProgram } from './programs.ts'
+
+const { path: command, skip } = findProgram('chromium')
+const options = { skip, timeout: 300_000 }
+const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>'
+const TOKEN = 'the-token-of-the-dashboard-test'
+
+let browser: Browser
+t.setTimeout(600_000)
+t.before(async () => {
+  if (skip) return
+  const executablePath = ['', ...(process.env['PATH'] ?? '').split(delimiter)].map(folder => resolve(folder, command)).find(existsSync)
+  const args = [
+    '--disable-gpu',
+    '--disable-quic',
+    '--no-first-run',
+    '--disable-background-networking',
+    '--disable-component-update',
+    '--disable-sync'
+  ]
+  browser = await chromium.launch({ executablePath, args })
+})
+t.teardown(() => browser?.close())
+
+/** Starts `mesh ui`, and returns its process and its URLs. */
+async function serve(cluster: Cluster, args: string[], port = '0') {
+  const { child, output } = cluster.command(['ui', '--json', '--port', port, ...args], { GRADMESH_HTTP_TOKEN: TOKEN })
+  const { url, dashboard } = await until('the server to start', () => {
+    if (child.exitCode !== null) throw new Error(output())
+    return jsonLines(output()).find(({ type }) => type === 'http')
+  })
+  return { child, url: url as string, dashboard: dashboard as string }
+}
+
+/** Opens a page. `problems` collects its exceptions, its violations of the security policy, and its requests to other origins. */
+async function open(t: Test, url: string): Promise<{ page: Page; problems: string[] }> {
+  const page = await browser.newPage({ viewport: { width: 1280, height: 900 } })
+  t.teardown(() => page.close())
+  page.setDefaultTimeout(90_000)
+  const problems: string[] = []
+  page.on('pageerror', error => problems.push(String(error.stack)))
+  page.on('console', line => line.type() === 'error' && !line.text().startsWith('Failed to load resource') && problems.push(line.text()))
+  page.on('request', request => new URL(request.url()).origin !== new URL(url).origin && problems.push(`requested ${request.url()}`))
+  await page.goto(url)
+  return { page, problems }
+}
+
+/** Writes a run folder in which each trainer reports every step. */
+async function writeRun(
+  folder: string,
+  run: { name: string; lr: number; trainers: number; steps: number; loss: (step: number) => number }
+) {
+  const { name, lr, steps } = run
+  const job = 'job'
+  await mkdir(folder, { recursive: true })
+  await writeFile(join(folder, 'config.json'), JSON.stringify({ formatVersion: 1, job, spec: spec({ name, lr }) }))
+  const append = (events: object[]) => appendFile(join(folder, 'metrics.jsonl'), events.map(event => `${JSON.stringify(event)}\n`).join(''))
+  const members = Array.from({ length: run.trainers }, (_, rank) => `t${rank}`)
+  let events: object[] = [{ type: 'generation', job, generation: 1, members, reason: MARKUP }]
+  for (let step = 1; step <= steps; step++) {
+    const [loss, time] = [run.loss(step), 1.7e12 + step * 1000]
+    for (const trainer of members) events.push({ type: 'metrics', trainer, step, epoch: 0, samples: step * 8, loss, computeMs: 3, time })
+    if (events.length < 20_000) continue
+    await append(events)
+    events = []
+  }
+  await append([
+    ...events,
+    { type: 'evaluation', job, epoch: 0, step: steps, loss: 0.5, accuracy: 0.875 },
+    { type: 'state', job, state: 'done' }
+  ])
+}
+
+const card = (page: Page, name: string): Locator => page.getByRole('region', { name, exact: true })
+const follow = (page: Page, name: string): Promise<void> => page.getByRole('link', { name, exact: true }).click()
+const press = (page: Page, name: string): Promise<void> => page.getByRole('button', { name, exact: true }).click()
+
+/** Points at a fraction of a chart's width, once its data has arrived, and returns the tooltip's text. */
+async function readChart(page: Page, title: string, fraction: number): Promise<string> {
+  await page.locator('.charts[aria-busy=false]').waitFor()
+  const area = card(page, title).locator('.u-over')
+  const { width } = (await area.boundingBox())!
+  await area.hover({ position: { x: width * fraction, y: 20 } })
+  return (await card(page, title).locator('.tooltip').innerText()).replace(/\s+/g, ' ')
+}
+
+t.test('finished runs are shown without a node', options, async t => {
+  const cluster = await Cluster.create(t)
+  const runs = join(cluster.folder, 'runs')
+  await writeRun(join(runs, 'a #1'), { name: MARKUP, lr: 0.1, trainers: 2, steps: 21, loss: step => 22 - step })
+  await writeRun(join(runs, 'b'), { name: 'diverged', lr: 0.5, trainers: 1, steps: 21, loss: step => (step > 18 ? Number.NaN : 100) })
+  await writeFile(join(runs, 'a #1', 'model.onnx'), 'the weights')
+  const server = await serve(cluster, [runs])
+  const { page, problems } = await open(t, server.url)
+
+  await page.getByLabel('Token').fill(TOKEN)
+  await page.keyboard.press('Enter')
+  await follow(page, MARKUP)
+  t.equal(await page.getByRole('heading', { level: 1 }).innerText(), `${MARKUP} done`, 'markup in a name stays text')
+  t.match(await page.locator('.stats').innerText(), /Test accuracy\s+87\.5%/)
+  t.equal(await page.getByRole('button', { name: 'Stop' }).count(), 0)
+  t.match(await readChart(page, 'Loss', 0.5), 'Step 11 Training raw 11 12.46', 'the tooltip has the raw and the smoothed loss')
+
+  await page.getByRole('slider').fill('0')
+  await press(page, 'Time')
+  await press(page, 'Log')
+  await page.reload()
+  t.match(await readChart(page, 'Loss', 0.25), 'Time 5s Training 16', 'the URL holds the settings')
+  await press(page, 'Step')
+  await readChart(page, 'Loss', 0.5)
+  await card(page, 'Loss').getByRole('application').press('+')
+  await page.getByRole('button', { name: 'Reset zoom' }).waitFor()
+  t.match(await readChart(page, 'Loss', 0.01), 'Step 6 Training 16', 'the keyboard zooms in')
+
+  await follow(page, 'Timeline')
+  await card(page, 'Events').getByText(MARKUP).waitFor()
+  t.equal(await page.locator('main img, main b').count(), 0, 'no text has become an element')
+  await follow(page, 'Files')
+  const [download] = await Promise.all([page.waitForEvent('download'), follow(page, 'model.onnx')])
+  t.equal(await readFile(await download.path(), 'utf8'), 'the weights')
+
+  await follow(page, 'Compare')
+  t.match(await readChart(page, 'Training loss', 0.5), `diverged 100 ${MARKUP} raw 11`, 'the runs share a chart')
+  t.match(await card(page, 'Training loss').innerText(), 'NaN or infinite: 3')
+  t.same((await card(page, 'Results').locator('th').allInnerTexts()).slice(5), ['lr'], 'only the setting that differs is listed')
+
+  await page.setViewportSize({ width: 360, height: 700 })
+  await page.waitForFunction('document.documentElement.scrollWidth <= 360')
+
+  server.child.kill('SIGKILL')
+  await ended(server.child)
+  await page.getByRole('alert').filter({ hasText: 'The connection is lost' }).waitFor()
+  t.ok(await card(page, 'Training loss').isVisible(), 'the charts stay while the server is away')
+  await serve(cluster, [runs], new URL(server.url).port)
+  await page.getByRole('alert').waitFor({ state: 'detached' })
+  t.same(problems, [])
+})
+
+t.test('a million points of 100 trainers are reduced, and zooming finds a single step again', options, async t => {
+  const cluster = await Cluster.create(t)
+  const run = join(cluster.folder, 'large')
+  await writeRun(run, { name: 'large', lr: 0.1, trainers: 100, steps: 10_000, loss: step => (step === 5000 ? 77 : 1) })
+  const { dashboard, url } = await serve(cluster, [run])
+  const { page, problems } = await open(t, dashboard)
+  await follow(page, 'large')
+  t.notMatch(page.url(), TOKEN)
+  await card(page, 'Test accuracy').waitFor()
+
+  const [response] = await Promise.all([page.waitForResponse(/by=trainer/), press(page, 'Per trainer')])
+  t.ok((await response.body()).length < 2 ** 20, 'the browser receives less than a megabyte')
+  t.match(await readChart(page, 'Training loss', 0.9), /Trainer 0 1 .* and 90 more/)
+
+  await page.goto(`${url}/#/jobs/large?smoothing=0&from=4900&to=5100`)
+  await card(page, 'Loss').waitFor()
+  await readChart(page, 'Loss', 0.45)
+  await page.mouse.down()
+  await readChart(page, 'Loss', 0.55)
+  await page.mouse.up()
+  await page.waitForURL(/from=49(89|90)/)
+  await until('the spike', async () => (await readChart(page, 'Loss', 0.5)) === 'Step 5,000 Training 77')
+
+  await follow(page, 'Trainers')
+  await card(page, 'Trainers').waitFor()
+  t.equal(await card(page, 'Trainers').locator('tbody tr').count(), 100)
+  t.same(problems, [])
+})
+
+t.test('the page follows a job while a node is killed, and stops the job', options, async t => {
+  const cluster = await Cluster.create(t)
+  const first = await cluster.join('first')
+  await cluster.join('second')
+  // This node has no other role than to train.
+  const victim = await cluster.join('third')
+  await cluster.members(3)
+  const { dashboard } = await serve(cluster, ['--node', join(cluster.folder, 'first')])
+  const { page, problems } = await open(t, dashboard)
+  await page.getByText('No jobs yet').waitFor()
+
+  const small = { data: 'digits?train=200&test=50', epochs: 100_000, evaluateEvery: 1000, checkpointEvery: 100_000 }
+  const { job } = await first.client.submit(spec({ ...small, name: MARKUP, trainers: { min: 2, max: 3 } }))
+  await first.client.submit(spec({ ...small, name: 'queued', trainers: 9, wait: true }))
+  await card(page, 'Queue').getByRole('link', { name: 'queued' }).waitFor()
+  await card(page, 'Running').getByRole('link', { name: MARKUP }).click()
+  await follow(page, 'Trainers')
+  await card(page, 'Trainers').getByText('Trainer 2').waitFor()
+  await follow(page, 'Mesh')
+  await card(page, 'Links')
+    .getByText(/Shared memory|TCP/)
+    .first()
+    .waitFor()
+
+  await victim.kill()
+  await card(page, 'Nodes')
+    .getByRole('row')
+    .filter({ hasText: victim.peer.slice(-6) })
+    .getByText('dead')
+    .waitFor()
+  await card(page, 'Nodes').getByRole('link', { name: MARKUP }).first().click()
+  await follow(page, 'Timeline')
+  await card(page, 'Events').getByText('left or died').first().waitFor()
+  await follow(page, 'Charts')
+  await card(page, 'Learning rate').waitFor()
+  const lastStep = async () => Number(/Step ([\d,]+)/.exec(await readChart(page, 'Throughput', 0.99))![1].replaceAll(',', ''))
+  const before = await lastStep()
+  await until('the curve to grow', async () => (await lastStep()) > before)
+
+  const state = async () => (await first.client.status()).jobs.find(status => status.job === job)?.state
+  await press(page, 'Stop')
+  await page.keyboard.press('Enter')
+  await page.getByRole('dialog').waitFor({ state: 'hidden' })
+  t.notMatch(await state(), /stop/, "the dialog's default is to cancel")
+  await press(page, 'Stop')
+  await press(page, 'Stop job')
+  await page.getByRole('heading', { level: 1 }).getByText('stopped').waitFor()
+  t.equal(await state(), 'stopped')
+
+  // One machine cannot run 100 nodes, so the page gets copies of a real member, with links between all of them.
+  const status: NodeStatus = await first.client.status()
+  const self = status.members.find(member => member.self)!
+  const members = Array.from({ length: 100 }, (_, i) => ({ ...self, peer: `peer${i}`, host: `host${i}`, self: false }))
+  const links = members.flatMap((a, i) =>
+    members.slice(0, i).map((b): Link => ({ job, from: b.peer, to: a.peer, transport: 'rdma', channels: 1 }))
+  )
+  await page.route('**/v1/status', route => route.fulfill({ json: { ...status, members } }))
+  await page.route('**/v1/links', route => route.fulfill({ json: links }))
+  await follow(page, 'Mesh')
+  await card(page, 'Links').getByText('100 of 4,950').waitFor()
+  await page.getByLabel('Filter nodes').fill('host42')
+  await follow(page, 'host42')
+  await card(page, 'Links of host42').waitFor()
+  t.equal(await card(page, 'Links of host42').locator('tbody tr').count(), 99)
+  t.same(problems, [])
+})
