@@ -99,6 +99,19 @@ t.test('finished runs are shown without a node', options, async t => {
   await writeRun(join(runs, 'a #1'), { name: MARKUP, lr: 0.1, trainers: 2, steps: 21, loss: step => 22 - step })
   await writeRun(join(runs, 'b'), { name: 'diverged', lr: 0.5, trainers: 1, steps: 21, loss: step => (step > 18 ? Number.NaN : 100) })
   await writeFile(join(runs, 'a #1', 'model.onnx'), 'the weights')
+  const classes = [MARKUP, 'dog'].map(name => ({ name, precision: 0.5, recall: 0.5, f1: 0.5, support: 4 }))
+  await writeFile(
+    join(runs, 'a #1', 'test.json'),
+    JSON.stringify({
+      samples: 8,
+      loss: 0.5,
+      classes,
+      confusion: [
+        [3, 1],
+        [0, 4]
+      ]
+    })
+  )
   const server = await serve(cluster, [runs])
   const { page, problems } = await open(t, server.url)
 
@@ -124,6 +137,8 @@ t.test('finished runs are shown without a node', options, async t => {
   await follow(page, 'Timeline')
   await card(page, 'Events').getByText(MARKUP).waitFor()
   t.equal(await page.locator('main img, main b').count(), 0, 'no text has become an element')
+  await follow(page, 'Results')
+  t.equal(await page.getByTitle(`${MARKUP} predicted as dog: 1 of 4`).innerText(), '1', 'the rows of the confusion matrix are the labels')
   await follow(page, 'Files')
   const [download] = await Promise.all([page.waitForEvent('download'), follow(page, 'model.onnx')])
   t.equal(await readFile(await download.path(), 'utf8'), 'the weights')
@@ -178,7 +193,7 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   const cluster = await Cluster.create(t)
   const first = await cluster.join('first')
   await cluster.join('second')
-  // This node has no other role than to train.
+
   const victim = await cluster.join('third')
   await cluster.members(3)
   const { dashboard } = await serve(cluster, ['--node', join(cluster.folder, 'first')])

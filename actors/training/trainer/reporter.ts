@@ -53,6 +53,8 @@ export class Reporter {
   readonly #logger: Logger
   #queued: JobEvent[] = []
   #warnedOfLoss = false
+  /** The transports that were last reported, as JSON. They are reported only when they change. */
+  #reportedLinks = ''
   #flushing: Promise<void> | undefined
   #failedPermanently = false
   readonly #writing = pLimit(1)
@@ -96,10 +98,13 @@ export class Reporter {
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
+    const links = this.#peers.transports()
+    const linksJson = JSON.stringify(links)
     this.event({
       type: 'metrics',
       job: this.#run.job.job,
       trainer: this.#peers.self,
+      node: this.#node.peer,
       rank: step.rank,
       step: step.step,
       epoch: step.epoch,
@@ -108,6 +113,7 @@ export class Reporter {
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
       bytesSent: step.bytesSent,
       channels: this.#peers.transportCounts(),
+      ...(linksJson === this.#reportedLinks ? {} : { links }),
       computeMs: w.computeMs / w.steps,
       exchangeMs: w.exchangeMs / w.steps,
       dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps,
@@ -115,6 +121,7 @@ export class Reporter {
       ...(w.aheadMs > 0 ? { aheadMs: w.aheadMs / w.steps } : {}),
       time: Date.now()
     })
+    this.#reportedLinks = linksJson
     this.#window = emptyWindow(this.#run.batches.waitMs)
   }
 

@@ -89,6 +89,7 @@ export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
       </div>
       {job.message && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{job.message}</Notice>}
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
+      {summary.value?.testError && <Notice tone="bad">The test results cannot be read: {summary.value.testError}</Notice>}
       {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}
       {summary.value?.test === undefined || training ? <Headline job={job} hasNode={hasNode} /> : null}
       <nav class="tabs underlined" aria-label="Views of the job">

@@ -51,6 +51,7 @@ export function LogView({ title, lines, total, query }: { title: string; lines: 
           following.current = scrollHeight - scrollTop - clientHeight < 20
         }}
       >
+        {shown.length === 0 && <div>{total === 0 ? 'Nothing has been logged.' : 'No line matches.'}</div>}
         {shown.map((line, index) => (
           <div key={index} data-level={line.level}>
             <span>{timeOfDay(line.time)}</span>

@@ -27,7 +27,7 @@ interface Mistake {
 
 export function TestResults(props: { report: JobSummary['test']; query: URLSearchParams }): VNode {
   const report = props.report as Partial<TestReport> | undefined
-  if (report === undefined) return <Empty title="No results yet">The results appear when the test is done.</Empty>
+  if (report === undefined) return <Empty title="No results">The results appear when the test has succeeded.</Empty>
   const { confusion, classes, topK } = report
   return (
     <>
