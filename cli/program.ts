@@ -11,6 +11,7 @@ import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { doctorCommand } from './commands/doctor.ts'
 import { eraseCommand } from './commands/erase.ts'
+import { exportCommand } from './commands/export.ts'
 import { featuresCommand } from './commands/features.ts'
 import { fetchCommand } from './commands/fetch.ts'
 import { inviteCommand } from './commands/invite.ts'
@@ -54,6 +55,7 @@ const commands = [
   logsCommand,
   stopCommand,
   fetchCommand,
+  exportCommand,
   deployCommand,
   callCommand,
   actorsCommand,

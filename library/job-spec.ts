@@ -39,6 +39,8 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   scaleLr?: boolean
   checkpointEvery?: number
   evaluateEvery?: number
+  keepBest?: JobSpec['keepBest']
+  earlyStop?: number
   name?: string
 }
 
@@ -98,6 +100,8 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
       scaleLr: flags.scaleLr,
       checkpointEvery: flags.checkpointEvery,
       evaluateEvery: flags.evaluateEvery,
+      keepBest: flags.keepBest,
+      earlyStop: flags.earlyStop,
       name: flags.name,
       engine: flags.engine,
       loss: flags.loss,

@@ -28,8 +28,8 @@ const CONFIG = 'config.json'
 const METRICS = 'metrics.jsonl'
 const CHECKPOINTS = 'checkpoints'
 const MANIFEST = 'manifest.json'
-/** Matches the main file of the trained model. Its extension depends on the engine, and `model.json` only describes it. */
-const MODEL = /^model\.(?!json$)\w+$/
+/** Matches the main file of the trained model. Its extension depends on the engine. */
+const MODEL = /^model\.\w+$/
 /** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
 const READ_CHUNK_BYTES = 2 ** 20
 /** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
@@ -181,6 +181,7 @@ export class RunFolder {
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
+      if (done && this.model !== undefined) await this.#describeModel()
       if (done ? this.model !== undefined : !awaitsCheckpoint) return files
       if (left === 0)
         throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
@@ -227,6 +228,15 @@ export class RunFolder {
       rmdirSync(at)
       if (at === this.#made) return
     }
+  }
+
+  /** Writes the model's description next to it, and its main parts into `config.json`. */
+  async #describeModel(): Promise<void> {
+    const { describeDownload } = await import('./run-description.ts')
+    const described = await describeDownload(this.path, [...this.#fetched.keys()])
+    if (described === undefined) return
+    writeAtomically(described.path, [described.text])
+    if (existsSync(join(this.path, CONFIG))) this.writeConfig({ ...readConfig(this.path), ...described.config })
   }
 
   async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions): Promise<void> {

@@ -156,6 +156,10 @@ export function trainCommand(context: Context): Command {
       )
     )
     .addOption(flag('--evaluate-every <steps>', 'evaluate on the test set at this interval (default: after each epoch)', integer(1)))
+    .addOption(flag('--keep-best <metric>', 'export the model with the best test metric, not the last one', oneOf('loss', 'accuracy')))
+    .addOption(
+      flag('--early-stop <evaluations>', 'end after this many evaluations without improvement, and export the best model', integer(1))
+    )
     .addOption(flag('--log-every <steps>', 'report metrics at this interval (default: 10)', integer(1, 1_000_000)))
     .addOption(flag('--name <text>', 'a display name for the job', text))
     .option('--out <dir>', 'the run folder or URL, for metrics, checkpoints and the model (default: runs/MODEL-DATA-TIME)')
@@ -308,10 +312,13 @@ async function followInto(
       evaluated ||= event.type === 'evaluation'
     }
   })
-  const { step, loss, dataWaitMs } = await target.service.job(job, { signal })
+  const { step, loss, accuracy, dataWaitMs, spec: submitted } = await target.service.job(job, { signal })
   // The last metrics can be several steps older than a failure, and a resumed run that was already complete has none.
   if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, trainingLoss: evaluated ? undefined : loss })
+  // The result is that of the exported model, which need not be the last one that was evaluated.
+  if (view.state === 'done' && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
+    Object.assign(view, { accuracy, trainingLoss: undefined })
   await recorder.finish(view.state === 'done', target.embedded?.node)
   return view
 }
