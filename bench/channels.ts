@@ -245,13 +245,13 @@ async function transfers(child: ChildProcess, channel: BulkChannel, over: string
   const samples: number[] = []
   for (let i = 0; i < 220; i++) {
     const name = `latency${i}`
-    const landed = ask(child, { do: 'run', name, bytes, send: false, receive: true })
+    const received = ask(child, { do: 'run', name, bytes, send: false, receive: true })
     // The peer's grant has arrived well before this point.
     await new Promise(resolve => setTimeout(resolve, 2))
     const started = performance.now()
     await run(channel, name, bytes, true, false)
     if (i >= 20) samples.push((performance.now() - started) * 1000)
-    await landed
+    await received
   }
   latency(over, 'a transfer', bytes, samples)
 }

@@ -67,10 +67,10 @@ async function serve(): Promise<void> {
 async function measure(over: string): Promise<void> {
   const args = ['--rank', '--over', over, '--megabytes', values.megabytes!, '--steps', values.steps!]
   const children = [0, 1].map(() => fork(import.meta.filename, args))
-  const told = (child: ChildProcess) => once(child, 'message').then(([message]) => message)
-  const peers = await Promise.all(children.map(told))
+  const nextMessage = (child: ChildProcess) => once(child, 'message').then(([message]) => message)
+  const peers = await Promise.all(children.map(nextMessage))
   peers.sort((a, b) => (a.peer < b.peer ? -1 : 1))
-  const figures = children.map(told)
+  const figures = children.map(nextMessage)
   for (const child of children) child.send(peers)
   for (const { arenas, memory } of (await Promise.all(figures)) as Figures[]) {
     console.log(

@@ -49,7 +49,7 @@ interface Measured {
 }
 
 /** The models that step.py also implements. */
-const twins = ['mlp', 'lenet', 'cifar10-quick', 'resnet20', 'gpt-nano']
+const pytorchModels = ['mlp', 'lenet', 'cifar10-quick', 'resnet20', 'gpt-nano']
 
 const found = values.pytorch ? findPython('torch') : undefined
 if (found?.skip) console.error(`${found.skip}; only gradmesh is measured`)
@@ -84,7 +84,7 @@ for (const model of values.models.split(',')) {
     const theirs: Measured[] = []
     for (let i = 0; i < Number(values.repeats); i++) {
       ours.push(measure(process.execPath, './step-run.ts', model, threads))
-      if (python !== undefined && twins.includes(model)) theirs.push(measure(python, './step.py', model, threads))
+      if (python !== undefined && pytorchModels.includes(model)) theirs.push(measure(python, './step.py', model, threads))
     }
     const of = (all: Measured[], key: keyof Measured) => median(all.map(m => m[key] ?? Number.NaN))
     const step = of(ours, 'step')

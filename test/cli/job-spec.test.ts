@@ -2,7 +2,7 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { basename, dirname } from 'node:path'
 import t from 'tap'
-import { jobSpec } from '../../cli/job-spec.ts'
+import { jobSpec } from '../../library/job-spec.ts'
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 const base = { model: 'lenet', data: 'digits' }
@@ -72,7 +72,11 @@ t.test('an optimizer accepts only its own options', async t => {
   t.throws(() => jobSpec({ ...base, nesterov: true, momentum: 0 }, '/'), { ...wrong, message: /needs a momentum/ })
   const earlier = jobSpec({ ...base, optimizer: 'rmsprop', rho: 0.5 }, '/')
   t.same(jobSpec({ l1: 0.1 }, '/', earlier).optimizer, { name: 'rmsprop', rho: 0.5, l1: 0.1 })
-  t.same(jobSpec({ optimizer: 'sgd' }, '/', earlier).optimizer, { name: 'sgd', momentum: 0.9 }, 'another optimizer begins anew')
+  t.same(
+    jobSpec({ optimizer: 'sgd' }, '/', earlier).optimizer,
+    { name: 'sgd', momentum: 0.9 },
+    'another optimizer starts from its defaults'
+  )
   const every = { clipNorm: 1, groups: [{ parameters: 'fc.*', optimizer: { name: 'adam' as const } }] }
   const said = { optimizer: { name: 'sgd' as const, momentum: 0.5, weightDecay: 0.1, l1: 0.2, ...every } }
   t.same(jobSpec({ ...base, optimizer: 'adam', l1: 0.3 }, '/', said).optimizer, { name: 'adam', weightDecay: 0.1, l1: 0.3, ...every })

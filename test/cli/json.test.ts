@@ -2,7 +2,7 @@
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { jobSpec } from '../../cli/job-spec.ts'
+import { jobSpec } from '../../library/job-spec.ts'
 import { goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

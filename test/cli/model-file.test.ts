@@ -3,7 +3,7 @@ import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import t, { type Test } from 'tap'
-import { jobSpec } from '../../cli/job-spec.ts'
+import { jobSpec } from '../../library/job-spec.ts'
 import {
   AttributeProtoSchema,
   type ModelProto,

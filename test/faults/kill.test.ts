@@ -42,7 +42,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   const before = trainers(0)
   const started = performance.now()
   const d = await cluster.join('d', flags)
-  const first = await watch.event('the newcomer to train', e => e.type === 'metrics' && !before.has(e.trainer))
+  const first = await watch.event('the new node to train', e => e.type === 'metrics' && !before.has(e.trainer))
   t.comment(`${strategy}: ${((performance.now() - started) / 1000).toFixed(1)} s from the start of its process to its first step`)
   if (first.type !== 'metrics') return
   t.ok(first.step > 30, `it counts on from the others' steps, and its rate with it: ${first.step}`)
@@ -52,7 +52,7 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   })
   const fresh = mean(losses(trainer => trainer !== first.trainer).slice(0, 10))
   t.ok(own < (fresh + 1.2) / 2, `a loss of ${own}, where the others began with ${fresh}: their parameters`)
-  await until('the newcomer to know all three', async () => (await d.client.job(job)).members.length === 3)
+  await until('the new node to know all three', async () => (await d.client.job(job)).members.length === 3)
   await watch.event('a whole epoch with it', e => e.type === 'epoch' && e.epoch > first.epoch)
   await b.client.stop(job)
   await watch.over
@@ -93,7 +93,7 @@ async function lastIsKilled(t: Test, cluster: Cluster, strategy: string): Promis
     t.equal(committed, all, `epoch ${epoch} commits every sample, once`)
     t.ok(duplicated <= inFlight(strategy, watch), `${duplicated} duplicated`)
   }
-  t.ok(watch.generations().includes(2), `went on with two trainers: ${watch.generations()}`)
+  t.ok(watch.generations().includes(2), `continued with two trainers: ${watch.generations()}`)
 }
 
 function mean(values: number[]): number {

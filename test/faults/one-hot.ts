@@ -5,7 +5,7 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type JobSpec, type NodeService, readSafetensors } from '../../actors/training/index.ts'
-import { RunFolder } from '../../cli/run-folder.ts'
+import { RunFolder } from '../../library/run-folder.ts'
 import { npy } from '../datasets/fixtures.ts'
 import { spec, until } from '../processes/cluster.ts'
 

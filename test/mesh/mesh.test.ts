@@ -255,7 +255,7 @@ t.test('a node with the wrong key is waiting and is told why', async t => {
   const [right, wrong] = [join(folder(t), 'key'), join(folder(t), 'key')]
   for (const path of [right, wrong]) writeKeyFile(path)
   const a = await node(t, { keyFile: right })
-  t.ok(a.mesh.isWaiting(), 'the first node with a key has joined nobody')
+  t.ok(a.mesh.isWaiting(), 'the first node with a key has joined no other node')
   const [b, stranger] = await Promise.all([right, wrong].map(keyFile => node(t, { keyFile, peers: a.mesh.addresses() })))
   await together(a, b!)
   await until(() => stranger!.mesh.problems().length > 0, 'the refusal has arrived')
@@ -335,8 +335,8 @@ t.test('a revoked node is removed by all members, is notified, and stays out aft
   await together(a, b, c)
   b.mesh.revoke(c.mesh.peer)
   t.match(await c.mesh.removed, { name: 'AdmissionError', message: /^this node was removed from the mesh by .*127\.0\.0\.1/ })
-  await until(() => [a, b].every(n => !n.mesh.connected().includes(c.mesh.peer)), 'nobody is connected to it')
-  await until(() => [a, b].every(n => !n.mesh.alive().includes(c.mesh.peer)), 'nobody takes it for alive')
+  await until(() => [a, b].every(n => !n.mesh.connected().includes(c.mesh.peer)), 'no node is connected to it')
+  await until(() => [a, b].every(n => !n.mesh.alive().includes(c.mesh.peer)), 'no node considers it alive')
   t.equal(b.mesh.capabilities(c.mesh.peer), undefined)
   await a.end()
   const again = await node(t, { directory: a.directory })
@@ -345,7 +345,7 @@ t.test('a revoked node is removed by all members, is notified, and stays out aft
   again.mesh.revoke(b.mesh.peer)
   await b.mesh.removed
   const late = await node(t, { invite: again.mesh.invite() })
-  await until(() => late.mesh.records.list('revocation').length === 2, 'a newcomer hears of both')
+  await until(() => late.mesh.records.list('revocation').length === 2, 'a late joiner learns of both')
   t.match(await failure(c.mesh.host.connect(late.mesh.peer, late.mesh.addresses())), { name: 'AdmissionError', message: /was revoked/ })
 })
 

@@ -71,7 +71,7 @@ function outcome(kernels: Kernels, name: keyof Kernels, args: Argument[]): strin
   return [String(result), ...copies.flatMap(c => (Array.isArray(c) ? c.map(bitsOf) : typeof c === 'object' ? [bitsOf(c)] : []))]
 }
 
-if (others.length === 0) t.comment(`only the twins are here: ${nativeReport().problem}`)
+if (others.length === 0) t.comment(`only the reference kernels are available: ${nativeReport().problem}`)
 t.comment(`seed ${seed}; levels ${others.map(([level]) => level).join(' ')}`)
 
 for (const [level, kernels] of others) {

@@ -25,7 +25,7 @@ const wrong: [string, (k: Kernels) => unknown, RegExp][] = [
   ['more than there are', k => k.topK(floats(3), new Uint32Array(4), floats(4)), /4 of 3/],
   ['no value for an index', k => k.scatterAdd(floats(3), new Uint32Array(2), floats(1)), /1 for 2/],
   ['a threshold of nothing', k => k.encodeThreshold(floats(3), 0, new Uint32Array(3)), /above 0/],
-  ['a threshold that is none', k => k.encodeBitmap(floats(3), Number.NaN, new Uint8Array(1)), /above 0/],
+  ['an invalid threshold', k => k.encodeBitmap(floats(3), Number.NaN, new Uint8Array(1)), /above 0/],
   ['a bitmap too short', k => k.decodeBitmap(new Uint8Array(1), 1, floats(5)), /2 packed bytes .*not 1/],
   ['an unknown form', k => k.sgd(9, floats(1), floats(1), floats(1), floats(12)), /form 9/],
   ['state that is missing', k => k.sgd(1, floats(1), floats(1), undefined, floats(12)), /Float32Array, not undefined/],

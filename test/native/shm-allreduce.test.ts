@@ -95,7 +95,7 @@ t.test('bad input is refused with the input named', { skip }, async t => {
   t.throws(() => createShmAllreduce(detached, 0, 2), { name: 'InvalidParametersError', message: /arena/ })
 
   const alone = createShmAllreduce(arrays[0], 0, 2)
-  t.throws(() => alone.run(slices, () => {}), { name: 'InvalidParametersError' }, 'nobody is attached')
+  t.throws(() => alone.run(slices, () => {}), { name: 'InvalidParametersError' }, 'no rank is attached')
   const told = sums[1].share()
   const lies = [
     { ...told, token: new Uint8Array(16) },

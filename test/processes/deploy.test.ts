@@ -315,7 +315,7 @@ t.test('versions can be rolled out, rolled back and removed', async t => {
   t.equal(await version(), deployed.version)
   t.match(await world.running[2]!.actors.rollBack('counter', { now: true }), { warnings: [/had version 2 and this code knows 1/] })
   await t.rejects(ask(0, 'counter/a', 'get'), { name: 'VersionError', message: /deploy the newer code again/ })
-  t.equal(await ask(0, 'counter/b', 'add', 1), 2, 'one that the newer code never had goes on')
+  t.equal(await ask(0, 'counter/b', 'add', 1), 2, 'an actor that the newer code never ran keeps its state')
   await world.running[1]!.actors.rollBack('counter', { to: deployed.version.slice(-8), now: true })
   t.equal(await ask(0, 'counter/a', 'get'), 410)
   await world.running[1]!.actors.undeploy('counter')

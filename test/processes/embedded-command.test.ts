@@ -184,7 +184,7 @@ for (const strategy of ['allreduce', 'gossip']) {
     process.kill((await childrenOf(run.child.pid!))[0]!, 'SIGKILL')
     const before = new Set(events().flatMap(e => (e.type === 'metrics' ? [e.trainer] : [])))
     const next = await until('the new trainer', () => events().find(e => e.type === 'metrics' && !before.has(e.trainer)))
-    t.ok(next.step > first.step, `it went on at step ${next.step}, after the checkpoint of step ${first.step}`)
+    t.ok(next.step > first.step, `it resumed at step ${next.step}, after the checkpoint of step ${first.step}`)
     run.child.kill('SIGINT')
     await ended(run.child)
     t.equal(run.child.exitCode, 130)

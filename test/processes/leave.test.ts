@@ -20,7 +20,7 @@ t.test('when a node leaves, the job continues without a pause and the mesh forge
   t.equal(leave.child.exitCode, 0, leave.output())
   t.equal(c!.process.exitCode, 0, c!.output().slice(-500))
   // The status is queried instead of read from events, because the leaving node may have hosted the coordinator and its last events.
-  await until('the job to go on with two trainers', async () => (await a!.client.job(job)).members.length === 2)
+  await until('the job to continue with two trainers', async () => (await a!.client.job(job)).members.length === 2)
   const left = watch.events.length
   const whole = await watch.event('a whole epoch without it', e => e.type === 'epoch' && watch.events.indexOf(e) >= left)
   await a!.client.stop(job)
@@ -50,7 +50,7 @@ t.test("a node that leaves a gossip job hands over its trainer's weight", async 
   const leave = cluster.command(['leave', '--node', `${cluster.folder}/b`])
   await Promise.all([ended(leave.child), ended(b.process)])
   t.equal(leave.child.exitCode, 0, leave.output())
-  await until('the job to go on with one trainer', async () => (await a.client.job(job)).members.length === 1)
+  await until('the job to continue with one trainer', async () => (await a.client.job(job)).members.length === 1)
   await a.client.stop(job)
   const checkpoints = join(cluster.folder, 'a', 'jobs', job, 'checkpoints')
   const last = await until('its last checkpoint', async () => (await readdir(checkpoints).catch(() => [])).sort().at(-1))

@@ -92,5 +92,5 @@ t.test('an addon that was built from other sources is not loaded', async t => {
   t.not(artifactOf('core'), before)
   writeFileSync(artifactOf('core'), 'no library')
   const { stdout } = await run(report(bare), noCompiler)
-  t.match(JSON.parse(stdout), { level: 'typescript', problem: /\S/ }, 'and what cannot be loaded is told, not thrown')
+  t.match(JSON.parse(stdout), { level: 'typescript', problem: /\S/ }, 'a load failure is reported instead of thrown')
 })

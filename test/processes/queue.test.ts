@@ -36,9 +36,9 @@ t.test('two jobs share four slots; an urgent job preempts one at a checkpoint, a
   await comes('the one that comes after its failure to be skipped', never, ({ state }) => state === 'skipped')
   const stopped = await watch.event('its checkpoint', e => e.type === 'checkpoint' && watch.events.some(gaveBack))
   const [at, step] = [watch.events.indexOf(stopped), stopped.type === 'checkpoint' ? stopped.step : 0]
-  await until('it to go on', () => watch.events.slice(at).filter(e => e.type === 'epoch').length >= 2 || undefined)
+  await until('it to resume', () => watch.events.slice(at).filter(e => e.type === 'epoch').length >= 2 || undefined)
   const steps = watch.events.slice(at).flatMap(e => (e.type === 'metrics' ? [e.step] : []))
-  t.ok(steps.length > 0 && steps.every(s => s > step), `it went on from step ${step}, where it had been stopped`)
+  t.ok(steps.length > 0 && steps.every(s => s > step), `it resumed from step ${step}, where it had been stopped`)
   const epochs = [...watch.epochs()].sort(([a], [b]) => a - b)
   t.same(
     epochs,

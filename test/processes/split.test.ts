@@ -27,7 +27,7 @@ t.test('if one of two nodes is killed, the job pauses, reports that, and resumes
   t.same(printed, [`paused: ${message}`], 'the command prints it once')
   const step = watch.step()
   await cluster.join('a')
-  await watch.event('the job to go on', e => e.type === 'metrics' && e.step > step + 5)
+  await watch.event('the job to resume', e => e.type === 'metrics' && e.step > step + 5)
   await watch.over
   t.same(watch.epochs(), new Map([0, 1].map(epoch => [epoch, { committed: all, duplicated: 0 }])))
 })

@@ -131,7 +131,7 @@ setFlagsFromString('--expose-gc')
 const collect = runInNewContext('gc') as () => void
 
 // Without a device, UCX 1.13 emulates puts. In one of ten runs, its reply on a connection that has just broken aborts the process
-// ("ucp_request.inl:346 Fatal: unexpected error: Endpoint timeout"). Verbs send no replies to puts, and fast-ways.test.ts covers the same
+// ("ucp_request.inl:346 Fatal: unexpected error: Endpoint timeout"). Verbs send no replies to puts, and transport-upgrade.test.ts covers the same
 // failure for shared memory.
 const emulated = !overVerbs && 'UCX ends processes whose connection breaks in the middle of an emulated put: over verbs it is done'
 
@@ -144,7 +144,7 @@ t.test(
     const held = async () => [pair.near.way.held, (await far('status')).held]
     const before = await held()
     const regions = () => (overVerbs ? registered().map(region => region.mrn) : [])
-    await time('a link is made anew', 20, async () => {
+    await time('a link is recreated', 20, async () => {
       pair.near.endpoint.renew()
       await boarded(pair)
     })

@@ -41,9 +41,7 @@ check(/rxe0/.test(say('rdma', 'link')), 'Soft-RoCE device rxe0 is there')
 /** Refers to a bundle in the same folder as this one. */
 const beside = (name: string) => process.argv[1]!.replace(/inside(?=\.js$)/, name)
 
-await part('the native part alone: rings, strangers, lies, links given up at every stage, a lost worker', () =>
-  program('build/rdma/driver')
-)
+await part('the addon alone: rings, unauthenticated peers, false messages, closed links, a lost worker', () => program('build/rdma/driver'))
 await part('the channel between two processes: sizes, wrong keys, a thousand aborted generations and links, a fabric that goes', () =>
   program(process.execPath, beside('channel'))
 )

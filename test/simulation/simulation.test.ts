@@ -10,7 +10,7 @@ t.test('under faults, each register keeps one value and proposals complete', asy
 t.test('members find each other again after all kinds of faults', async t => void passes(t, healing(), 20))
 
 t.test(
-  'nobody is declared dead in ten minutes of busy event loops with stalls of up to 700 ms',
+  'no node is declared dead in ten minutes of busy event loops with stalls of up to 700 ms',
   async t => void passes(t, busyForLong(), 2)
 )
 

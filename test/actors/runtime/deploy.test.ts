@@ -45,7 +45,7 @@ t.test("a bundle's contents, requirements and member signature can be verified",
   const verify = verifier(admittedBy(member))
   const sealed = sealManifest(manifest, signer(member))
   t.same(openManifest(sealed.envelope, sealed.version, verify).manifest, manifest)
-  t.equal(sealManifest(manifest, signer(admittedBy(member))).version, sealed.version, 'whoever signs it')
+  t.equal(sealManifest(manifest, signer(admittedBy(member))).version, sealed.version, 'the version does not depend on the signer')
   checkCode(sealed, code)
 
   const refused = (envelope: Uint8Array, name: string, message: RegExp, version = sealed.version) =>
@@ -286,7 +286,7 @@ t.test('a deployment remembers its versions and can switch between them', async 
   t.same(
     here.list().map(d => d.name),
     ['counter'],
-    'a record that is none is none'
+    'an invalid record is ignored'
   )
 })
 

@@ -12,7 +12,7 @@ import { Meshes } from './meshes.ts'
 const KIND = 'actor-epoch'
 const DAY = 86_400_000
 const recordOf = (voters: string[]) => encodeValue({ epoch: 1, owner: 'a', life: 'x', voters, sources: [], runs: false }, 'record')
-/** A second instance on the same node must not do these things to the node's consensus service. */
+/** Stubs that keep a second instance on the same node from registering with the node's consensus service. */
 const silent = { registerReporter: () => () => {}, onDecided: () => () => {} }
 
 t.test('the first live voter renews the records of fenced actors before they expire', async t => {
@@ -162,7 +162,7 @@ t.test('no epoch starts while there is no room to record the owner of the previo
   t.same(
     proposed,
     [1, 2].map(epoch => [`actor/counter/x/${epoch}`, told]),
-    'its next voters are told'
+    'its next voters are notified'
   )
   epochs.close()
 })

@@ -12,8 +12,8 @@ import {
   silentLogger,
   VersionError
 } from '../../../common/index.ts'
-import { Counter, looping, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
+import { Counter, looping, mesh } from './persistent-counter.ts'
 
 t.test('the state of a fenced actor survives the failure of its node and of the next one', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd', 'e')
@@ -72,12 +72,12 @@ t.test('a loop resumes when its node restarts, and when its voters are reachable
   for (const peer of ['a', 'b', 'c']) meshes.kill(peer)
   for (const peer of ['a', 'b', 'c']) await meshes.restart(peer)
   for (const r of meshes.runtimes) r.register(Looping)
-  await until('the loop to go on, though nobody calls', () => begun === 2)
+  await until('the loop to resume without a call', () => begun === 2)
   const owner = ['a', 'b', 'c'].find(peer => meshes.node(peer).runtime.isActive(Looping, key))!
   for (const peer of ['a', 'b', 'c']) if (peer !== owner) meshes.kill(peer)
   await until('its end without a majority', () => !meshes.node(owner).runtime.isActive(Looping, key))
   for (const peer of ['a', 'b', 'c']) if (peer !== owner) (await meshes.restart(peer)).runtime.register(Looping)
-  await until('the loop to go on once more', () => begun === 3)
+  await until('the loop to resume again', () => begun === 3)
 })
 
 t.test('a loop that failed too often is retried later, even without calls', async t => {

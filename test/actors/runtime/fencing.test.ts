@@ -6,8 +6,8 @@ import type { ReplicaRequest } from '../../../actors/runtime/fenced/replica-core
 import { actor, event } from '../../../actors/runtime/index.ts'
 import { decodeValue, encodeValue } from '../../../actors/runtime/values.ts'
 import { FencedError, OutcomeUnknownError } from '../../../common/index.ts'
-import { Counter, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
+import { Counter, mesh } from './persistent-counter.ts'
 
 t.test('a call from an older epoch is refused', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c')

@@ -2,8 +2,8 @@ import t from 'tap'
 import { z } from 'zod'
 import { decodeRecord } from '../../../actors/runtime/fenced/epoch-codec.ts'
 import { actor } from '../../../actors/runtime/index.ts'
-import { Counter, looping, mesh } from './kept-counter.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
+import { Counter, looping, mesh } from './persistent-counter.ts'
 
 t.test('a node hands over its actors before it leaves', async t => {
   const meshes = await mesh(t, 'a', 'b', 'c', 'd')
@@ -27,7 +27,7 @@ t.test('a node hands over its actors before it leaves', async t => {
   await drained
   t.notOk(b!.isActive(Counter, fenced.key) || b!.isActive(Soft, soft.key))
   const { store } = meshes.node('b')
-  await until('the copy that nobody needs to be dropped', () => !store.entries().some(([key]) => /^[lc]\//.test(key)))
+  await until('the obsolete replica to be dropped', () => !store.entries().some(([key]) => /^[lc]\//.test(key)))
   meshes.kill('b')
   t.equal(await fenced.call('add', 1), added + 1)
   t.equal(await soft.call('add'), softly + 1, 'soft state is handed over, too')
@@ -106,7 +106,7 @@ t.test('a loop whose code is unavailable while its voters change restarts once a
   const { runtime: next, mesh } = meshes.node(stays)
   t.notOk(next.voters(loop).includes(leaves))
   const owner = () => decodeRecord(mesh.records.get('actor-epoch', 'looping/x')!.payload).owner
-  await until('nobody to own it who cannot run it', () => owner() === '')
+  await until('nodes that cannot run it to release it', () => owner() === '')
   ;(await meshes.restart('a')).runtime.register(Looping)
   await until('its next life', () => begun === 2)
 })

@@ -91,5 +91,5 @@ t.test('a deployed actor cannot link to a built-in actor, and the attempt neithe
   await until('the guest to be told', () => downs.length > 0)
   t.same(downs, ['it cannot be monitored: not for deployed code'])
   t.notOk(runtime.isActive(Own, 'x'))
-  await until('the guest to end, as whoever is linked to what is gone', () => !runtime.isActive(Guest, 'x'))
+  await until('the guest to stop, because its linked actor is gone', () => !runtime.isActive(Guest, 'x'))
 })

@@ -161,7 +161,7 @@ t.test("at a node's limit of active actors, the next actor runs elsewhere or is 
   await t.rejects(a!.at(Soft, 'more').call('hello'), OverloadedError)
   t.equal(await a!.at(Soft, 'k0').call('hello'), 'k0')
   listening.abort()
-  await until('those that nobody calls to make room', () => a!.active().length < 3)
+  await until('idle actors to make room', () => a!.active().length < 3)
   t.equal(await a!.at(Soft, 'more').call('hello'), 'more')
 })
 

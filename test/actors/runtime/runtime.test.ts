@@ -103,7 +103,7 @@ t.test('unknown actors and methods, oversized and strange values are typed error
     const handle = a!.at(counter(), keyOn(a!, 'counter', node))
     await t.rejects(handle.call('missing' as 'add', 1), NotFoundError)
     await t.rejects(handle.call('toString' as 'add', 1), NotFoundError, 'inherited names are no methods')
-    await t.rejects(handle.call('$down' as 'add', 1), InvalidParametersError, "the runtime's own methods are nobody else's")
+    await t.rejects(handle.call('$down' as 'add', 1), InvalidParametersError, "the runtime's own methods are private")
     await t.rejects(a!.at(actor('nobody', { calls: { m: () => 1 } }), 'k', { node }).call('m'), NotFoundError)
     await t.rejects(handle.call('add', new Uint8Array(4 * 1024 * 1024) as unknown as number), TooLargeError)
     await t.rejects(handle.call('add', (() => 1) as unknown as number), InvalidParametersError, 'a function is not serializable')
@@ -316,7 +316,7 @@ t.test('an actor in a process of its own is called like any other, calls others,
   t.equal(await remote.call('echo', 'again', soon), 'hello again', 'the call waits for the new process')
   t.not(await remote.call('pid', null), pid)
   t.match(exits, [/exit code 3/])
-  t.match(downs, [/exit code 3/], 'whoever monitors it is told')
+  t.match(downs, [/exit code 3/], 'its monitor is notified')
 
   const tied = watched('b')
   await boss.call('tie')

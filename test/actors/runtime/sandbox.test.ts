@@ -85,7 +85,7 @@ t.test('a state that a process reports incrementally cannot grow beyond the size
   t.throws(() => state.change({ ...one, del: ['sx'] }), TooLargeError, 'nor by taking away what is not there')
   state.change({ ...one, del: ['sa'] })
   state.change({ set: [['sb', part]], del: [] })
-  t.throws(() => state.change({ set: [['sa', part]], del: [] }), TooLargeError, 'what was taken away is counted anew')
+  t.throws(() => state.change({ set: [['sa', part]], del: [] }), TooLargeError, 'a deleted field counts again when it is set')
   t.throws(() => state.change({ set: [['tsoon', new Uint8Array(1)]], del: [] }), MalformedError, 'timers are written by the node')
 })
 

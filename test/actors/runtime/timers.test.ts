@@ -88,7 +88,7 @@ t.test('the timer of a soft actor wakes it, and moves with it', async t => {
   t.pass()
 })
 
-t.test('a timer whose turn fails fires again, as do the timers that the turn had set', async t => {
+t.test('a timer whose turn fails fires again, even if that turn had rescheduled it', async t => {
   for (const identity of ['fenced', 'soft'] as const) {
     const rung: number[] = []
     const Periodic = actor('periodic', {

@@ -112,7 +112,7 @@ t.test('a stored run is invalid once its delay trace or the code has changed', a
   writeFileSync(trace, 'trainer,step,ms\n0,0,10\n')
   new Store(join(folder, 'traced'), versions, 'here').write(result({ losses: [2, 1], spec }), [])
   t.equal(known()?.loss, 1)
-  t.equal(known({ ...versions, code: 'other' }), undefined, 'what other code made is made anew')
+  t.equal(known({ ...versions, code: 'other' }), undefined, 'a result of other code is recomputed')
   writeFileSync(trace, 'trainer,step,ms\n0,0,30\n')
   t.equal(known(), undefined)
 })

@@ -70,7 +70,7 @@ t.test('a run whose trainers change after its first step has failed', async t =>
   t.match(await run('gossip', ...begin, group('t1'), step('t1', 1, 20), scored(1, 1), done), {
     error: /the set of trainers changed during the run \(lost 1\)/
   })
-  t.notOk('error' in (await run('gossip', ...begin, group('t1', 't0'), scored(1, 1), done)), 'the same ones are told of again')
+  t.notOk('error' in (await run('gossip', ...begin, group('t1', 't0'), scored(1, 1), done)), 'the same trainers may be reported again')
 })
 
 t.test('a real run diverges by the same rule as a simulated one: its loss reaches twenty times the first', async t => {

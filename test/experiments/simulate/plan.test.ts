@@ -86,7 +86,7 @@ t.test('churn costs throughput, and so does one slow link', async t => {
   const calm = await efficiency({})
   const dying = await efficiency({ churn: { mtbf: 15_000, repair: 1250 } })
   t.ok(dying.every(row => row.churned! > 0))
-  t.ok(dying[0]!.share < 0.9 * calm[0]!.share, `allreduce stands still after each death: ${dying[0]!.share} of ${calm[0]!.share}`)
+  t.ok(dying[0]!.share < 0.9 * calm[0]!.share, `allreduce stalls after each failure: ${dying[0]!.share} of ${calm[0]!.share}`)
   const far = { ...parseNetwork('10gbe'), links: [{ from: 0, to: 4, latency: [100, 100] as [number, number] }] }
   const [slow, apart] = await efficiency({ networks: [far] })
   t.ok(slow!.share < 0.3 * calm[0]!.share, `${slow!.share}`)

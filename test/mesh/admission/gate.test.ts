@@ -112,7 +112,7 @@ t.test('a member of another mesh is refused, and both sides learn why', async t 
     name: 'AdmissionError',
     message: new RegExp(`refused this node: mesh ${b.authority.mesh} was asked for, this is mesh ${a.authority.mesh}`)
   })
-  await until(() => refused.length > 0, 'the listener is told')
+  await until(() => refused.length > 0, 'the listener is notified')
   t.match(refused[0], new RegExp(`^inbound ${b.peer} mesh ${b.authority.mesh} was asked for`))
   t.same([a.peers(), b.peers()], [[], []])
 })

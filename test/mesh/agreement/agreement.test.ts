@@ -248,14 +248,14 @@ t.test('a series keeps only its last decisions, and forgotten keys are never vot
   nodes.get('d').onDecided((key, { value }) => told.push(`${key} is ${text(value)}`))
   const again = { outsider: true, choose: () => bytes('again'), deadline: 200 }
   await t.rejects(nodes.get('d').propose('job/x/2', { voters, ...again }))
-  t.same(told, ['job/x/20 is 20'], 'whoever lags is told the latest')
-  for (const v of voters) t.same(nodes.get(v).keys().sort(), kept, 'nobody has voted')
+  t.same(told, ['job/x/20 is 20'], 'a lagging node learns the latest decision')
+  for (const v of voters) t.same(nodes.get(v).keys().sort(), kept, 'no node has voted')
 
   await nodes.kill('b')
   ;(await nodes.start('b')).registerSeries('job/')
   await t.rejects(nodes.get('d').propose('job/x/1', { voters: ['b'], ...again }))
   t.same(nodes.get('b').keys().sort(), kept)
-  t.equal(text((await nodes.get('d').propose('job/x/21', { voters, ...again })).value), 'again', 'the series goes on')
+  t.equal(text((await nodes.get('d').propose('job/x/21', { voters, ...again })).value), 'again', 'the series continues')
 })
 
 t.test('a key is forgotten only after the decision that supersedes it is on disk', async t => {

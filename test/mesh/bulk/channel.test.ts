@@ -167,8 +167,8 @@ t.test('after a cancellation, no late byte is written to buffers that a new gene
   t.equal(await received, 'FencedError')
   into.fill(0)
   await until(() => leftPipe.buffered === 0)
-  t.equal(await sent, 'FencedError', 'the sender is told that the peer abandoned it')
-  t.ok(right.statistics.bytesDropped > 0, 'chunks were under way')
+  t.equal(await sent, 'FencedError', 'the sender learns that the peer abandoned it')
+  t.ok(right.statistics.bytesDropped > 0, 'chunks were in flight')
   t.ok(
     into.every(byte => byte === 0),
     'and did not land'

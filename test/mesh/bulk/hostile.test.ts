@@ -62,8 +62,8 @@ t.test('a write outside a posted receive ends the channel, and none of it reache
     'a message announced as 64 KiB + 1': { attack: h => h.sayHeader(FrameType.message, 0, 0, 65_537), says: /at most 65536/ },
     'a frame of no type': { attack: h => h.say(99), says: /unknown frame type 99/ },
     'a second greeting': { attack: h => h.say(FrameType.hello, 0, 1), says: /type 1 on an open channel/ },
-    'an offer of a lane that nobody asked for': { attack: h => h.say(FrameType.offer), says: /offered a data connection/ },
-    'two moves to a lane': {
+    'an unsolicited offer of a data connection': { attack: h => h.say(FrameType.offer), says: /offered a data connection/ },
+    'two switches to a data connection': {
       attack: h => h.raw(Buffer.concat([encodeFrame(FrameType.moved), encodeFrame(FrameType.moved)])),
       says: /moved to a data connection twice/
     },

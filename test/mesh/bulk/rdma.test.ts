@@ -99,11 +99,7 @@ t.test('if a trainer listens on one address of the fabric, RDMA uses only that a
   t.same(restrictToAddress('10.0.1.7', ports), [{ addresses: ['10.0.1.7/24'] }])
   t.equal(restrictToAddress('192.168.0.7', ports), ports)
   t.equal(restrictToAddress(undefined, ports), ports)
-  t.same(
-    fastest([{ rate: 25 }, { rate: 200 }, {}, { rate: 200 }]),
-    [{ rate: 200 }, { rate: 200 }],
-    'a slower port beside them is none of them'
-  )
+  t.same(fastest([{ rate: 25 }, { rate: 200 }, {}, { rate: 200 }]), [{ rate: 200 }, { rate: 200 }], 'a slower port is excluded')
   t.end()
 })
 

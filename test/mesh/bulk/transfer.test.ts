@@ -14,7 +14,8 @@ const sha = (bytes: Uint8Array) => createHash('sha256').update(bytes).digest('he
 
 /** With `undefined`, the channel switches to its data connections during the test. */
 for (const lanes of [true, false, undefined]) {
-  const over = lanes === undefined ? 'while the channel goes over to lanes' : lanes ? 'over lanes' : 'over a stream of libp2p'
+  const over =
+    lanes === undefined ? 'while the channel switches to data connections' : lanes ? 'over data connections' : 'over a libp2p stream'
   t.test(`transfers of random sizes in random order, both ways at once, ${over}, arrive intact`, t => random(t, lanes))
   t.test(`after a cancellation in mid-transfer, a new generation can use the same buffers, ${over}`, t => cancelled(t, lanes))
 }
@@ -140,7 +141,7 @@ t.test('a receiver that stops reading stops the sender within one window, and th
     await new Promise(resolve => setTimeout(resolve, 2))
   }
   const held = left.statistics.bytesSent - right.statistics.bytesReceived
-  t.ok(held < 20_000_000, `${held} bytes are under way, of ${from.length}`)
+  t.ok(held < 20_000_000, `${held} bytes are in flight, of ${from.length}`)
   stream.resume()
   await work
   t.equal(sha(into), sha(from))
@@ -167,7 +168,7 @@ t.test('a receiver without a listener also stops the sender on data connections'
   await flood()
   const held = left.statistics.bytesSent - right.statistics.bytesReceived
   // Nearly all of it is in the kernel, whose socket buffers grow to about 40 MB.
-  t.ok(held < 64_000_000, `${held} bytes are under way`)
+  t.ok(held < 64_000_000, `${held} bytes are in flight`)
   let got = 0
   right.onMessage(() => got++)
   await until(() => got === sent)

@@ -161,7 +161,7 @@ t.test('only CUDA can distinguish several GPUs', async t => {
   const second = async (...providers: string[]) =>
     usable(await findDevices({ command: path, probe: async () => providers, cpus: 0, visible: '1' })).map(d => `${d.id} ${d.providers}`)
   t.same(await second('cuda', 'webgpu'), ['gpu:1 cuda'])
-  t.same(await second('webgpu'), [], 'WebGPU would take the one that belongs to somebody else')
+  t.same(await second('webgpu'), [], 'WebGPU would take the one that belongs to another process')
 })
 
 t.test('CUDA_VISIBLE_DEVICES limits a node to the listed GPUs', async t => {

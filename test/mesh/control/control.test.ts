@@ -119,13 +119,13 @@ t.test("a deadline or the caller's signal ends a request, and its handler is not
     name: 'DeadlineError',
     message: /within 30 ms/
   })
-  await until(() => told === 1, 'the first handler is told')
+  await until(() => told === 1, 'the first handler is notified')
   const controller = new AbortController()
   const request = failure(ask.request(b.peer, '/test/stuck/1.0.0', none, { signal: controller.signal }))
   await until(() => waiting === 2, 'the second handler runs')
   controller.abort()
   t.match(await request, { name: 'AbortedError' })
-  await until(() => told === 2, 'the second handler is told')
+  await until(() => told === 2, 'the second handler is notified')
   t.match(await failure(ask.request(b.peer, ECHO, none, { signal: AbortSignal.abort() })), { name: 'AbortedError' })
 })
 
@@ -169,7 +169,7 @@ t.test('a lost connection leaves the outcome unknown, but an unreachable peer ha
   await until(() => waiting === 3, 'the handlers run')
   a.connection(b.peer)!.abort(new Error('the cable is cut'))
   for (const error of await Promise.all(requests)) t.match(error, { name: 'OutcomeUnknownError', retryable: false })
-  await until(() => told === 3, 'the handlers are told')
+  await until(() => told === 3, 'the handlers are notified')
   await until(() => a.connection(b.peer) === undefined, 'the connection is gone')
   t.ok((await failure(ask.request(b.peer, ECHO, none))) instanceof UnreachableError)
 })
@@ -249,7 +249,7 @@ t.test('hostile frames end their stream and nothing else', async t => {
     'an endless length': new Uint8Array([0x80, 0x80, 0x80, 0x80, 0x80]),
     'bytes that are no protobuf': encodeFrame(new Uint8Array(100).fill(0xff)),
     'a frame with no body': encodeFrame(Frame.encode({ id: 1 })),
-    'a reply to nobody': encodeFrame(Frame.encode({ id: 1, reply: new Uint8Array(1) })),
+    'a reply without a request': encodeFrame(Frame.encode({ id: 1, reply: new Uint8Array(1) })),
     'the same number twice': Buffer.concat([
       encodeFrame(Frame.encode({ id: 1, request: { protocol: '/test/stuck/1.0.0', payload: new Uint8Array(0), deadline: 0 } })),
       encodeFrame(Frame.encode({ id: 1, request: { protocol: '/test/stuck/1.0.0', payload: new Uint8Array(0), deadline: 0 } }))

@@ -80,7 +80,7 @@ t.test('a suspicion lasts longest without confirmations and shortest with enough
   t.equal(suspicionTimeout(3, 5, settings), 800)
   t.equal(suspicionTimeout(7, 5, settings), 800)
   t.ok(suspicionTimeout(1, 5, settings) < 2000 && suspicionTimeout(1, 5, settings) > suspicionTimeout(2, 5, settings))
-  t.equal(suspicionTimeout(0, 2, settings), 800, 'nobody else could confirm')
+  t.equal(suspicionTimeout(0, 2, settings), 800, 'no other member could confirm')
   t.equal(suspicionTimeout(1, 3, settings), 800, 'the only other one did')
   t.equal(suspicionTimeout(3, 1000, settings), 2400, 'a refutation takes longer to come through a large mesh')
 })

@@ -49,7 +49,7 @@ t.test('a joiner retries until it is answered, and then stops', async t => {
   t.same(
     mesh.sent.filter(s => s.message.kind === 'state'),
     [],
-    'not even to somebody it knew already'
+    'not even to a member that it already knew'
   )
 })
 
@@ -130,7 +130,7 @@ t.test('all members record a departure as a leave and not as a death', async t =
     )
     t.same(mesh.states.get(name)!.members.get('g')!.proof, Uint8Array.of(7))
   }
-  t.same(mesh.reconnects, [], 'nobody looks for it')
+  t.same(mesh.reconnects, [], 'no member tries to reconnect to it')
 })
 
 t.test('a restart appears as the death of the old instance and a new member', async t => {
@@ -255,12 +255,12 @@ t.test('a node that is wrongly suspected, or gets no answer from relays, extends
   mesh.step('a', news('b', record('a', { state: 'suspect', by: 'b', incarnation: a.self.incarnation })))
   t.equal(a.health, 1)
   mesh.run(2000)
-  t.equal(a.health, 0, 'answered probes mend it')
+  t.equal(a.health, 0, 'answered probes restore it')
   mesh.silent.add('a')
   for (const name of ['b', 'c', 'd', 'e']) mesh.silent.add(name)
   mesh.silent.delete('a')
   mesh.run(1500)
-  t.equal(a.health, a.settings.healthMax, 'nobody speaks to it, relays neither')
+  t.equal(a.health, a.settings.healthMax, 'neither peers nor relays answer it')
 })
 
 t.test('a member that exhausts its incarnation numbers becomes a new instance', async t => {

@@ -233,7 +233,7 @@ t.test('a node with a full disk still receives and writes records, and reports t
   const told: string[] = []
   records.on('kept', record => told.push(record.key))
   others.put('kept', 'theirs', text('1'))
-  await until(() => told.includes('theirs'), 'its listeners are told')
+  await until(() => told.includes('theirs'), 'its listeners are notified')
   records.put('kept', 'own', text('1'))
   await until(() => others.get('kept', 'own') !== undefined, 'the others know what it wrote')
   t.same(told, ['theirs', 'own'])
@@ -242,5 +242,5 @@ t.test('a node with a full disk still receives and writes records, and reports t
     ['theirs', 'own'].map(key => `error record kept/${key} cannot be written to the state folder: database or disk is full`)
   )
   now += 2 * 86_400_000
-  await until(() => logger.lines.length === 4, 'what has expired cannot be deleted, and the node goes on')
+  await until(() => logger.lines.length === 4, 'expired records cannot be deleted, and the node keeps running')
 })

@@ -36,7 +36,7 @@ export class DeclaredInTime implements Checker {
     if (this.#gone.get(victim) !== since) return
     for (const [name, node] of world.nodes) {
       if (!node.up || this.#gone.has(name) || !this.#views.of(name).has(victim)) continue
-      throw new Violation(this, `${name} holds ${victim} for alive ${this.#bound} ms after it went`)
+      throw new Violation(this, `${name} still considers ${victim} alive ${this.#bound} ms after it failed`)
     }
   }
 }

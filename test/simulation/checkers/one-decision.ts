@@ -14,6 +14,6 @@ export class OneDecision implements Checker {
     const before = this.#decided.get(key)
     if (before === undefined) this.#decided.set(key, { value, node })
     else if (before.value !== value) throw new Violation(this, `${key} is ${before.value} for ${before.node} and ${value} for ${node}`)
-    if (!this.#chosen.get(key)?.has(value)) throw new Violation(this, `${key} is ${value} for ${node}, which nobody chose`)
+    if (!this.#chosen.get(key)?.has(value)) throw new Violation(this, `${key} is ${value} for ${node}, which no proposer chose`)
   }
 }

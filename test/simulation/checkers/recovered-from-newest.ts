@@ -18,7 +18,7 @@ export class RecoveredFromNewest implements Checker {
       const { epoch, from } = details as unknown as { epoch: number; from: Position }
       for (const [peer, held] of this.#copies) {
         if (!world.node(peer).up || held.epoch < from.epoch || (held.epoch === from.epoch && held.seq <= from.seq)) continue
-        throw new Violation(this, `${peer} holds ${held.epoch}/${held.seq}, and it went on from ${from.epoch}/${from.seq}`)
+        throw new Violation(this, `${peer} holds ${held.epoch}/${held.seq}, and the recovery continued from ${from.epoch}/${from.seq}`)
       }
       this.#forced = { epoch, from }
     }

@@ -1,7 +1,7 @@
 import { CallsEnd } from '../checkers/calls-end.ts'
 import { ExecutedOnce } from '../checkers/executed-once.ts'
-import { NonePassedOver } from '../checkers/none-passed-over.ts'
 import { PairOrder } from '../checkers/pair-order.ts'
+import { PlacementOrder } from '../checkers/placement-order.ts'
 import { type CallsProgramOptions, callsProgram } from '../programs/calls.ts'
 import type { Scenario } from '../scenario.ts'
 
@@ -33,6 +33,6 @@ export function callsUnderFaults(options: CallsProgramOptions = {}): Scenario {
         world.at(random.float() * 9000, () => world.command(from, 'call', { to, idempotent: random.float() < 0.2 }))
       }
     },
-    checkers: () => [new ExecutedOnce(), new PairOrder(), new CallsEnd(), new NonePassedOver()]
+    checkers: () => [new ExecutedOnce(), new PairOrder(), new CallsEnd(), new PlacementOrder()]
   }
 }

@@ -1,6 +1,6 @@
 import { AcknowledgedSurvive } from '../checkers/acknowledged-survive.ts'
+import { ActorProgress } from '../checkers/actor-progress.ts'
 import { EpochsRise } from '../checkers/epochs-rise.ts'
-import { GoesOn } from '../checkers/goes-on.ts'
 import { OneWriter } from '../checkers/one-writer.ts'
 import { RecoveredFromNewest } from '../checkers/recovered-from-newest.ts'
 import { type FencedProgramOptions, fencedProgram } from '../programs/fenced.ts'
@@ -39,7 +39,7 @@ export function ownersUnderFaults(options: FencedProgramOptions = {}): Scenario 
       // A healthy node repeatedly recovers the state, as calls to the actor would make it do.
       for (let i = 0; i < 10; i++) world.at(10_000 + 1000 * i, () => world.command(core[i % core.length]!, 'claim', {}))
     },
-    checkers: () => [new OneWriter(), new EpochsRise(), new AcknowledgedSurvive(), new GoesOn(23_000)]
+    checkers: () => [new OneWriter(), new EpochsRise(), new AcknowledgedSurvive(), new ActorProgress(23_000)]
   }
 }
 
@@ -109,6 +109,6 @@ export function forcedRecovery(options: FencedProgramOptions = {}): Scenario {
       world.at(6000, () => world.command(left[random.int(left.length)]!, 'recover', { survivors: left }))
       for (let i = 0; i < 4; i++) world.at(8000 + 500 * i, () => world.command(left[i % left.length]!, 'claim', {}))
     },
-    checkers: () => [new OneWriter(), new EpochsRise(), new RecoveredFromNewest(), new GoesOn(10_500)]
+    checkers: () => [new OneWriter(), new EpochsRise(), new RecoveredFromNewest(), new ActorProgress(10_500)]
   }
 }

@@ -1,7 +1,7 @@
 import { CallsEnd } from '../checkers/calls-end.ts'
 import { EqualViews } from '../checkers/equal-views.ts'
 import { ExecutedOnce } from '../checkers/executed-once.ts'
-import { OneHome } from '../checkers/one-home.ts'
+import { OneLocation } from '../checkers/one-location.ts'
 import { KEYS, type PlacementProgramOptions, placementProgram } from '../programs/placement.ts'
 import type { Scenario } from '../scenario.ts'
 
@@ -37,6 +37,6 @@ export function actorsOnTheMove(options: PlacementProgramOptions = {}): Scenario
         for (const node of core) for (const key of KEYS) world.at(at + 500 * random.float(), () => world.command(node, 'call', { key }))
       }
     },
-    checkers: () => [new EqualViews(), new ExecutedOnce(), new CallsEnd(), new OneHome(33_900)]
+    checkers: () => [new EqualViews(), new ExecutedOnce(), new CallsEnd(), new OneLocation(33_900)]
   }
 }

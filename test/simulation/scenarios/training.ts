@@ -1,5 +1,5 @@
 import { StepsOnce } from '../checkers/steps-once.ts'
-import { TrainsOn } from '../checkers/trains-on.ts'
+import { TrainingProgress } from '../checkers/training-progress.ts'
 import { type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
 import type { Scenario } from '../scenario.ts'
 
@@ -32,7 +32,7 @@ export function trainersComeAndGo(options: TrainingProgramOptions = {}): Scenari
         world.at(at, () => world.command(node, 'kill', {}))
       }
     },
-    checkers: () => [new StepsOnce(), new TrainsOn(37_000)]
+    checkers: () => [new StepsOnce(), new TrainingProgress(37_000)]
   }
 }
 

@@ -169,20 +169,20 @@ t.test('an asynchronous job starts once its initial trainers are ready, and late
       { type: 'members', members: ['t-a'], reason: 'lost 1' },
       { type: 'members', members: ['t-a', 't-c'], reason: 'joined 1' }
     ],
-    'who trains is told, and once'
+    'the trainers are reported once'
   )
   const elsewhere = new World(['a', 'b', 'c'], { strategy: 'gossip' }, false)
   elsewhere.enrol('a', { generation: 1 })
   elsewhere.enrol('c')
   elsewhere.pass(2000)
-  t.same(elsewhere.state.initial, [], 'begun by an earlier activation: nobody is a founder any more')
+  t.same(elsewhere.state.initial, [], 'a job that an earlier activation started has no initial members')
   elsewhere.step({ type: 'gone', trainer: 't-a' })
   elsewhere.step({ type: 'gone', trainer: 't-c' })
   elsewhere.nodes = ['b']
   elsewhere.view()
   elsewhere.enrol('b')
   elsewhere.pass(3000)
-  t.same(elsewhere.state.initial, ['t-b'], 'when all that held a state are gone, those that live begin anew')
+  t.same(elsewhere.state.initial, ['t-b'], 'if all holders of the state are gone, the survivors start over')
 })
 
 t.test('a job that gets fewer slots shrinks in one generation, and then stops the other trainers', async t => {

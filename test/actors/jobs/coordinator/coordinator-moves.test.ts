@@ -53,7 +53,7 @@ t.test('a node may take its time to fetch a large model before it starts a train
   t.equal(starts(100_000), 0)
   world.step({ type: 'started', slot: 'a/cpu:0' })
   t.equal(starts(20_000), 0)
-  t.equal(starts(20_000), 1, 'a process that was started and never enrolled is replaced')
+  t.equal(starts(20_000), 1, 'a process that never sent a heartbeat is replaced')
 })
 
 t.test('trainers that were frozen for a generation that was never decided do not stay frozen', async t => {

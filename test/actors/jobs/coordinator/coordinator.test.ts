@@ -197,7 +197,7 @@ t.test('a new coordinator lists its trainers only after those with the state hav
   const left = world(2)
   await left.actor.begin()
   await left.pass(10_000)
-  t.same(left.actor.trainers, [], 'nobody is waited for without end')
+  t.same(left.actor.trainers, [], 'no trainer is awaited forever')
   left.actor.end()
 })
 

@@ -121,7 +121,7 @@ t.test('training continues through lost messages, a failure, a join and a leave'
     tell([])
     t.ok(
       w.run(() => w.trainers.get('t04')!.applied >= 10),
-      'a newcomer takes part'
+      'a joining trainer takes part'
     )
     w.give('t02', { type: 'leave' })
     t.ok(adPsgd.settled(w.trainers.get('t02')!.state))

@@ -45,7 +45,7 @@ t.test('ranks without samples are ignored, and the step statistics are summed if
     [1, 2],
     [15, 12]
   ])
-  t.same(say([zero, zero], [none, [1, Number.NaN]]), [[1, 2], none], 'nobody had any: the last result stays')
+  t.same(say([zero, zero], [none, [1, Number.NaN]]), [[1, 2], none], 'without any samples, the last result is kept')
 })
 
 t.test('the median and trimmed mean exclude Byzantine ranks, and a NaN vector does not affect centred clipping', async t => {

@@ -189,7 +189,7 @@ for (const strategy of ['d-psgd', 'moshpit', 'noloco']) {
       const joiner = w.trainers.get('t04')!
       t.ok(
         w.run(() => joiner.applied >= 10),
-        'a newcomer takes part'
+        'a joining trainer takes part'
       )
       w.give('t02', { type: 'leave' })
       t.ok(w.init.strategy.settled(w.trainers.get('t02')!.state))

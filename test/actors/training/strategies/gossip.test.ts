@@ -233,7 +233,7 @@ t.test('after any number of failures, a joiner receives parameters and the survi
     tell(world, [oldest.name])
     t.ok(
       world.run(() => joiner.applied >= 3, 100_000),
-      `newcomer ${round}`
+      `joiner ${round}`
     )
   }
   const given = world.alive.map(x => stateOf(x).nextShare)

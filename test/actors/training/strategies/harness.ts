@@ -328,7 +328,7 @@ export class World {
     const to = this.trainers.get(transfer.to)!
     const target = to.receives.get(transfer.id)!
     const epochs = [from.epoch, to.epoch]
-    assert.equal(target.from, transfer.from, 'a transfer comes from whom it was named for')
+    assert.equal(target.from, transfer.from, 'a transfer comes from the peer that the receive was posted for')
     assert.equal(target.into.length, transfer.range.length, `${transfer.id} is as long as its landing`)
     this.at(this.#delay(this.init.transfer ?? this.init.latency ?? 0.1), () => {
       if (from.epoch !== epochs[0] || to.epoch !== epochs[1] || !from.sends.has(transfer.id) || !to.receives.has(transfer.id)) return

@@ -103,7 +103,7 @@ t.test('a failed trainer loses only its own (x, w) and the messages that it had 
         worst = Math.max(worst, Math.abs(now.w - left.w), Math.abs(now.x - left.x))
         return w.alive.every((x, i) => x.applied > steps[i] + 20)
       }
-      t.ok(w.run(more), 'the others go on')
+      t.ok(w.run(more), 'the others continue')
       t.ok(worst < 1e-12 * 5, `Σw or Σx is off by ${worst}`)
     }
   }

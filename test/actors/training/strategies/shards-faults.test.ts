@@ -23,13 +23,13 @@ for (const strategy of all) {
       w.kill('t01')
       tell(['t01'])
       t.ok(further(10), `round ${round}: after a death`)
-      t.ok(clocks() >= before, 'clocks go on')
+      t.ok(clocks() >= before, 'clocks keep advancing')
       w.add('t04')
       w.group(1, ['t04'], () => 0, names(4))
       tell([])
       t.ok(
         w.run(() => w.trainers.get('t04')!.applied >= 10),
-        `round ${round}: a newcomer takes part`
+        `round ${round}: a joining trainer takes part`
       )
       t.ok(further(5))
       w.give('t02', { type: 'leave' })
@@ -79,13 +79,13 @@ for (const strategy of ['softsync', 'ssp']) {
         tell([])
         return x
       })
-      t.ok(step(came, 5), `round ${round}: the newcomers train`)
+      t.ok(step(came, 5), `round ${round}: the joiners train`)
       if (round > 0) kill(w.trainers.get(names(3).find(name => !w.trainers.get(name)!.dead) ?? came[0].name)!)
       t.ok(step(w.alive, 5), `round ${round}: and so do all`)
     }
     const [resting, ...others] = w.alive
     resting.lastStep = resting.applied + 1
-    t.ok(step(others, 20), 'nobody waits for one at rest')
+    t.ok(step(others, 20), 'no trainer waits for an idle one')
     kill(others[0])
     t.ok(step(others.slice(1), 20), 'nor does who owns a shard after its owner died')
   })

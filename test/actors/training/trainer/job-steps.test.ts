@@ -22,5 +22,5 @@ t.test("the job's step count follows from the samples, whichever trainer trained
   const second = stepsTaken({ batch: 4, accumulate: 2 }, 4, () => samples, { progress, taken: 20 })
   const third = stepsTaken({ globalBatch: 64 }, 2, () => samples)
   samples += 64
-  t.same([first(), second(), third()], [34, 22, 6], 'a newcomer counts what others took before it')
+  t.same([first(), second(), third()], [34, 22, 6], 'a late joiner counts the earlier steps')
 })

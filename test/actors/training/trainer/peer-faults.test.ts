@@ -34,7 +34,7 @@ t.test('a trainer that reaches no other host reports them all, and its own node 
   t.same(complaints, [{ unreachable: ['b1', 'c1', 'd1'], reachable: [], reason: 'stalled' }])
 })
 
-t.test('a timeout that ends after a partition has healed evicts nobody', async t => {
+t.test('a timeout that ends after a partition has healed evicts no trainer', async t => {
   const { clock, complaints, faults } = trainer([])
   faults.report(['b1', 'c1', 'd1'], 'nothing answers')
   await clock.advance(60_000)

@@ -204,7 +204,7 @@ t.test('if gradients are applied elsewhere, a step updates the running statistic
   t.same(
     halves(await open(t, model, {}, false))[1],
     halves(fresh)[1],
-    'a newcomer, which is given weights alone, begins with those of the seed'
+    'a late joiner, which receives only weights, starts with the initial statistics'
   )
 })
 

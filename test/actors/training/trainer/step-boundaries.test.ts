@@ -39,7 +39,7 @@ t.test('work that falls due during an evaluation runs once, after the next step'
   t.same(
     started.map(d => d.step),
     [2],
-    'nobody waits for it'
+    'no trainer waits for it'
   )
   tasks.epochOver(0)
   started[0]!.end()

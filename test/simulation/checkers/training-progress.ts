@@ -5,7 +5,7 @@ import { type Checker, Violation } from './checker.ts'
  * The job commits steps once a majority of its last generation's voters and all hosts of its trainers have recovered. This does not cover
  * two trainers that can reach the coordinator but not each other, which stalls the simulated job.
  */
-export class TrainsOn implements Checker {
+export class TrainingProgress implements Checker {
   readonly name = 'a job goes on once its voters are whole'
   readonly #from: number
   #last = 0

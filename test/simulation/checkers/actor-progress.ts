@@ -2,7 +2,7 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /** Once a majority of the voters has recovered, some node owns the actor and its writes are acknowledged. */
-export class GoesOn implements Checker {
+export class ActorProgress implements Checker {
   readonly name = 'an actor goes on once a majority of its voters is whole'
   readonly #from: number
   #last = 0

@@ -2,7 +2,7 @@ import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /** A caller tries a node in an actor's placement order only after the preceding node has refused. */
-export class NonePassedOver implements Checker {
+export class PlacementOrder implements Checker {
   readonly name = 'no node of a placement is passed over'
   readonly #refused = new Map<string, Set<number>>()
 

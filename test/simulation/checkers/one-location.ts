@@ -2,7 +2,7 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /** Some time after their faults end, all core nodes reach each actor that a core node hosts, and agree on its location. */
-export class OneHome implements Checker {
+export class OneLocation implements Checker {
   readonly name = 'callers find an actor in one place after healing'
   readonly #from: number
   readonly #ended: { node: string; key: string; how: string; by: string }[] = []
