@@ -1,5 +1,6 @@
 """`write FOLDER` creates models and data, and prints scikit-learn's metrics. `read FOLDER` checks the files that gradmesh wrote."""
 import json
+import os
 import sys
 
 import numpy as np
@@ -87,8 +88,8 @@ expected["tokens"] = classification(y[y >= 0], softmax(table[x][y >= 0].astype("
 expected["tokens"]["perplexity"] = float(np.exp(expected["tokens"]["loss"]))
 
 if mode == "write":
-    print(json.dumps(expected))
-    sys.exit()
+    print(json.dumps(expected), flush=True)
+    os._exit(0)
 
 probabilities, predicted = softmax(class_scores, 1), NAMES[class_scores.argmax(1)]
 frames = {
@@ -106,4 +107,6 @@ features = pd.read_parquet(f"{folder}/features.parquet")
 assert list(features.columns) == ["id", "fc", "label"]
 assert list(features["label"]) == list(NAMES[labels])
 np.testing.assert_allclose(np.stack(features["fc"]), class_scores, atol=1e-5)
-print("ok")
+print("ok", flush=True)
+# On a busy machine, the threads of pyarrow can abort the interpreter while it shuts down.
+os._exit(0)

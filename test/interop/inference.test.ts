@@ -20,7 +20,11 @@ t.test('inference agrees with scikit-learn and pandas', { skip: python.skip, tim
   const expected = JSON.parse(await runPython(python.path, script, ['write', folder]))
   const node = await startEmbedded({ trainers: 1, device: 'cpu' })
   t.teardown(() => node.close())
-  const options = (name: string) => ({ model: at(`${name}.onnx`), data: at(`${name}.${name === 'classes' ? 'parquet' : 'npz'}`), batch: 19 })
+  const options = (name: string) => ({
+    model: at(`${name}.onnx`),
+    data: at(`${name}.${name === 'classes' ? 'parquet' : 'npz'}`),
+    batch: 19
+  })
 
   for (const [name, metrics] of Object.entries(expected)) {
     t.same(differences(await runTest(node, options(name)), metrics), [], `the metrics of ${name} equal scikit-learn's`)

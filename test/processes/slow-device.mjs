@@ -2,12 +2,11 @@
 //
 // Most tests with real nodes need a job that is running while they wait for a timeout or for a process to start. At full speed such a job
 // takes every core, and everything else in the test suite slows down. The sleep also gives a job a minimum duration on any machine.
-import { basename } from 'node:path'
 import { parentPort } from 'node:worker_threads'
 
 const BATCH_TIME_MS = 20
 
-if (parentPort !== null && basename(process.argv[1] ?? '').includes('engine')) {
+if (parentPort !== null && /engine[^/]*$|inference.job.thread/.test(process.argv[1] ?? '')) {
   const neverChanges = new Int32Array(new SharedArrayBuffer(4))
   const post = parentPort.postMessage.bind(parentPort)
   parentPort.postMessage = (...args) => {

@@ -69,7 +69,10 @@ t.test('a predictor returns layers, and names what does not fit', async t => {
   const predictor = await Predictor.load(model, { layers: ['ip3', 'relu1'] })
   t.teardown(() => predictor.close())
   t.match(await predictor.run({ data: { data: [1, 2, 3, 4], shape: [1, 4] } }), { ip3: { shape: [1, 10] }, relu1: { type: 'float32' } })
-  await t.rejects(predictor.run({ data: { data: [1], shape: [1, 1] } }), { exitCode: 2, message: /takes the shape \[-1, 4\], not \[1, 1\]/ })
+  await t.rejects(predictor.run({ data: { data: [1], shape: [1, 1] } }), {
+    exitCode: 2,
+    message: /takes the shape \[-1, 4\], not \[1, 1\]/
+  })
   await t.rejects(Predictor.load(model, { layers: ['fc'] }), { exitCode: 2, message: /its layers are ip1, relu1, ip2, relu2, ip3$/ })
   const digits = await openDataset('digits?train=2&test=2')
   const samples = await digits.test.load([0, 1])
