@@ -120,12 +120,17 @@ export class TestTally {
   report(): TestReport {
     const n = this.#counted
     if (n === 0) throw new InvalidParametersError('no sample of the data has a label, so there is nothing to test')
-    const { kind, classNames } = this.#interpretation
+    const { kind, classNames, scale = 1 } = this.#interpretation
     const basics = { samples: this.#samples, loss: this.#loss / n }
     if (kind === 'regression') {
       const targets = this.#targets
       const r2 = meanOf(targets, ({ deviation, squared }) => (deviation > 0 ? 1 - squared / deviation : Number(squared === 0)))
-      return { ...basics, mae: meanOf(targets, t => t.absolute / n), rmse: meanOf(targets, t => Math.sqrt(t.squared / n)), r2 }
+      return {
+        ...basics,
+        mae: scale * meanOf(targets, t => t.absolute / n),
+        rmse: scale * meanOf(targets, t => Math.sqrt(t.squared / n)),
+        r2
+      }
     }
     const classes = this.#classes.map(({ support, predicted, correct }, i): ClassReport => {
       const name = (kind === 'multi-label' ? undefined : classNames?.[i]) ?? String(i)

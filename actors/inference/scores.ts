@@ -20,6 +20,8 @@ export interface Interpretation {
   /** Whether the model's own output is probabilities. */
   activated: boolean
   classNames?: string[]
+  /** For regression: the number by which the targets were divided for training. */
+  scale?: number
 }
 
 /**
@@ -29,7 +31,7 @@ export interface Interpretation {
  */
 export function interpret(
   model: OnnxModel,
-  data: Partial<Pick<DatasetInfo, 'targets' | 'labels' | 'classNames'>>,
+  data: Partial<Pick<DatasetInfo, 'targets' | 'labels' | 'classNames' | 'preprocessing'>>,
   given?: string
 ): Interpretation {
   const single = model.scores.shape.length > 0 && sampleSize(model.scores.shape.slice(1)) === 1
@@ -39,13 +41,20 @@ export function interpret(
   if (loss === undefined) throw new InvalidParametersError(`unknown loss '${given}'; choose one of ${LOSSES.join(', ')}`)
   const hasOneClass = !data.targets && sampleSize(data.labels?.shape ?? []) === 1 && !single
   const other = loss === 'bce' ? (single ? 'binary' : 'multi-label') : 'regression'
+  const scale = targetScale(data)
   const softmax = loss.startsWith('soft')
   return {
     loss,
     kind: softmax || hasOneClass ? 'classes' : other,
     activated: model.activation === (softmax ? 'Softmax' : 'Sigmoid'),
+    ...(scale !== 1 && { scale }),
     ...(data.classNames && { classNames: data.classNames })
   }
+}
+
+/** Returns the number by which the regression targets in a dataset's batches have been divided. */
+export function targetScale({ preprocessing }: Pick<DatasetInfo, 'preprocessing'>): number {
+  return (preprocessing?.label.settings as { scale?: number } | undefined)?.scale ?? 1
 }
 
 export function floatsOf({ data }: OutputTensor): Float32Array {
@@ -84,7 +93,10 @@ export function logSumExp(values: Float32Array, start: number, count: number): n
 /**
  * Returns the columns `prediction` and `scores` for a model's own output. The scores of a classifier are probabilities, one per class.
  */
-export function predictionsOf(output: OutputTensor, { kind, loss, activated, classNames }: Interpretation): [ResultColumn, ResultColumn] {
+export function predictionsOf(
+  output: OutputTensor,
+  { kind, loss, activated, classNames, scale }: Interpretation
+): [ResultColumn, ResultColumn] {
   const count = output.shape[0] ?? 1
   const scores = (values: Float32Array): ResultColumn => ({ name: 'scores', type: 'float', width: values.length / count, values })
   const squashed = (values: Float32Array) => (loss === 'bce' && !activated ? values.map(x => 1 / (1 + Math.exp(-x))) : values)
@@ -94,7 +106,7 @@ export function predictionsOf(output: OutputTensor, { kind, loss, activated, cla
     const probabilities = loss.startsWith('soft') && !activated ? softmax(rows, classes) : squashed(rows)
     return [classColumn('prediction', predicted, count, classNames), scores(probabilities)]
   }
-  const values = squashed(floatsOf(output))
+  const values = scale === undefined ? squashed(floatsOf(output)) : floatsOf(output).map(x => x * scale)
   if (kind === 'regression') return [{ name: 'prediction', type: 'float', ...widthOf(values, count), values }, scores(values)]
   const decisions = Int32Array.from(values, p => Number(p > 0.5))
   if (kind === 'multi-label') return [classColumn('prediction', decisions, count), scores(values)]

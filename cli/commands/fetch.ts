@@ -4,13 +4,13 @@ import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
+import { RunFolder } from '../../library/run-folder.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { outputPath, resultOptions, showWritten } from '../inference-run.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
-import { RunFolder } from '../run-folder.ts'
 import { showReport } from './test.ts'
 
 export function fetchCommand(context: Context): Command {

@@ -14,7 +14,7 @@ import { feedsOf } from '../feeds.ts'
 import { measure } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
-import { classColumn, floatsOf, predictionsOf, widthOf } from '../scores.ts'
+import { classColumn, floatsOf, predictionsOf, targetScale, widthOf } from '../scores.ts'
 import type { ResultBatch, ResultColumn } from '../types.ts'
 import { encodeFrame } from './frames.ts'
 import type { InferenceInit, ThreadMessage } from './messages.ts'
@@ -93,7 +93,7 @@ async function compute(predictor: Predictor, dataset: Dataset, { batch, ids, ski
   const label: ResultColumn =
     labels.data instanceof Int32Array
       ? classColumn('label', labels.data, count, dataset.classNames)
-      : { name: 'label', type: 'float', ...widthOf(labels.data, count), values: labels.data }
+      : { name: 'label', type: 'float', ...widthOf(labels.data, count), values: labels.data.map(value => value * targetScale(dataset)) }
   return result([id, ...layers, label])
 }
 
