@@ -48,6 +48,9 @@ export async function prepareRun(context: RunContext, flags: RunFlags): Promise<
     const inPlace = path === named
     if (inPlace) await checkInPlace(context, flags, path)
     const { config, checkpoint } = earlierRun(named)
+    if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
+      context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
+    }
     // Prefer the run's own copy of the model to the original file.
     const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
     // A solver that is given on resume starts the next stage of training, so its settings override those of the run.

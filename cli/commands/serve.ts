@@ -2,7 +2,7 @@ import { once } from 'node:events'
 import type { Command } from 'commander'
 import { endingOf } from '../../actors/inference/serving/served-model.ts'
 import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
+import { GradmeshError, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { ModelServer, ReplicaOptions } from '../../web/serving/index.ts'
 import type { Context } from '../context.ts'
@@ -30,7 +30,7 @@ export function serveCommand(context: Context): Command {
     )
     .addOption(flag('--weights <file>', 'the weights of a Caffe net, as a .caffemodel file', text))
     .addOption(flag('--name <name>', "the model's name in URLs (default: the name of its folder or file)", text))
-    .addOption(flag('--replicas <n>', 'the most replicas, each on one device (default: 2, or 1 without a node)', integer(1, MAX_SLOTS)))
+    .addOption(flag('--replicas <n>', 'the most replicas, each on one device (default: 2, or 1 without a node)', integer(1, MAX_TRAINERS)))
     .addOption(flag('--max-batch <n>', 'combine requests into batches of up to this many samples (default: 256)', integer(1, 65_536)))
     .addOption(flag('--port <n>', 'the TCP port; 0 selects a free one (default: 8000, or a free one if that is taken)', integer(0, 65_535)))
     .addOption(flag('--host <address>', 'the address to listen on (default: 127.0.0.1)', text))

@@ -1,18 +1,26 @@
 // starts processes
+import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { train } from '../../library/index.ts'
-import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
+import { buildModel, exportModel, initialise, parameterLayout } from '../../models/index.ts'
+import { Cluster, type ClusterNode, ended, jsonLines, until } from '../processes/cluster.ts'
 
 t.test("no request fails when a replica's node dies, and any node can be the entry point", async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const nodes = [await cluster.join('a'), ...(await Promise.all([cluster.join('b'), cluster.join('c')]))]
+  // Commands find the nodes whose state folders are in the default place.
+  const start = (number: number) => cluster.join(`gradmesh/node-${number}`)
+  const nodes = [await start(1), ...(await Promise.all([start(2), start(3)]))]
   await cluster.members(3)
-  const out = join(cluster.folder, 'digits')
-  await train({ node: nodes[0]!.client, model: 'mlp?hidden=8', data: 'digits?train=64&test=8', epochs: 1, trainers: 1, out })
+  const path = join(cluster.folder, 'digits.onnx')
+  const graph = buildModel('mlp', { shape: [1, 28, 28], classes: 10 })
+  const layout = parameterLayout(graph)
+  const parameters = new Float32Array(layout.total)
+  initialise(layout, 1, parameters)
+  writeFileSync(path, exportModel(graph, layout, parameters))
+  const through = ({ name }: ClusterNode) => ['--node', join(cluster.folder, name)]
 
-  async function serve(model: string, node: string) {
-    const { child, output } = cluster.command(['serve', model, '--node', node, '--port', '0', '--json'])
+  async function serve(model: string, node: ClusterNode) {
+    const { child, output } = cluster.command(['serve', model, ...through(node), '--port', '0', '--json'])
     const { job, url, token } = await until('the entry point listens', () => {
       if (child.exitCode !== null) throw new Error(output())
       return jsonLines(output()).find(line => line.type === 'serving')
@@ -27,8 +35,8 @@ t.test("no request fails when a replica's node dies, and any node can be the ent
     }
     return { child, job, infer }
   }
-  const first = await serve(out, 'a')
-  const replicaNodes = async ({ client }: (typeof nodes)[0]) => (await client.job(first.job)).members.map(member => member.peer)
+  const first = await serve(path, nodes[0]!)
+  const replicaNodes = async ({ client }: ClusterNode) => (await client.job(first.job)).members.map(member => member.peer)
   const hosts = await until('two replicas run', async () => {
     const peers = await replicaNodes(nodes[0]!)
     return peers.length === 2 ? peers : undefined
@@ -36,7 +44,7 @@ t.test("no request fails when a replica's node dies, and any node can be the ent
   const victim = nodes.find(node => hosts.includes(node.peer))!
   const survivor = nodes.findLast(node => node !== victim)!
   // The second entry point uses the node that dies, so it must also switch to another node.
-  const second = await serve('digits', victim.name)
+  const second = await serve('digits', victim)
   t.equal(second.job, first.job)
 
   const values = [0, 0.25, 0.5, 1]
@@ -67,10 +75,10 @@ t.test("no request fails when a replica's node dies, and any node can be the ent
   await Promise.all(clients)
   t.same(failures, [])
 
-  const listing = cluster.command(['jobs', '--node', survivor.name])
+  const listing = cluster.command(['jobs', ...through(survivor)])
   await ended(listing.child)
   t.match(listing.output(), new RegExp(`${first.job}.*running`))
-  await ended(cluster.command(['stop', 'digits', '--node', survivor.name]).child)
+  await ended(cluster.command(['stop', 'digits', ...through(survivor)]).child)
   await Promise.all([ended(first.child), ended(second.child)])
   t.same([first.child.exitCode, second.child.exitCode], [0, 0], 'the entry points end with the job')
 })

@@ -96,7 +96,7 @@ t.test('a served image gets the same scores as predict', async t => {
   try {
     const { predictions } = await post(server, 'predict', 'image/png', readFileSync(file))
     t.same(predictions, [{ prediction: expected.prediction[0], scores: [...expected.scores[0]!] }])
-    t.match(await post(server, 'predict', 'image/png', 'not an image'), { status: 400, error: /^upload\.png/ })
+    t.match(await post(server, 'predict', 'image/png', 'not an image'), { status: 400, error: /: upload\.png: it cannot be decoded/ })
   } finally {
     await server.stop()
   }
