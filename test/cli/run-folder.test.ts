@@ -3,9 +3,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
-import { jobSpec } from '../../cli/job-spec.ts'
-import { earlierRun, RunFolder, readConfig } from '../../cli/run-folder.ts'
 import { NotFoundError, systemClock } from '../../common/index.ts'
+import { jobSpec } from '../../library/job-spec.ts'
+import { earlierRun, RunFolder, readConfig } from '../../library/run-folder.ts'
 import { type FakeFile, FakeNode, goodFiles, goodRun } from './fake-node.ts'
 
 const spec = jobSpec({ model: 'lenet', data: 'digits' }, '/')

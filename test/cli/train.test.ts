@@ -1,8 +1,8 @@
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { jobSpec } from '../../cli/job-spec.ts'
 import { GradmeshError, InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { jobSpec } from '../../library/job-spec.ts'
 import { embedder, type FakeInit, goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

@@ -1,5 +1,5 @@
 // starts processes
-// Reads what gradmesh has logged back through the real TensorBoard and MLflow servers.
+// Reads what gradmesh has logged back with TensorBoard's own reader and from a real MLflow server.
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { readdirSync, readFileSync } from 'node:fs'
@@ -9,11 +9,21 @@ import t, { type Test } from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
 import { RunFolder } from '../../library/run-folder.ts'
 import { Cluster, ended, jsonLines, spec, until } from '../processes/cluster.ts'
-import { findToolsPython } from './programs.ts'
+import { findToolsPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findToolsPython('tensorboard', 'mlflow')
 const START_TIMEOUT_MS = 300_000
 t.setTimeout(900_000)
+
+/** Loads a folder as TensorBoard's server does. The server of TensorBoard 2.20 itself does not start with a current setuptools. */
+const READ_CURVES = `
+import json, sys
+from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
+from tensorboard.util.tensor_util import make_ndarray
+runs = EventMultiplexer(tensor_size_guidance={'scalars': 0}).AddRunsFromDirectory(sys.argv[1]).Reload()
+curve = lambda run, tag: [[point.step, json.dumps(make_ndarray(point.tensor_proto).item())] for point in runs.Tensors(run, tag)]
+print(json.dumps({f'{run} {tag}': curve(run, tag) for run, tags in runs.PluginRunToTagToContent('scalars').items() for tag in tags}))
+`
 
 /** Starts a Python server on a free port of the loopback interface, and returns its URL once it answers. */
 async function serve(t: Test, cwd: string, args: string[]): Promise<string> {
@@ -23,7 +33,7 @@ async function serve(t: Test, cwd: string, args: string[]): Promise<string> {
   await once(probe.close(), 'close')
   const env = { PATH: process.env.PATH, HOME: cwd, MLFLOW_DISABLE_TELEMETRY: 'true', MLFLOW_SERVER_ENABLE_JOB_EXECUTION: 'false' }
   const address = ['--host', '127.0.0.1', '--port', String(port)]
-  // The servers start further processes, so they get a process group that can be ended as a whole.
+  // The server starts further processes, so it gets a process group that can be ended as a whole.
   const child = spawn(python, ['-m', ...args, ...address], { cwd, env, detached: true, stdio: ['ignore', 'ignore', 'pipe'] })
   let errors = ''
   child.stderr.on('data', chunk => (errors += chunk))
@@ -104,21 +114,17 @@ t.test('TensorBoard and MLflow show the runs', { skip }, async t => {
   t.equal(readdirSync(join(rewound, 'tensorboard')).length, 2)
 
   await t.test('TensorBoard has one curve for each run, also after a resume or a fetch', async t => {
-    const tensorboard = await serve(t, folder, ['tensorboard.main', '--logdir', runs, '--load_fast', 'false'])
-    const shows = async (run: string, tag: string, expected: number[][]) => {
-      let shown: number[][] = []
-      await until(`TensorBoard to load ${run}`, async () => {
-        const response = await fetch(`${tensorboard}/data/plugin/scalars/scalars?run=${run}/tensorboard&tag=${tag}`)
-        if (response.ok) shown = JSON.parse(await response.text()).map(([, step, value]: number[]) => [step, Number(value)])
-        return shown.length >= expected.length && shown.at(-1)?.[1] === Math.fround(expected.at(-1)![1]!)
-      })
-      t.same(shown.join(' '), expected.map(([step, value]) => [step, Math.fround(value!)]).join(' '), `${tag} of ${run}`)
+    const curves: Record<string, [number, string][]> = JSON.parse(await runPython(python, READ_CURVES, [runs]))
+    const shows = (run: string, tag: string, expected: number[][]) => {
+      const shown = curves[`${run}/tensorboard ${tag}`]?.map(([step, value]) => `${step}: ${Number(value)}`)
+      const rounded = expected.map(([step, value]) => `${step}: ${Math.fround(value!)}`)
+      t.same(shown, rounded, `${tag} of ${run}`)
     }
     const accuracies = [...first, ...second].filter(({ type }) => type === 'evaluation').map(({ step, accuracy }) => [step, accuracy])
-    await shows('trained', 'train/loss', losses([...first, ...second]))
-    await shows('trained', 'test/accuracy', accuracies)
-    await shows('fetched', 'train/loss', losses(first))
-    await shows(
+    shows('trained', 'train/loss', losses([...first, ...second]))
+    shows('trained', 'test/accuracy', accuracies)
+    shows('fetched', 'train/loss', losses(first))
+    shows(
       'rewound',
       'train/loss',
       [1, Number.NaN, 30, Number.POSITIVE_INFINITY].map((loss, i) => [i + 1, loss])
