@@ -40,7 +40,8 @@ export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
   const live = !isFinished(job)
   const training = taskOf(job) === 'train'
   const [loading, setLoading] = useState(true)
-  const summary = usePoll<JobSummary>(jobPath(job.job, 'summary'), { everyMs: live || loading ? 1000 : 5000 })
+  // A finished job can still receive late events, but only rarely.
+  const summary = usePoll<JobSummary>(jobPath(job.job, 'summary'), { everyMs: live || loading ? 1000 : 15_000 })
   if (summary.value !== undefined && summary.value.loading !== loading) setLoading(summary.value.loading)
   const poll = live || loading ? { everyMs: 1500 } : { revision: summary.value?.events }
   const tabs = [

@@ -1,12 +1,12 @@
 // The charts of one job, of its trainers, or of several runs, with the controls that they share.
 import type { VNode } from 'preact'
-import { useMemo, useRef } from 'preact/hooks'
+import { useMemo, useRef, useState } from 'preact/hooks'
 import type { Metric, Series, SeriesResponse, TimelineEntry } from '../../api-types.ts'
 import { Chart, type ChartProps, type Curve, type Range } from './chart.tsx'
 import { jobPath, type PollOptions, usePollAll } from './client.ts'
 import { Card, Choice, colorOf, Empty, Loaded, Swatch } from './components.tsx'
 import { extent, positive, smooth, type Values } from './curves.ts'
-import { count, duration, milliseconds, number, percent } from './format.ts'
+import { count, duration, milliseconds, number, percent, shortId } from './format.ts'
 import { setQuery } from './route.ts'
 
 interface Panel {
@@ -99,6 +99,9 @@ export interface Identity {
   color: string
 }
 
+/** Among the curves of trainers, the test results have a color that no trainer has. */
+const WHOLE_JOB: Identity = { label: 'Whole job', color: '#828a99' }
+
 interface Props {
   query: URLSearchParams
   jobs: string[]
@@ -111,7 +114,9 @@ interface Props {
 }
 
 export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] }: Props): VNode {
-  const settings = settingsOf(query)
+  // Browsers limit how often a page may change its URL, so the slider's position is written to it only when the slider is released.
+  const [dragged, setDragged] = useState<number>()
+  const settings = { ...settingsOf(query), ...(dragged === undefined ? {} : { smoothing: dragged }) }
   const { x, log, smoothing, zoom } = settings
   const byTrainer = trainers !== undefined && query.get('by') === 'trainer'
   const points = Math.max(50, Math.min(MAX_POINTS, Math.floor(POINTS_PER_CHART / ((byTrainer ? trainers.size : jobs.length) || 1))))
@@ -124,7 +129,10 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
   const shown = useRef<ReturnType<typeof viewOf> | undefined>(undefined)
   shown.current = useMemo(() => {
     if (!current || answer.value === undefined) return shown.current
-    const identify = (job: number, { trainer }: Series) => (trainer === undefined ? runs?.get(jobs[job]) : trainers?.get(trainer))
+    const identify = (job: number, { trainer }: Series) => {
+      if (trainer === undefined) return byTrainer ? WHOLE_JOB : runs?.get(jobs[job])
+      return trainers?.get(trainer) ?? { label: shortId(trainer), color: WHOLE_JOB.color }
+    }
     return viewOf(answer.value, runs !== undefined || byTrainer ? SEPARATE : COMBINED, identify, settings)
   }, [answer.value, current, log, smoothing])
 
@@ -172,7 +180,11 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
             max={MAX_SMOOTHING}
             step={0.01}
             value={smoothing}
-            onInput={event => setQuery({ smoothing: event.currentTarget.value })}
+            onInput={event => setDragged(event.currentTarget.valueAsNumber)}
+            onChange={event => {
+              setQuery({ smoothing: event.currentTarget.value })
+              setDragged(undefined)
+            }}
           />
           <span>{smoothing.toFixed(2)}</span>
         </label>
