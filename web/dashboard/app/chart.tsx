@@ -4,7 +4,7 @@ import type { VNode } from 'preact'
 import { useLayoutEffect, useRef, useState } from 'preact/hooks'
 import uPlot from 'uplot'
 import { Swatch } from './components.tsx'
-import { extent, logTicks, nearest, paddedRange, positive, type Values } from './curves.ts'
+import { axisTicks, extent, nearest, paddedRange, positive, type Values } from './curves.ts'
 
 export interface Curve {
   label: string
@@ -152,10 +152,13 @@ function optionsFor(element: HTMLElement, props: () => ChartProps, onCursor: (x?
         ...axis,
         scale: 'y',
         size: 58,
-        space: 36,
+        space: 1,
         grid: { stroke: () => style.borderTopColor, width: 1 },
         values: (_, ticks) => ticks.map(props().format),
-        ...(log ? { splits: (_, __, min, max) => logTicks(min, max), filter: (_, ticks) => ticks } : {})
+        // uPlot hides an axis unless one of its increments fits, and its own end below the losses of a diverged run.
+        incrs: (_, __, min, max) => [Math.max(5, max - min)],
+        splits: (_, __, min, max) => axisTicks(min, max, log),
+        filter: (_, ticks) => ticks
       }
     ],
     cursor: {

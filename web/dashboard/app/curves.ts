@@ -55,13 +55,13 @@ export function paddedRange([min, max]: [number, number], log: boolean): [number
   return [min >= 0 ? Math.max(0, min - margin) : min - margin, max + margin]
 }
 
-/** Returns a few round values for a logarithmic axis, also if it spans less than a power of ten. */
-export function logTicks(min: number, max: number): number[] {
+/** Returns a few round values for an axis. A logarithmic axis that spans less than a power of ten gets evenly spaced ones. */
+export function axisTicks(min: number, max: number, log: boolean): number[] {
   const decades = Math.log10(max / min)
   const ticks: number[] = []
-  if (decades < 1) {
-    const unit = 10 ** Math.floor(Math.log10((max - min) / 2))
-    const step = [1, 2, 5].map(factor => factor * unit).find(step => (max - min) / step <= 7) ?? 10 * unit
+  if (!log || decades < 1) {
+    const unit = 10 ** Math.floor(Math.log10((max - min) / 6.5))
+    const step = [1, 2, 5].map(factor => factor * unit).find(step => (max - min) / step <= 6.5) ?? 10 * unit
     for (let i = Math.ceil(min / step); i * step <= max; i++) ticks.push(i * step)
   } else {
     for (let power = Math.floor(Math.log10(min)); power <= Math.log10(max); power += Math.ceil(decades / 6)) {

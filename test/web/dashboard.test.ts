@@ -1,0 +1,35 @@
+import t from 'tap'
+import { axisTicks, nearest, paddedRange, smooth } from '../../web/dashboard/app/curves.ts'
+import { bytes, duration, number } from '../../web/dashboard/app/format.ts'
+
+t.test('smoothing is not biased towards zero, and it continues after a gap', async t => {
+  t.same(smooth([4, null, 1], 0.5), [4, null, 2])
+  t.same(smooth([4, 1], 0), [4, 1])
+})
+
+t.test('the cursor finds the closest point, also beyond both ends', async t => {
+  t.same(
+    [-5, 4, 6, 56, 500].map(x => nearest([0, 10, 100], x)),
+    [0, 0, 1, 2, 2]
+  )
+  t.equal(nearest([7], 3), 0)
+})
+
+t.test('every axis has between two and ten ticks, from a constant to a diverged loss', async t => {
+  t.same(axisTicks(0, 2.4, false), [0, 0.5, 1, 1.5, 2])
+  t.same(axisTicks(0.009, 0.6, true), [0.01, 0.02, 0.05, 0.1, 0.2, 0.5])
+  for (const log of [false, true]) {
+    for (const min of [1e-9, 0.3, 2.3, 1e6]) {
+      for (const factor of [1, 1.001, 1.5, 9, 11, 200, 300, 1e7, 1e32]) {
+        const { length } = axisTicks(...paddedRange([min, min * factor], log), log)
+        t.ok(length >= 2 && length <= 10, `${length} ticks from ${min} to ${min * factor}, log ${log}`)
+      }
+    }
+  }
+})
+
+t.test('a missing value, a diverged value and zero look different', async t => {
+  t.same([undefined, null, 0, 0.123456, 1234.5, 1.5e-5, 2_500_000].map(number), ['–', 'NaN', '0', '0.1235', '1,235', '1.5e-5', '2.5M'])
+  t.same([0.25, 59.99, 3725, 90_000].map(duration), ['0.3s', '1m', '1h 2m', '1d 1h'])
+  t.same([0, 1536, 2 ** 30].map(bytes), ['0 B', '1.5 KiB', '1 GiB'])
+})
