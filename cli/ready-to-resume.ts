@@ -1,10 +1,10 @@
 import { isFinal, type JobStatus } from '../actors/training/service-types.ts'
 import { InvalidParametersError, UnreachableError } from '../common/index.ts'
+import { RunFolder } from '../library/run-folder.ts'
 import { EMBEDDED } from '../web/protocol.ts'
 import type { Context } from './context.ts'
 import { runningNodes } from './control/discover.ts'
 import { abortable } from './interrupt.ts'
-import { RunFolder } from './run-folder.ts'
 
 /**
  * Prepares a run folder for resuming. Its job may have outlived the command that followed it. If the job has since ended, this downloads
