@@ -23,6 +23,8 @@ export interface LabelSettings {
   names?: string[]
   /** The length at which longer label arrays are cut off, if their length varies. */
   maxLength?: number
+  /** The number that regression targets are divided by. The model's outputs must be multiplied by it. @default 1 */
+  scale?: number
 }
 
 export type LabelEncoder = (columns: Columns, count: number) => { labels: Tensor; bad: BadRecord[] }
@@ -34,7 +36,7 @@ export function scalarOf(value: Value | undefined): number | string {
 }
 
 export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
-  const { kind, classes, shape, names, maxLength } = settings
+  const { kind, classes, shape, names, maxLength, scale = 1 } = settings
   const indexOf = new Map(kind === 'name' ? names!.map((name, i) => [name, i]) : [])
   const classOf = (value: Value | undefined): number | undefined => {
     if (kind === 'one-hot') return isArray(value) && value.data.includes(1) ? value.data.indexOf(1) : undefined
@@ -55,6 +57,7 @@ export function createLabelEncoder(fields: string[], settings: LabelSettings): L
         { type: targets ? 'float32' : 'int32', shape, padding, ...(maxLength && { maxLength }) },
         bad
       )
+      for (let i = 0; scale !== 1 && i < labels.data.length; i++) labels.data[i] /= scale
       const size = labels.data.length / count
       for (let i = 0; !targets && i < labels.data.length; i++) {
         if (labels.data[i]! < classes) continue
@@ -69,7 +72,7 @@ export function createLabelEncoder(fields: string[], settings: LabelSettings): L
       for (let k = 0; k < fields.length; k++) {
         const value = columns[fields[k]!]![index]
         const label = kind === 'target' ? scalarOf(value) : classOf(value)
-        if (Number.isFinite(label)) data[index * fields.length + k] = label as number
+        if (Number.isFinite(label)) data[index * fields.length + k] = (label as number) / scale
         else bad.push({ index, reason: whyInvalid(scalarOf(value), settings) })
       }
     }

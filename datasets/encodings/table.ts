@@ -2,7 +2,8 @@
 import { InvalidParametersError, nearest, TooLargeError } from '../../common/index.ts'
 import { columnsOption } from '../formats/tables/cells.ts'
 import { counted, listNames, quote } from '../formats/tables/common.ts'
-import type { Columns, Field, IndexContext, NdArray, Value } from '../formats/types.ts'
+import type { Columns, Field, NdArray, Value } from '../formats/types.ts'
+import { droppedColumnAdvice, nearDuplicates, unitAdvice } from './table-advice.ts'
 import type { BadRecord, Encoder, Encoding } from './types.ts'
 
 const DEFAULT_MAX_CATEGORIES = 100
@@ -12,6 +13,7 @@ const SAMPLE_RECORDS = 100_000
 const SAMPLE_VALUES = 4_000_000
 /** With fewer records than this, values that are all different are no sign of an identifier. */
 const MIN_RECORDS_FOR_IDENTIFIER = 10
+const FREE_TEXT = 'identifiers or free text'
 const DATE =
   /^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.](\d\d){1,2}|\d\d?[-. ]+\p{L}{3,9}[-., ]+\d{2,4}|\p{L}{3,9}\.? \d\d?,? \d{4})([T ,]|$)/u
 
@@ -86,7 +88,7 @@ export const tableEncoding: Encoding<TableSettings> = {
 
     const columns: TableColumn[] = []
     const dropped = new Map<string, string[]>()
-    const [incomplete, truncated]: string[][] = [[], []]
+    const [incomplete, truncated, advice]: string[][] = [[], [], []]
     for (const field of fields) {
       const { name } = field
       const values = Array.from(sample.columns[name], value => (isMissing(value) ? null : value))
@@ -94,7 +96,11 @@ export const tableEncoding: Encoding<TableSettings> = {
         field.type === 'string' || (field.type === 'number' && (categorical.has(name) || field.classes?.names !== undefined))
       const reason =
         kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
+      const unit = field.type === 'string' && !categorical.has(name) ? unitAdvice(name, values) : undefined
+      if (unit) advice.push(unit)
       if (reason) {
+        const use = reason === FREE_TEXT && !unit && droppedColumnAdvice(name, values, fields.length <= 2)
+        if (use) advice.push(use)
         dropped.set(reason, [...(dropped.get(reason) ?? []), quote(name)])
         continue
       }
@@ -103,7 +109,8 @@ export const tableEncoding: Encoding<TableSettings> = {
       if (isCategory) {
         const counts = countValues(values)
         if (counts.size > maxCategories) truncated.push(`${quote(name)} (${counts.size})`)
-        noteNearDuplicates(name, [...counts.keys()], context)
+        const similar = nearDuplicates([...counts.keys()])
+        if (similar) context.note(`in column ${quote(name)}, ${similar} count as different categories`)
         columns.push({ name, kind: 'category', categories: mostFrequent(counts, maxCategories) })
       } else if (field.type === 'number') {
         columns.push({ name, kind: 'number', ...statistics(values, standardize), missingIndicator: missing > 0 })
@@ -123,18 +130,20 @@ export const tableEncoding: Encoding<TableSettings> = {
     const scope = `${counted(sample.ids.length, sample.ids.length < records.count ? 'sampled training record' : 'training record')}`
     const drops = [...dropped].map(([reason, list]) => `${listNames('column', list)} (${reason})`).join('; ')
     if (columns.length === 0) {
-      throw new InvalidParametersError(`no input is left after dropping ${drops}; pass --data-option keep=COLUMN to use one as it is`)
+      const fix = advice[0] ?? 'pass --data-option keep=COLUMN to use one as it is'
+      throw new InvalidParametersError(`no input is left after dropping ${drops}; ${fix}`)
     }
     checkWidth(tableWidth(columns))
     if (drops) context.note(`dropped ${drops}; --data-option keep=COLUMN keeps one`)
+    for (const sentence of advice) context.note(sentence)
     if (incomplete.length > 0) {
       context.note(
         `in ${scope}, values are missing in ${listNames('column', incomplete)}; they are marked, and numbers are replaced by the mean`
       )
     }
     if (truncated.length > 0) {
-      const advice = '--data-option max-categories=N changes that'
-      context.note(`kept the ${maxCategories} most frequent categories in ${listNames('column', truncated)}; ${advice}`)
+      const fix = '--data-option max-categories=N changes that'
+      context.note(`kept the ${maxCategories} most frequent categories in ${listNames('column', truncated)}; ${fix}`)
     }
     return { columns }
   },
@@ -142,14 +151,6 @@ export const tableEncoding: Encoding<TableSettings> = {
   tensors: ({ columns }, name) => ({ tensors: [{ name, type: 'float32', shape: [tableWidth(columns)] }] }),
 
   create: settings => createEncoder(settings)
-}
-
-/** Points out categories that are probably one category typed in two ways. */
-function noteNearDuplicates(name: string, values: Value[], context: IndexContext): void {
-  const words = values.filter(value => typeof value === 'string')
-  const bySpelling = Map.groupBy(words, word => word.normalize('NFKC').toLowerCase().replace(/\.$/, ''))
-  const similar = [...bySpelling.values()].find(group => group.length > 1)
-  if (similar) context.note(`in column ${quote(name)}, ${similar.sort().map(quote).join(' and ')} count as different categories`)
 }
 
 function isLabel(name: string, labels: string[]): boolean {
@@ -192,12 +193,11 @@ function reasonToDrop(field: Field, values: Value[], isCategorical: boolean, rec
   if (isCategorical) return undefined
   if (field.type === 'string' && present.every(value => DATE.test(value as string))) return 'dates'
   if (present.length < MIN_RECORDS_FOR_IDENTIFIER) return undefined
-  if (field.type === 'string')
-    return distinct > present.length * (present.length < 100 ? 0.9 : 0.5) ? 'identifiers or free text' : undefined
+  if (field.type === 'string') return distinct > present.length * (present.length < 100 ? 0.9 : 0.5) ? FREE_TEXT : undefined
   if (!present.every(Number.isInteger)) return undefined
   const isNamedAsIdentifier =
     /(^|[^a-z])(id|uid|uuid|idx|key)$|^(index|row|row.?(number|no))$/i.test(field.name) || /[a-z]I[dD]$/.test(field.name)
-  return isNamedAsIdentifier && distinct > present.length * 0.9 ? 'identifiers or free text' : undefined
+  return isNamedAsIdentifier && distinct > present.length * 0.9 ? FREE_TEXT : undefined
 }
 
 function statistics(values: Value[], standardize: boolean): { mean: number; std: number } {

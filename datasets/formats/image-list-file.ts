@@ -8,8 +8,14 @@ import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import { type ImageList, isImageName } from './image-listing.ts'
 import type { IndexContext } from './types.ts'
 
-/** Matches the names of list files. */
-export const LIST_NAME = /\.(txt|lst|list)$/i
+const LIST_NAME = /\.(txt|lst|list)$/i
+const TABLE_NAME = /\.[ct]sv$/i
+/** A row of two cells, each of which may be in double quotes. */
+const TWO_CELLS = /^(?:"([^"]*)"|([^",;\t]*))[,;\t] *(?:"([^"]*)"|([^",;\t]*))$/
+/** The headers of a column that may name images without their extension. */
+const IMAGE_COLUMN = /^(id|name|path|(image|img|file|photo|picture).*|id.code)$/i
+const EXTENSIONS = ['.jpg', '.png', '.jpeg', '.tif', '.JPG', '.JPEG']
+const MAX_LINE = 4096
 const MAX_LIST_BYTES = 256 * 1024 * 1024
 const MAX_CLASSES = 2 ** 20
 const CONCURRENT_STATS = 32
@@ -21,17 +27,31 @@ interface Entry {
   label: number
 }
 
-type ListContext = Pick<IndexContext, 'storage' | 'bad' | 'signal'>
+/** Where the images of a list are: their folder, and the extension that the list leaves out, if any. */
+interface Place {
+  base: string
+  extension: string
+}
 
-/** Returns whether a file's first line is the name of an image and a class number. */
+type ListContext = Pick<IndexContext, 'storage' | 'bad' | 'signal' | 'note'>
+
+/** Returns whether a file's first line, or the one below its header, is the name of an image and a class. */
 export async function isImageList(file: FileEntry, storage: Storage): Promise<boolean> {
-  if (!LIST_NAME.test(file.name)) return false
-  const start = decodeText(await storage.read(file, 0, Math.min(file.size, 4096)))
-  return isImageName(parseLine(start.trimStart().split(/[\r\n]/)[0]!)?.name ?? '')
+  if (!LIST_NAME.test(file.name) && !TABLE_NAME.test(file.name)) return false
+  const lines = splitLines(await storage.read(file, 0, Math.min(file.size, MAX_LINE))).filter(line => line.trim() !== '')
+  const header = headerOf(lines)
+  const first = lines[header === undefined ? 0 : 1] ?? ''
+  const name = isTable(file, lines) ? twoCells(first)?.[0] : parseLine(first)?.name
+  if (name === undefined || name === '') return false
+  if (isImageName(name)) return true
+  // Any table may have a column of identifiers, so only the images themselves show that it is a list. Some web servers answer every path.
+  if (isHttp(file.url) || !IMAGE_COLUMN.test(header ?? '') || !/^[\w-][\w./ -]{0,200}$/.test(name)) return false
+  const { place } = await findPlace([name], foldersBeside(file), EXTENSIONS, storage)
+  return place !== undefined
 }
 
 /**
- * Reads a list in the format of Caffe's ImageData layer, with an image path and a class number on each line.
+ * Reads a list with an image path and a class on each line: that of Caffe's ImageData layer, or a table of two columns as Kaggle has them.
  *
  * @param bases - the folders that relative paths may start from; the first one that contains the list's first images is used
  * @throws MalformedError with the number of an invalid line, NotFoundError if the images are in none of the folders
@@ -40,23 +60,41 @@ export async function readImageList(list: FileEntry, bases: string[], context: L
   const { storage, signal } = context
   const { displayName, size } = list
   if (size > MAX_LIST_BYTES) throw new TooLargeError(`${displayName}: ${size} bytes exceed the limit of ${MAX_LIST_BYTES}`)
-  const entries: Entry[] = []
   const pace = createPace(`reading ${displayName}`, signal)
-  for (const [i, line] of decodeText(await storage.read(list, 0, size, { signal }))
-    .split(/\r\n?|\n/)
-    .entries()) {
+  const lines = splitLines(await storage.read(list, 0, size, { signal }))
+  const filled = lines.filter(line => line.trim() !== '')
+  const [hasHeader, table] = [headerOf(filled) !== undefined, isTable(list, filled)]
+  const start = hasHeader ? lines.indexOf(filled[0]!) + 1 : 0
+  const rows: [name: string, label: string][] = []
+  for (const [i, line] of lines.entries()) {
     if (pace.due()) await pace.rest()
-    if (line.trim() === '') continue
-    const entry = parseLine(line)
-    if (entry === undefined) {
-      const found = printable(line.slice(0, 80))
-      throw new MalformedError(`${displayName}:${i + 1}: expected an image path followed by a class number, but found '${found}'`)
+    if (i < start || line.trim() === '') continue
+    const row = (table ? parseRow(line) : undefined) ?? parseLine(line)
+    if (row === undefined) {
+      const expected = `an image path followed by a class number${table ? ' or name' : ''}`
+      throw new MalformedError(`${displayName}:${i + 1}: expected ${expected}, but found '${printable(line.slice(0, 80))}'`)
     }
-    entries.push(entry)
+    rows.push([row.name, String(row.label)])
   }
-  if (entries.length === 0) throw new MalformedError(`${displayName}: is empty`)
+  if (rows.length === 0) throw new MalformedError(`${displayName}: is empty`)
 
-  const base = await findBase(entries, bases, list, storage)
+  const firstNames = rows.slice(0, 3).map(([name]) => name)
+  const extensions = isImageName(firstNames[0]!) ? [''] : ['', ...EXTENSIONS]
+  const { place, refusal } = await findPlace(firstNames, [...new Set([...bases, ...foldersBeside(list)])], extensions, storage)
+  if (place === undefined) {
+    const fix = 'name the folder that its paths start from with --data-option root=FOLDER'
+    throw refusal ?? new NotFoundError(`cannot find '${printable(firstNames[0]!)}', the first image in '${displayName}'; ${fix}`)
+  }
+  const { base, extension } = place
+  if (extension !== '' || !bases.includes(base)) {
+    context.note(
+      `${displayName} is read as a list of ${rows.length} images, such as ${printable(joinLocation(base, firstNames[0] + extension))}`
+    )
+  }
+  const labels = [...new Set(rows.map(([, label]) => label))]
+  const classes = labels.every(label => /^\d+$/.test(label) && Number(label) < MAX_CLASSES) ? undefined : labels.sort()
+  const indexOf = new Map(classes?.map((name, i) => [name, i]))
+  const entries = rows.map(([name, label]): Entry => ({ name: name + extension, label: indexOf.get(label) ?? Number(label) }))
   const listed = await listCommonFolder(entries, base, context)
   const files = await pLimit(CONCURRENT_STATS).map(entries, async ({ name }) => {
     if (pace.due()) await pace.rest()
@@ -69,7 +107,7 @@ export async function readImageList(list: FileEntry, bases: string[], context: L
     context.bad(`${printable(name)}: there is no such file, but ${displayName} lists it`)
     return []
   })
-  return { displayName, images }
+  return { displayName, images, ...(classes && { classes }) }
 }
 
 /** Returns the folder of a list file and all folders above it, the nearest first. */
@@ -79,9 +117,41 @@ export function foldersAbove({ base }: Listing): string[] {
   return folders
 }
 
+/** Returns the list's own folder and the folders in it that usually hold the images, such as `train` for `train.csv`. */
+function foldersBeside({ url, name }: FileEntry): string[] {
+  const stem = path.posix.parse(name).name.replace(/[_-]?labels$/i, '') || 'train'
+  const own = joinLocation(url, '..')
+  return [own, ...[stem, `${stem}/${stem}`, `${stem}_images`, 'images'].map(folder => joinLocation(own, folder))]
+}
+
 /** Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, without the byte order mark. */
-function decodeText(bytes: Uint8Array): string {
-  return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes)
+function splitLines(bytes: Uint8Array): string[] {
+  return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes).split(/\r\n?|\n/)
+}
+
+function twoCells(line: string): [string, string] | undefined {
+  const match = line.length > MAX_LINE ? null : TWO_CELLS.exec(line.trim())
+  return match === null ? undefined : [(match[1] ?? match[2]!).trim(), (match[3] ?? match[4]!).trim()]
+}
+
+/** Returns the name of the first column, if the first line is a header of two names. */
+function headerOf([first = '', second]: string[]): string | undefined {
+  const cells = twoCells(first) ?? first.trim().split(/\s+/, 3)
+  const areNames = cells.length === 2 && cells.every(cell => /^\p{L}[\p{L}\d _-]*$/u.test(cell))
+  return areNames && second !== undefined ? cells[0] : undefined
+}
+
+/** Only a CSV file or a list with a header may have class names. In another list, a word in place of the number is a mistake. */
+function isTable({ name }: FileEntry, lines: string[]): boolean {
+  return TABLE_NAME.test(name) || (headerOf(lines) !== undefined && twoCells(lines[0]!) !== undefined)
+}
+
+/** A number with a fraction is a regression target, which a list cannot hold. */
+function parseRow(line: string): { name: string; label: string } | undefined {
+  const [name = '', written = ''] = twoCells(line) ?? []
+  const label = written.normalize().replace(/^(\d+)\.0$/, '$1')
+  const isFraction = Number.isFinite(Number(label)) && !Number.isInteger(Number(label))
+  return name === '' || name.includes('\0') || label === '' || isFraction ? undefined : { name, label }
 }
 
 /** The path and the class are separated by white space, a comma or a semicolon. The path may be in double quotes. */
@@ -97,26 +167,27 @@ function parseLine(line: string): Entry | undefined {
 }
 
 /** Tries the first few entries in turn, so that one missing file does not hide the folder. */
-async function findBase(entries: Entry[], bases: string[], list: FileEntry, storage: Storage): Promise<string> {
-  let refusal: unknown
-  for (const { name } of entries.slice(0, 3)) {
-    for (const base of bases) {
-      try {
-        if ((await storage.stat(joinLocation(base, name))) !== undefined) return base
-      } catch (error) {
-        // A folder above the list may be outside the data roots, or closed to this user.
-        if (!(error instanceof InvalidParametersError)) throw error
-        if (base === bases[0]) refusal ??= error
+async function findPlace(
+  names: string[],
+  bases: string[],
+  extensions: string[],
+  storage: Storage
+): Promise<{ place?: Place; refusal?: Error | undefined }> {
+  let refusal: Error | undefined
+  for (const name of names) {
+    for (const extension of extensions) {
+      for (const base of bases) {
+        try {
+          if ((await storage.stat(joinLocation(base, name + extension))) !== undefined) return { place: { base, extension } }
+        } catch (error) {
+          // A folder above the list may be outside the data roots, or closed to this user.
+          if (!(error instanceof InvalidParametersError)) throw error
+          if (base === bases[0]) refusal ??= error
+        }
       }
     }
   }
-  throw (
-    refusal ??
-    new NotFoundError(
-      `cannot find '${printable(entries[0]!.name)}', the first image in '${list.displayName}'; ` +
-        'name the folder that its paths start from with --data-option root=FOLDER'
-    )
-  )
+  return { refusal }
 }
 
 /** Returns the files of the folder that contains all entries, by location, if listing it saves many requests. */

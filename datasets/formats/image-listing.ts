@@ -18,7 +18,7 @@ const HELD_OUT_NAMES = ['val', 'valid', 'validation', 'test']
 export interface ImageList {
   displayName: string
   images: { file: FileEntry; label: number }[]
-  /** The class names. A list file has only class numbers, so it leaves this undefined. */
+  /** The class names. A list file with class numbers leaves this undefined. */
   classes?: string[]
 }
 
@@ -102,7 +102,7 @@ export function checkTrainingClasses({ displayName, images, classes }: ImageList
   if (classes.length === 1) {
     throw new InvalidParametersError(
       `'${displayName}' has only one subfolder, so there would be only one class; ` +
-        `if the class folders are inside it, use '${folder(classes[0]!)}' as the data`
+        `if the class folders are inside it, use '${folder(classes[0]!)}' as the data, and if a file such as train.csv has the labels, use that file`
     )
   }
   const present = new Set(images.map(({ label }) => label))

@@ -1,16 +1,20 @@
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { isArray } from '../encodings/array.ts'
 import { type LabelSettings, scalarOf } from '../encodings/labels.ts'
+import { nearDuplicates } from '../encodings/table-advice.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import { printable } from '../options.ts'
 import { sampleSize } from '../splits.ts'
 import type { SelectedRecords } from './selected-records.ts'
+import { noteTargetRange, targetScaleOption } from './target-scale.ts'
 
 const MAX_CLASSES = 2 ** 24
 /** The number of distinct labels that are counted individually. */
 const MAX_NAMES = 2 ** 17
 /** Whole numbers are probably not classes if there are more than this many different ones, with fewer than five samples of each. */
 const FEW_CLASSES = 20
+/** More different whole numbers than this get a hint that they may be quantities, unless they look like class indices. */
+const SOME_CLASSES = 10
 const DISTANCE_LOSSES = ['mse', 'l1', 'huber']
 const VECTOR_LOSSES = ['bce', 'soft-ce']
 
@@ -42,8 +46,30 @@ export interface LabelContext extends IndexContext {
 
 /** Decides whether the labels are classes or regression targets, and finds the classes. It reads all labels unless the format lists them. */
 export async function planLabels(fields: Field[], splits: SelectedRecords[], context: LabelContext): Promise<LabelSettings> {
+  const { options, loss } = context
+  const task = options.choice<Task>('task', ['classification', 'regression'])
+  const scale = targetScaleOption(options)
+  const settings = await chooseSettings(fields, splits, task ?? (scale === undefined ? undefined : 'regression'), context)
+  const name = `'${printable(fields[0]!.name)}'`
+  if (settings.kind === 'target') {
+    if (scale !== undefined) settings.scale = scale
+    if (!VECTOR_LOSSES.includes(loss ?? '')) await noteTargetRange(fields, settings, splits[0]!, context)
+    return settings
+  }
+  if (scale !== undefined) throw new InvalidParametersError(`target-scale applies to regression targets, but ${name} is read as classes`)
+  // The names of a sequence's labels are characters or tokens, in which case matters.
+  const similar = settings.shape.length === 0 && nearDuplicates(settings.names ?? [])
+  if (similar) context.note(`in ${name}, ${similar} count as different classes; spell them alike if they are one class`)
+  return settings
+}
+
+async function chooseSettings(
+  fields: Field[],
+  splits: SelectedRecords[],
+  given: Task | undefined,
+  context: LabelContext
+): Promise<LabelSettings> {
   const { options } = context
-  const given = options.choice<Task>('task', ['classification', 'regression'])
   const count = options.integer('classes', 1, MAX_CLASSES)
   const field = fields[0]!
   const unusable = fields.find(({ type }) => (fields.length > 1 ? type !== 'number' : type === 'image' || type === 'bytes'))
@@ -98,6 +124,19 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     context.note(`the rows in ${name} are read as ${size} labels each; if they are one-hot, add --data-option classes=${size}`)
   const indices = size > 1 || (field.role === 'label' && field.elements !== 'float' && (context.released || summary.min >= 0))
   const dense = summary.min >= 0 && summary.max < 2 * summary.distinct.size + 1000
+  // Class numbers start at 0 or 1, so many numbers that start higher are probably prices, years or ages.
+  if (
+    !indices &&
+    given === undefined &&
+    field.classes === undefined &&
+    summary.distinct.size > SOME_CLASSES &&
+    (!dense || summary.min > 1)
+  ) {
+    context.note(
+      `the ${summary.distinct.size} different numbers in ${name}, from ${summary.min} to ${summary.max}, are read as classes; ` +
+        'add --loss mse if they are quantities'
+    )
+  }
   if (!indices && !dense && field.classes === undefined) {
     return byName(([...summary.distinct] as number[]).sort((a, b) => a - b).map(String), name, summary, given)
   }

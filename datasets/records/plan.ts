@@ -12,6 +12,7 @@ import { type DataStorage, isRemote } from '../storage/index.ts'
 import type { InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
 import { joinUri, type UriParts } from '../uri.ts'
 import { LocalEncoder, mapClasses } from './batch-encoder.ts'
+import { isUnlabelled, noteUnseenCategories } from './check-test-split.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
 import { matchFields, matchInput } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
@@ -95,9 +96,13 @@ export async function planDataset(
   if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
   const chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context)
-  const unlabelled = chosen.labels.some(label => found.test?.index.fields.every(field => field.name !== label.name))
-  if (unlabelled && sources.length === 1) {
-    notes.add(`${found.test!.index.files[0]?.displayName} has no labels, so it is not used as the test split`)
+  if (await isUnlabelled(chosen.labels, found, context)) {
+    const problem = `${found.test!.index.files[0]?.displayName} has no labels`
+    if (sources.length > 1) {
+      checkTestFields(chosen.labels, found.test!.index)
+      throw new InvalidParametersError(`the test data ${problem}; name only the training file and add --test-fraction 0.1`)
+    }
+    notes.add(`${problem}, so it is not used as the test split`)
     delete found.test
   }
   const held = rule === undefined ? undefined : holdOut(count, rule, name)
@@ -139,6 +144,7 @@ export async function planDataset(
       preprocessing.inputs.push(await planInput({ ...input, fields: marked }, splits[0]!, context))
     }
     options.checkAllRead()
+    if (describedBy === undefined) await noteUnseenCategories(preprocessing, splits[1]!, context)
     const encoder = await LocalEncoder.create(preprocessing)
     for (const [i, split] of [train, test].entries()) {
       if (!isSmall(split.index) || split.selection.count === 0) continue

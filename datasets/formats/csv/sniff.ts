@@ -8,6 +8,7 @@ import { type Dialect, MAX_COLUMNS, Tokenizer } from './tokenizer.ts'
 const SAMPLE_ROWS = 200
 const SAMPLE_CELLS = 20_000
 const MAX_TITLE_ROWS = 50
+const UNIT = /^([\p{Sc}%]|°\p{L}?|\[.+\])$/u
 const DELIMITERS = { tab: '\t', semicolon: ';', comma: ',', pipe: '|', space: ' ' }
 
 export interface SniffOptions {
@@ -144,7 +145,11 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
   // A second row with only words above the columns of numbers holds units or descriptions.
   const [second] = body
   const numeric = numericColumns(regular.slice(1), options).map(column => second.cells[column] ?? '')
-  const hasUnits = numeric.filter(cell => !isMissingNumber(cell, options.missing)).length > 1 && !numeric.some(isNumber)
+  const isFilled = (cell: string) => !isMissingNumber(cell, options.missing)
+  const words = numeric.filter(isFilled)
+  // One word could be a mistake in a record, unless it looks like a unit or the row has nothing else.
+  const isOneUnit = words.length === 1 && (UNIT.test(words[0]) || (cells > 1 && second.cells.filter(isFilled).length === 1))
+  const hasUnits = (words.length > 1 || isOneUnit) && !numeric.some(isNumber)
   if (hasUnits) table.titles.push(second.cells.join(dialect.delimiter))
   return { ...table, header, width: Math.max(named, used), firstRow: (hasUnits ? second : first).number + 1 }
 }

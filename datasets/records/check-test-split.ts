@@ -1,0 +1,74 @@
+// Finds test data that cannot measure a model: a split without labels, and categories that training never saw.
+import { IGNORED_LABEL, scalarOf } from '../encodings/labels.ts'
+import type { TableSettings } from '../encodings/table.ts'
+import { spelling } from '../encodings/table-advice.ts'
+import { counted, quote } from '../formats/tables/common.ts'
+import type { Field, IndexContext, Value } from '../formats/types.ts'
+import { selectAll } from '../selection.ts'
+import type { Preprocessing } from '../types.ts'
+import { formatNamed, type IndexedSplit } from './find-splits.ts'
+import { RecordSource } from './record-source.ts'
+import { SelectedRecords } from './selected-records.ts'
+
+const SAMPLE_RECORDS = 10_000
+const SAMPLE_VALUES = 1_000_000
+
+/** Returns whether the test split lacks a label column, or has only placeholders in it: empty cells, or −1 as in Hugging Face datasets. */
+export async function isUnlabelled(
+  labels: Field[],
+  { train, test }: { train: IndexedSplit; test?: IndexedSplit },
+  context: IndexContext
+): Promise<boolean> {
+  if (test === undefined || labels.length === 0) return false
+  if (labels.some(label => test.index.fields.every(field => field.name !== label.name))) return true
+  const [{ name, type, classes }] = labels
+  if (type !== 'number' && type !== 'string') return false
+  const isMissing = (value: Value) => Number.isNaN(scalarOf(value))
+  if (!(await everyValue(test, name, value => isMissing(value) || value === IGNORED_LABEL, context))) return false
+  if (classes !== undefined || (await everyValue(test, name, isMissing, context))) return true
+  // If training has negative labels too, −1 is a real class or target.
+  return await everyValue(train, name, value => typeof value !== 'number' || !(value < 0), context)
+}
+
+async function everyValue(
+  { format, index }: IndexedSplit,
+  name: string,
+  predicate: (value: Value) => boolean,
+  { storage, signal }: IndexContext
+): Promise<boolean> {
+  if (index.count === 0) return false
+  const source = new RecordSource(index, await formatNamed(format).open(index, storage), [name])
+  try {
+    // The first record nearly always settles it, and a scan would read several blocks ahead.
+    if (!predicate((await source.read(Uint32Array.of(0), [name], signal))[name][0])) return false
+    for await (const { columns } of new SelectedRecords(source, selectAll(index.count), signal).scan([name])) {
+      if (!Array.from(columns[name]).every(predicate)) return false
+    }
+    return true
+  } finally {
+    await source.close()
+  }
+}
+
+/** Counts the test records with a category that the table encoding has no element for. */
+export async function noteUnseenCategories({ inputs }: Preprocessing, test: SelectedRecords, { note }: IndexContext): Promise<void> {
+  const tables = inputs.filter(input => input.encoding === 'table').map(input => input.settings as TableSettings)
+  const columns = tables.flatMap(table => table.columns).filter(column => column.kind === 'category')
+  if (columns.length === 0 || test.count === 0) return
+  const names = [...new Set(columns.map(column => column.name))]
+  const sample = await test.sample(names, Math.min(SAMPLE_RECORDS, Math.ceil(SAMPLE_VALUES / names.length)))
+  const scope = counted(sample.ids.length, sample.ids.length < test.count ? 'sampled test record' : 'test record')
+  for (const { name, categories } of columns) {
+    const known = new Set(categories.filter(category => category !== null).map(String))
+    const present = Array.from(sample.columns[name]).filter(value => value !== null && !Number.isNaN(value))
+    const unseen = present.map(String).filter(value => !known.has(value))
+    if (unseen.length === 0) continue
+    const bySpelling = new Map([...known].map(category => [spelling(category), category]))
+    const example = unseen.find(value => bySpelling.has(spelling(value))) ?? unseen[0]
+    const similar = bySpelling.get(spelling(example))
+    note(
+      `in ${unseen.length} of ${scope}, column ${quote(name)} has a value that is not among the training categories, such as ` +
+        `${quote(example)}${similar === undefined ? '' : ` (training has ${quote(similar)})`}; such values give only zeros`
+    )
+  }
+}

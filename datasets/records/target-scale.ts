@@ -1,0 +1,48 @@
+// Regression targets that are far from 1 make training diverge or stall at the usual learning rates.
+import { isArray } from '../encodings/array.ts'
+import type { LabelSettings } from '../encodings/labels.ts'
+import type { Field, IndexContext } from '../formats/types.ts'
+import type { UriOptions } from '../options.ts'
+import { listNames } from './choose-fields.ts'
+import type { SelectedRecords } from './selected-records.ts'
+
+/** Targets get a warning if they are this many times larger or smaller than 1. */
+const FAR = 100
+const SAMPLE_RECORDS = 2000
+const SAMPLE_VALUES = 1_000_000
+
+export function targetScaleOption(options: UriOptions): number | undefined {
+  return options.parse('target-scale', 'a positive number', text => (Number(text) > 0 && Number(text) < 1e300 ? Number(text) : undefined))
+}
+
+/** Suggests a power of ten for `target-scale` if a sample of the scaled targets is far from 1. */
+export async function noteTargetRange(
+  fields: Field[],
+  { classes, scale = 1 }: LabelSettings,
+  records: SelectedRecords,
+  { note }: IndexContext
+): Promise<void> {
+  const names = fields.map(field => field.name)
+  const { ids, columns } = await records.sample(names, Math.min(SAMPLE_RECORDS, Math.ceil(SAMPLE_VALUES / classes)))
+  let [min, max, squares, count] = [Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY, 0, 0]
+  for (const cell of names.flatMap(name => Array.from(columns[name]))) {
+    for (const value of isArray(cell) ? cell.data : [cell]) {
+      // Other values are reported later, as bad records.
+      if (typeof value !== 'number' || !Number.isFinite(value ** 2)) continue
+      min = Math.min(min, value)
+      max = Math.max(max, value)
+      squares += value ** 2
+      count++
+    }
+  }
+  const typical = Math.sqrt(squares / count)
+  const isLarge = typical >= FAR * scale
+  const isSmall = typical > 0 && Math.max(-min, max) <= scale / FAR
+  if (!isLarge && !isSmall) return
+  const [from, to] = [min, max].map(value => Number(value.toPrecision(6)))
+  const scope = ids.length < records.count ? `in ${ids.length} samples, ` : ''
+  note(
+    `${scope}the targets in ${listNames(fields)} range from ${from} to ${to}, so training may ${isLarge ? 'diverge' : 'fit them poorly'}; ` +
+      `--data-option target-scale=${Number(`1e${Math.round(Math.log10(typical))}`)} brings them near 1`
+  )
+}
