@@ -1,13 +1,6 @@
 import { json } from 'node:stream/consumers'
-import {
-  AbortedError,
-  checkFormatVersion,
-  GradmeshError,
-  InvalidParametersError,
-  pause,
-  systemClock,
-  UnreachableError
-} from '../../../common/index.ts'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { AbortedError, checkFormatVersion, GradmeshError, InvalidParametersError, UnreachableError } from '../../../common/index.ts'
 import { isFinal, type JobStatus, type NodeService } from '../../training/service-types.ts'
 import { Batcher, type Compute } from './batcher.ts'
 import { decodeTensors, type EncodedTensors, encodeTensors, type Tensors } from './tensors.ts'
@@ -109,7 +102,7 @@ export class ServedModel {
         reported = `${members.length} ${message}`
       }
       // The pause rejects only if this entry point is closed, which ends the loop.
-      await pause(systemClock, REFRESH_INTERVAL_MS, signal).catch(() => {})
+      await sleep(REFRESH_INTERVAL_MS, undefined, { signal }).catch(() => {})
     }
     return undefined
   }
