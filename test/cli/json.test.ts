@@ -45,6 +45,7 @@ t.test('records have the keys that the documentation promises', async t => {
     ['erase', 'counter/a'],
     ['undeploy', 'counter'],
     ['key', 'new', 'shared.key'],
+    ['data', 'show', 'digits?train=20&test=10', '--no-sheet'],
     ['model', 'list'],
     ['model', 'show', 'lenet'],
     ['model', 'convert', 'lenet', 'lenet.yaml'],
@@ -70,7 +71,27 @@ t.test('records have the keys that the documentation promises', async t => {
     )
   }
   // The other record types need a mesh, a terminal or several minutes.
-  const elsewhere = ['joined', 'connected', 'job-recovered', 'paused', 'resumed', 'log', 'deployed', 'process', 'plot', 'run', 'report']
+  const elsewhere = [
+    'joined',
+    'connected',
+    'job-recovered',
+    'paused',
+    'resumed',
+    'log',
+    'deployed',
+    'process',
+    'plot',
+    'run',
+    'report',
+    'test',
+    'predictions',
+    'features',
+    'prediction',
+    'export',
+    'replicas',
+    'serving',
+    'http'
+  ]
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
     []

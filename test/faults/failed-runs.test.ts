@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { readSafetensors } from '../../actors/training/index.ts'
 import { sampleOrder } from '../../datasets/index.ts'
-import { type DataOptions, lineData, lineModel, tableModel, tokenData } from '../actors/training/model/faulty.ts'
+import { type DataOptions, lineData, lineModel, NAN_INPUT, tableModel, tokenData } from '../actors/training/model/faulty.ts'
 import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
 
 t.setTimeout(600_000)
@@ -49,7 +49,7 @@ for (const strategy of ['allreduce', 'local-sgd', 'gossip', 'downpour']) {
   t.test(`${strategy}: a NaN loss fails the run in its first epoch`, async t => {
     const cluster = await Cluster.create(t, { fullSpeed: true })
     const out = join(cluster.folder, 'out')
-    const flags = line(cluster, { train: 400, test: 4, bad: { split: 'train', id: sampleAt(300, 400), value: Number.NaN } })
+    const flags = line(cluster, { train: 400, test: 4, bad: { split: 'train', id: sampleAt(300, 400), value: NAN_INPUT } })
     const more = ['--strategy', strategy, '--trainers', '2', '--epochs', '1000', '--checkpoint-every', '8', '--out', out]
     const { code, output } = await mesh(cluster, 'train', ...flags, ...more)
     t.equal(code, 1, output)
@@ -124,7 +124,7 @@ for (const strategy of ['allreduce', 'local-sgd']) {
   t.test(`${strategy}: robust aggregation outvotes a trainer whose loss is NaN`, async t => {
     const cluster = await Cluster.create(t, { fullSpeed: true })
     const out = join(cluster.folder, 'out')
-    const flags = line(cluster, { train: 120, test: 4, bad: { split: 'train', id: 100, value: Number.NaN } })
+    const flags = line(cluster, { train: 120, test: 4, bad: { split: 'train', id: 100, value: NAN_INPUT } })
     const more = ['--strategy', strategy, '--aggregate', 'median', '--trainers', '3', '--lr', '0.1', '--momentum', '0.5', '--out', out]
     const { code, output } = await mesh(cluster, 'train', ...flags, ...more)
     t.equal(code, 0, output)

@@ -19,9 +19,15 @@ function writeModel(path: string, input: 'float32' | 'int64', sample: number[], 
   return path
 }
 
+/** An input for which {@link lineModel} returns NaN. The loader would refuse a NaN in the data itself. */
+export const NAN_INPUT = -3
+
 /** The model y = x·w. On {@link lineData} with the `mse` loss and plain SGD, it diverges if the learning rate is above 1. */
 export function lineModel(folder: string): string {
-  return writeModel(join(folder, 'line.onnx'), 'float32', [1], [1, 1], e => e.op('MatMul', ['x', 'w']))
+  return writeModel(join(folder, 'line.onnx'), 'float32', [1], [1, 1], e => {
+    const root = e.op('Sqrt', [e.op('Add', ['x', e.constant({ type: 'float32', shape: [], data: Float32Array.of(2) })])])
+    return e.op('MatMul', [e.op('Add', ['x', e.op('Sub', [root, root])]), 'w'])
+  })
 }
 
 /** The same model, but it only accepts batches whose size is a multiple of `multiple`. */

@@ -11,7 +11,7 @@ import { evaluateRun, exportRun } from '../../../../actors/training/trainer/eval
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'
-import { type DataOptions, lineData, lineModel } from '../model/faulty.ts'
+import { type DataOptions, lineData, lineModel, NAN_INPUT } from '../model/faulty.ts'
 
 /** A run of the line model after one step. */
 async function started(t: Test, bad?: DataOptions['bad']): Promise<TrainingRun> {
@@ -59,7 +59,7 @@ t.test('no checkpoint is written of a state that a run could not resume from', a
 })
 
 t.test('a NaN test loss fails the run after its checkpoint is written, and a checkpoint with NaN is refused', async t => {
-  const run = await started(t, { split: 'test', id: 1, value: Number.NaN })
+  const run = await started(t, { split: 'test', id: 1, value: NAN_INPUT })
   const folder = join(run.folder, 'checkpoints', (await writeCheckpoint(run, {})).name)
   await t.rejects(evaluateRun(run), { message: /the test loss is NaN/ })
   await writeSafetensors(join(folder, 'state.safetensors'), [{ name: 'w', shape: [1, 1], data: Float32Array.of(Number.NaN) }])
