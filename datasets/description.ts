@@ -1,3 +1,4 @@
+import { createHash } from 'node:crypto'
 import { checkFormatVersion, MalformedError } from '../common/index.ts'
 import type { ArraySettings } from './encodings/array.ts'
 import type { ImageSettings } from './encodings/image-settings.ts'
@@ -66,6 +67,18 @@ export function parseDescription(json: string, source = "the model's description
   const unknown = preprocessing!.inputs.find(input => !encodings.some(encoding => encoding.name === input.encoding))
   if (unknown === undefined) return description as ModelDescription
   throw new MalformedError(`${source} uses the encoding '${printable(String(unknown.encoding))}', which is unknown; upgrade gradmesh`)
+}
+
+/** Hashes the parts of a dataset's preprocessing that a trained model depends on, so that a resumed run can tell which have changed. */
+export function preprocessingDigests(dataset: DatasetInfo): Record<'columns' | 'scaling' | 'classes', string> {
+  const { preprocessing, classNames } = describeDataset(dataset)
+  const digest = (keys: string[], value: unknown) => createHash('sha256').update(JSON.stringify(value, keys)).digest('hex').slice(0, 16)
+  const settings = preprocessing.inputs.map(input => input.settings)
+  return {
+    columns: digest(['columns', 'name', 'categories', 'missingIndicator'], settings),
+    scaling: digest(['columns', 'mean', 'std', 'bgr', 'scale'], [...settings, preprocessing.label.settings]),
+    classes: digest(['tokenizer'], [classNames, preprocessing, ...settings])
+  }
 }
 
 /** Expresses the input of a dataset that is built in or decoded in advance as the settings of an encoding. */

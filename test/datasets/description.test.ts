@@ -3,6 +3,7 @@ import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import sharp from 'sharp'
 import t from 'tap'
+import { checkPreprocessing } from '../../actors/training/job/submission.ts'
 import {
   type DataBatch,
   describeDataset,
@@ -11,6 +12,7 @@ import {
   openDataset,
   openInBackground,
   parseDescription,
+  preprocessingDigests,
   type Split
 } from '../../datasets/index.ts'
 import { npy, writeCifarFolder, writeIdxFolder } from './fixtures.ts'
@@ -166,6 +168,16 @@ t.test('data that is opened in the background has ids too', async t => {
   t.teardown(() => dataset.close())
   const ids = [...(await dataset.train.ids(range(20))), ...(await dataset.test.ids(range(20)))]
   t.same(new Set(ids), new Set(range(40)))
+})
+
+t.test('a resumed run refuses data that would scramble its inputs, and warns of other changes', async t => {
+  const open = async (text: string) => (await read(write('resumed.csv', text), undefined)).dataset
+  const saved = preprocessingDigests(await open('a,b,label\n1,x,no\n2,y,yes\n'))
+  const check = async (text: string) => checkPreprocessing(saved, await open(text))
+  t.same(await check('a,b,label\n2,x,no\n1,y,yes\n'), [])
+  t.match(await check('a,b,label\n5,x,no\n9,y,maybe\n'), [/other means/, /other class names/])
+  await t.rejects(check('b,a,label\nx,1,no\ny,2,yes\n'), /other columns, categories/)
+  await t.rejects(check('a,b,label\n1,x,no\n2,z,yes\n'), /other columns, categories/)
 })
 
 t.test('a damaged or newer description is refused', async t => {

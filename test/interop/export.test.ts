@@ -3,6 +3,7 @@ import { mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { stateDict } from '../../actors/inference/export/state-dict.ts'
+import { withPreprocessing } from '../../actors/inference/export/with-preprocessing.ts'
 import { openTrainedModel } from '../../actors/inference/index.ts'
 import { startEmbedded } from '../../actors/training/index.ts'
 import * as ort from '../../actors/training/onnx-runtime.ts'
@@ -34,6 +35,19 @@ async function scoresOf(path: string, uri: string): Promise<number[]> {
   await dataset.close()
   const session = await ort.InferenceSession.create(path)
   const outputs = await session.run({ data: new ort.Tensor('float32', data, shape) })
+  await session.release()
+  return [...(outputs[session.outputNames[0]!]!.data as Float32Array)]
+}
+
+async function scoresOfRow(model: Uint8Array): Promise<number[]> {
+  const session = await ort.InferenceSession.create(model)
+  const [data, floor] = [1e6, 2].map(value => new ort.Tensor('float64', [value], [1])) as [ort.Tensor, ort.Tensor]
+  const outputs = await session.run({
+    data,
+    floor,
+    ward: new ort.Tensor('string', ['a'], [1]),
+    pair: new ort.Tensor('float64', [1, 0], [1, 2])
+  })
   await session.release()
   return [...(outputs[session.outputNames[0]!]!.data as Float32Array)]
 }
@@ -84,6 +98,15 @@ t.test('exported models work in ONNX Runtime and PyTorch', { skip: python.skip, 
     t.match(results[name], { sameKeys: true, batches: 4, meanMoved: true }, `the ${name} exporter`)
     t.ok(results[name].error < 1e-4, `PyTorch's scores differ by ${results[name].error}`)
   }
+
+  const plain = await openTrainedModel(at('table-plain.onnx'))
+  Object.assign(plain.description!.preprocessing.label.settings as object, { scale: 4 })
+  const [unscaled, scaled] = [readFileSync(at('table.onnx')), withPreprocessing(plain.onnx.bytes, plain.description!)]
+  t.same(
+    await scoresOfRow(scaled),
+    (await scoresOfRow(unscaled)).map(score => 4 * score),
+    'scaled targets are multiplied back'
+  )
 
   t.throws(() => stateDict(readFileSync(at('folded.onnx'))), /PyTorch merged or renamed weights/)
   mkdirSync(at('out'))

@@ -65,14 +65,35 @@ function keysOf(graph: GraphProto, fromPyTorch: boolean): [key: string, initiali
         'export it with training=TrainingMode.TRAINING and do_constant_folding=False, and train again'
     )
   }
-  // The older exporter stores tied weights once, and gives them their other names with Identity nodes.
-  const tied = graph.node.filter(
-    ({ opType, input, output }) => opType === 'Identity' && names.has(input[0]!) && !GENERATED_NAME.test(output[0]!)
-  )
-  return [
-    ...[...names].map((name): [string, string] => [name, name]),
-    ...tied.map((node): [string, string] => [node.output[0]!, node.input[0]!])
-  ]
+  return [...Array.from(names, (name): [string, string] => [name, name]), ...otherNames(graph, names, fromPyTorch)]
+}
+
+/**
+ * Finds the further names of weights that the older exporter stores only once. It names a copy of equal values with an Identity node. A
+ * tied weight shows only in that a node of another module, such as `/head/MatMul`, reads it.
+ */
+function otherNames(graph: GraphProto, names: Set<string>, fromPyTorch: boolean): [key: string, initializer: string][] {
+  const modules = new Set(graph.node.map(node => moduleOf(node.name)))
+  const found = new Map<string, string>()
+  for (const { name, opType, input, output } of graph.node) {
+    for (const weight of input.filter(value => names.has(value))) {
+      if (opType === 'Identity' && !GENERATED_NAME.test(output[0]!)) found.set(output[0]!, weight)
+      // The nodes of a module's second call are in `head_1`.
+      const called = moduleOf(name)
+      const first = called.replace(/_\d+(?=\.|$)/, '')
+      const module = modules.has(first) ? first : called
+      if (!fromPyTorch || module === '' || weight.startsWith(`${module}.`)) continue
+      const key = `${module}.${weight.split('.').at(-1)}`
+      if (!names.has(key) && /\.(weight|bias)$/.test(weight)) found.set(key, weight)
+    }
+  }
+  return [...found]
+}
+
+/** Returns the path of a node's module. For example, the node `/body/layers/layers.1/Gemm` belongs to `body.layers.1`. */
+function moduleOf(node: string): string {
+  const scopes = node.split('/').slice(1, -1)
+  return scopes.filter((scope, i) => !scopes[i + 1]?.startsWith(`${scope}.`)).join('.')
 }
 
 function decode(tensor: TensorProto): Tensor {

@@ -61,13 +61,26 @@ export function withPreprocessing(bytes: Uint8Array, description: ModelDescripti
     results.set(target.name, front.cast(shaped, wanted.type))
   }
 
+  const before = front.graph.nodes.length
+  const { scale } = description.preprocessing.label.settings as { scale?: number }
+  const scores = graph.output[0]!.name
+  if (scale !== undefined) {
+    // The model has learned the targets divided by this scale.
+    results.set(scores, `${PREFIX}unscaled`)
+    front.op('Mul', [`${PREFIX}unscaled`, front.floats([scale], [])])
+  }
+
   const added = parse(encodeGraph(front.graph)).graph!
   const computed = new Set([...graph.initializer.map(({ name }) => name), ...graph.node.flatMap(node => node.output)])
   // A column may have the name of a value in the model.
   const clashes = front.graph.inputs.filter(name => computed.has(name)).map((name): [string, string] => [name, `model/${name}`])
   graph.input = [...added.input, ...graph.input.slice(dataInputs.length)]
   rename(graph, new Map([...results, ...clashes]))
-  graph.node.unshift(...added.node)
+  graph.node = [...added.node.slice(0, before), ...graph.node, ...added.node.slice(before)]
+  if (scale !== undefined) {
+    graph.output[0]!.name = scores
+    graph.node.at(-1)!.output = [scores]
+  }
   const classNames = description.classNames && { key: CLASS_NAMES_KEY, value: JSON.stringify(description.classNames) }
   model.metadataProps = model.metadataProps.filter(({ key }) => key !== DESCRIPTION_KEY && key !== 'data')
   if (classNames !== undefined) model.metadataProps.push(create(StringStringEntryProtoSchema, classNames))

@@ -54,6 +54,8 @@ export interface SavedRun {
   seed?: number
   /** The digest of the dataset. */
   data?: string
+  /** The result of `preprocessingDigests` for the dataset. Release 0.1.0 does not write it. */
+  preprocessing?: Record<string, string>
 }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
@@ -92,7 +94,9 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   checkFormat(path, (manifest as { format?: unknown } | null | undefined)?.format)
   const progress = parseProgress(manifest)
   if (progress === undefined) throw new InvalidParametersError(`${path} is not a valid checkpoint manifest`)
-  const { ledger, strategy, founders, taken, initialLoss, optimizer, seed, data } = manifest as Partial<Omit<SavedRun, 'ledger'>> & {
+  const { ledger, strategy, founders, taken, initialLoss, optimizer, seed, data, preprocessing } = manifest as Partial<
+    Omit<SavedRun, 'ledger'>
+  > & {
     ledger?: unknown
   }
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
@@ -105,6 +109,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(Number.isFinite(initialLoss) && { initialLoss }),
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
-    ...(data !== undefined && { data })
+    ...(data !== undefined && { data }),
+    ...(preprocessing && { preprocessing })
   }
 }

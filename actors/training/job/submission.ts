@@ -1,7 +1,7 @@
 import { copyFile, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { type DataFolders, type Dataset, openInBackground, parseUri, summarize } from '../../../datasets/index.ts'
+import { type DataFolders, type Dataset, openInBackground, parseUri, preprocessingDigests, summarize } from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
@@ -23,10 +23,16 @@ type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume'>
 /**
  * Opens the job's data, reports what it contains, and takes the samples for the model's trial.
  *
- * @param resumedDigest - the digest of the data in the checkpoint that the job resumes from
+ * @param resumed - the manifest of the checkpoint that the job resumes from
  * @returns the specification with the settings that follow from the data, so that all nodes use the same ones
  */
-async function inspectData(given: JobSpec, submission: Submission, folders: DataFolders, resumedDigest?: string) {
+async function inspectData(
+  given: JobSpec,
+  submission: Submission,
+  folders: DataFolders,
+  resumed?: Pick<SavedRun, 'data' | 'preprocessing'>
+) {
+  const resumedDigest = resumed?.data
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const dataset = await openInBackground(given.data, { ...folders, signal: submission.signal, model, locate: startOf })
@@ -42,12 +48,34 @@ async function inspectData(given: JobSpec, submission: Submission, folders: Data
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     // An earlier release may have computed another digest for the same data.
     const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
+    if (!isSameData) submission.warnings.push(...checkPreprocessing(resumed?.preprocessing, dataset))
     const fingerprint = isSameData ? { ...dataset.fingerprint, digest: resumedDigest } : dataset.fingerprint
     return { spec, fingerprint, data: describeData(dataset), trial: await planTrial(spec, dataset, submission.workers) }
   } finally {
     // Only trainers read more samples.
     await dataset.close()
   }
+}
+
+/**
+ * Compares the preprocessing of a resumed run's new data with that of its checkpoint, and returns warnings.
+ *
+ * @throws InvalidParametersError if the elements of the model's input would change their meaning
+ */
+export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Dataset): string[] {
+  if (saved === undefined) return []
+  const { columns, scaling, classes } = preprocessingDigests(dataset)
+  if (columns !== saved['columns']) {
+    throw new InvalidParametersError(
+      `${dataset.uri} has other columns, categories or missing values than the run's data, so the model's inputs would change their ` +
+        "meaning; list the columns in the run's order with --input, or start a new run"
+    )
+  }
+  const changes = [
+    ...(scaling === saved['scaling'] ? [] : ['is scaled with other means or standard deviations']),
+    ...(classes === saved['classes'] ? [] : ['has other class names or another vocabulary'])
+  ]
+  return changes.map(change => `${dataset.uri} ${change} than the run's data, so the model has to adapt to that first`)
 }
 
 /** @throws InvalidParametersError if the job should keep its best model, but cannot measure which one that is */
@@ -70,7 +98,7 @@ export async function prepareJob(
   const { folder, workers, signal } = submission
   const checkpoint = submitted.resume === undefined || isSnapshot(submitted.resume) ? undefined : await latestCheckpoint(submitted.resume)
   const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
-  const { spec: given, fingerprint, data, trial } = await inspectData(submitted, submission, node.data, from?.data)
+  const { spec: given, fingerprint, data, trial } = await inspectData(submitted, submission, node.data, from)
   const { count } = fingerprint
   checkBatch(given, workers, count)
   const samples = given.globalBatch ?? samplesPerStep(given)! * workers

@@ -1,6 +1,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
+import { preprocessingDigests } from '../../../datasets/index.ts'
 import type { Progress } from '../../jobs/records.ts'
 import { readSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
@@ -33,6 +34,7 @@ export async function writeCheckpoint(
     ...run.progress,
     seed: job.spec.seed,
     data: job.fingerprint.digest,
+    preprocessing: preprocessingDigests(run.dataset),
     optimizer: job.spec.optimizer,
     spec: job.spec,
     parameters: engine.layout.total,
