@@ -5,7 +5,7 @@ import { embed, features, layers, test, train } from 'gradmesh'
 const data = process.argv[2] ?? 'digits?train=4000&test=500'
 
 // The five jobs share one private mesh. With `join()` instead, they run on a cluster.
-const node = await embed({ trainers: 'all' })
+const node = await embed({ trainers: 2 })
 try {
   const lenet = await train({ node, model: 'lenet', data, epochs: 2 })
   console.log(`LeNet: test accuracy ${lenet.accuracy}`)
