@@ -25,7 +25,7 @@ async function open(uri: string, options?: OpenOptions) {
   const dataset = await openDataset(uri, options)
   try {
     const { labels } = await dataset.train.load([0, 1, 2])
-    return { dataset, labels: [...labels.data], notes: dataset.notes.join('\n') }
+    return { dataset, labels: [...labels.data], notes: (dataset.notes ?? []).join('\n') }
   } finally {
     await dataset.close()
   }
