@@ -39,7 +39,10 @@ t.test('a run reads from S3 and writes to it', { skip: program.skip }, async t =
     { state: 'done', step: 4, out: 's3://lab/run', model: 's3://lab/run/model.onnx' },
     first.code ? first.text : 'it is done'
   )
-  t.match((await names('s3://lab/run')).join(), /4\/manifest.json,.*4\/state.safetensors,config.json,metrics.jsonl,model.onnx,model\//)
+  t.match(
+    (await names('s3://lab/run')).join(),
+    /4\/manifest.json,.*4\/state.safetensors,config.json,metrics.jsonl,.*model.onnx,model\/.*,tensorboard\/events/
+  )
   t.match(await mesh([...train, '--out', 's3://lab/run/']), { code: 2, text: /s3:\/\/lab\/run holds another run/ })
 
   const resumed = await mesh(['train', '--resume', 's3://lab/run', '--epochs', '2'])
