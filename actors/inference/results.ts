@@ -11,7 +11,9 @@ import { TestTally } from './metrics.ts'
 import { writeOutput } from './output-file.ts'
 import { type InferenceSpec, isInferenceJob, type ResultBatch, type TestReport } from './types.ts'
 
-const POLL_INTERVAL_MS = 50
+/** Polling takes CPU time from the workers, so it slows down as a job runs longer, until only its last part is missing. */
+const MIN_POLL_INTERVAL_MS = 40
+const MAX_POLL_INTERVAL_MS = 400
 /** After a job is done, its last parts may take this long to become known on the node that is asked. */
 const MISSING_PART_TIMEOUT_MS = 10_000
 
@@ -39,7 +41,9 @@ class JobReader {
   #service: InferenceService
   readonly #job: string
   readonly #options: ResultOptions
+  readonly #started = performance.now()
   #reported = 0
+  #isAtLastPart = false
 
   constructor(service: InferenceService, job: string, options: ResultOptions) {
     this.#service = service
@@ -58,6 +62,7 @@ class JobReader {
     let skipped = 0
     let example: string | undefined
     for (let part = 0; part < parts; part++) {
+      this.#isAtLastPart = part === parts - 1 && part > 0
       for await (const batch of this.#read(partName(part), decodeFrames)) {
         skipped += batch.skipped?.length ?? 0
         example ??= batch.skipped?.[0]
@@ -123,7 +128,8 @@ class JobReader {
   }
 
   async #pause(): Promise<void> {
-    await sleep(POLL_INTERVAL_MS)
+    const interval = this.#isAtLastPart ? 0 : Math.min(MAX_POLL_INTERVAL_MS, (performance.now() - this.#started) / 10)
+    await sleep(Math.max(MIN_POLL_INTERVAL_MS, interval))
     this.#throwIfAborted()
   }
 

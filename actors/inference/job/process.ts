@@ -11,7 +11,9 @@ import { holdDevice } from '../../training/trainer/device-hold.ts'
 import type { InferenceInit, ThreadMessage } from './messages.ts'
 import { type InferenceRecord, inferenceRecord } from './records.ts'
 
-const HEARTBEAT_INTERVAL_MS = 250
+const HEARTBEAT_INTERVAL_MS = 500
+/** Heartbeats are more frequent until the coordinator has started the job. */
+const FIRST_HEARTBEATS_INTERVAL_MS = 100
 /** How often a worker without a part asks for one. */
 const CLAIM_INTERVAL_MS = 50
 const COORDINATOR_TIMEOUT_MS = 2000
@@ -108,7 +110,7 @@ class InferenceWorker {
   async #sendHeartbeats(): Promise<void> {
     const member = { trainer: this.#trainer, node: this.#context.self, slot: this.#context.argument.slot, endpoints: [] }
     let version: string | undefined
-    for (; this.#phase !== 'failed'; await sleep(HEARTBEAT_INTERVAL_MS)) {
+    for (; this.#phase !== 'failed'; await sleep(version === undefined ? FIRST_HEARTBEATS_INTERVAL_MS : HEARTBEAT_INTERVAL_MS)) {
       const now = performance.now()
       const { since, samples } = this.#rate
       if (now - since > RATE_WINDOW_MS && samples > 0) this.#rate = { since: now, samples: 0, perSecond: (1000 * samples) / (now - since) }
