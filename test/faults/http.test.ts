@@ -9,12 +9,13 @@ const small = { model: 'mlp?hidden=16', data: 'digits?train=200&test=50', batch:
 
 t.test('mesh ui runs commands, and keeps a job in view when its node is killed', async t => {
   const cluster = await Cluster.create(t)
-  const a = await cluster.join('a')
-  const b = await cluster.join('b', ['--http', '0'])
+  // Commands find only the nodes whose state folders are in the default place.
+  const a = await cluster.join('gradmesh/a')
+  const b = await cluster.join('gradmesh/b', ['--http', '0'])
   await cluster.members(2)
   const serverOf = (output: () => string) => until('the server', () => jsonLines(output()).find(({ type }) => type === 'http'))
   const direct = await serverOf(b.output)
-  const ui = await serverOf(cluster.command(['ui', '--json', '--port', '0', '--node', join(cluster.folder, 'a')]).output)
+  const ui = await serverOf(cluster.command(['ui', '--json', '--port', '0', '--node', 'a']).output)
   const get = async (path: string) => (await call(ui, `/v1/${path}`)).json
   const command = async (name: string, body: object) => {
     const { text } = await call(ui, `/v1/commands/${name}`, { body })
