@@ -60,7 +60,7 @@ function App(): VNode {
       </header>
       <main class={jobs.error ? 'stale' : undefined}>
         {jobs.error?.disconnected && jobs.value !== undefined && (
-          <Notice tone="bad">The connection is lost, so this page shows the last known state. Reconnecting… ({jobs.error.message})</Notice>
+          <Notice tone="bad">The connection is lost, so this is the last known state. Reconnecting… ({jobs.error.message})</Notice>
         )}
         <Loaded from={{ value: server && jobs.value, error: jobs.error }}>
           {jobs => <Page key={`${page}/${id}`} {...{ route, jobs, status, hasNode }} />}
