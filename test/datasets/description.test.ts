@@ -1,6 +1,7 @@
 // starts threads
-import { mkdirSync, writeFileSync } from 'node:fs'
+import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
+import { gunzipSync } from 'node:zlib'
 import sharp from 'sharp'
 import t from 'tap'
 import { checkPreprocessing } from '../../actors/training/job/submission.ts'
@@ -71,7 +72,10 @@ const story = write('story.txt', 'the quick brown fox jumps over the lazy dog. '
 
 t.test('the training data gives the values and the test split that training had', async t => {
   const [idx, cifar] = [await writeIdxFolder(join(root, 'idx')), await writeCifarFolder(join(root, 'cifar'))]
+  const database = gunzipSync(readFileSync(new URL('./lmdb/colour.mdb.gz', import.meta.url)))
+  for (const split of ['train', 'test']) write(`lmdb/${split}_lmdb/data.mdb`, database)
   const uris = [
+    `lmdb:${join(root, 'lmdb')}`,
     'digits?train=20&test=10',
     'digits?train=20&test=10&size=16&normalize=symmetric&flip',
     'shapes32?train=20&test=10&validation=4',

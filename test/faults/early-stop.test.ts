@@ -1,5 +1,5 @@
 // starts processes
-import { readFileSync, writeFileSync } from 'node:fs'
+import { globSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { openTrainedModel } from '../../actors/inference/index.ts'
@@ -37,6 +37,8 @@ for (const strategy of ['allreduce', 'gossip']) {
     const { client } = cluster.nodes.find(node => node !== victim)!
     const watch = new Watch(client, job)
     await until('three evaluations', () => evaluationsOf(watch.events).length >= 3)
+    const copies = (name: string) => globSync(`${name}/**/${job}/checkpoints/*/manifest.json`, { cwd: cluster.folder }).length
+    await until('copies of their checkpoints', () => cluster.nodes.every(node => copies(node.name) >= 3))
     await victim.kill()
     const before = evaluationsOf(watch.events).length
     await until('another evaluator', () => evaluationsOf(watch.events).length >= before + 2)
