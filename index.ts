@@ -89,8 +89,11 @@ export {
   type DataSummary,
   type Dataset,
   datasetNames,
+  describeDataset,
+  type ModelDescription,
   type OpenOptions,
   openDataset,
+  parseDescription,
   type Split,
   type Tensor,
   type TensorSpec
