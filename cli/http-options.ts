@@ -17,5 +17,5 @@ export function httpOptions({ env, output }: Context, flags: { port?: number; ho
 /** Prints where the server listens. A token from the environment stays out of the text, which may end up in a service's log. */
 export function announceHttp({ env, output }: Context, { url, token, dashboard }: HttpServer): void {
   output.record({ type: 'http', url, token, dashboard })
-  output.line(`dashboard at ${env['GRADMESH_HTTP_TOKEN'] ? `${url}/#token=$GRADMESH_HTTP_TOKEN` : dashboard}`)
+  output.line(`dashboard at ${env['GRADMESH_HTTP_TOKEN'] ? `${url}/ (sign in with the token in GRADMESH_HTTP_TOKEN)` : dashboard}`)
 }

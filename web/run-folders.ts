@@ -182,12 +182,17 @@ async function readStatus(job: string, path: string, size: number, modified: num
   const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros }
   let testLoss: number | undefined
   let reportedAt = modified
-  for await (const events of readEvents(path, { offset: Math.max(0, size - TAIL_BYTES), skipped: 0 })) {
+  // Such a run exports its best model, whose evaluation may be anywhere in the file.
+  const { keepBest, earlyStop } = spec as JobSpec
+  const metric = keepBest ?? (earlyStop === undefined ? undefined : 'loss')
+  for await (const events of readEvents(path, { offset: metric === undefined ? Math.max(0, size - TAIL_BYTES) : 0, skipped: 0 })) {
     for (const event of events) {
       if (event.type === 'metrics') {
         Object.assign(status, { step: event.step, epoch: event.epoch, samples: event.samples, loss: event.loss })
         reportedAt = event.time
       } else if (event.type === 'evaluation') {
+        if (metric === 'loss' && testLoss !== undefined && event.loss >= testLoss) continue
+        if (metric === 'accuracy' && status.accuracy !== undefined && (event.accuracy ?? 0) <= status.accuracy) continue
         status.accuracy = event.accuracy
         testLoss = event.loss
       } else if (event.type === 'state') Object.assign(status, { state: event.state, message: event.message })

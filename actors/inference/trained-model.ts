@@ -1,4 +1,4 @@
-import { readFile, stat } from 'node:fs/promises'
+import { readdir, readFile, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { DESCRIPTION_KEY, describeDataset, type ModelDescription, openInBackground, parseDescription } from '../../datasets/index.ts'
@@ -76,6 +76,10 @@ async function onnxFileOf(path: string): Promise<string> {
   if (!isFolder) return path
   const file = join(path, 'model.onnx')
   if (await stat(file).catch(() => undefined)) return file
+  const other = (await readdir(path)).find(name => /^model\.\w+$/.test(name))
+  if (other !== undefined && (await stat(join(path, 'config.json')).catch(() => undefined))) {
+    throw new NotFoundError(`${path} has no model.onnx, because its engine wrote ${other}; only ONNX models can be used here`)
+  }
   throw new NotFoundError(`${path} has no model.onnx; give the folder of a run that is done, or finish this one with mesh train --resume`)
 }
 

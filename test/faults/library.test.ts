@@ -79,6 +79,11 @@ t.test('served table rows get the same preprocessing and class names as predict'
       t.ok(Math.abs(predictions[2].scores[0] - expected.scores[2]![0]!) < 1e-5)
     }
     t.match(await post(server, 'predict', 'application/json', '{"rows":[{"b":1}]}'), { status: 400, error: /column/ })
+    const unknown = await post(server, 'predict', 'application/json', '{"rows":[{"a":1,"colour":"Red"}]}')
+    t.match(unknown, { status: 200, warnings: [/'colour' has a category that the model does not know/] })
+    t.notOk(json.warnings)
+    const misspelled = '{"rows":[{"a":1,"colour":"red"},{"A":1,"colour":"red"}]}'
+    t.match(await post(server, 'predict', 'application/json', misspelled), { status: 400, error: /row 2 has no "a"/ })
     await t.rejects(serveModel(node, run.out, { port: 0 }), /'table' is already being served/)
   } finally {
     await server.stop()

@@ -64,9 +64,14 @@ export function addModelRoutes(app: Hono<Env>, model: ServedByRoutes): void {
     if (waitingBytes + bytes > MAX_WAITING_UPLOAD_BYTES) throw new OverloadedError('too many uploads are waiting; try again later')
     waitingBytes += bytes
     try {
-      const predictions = []
-      for (const { content, extension } of files) predictions.push(await uploads(() => predictUpload(model, content, extension)))
-      return c.json({ model_name: name, predictions: predictions.flat() })
+      const results = []
+      for (const { content, extension } of files) results.push(await uploads(() => predictUpload(model, content, extension)))
+      const warnings = results.flatMap(result => result.warnings)
+      return c.json({
+        model_name: name,
+        predictions: results.flatMap(result => result.predictions),
+        ...(warnings.length > 0 && { warnings })
+      })
     } finally {
       waitingBytes -= bytes
     }
@@ -105,7 +110,17 @@ async function filesOfForm(body: Buffer, contentType: string): Promise<{ content
 function jsonLinesOf(body: unknown): Buffer {
   const rows = Array.isArray(body) ? body : (body as { rows?: unknown } | null)?.rows
   if (Array.isArray(rows) && rows.length > 0 && rows.every(row => row instanceof Object && !Array.isArray(row))) {
+    checkSameKeys(rows)
     return Buffer.from(rows.map(row => `${JSON.stringify(row)}\n`).join(''))
   }
   throw new InvalidParametersError('send {"rows": [{"COLUMN": VALUE, …}, …]} with at least one row, or send tensors to the infer route')
+}
+
+/** A key that some rows lack is more often misspelled than a missing value, so missing values must be written as null. */
+function checkSameKeys(rows: object[]): void {
+  for (const key of new Set(rows.flatMap(row => Object.keys(row)))) {
+    const lacking = rows.findIndex(row => !Object.hasOwn(row, key))
+    if (lacking < 0) continue
+    throw new InvalidParametersError(`row ${lacking + 1} has no ${JSON.stringify(key.slice(0, 100))}; write null for a missing value`)
+  }
 }

@@ -46,6 +46,9 @@ export async function prepareJob(given: Spec, submission: Submission, folders: D
     }
     feedsOf(onnx, dataset, await dataset[split].load([0], { signal }))
     warnings.push(...(dataset.notes ?? []))
+    if (given.task !== 'test' && given.split === undefined && split === 'test') {
+      warnings.push(`this uses the test split, ${samples} of ${samples + dataset.train.count} samples; --split train selects the others`)
+    }
     if (trained !== undefined && description === undefined && (dataset.scaling !== undefined || dataset.preprocessing !== undefined)) {
       warnings.push(undescribedWarning(given.model))
     }

@@ -27,9 +27,14 @@ export interface Prediction {
  * Reads a file as the model's training data was read, and predicts each of its samples.
  *
  * @param extension - the extension that tells the file's format, such as `csv`
+ * @returns the predictions, and a warning for each value that had to be reinterpreted, such as an unknown category
  * @throws InvalidParametersError or MalformedError if the file does not fit the model
  */
-export async function predictUpload(model: Model, content: Uint8Array, extension: string): Promise<Prediction[]> {
+export async function predictUpload(
+  model: Model,
+  content: Uint8Array,
+  extension: string
+): Promise<{ predictions: Prediction[]; warnings: string[] }> {
   const { description } = model.signature
   if (description === undefined) {
     throw new InvalidParametersError(`the model '${model.name}' does not describe its preprocessing; send tensors to its infer route`)
@@ -42,7 +47,8 @@ export async function predictUpload(model: Model, content: Uint8Array, extension
     await writeFile(path, content)
     // An upload may contain paths, as a list of images does, but it must not make the server read its own files.
     dataset = await openDataset(path, { describedBy: description, labels: 'none', dataRoots: [folder], cache: join(folder, '.cache') })
-    return await predictAll(model, dataset)
+    const warnings = (dataset.notes ?? []).map(note => note.replaceAll(`${folder}/`, ''))
+    return { predictions: await predictAll(model, dataset), warnings }
   } catch (error) {
     // The client does not know the temporary folder.
     if (error instanceof GradmeshError && error.message.includes(folder)) error.message = error.message.replaceAll(`${folder}/`, '')
