@@ -201,6 +201,16 @@ t.test('run folders are served without a node, and damaged lines are counted', a
   await t.rejects(serveRuns([folder]), { exitCode: 2, message: /not a run folder/ })
 })
 
+t.test('a run that stopped early shows the figures of the model that it exported', async t => {
+  const evaluations = [0.5, 0.2, 0.3].map((loss, epoch) => ({ type: 'evaluation', job, epoch, step: epoch, loss, accuracy: 1 - loss }))
+  const lines = [...evaluations, { type: 'state', job, state: 'done' }].map(event => JSON.stringify(event))
+  const run = writeRun(join(newWorld(t).folder, 'early'), lines)
+  writeFileSync(join(run, 'config.json'), JSON.stringify({ job, spec: { ...spec, earlyStop: 1 } }))
+  const server = await serveRuns([run], { port: 0 })
+  t.teardown(() => server.close())
+  t.match((await call(server, '/v1/jobs/early')).json, { accuracy: 0.8, loss: 0.2 })
+})
+
 t.test('mesh ui continues through another node, and keeps the metrics of the dead one', async t => {
   const world = newWorld(t)
   t.equal(await world.mesh('ui'), 2)
