@@ -24,7 +24,7 @@ export function firstRelease(folder: string): string {
 
 /** Creates release 9.0.0, whose job specification has one more field, `future`. Returns the path of its launcher. */
 export function futureRelease(folder: string): string {
-  for (const name of [...SOURCES, 'experiments']) cpSync(join(root, name), join(folder, name), { recursive: true })
+  for (const name of [...SOURCES, 'experiments', 'library', 'web']) cpSync(join(root, name), join(folder, name), { recursive: true })
   replace(join(folder, 'package.json'), /"version": "[^"]+"/, '"version": "9.0.0"')
   replace(join(folder, 'actors/training/job/records.ts'), /jobSpecSchema = z\.strictObject\(\{/, '$& future: z.number().optional(),')
   if (existsSync(join(root, 'build/native'))) cpSync(join(root, 'build/native'), join(folder, 'build/native'), { recursive: true })
