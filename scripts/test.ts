@@ -13,11 +13,14 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX
   --retry     give a file that failed one more attempt at the end, and name it in the summary
   --no-skips  count a skipped test as a failure`
 
-/** Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. */
+/**
+ * Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. A fault test keeps a job
+ * training while it waits, and the jobs of five such tests alone would fill two cores.
+ */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
   default: { jobs: 5, includes: file => !/^test\/(faults|interop)\//.test(file) },
   unit: { jobs: 6, includes: isUnitTest },
-  faults: { jobs: 5, includes: file => file.startsWith('test/faults/') },
+  faults: { jobs: 3, includes: file => file.startsWith('test/faults/') },
   interop: { jobs: 2, includes: file => file.startsWith('test/interop/') }
 }
 
