@@ -24,7 +24,10 @@ async function eventsOf(node: RunningNode, job: string): Promise<JobEvent[]> {
 t.test('a second kind of job shares the queue, the coordinator, the files and the events', async t => {
   const node = await startEmbedded({ trainers: 1, device: 'cpu', kinds: [wordCount] })
   t.teardown(() => node.close())
-  await t.rejects(node.submit({ ...spec, kind: 'sort' }), { exitCode: 2, message: /no job kind "sort"; use one of: training, word-count/ })
+  await t.rejects(node.submit({ ...spec, kind: 'sort' }), {
+    exitCode: 2,
+    message: /no job kind "sort"; use one of: training, .*word-count/
+  })
   await t.rejects(node.submit({ ...spec, lr: 0.1 }), { exitCode: 2, message: /"lr"/ })
   await t.rejects(node.submit({ ...spec, trainers: 2 }), /2 trainers need as many devices/)
   await t.rejects(node.submit({ ...spec, path: join(folder, 'absent.txt') }), /absent\.txt/)

@@ -20,7 +20,7 @@ t.test('every process that this package starts runs from a bundle', async t => {
       started.push(new URL(`${name}.ts`, pathToFileURL(join(root, path))))
     }
   }
-  t.equal(started.length, 5, `${started.map(url => url.pathname.slice(root.length))}`)
+  t.equal(started.length, 9, `${started.map(url => url.pathname.slice(root.length))}`)
   for (const url of started) t.equal(dirname(fileURLToPath(startOf(url))), programFolder(), url.pathname.slice(root.length))
   const other = new URL('no-such-module.ts', import.meta.url)
   t.equal(startOf(other), other, 'any other module is started itself')
@@ -33,7 +33,7 @@ t.test('bundles are valid only for the exact files and packages that they were b
     await mkdir(dirname(join(folder, path)), { recursive: true })
     await writeFile(join(folder, path), text)
   }
-  for (const room of ['actors', 'cli', 'common', 'datasets', 'experiments', 'mesh', 'models', 'native']) await put(`${room}/index.ts`, room)
+  for (const name of 'actors cli common datasets experiments library mesh models native web'.split(' ')) await put(`${name}/index.ts`, name)
   await mkdir(join(folder, 'actors', 'runtime', 'program'), { recursive: true })
   const module = join(folder, 'actors', 'runtime', 'program', 'program.mjs')
   await copyFile(join(root, 'actors', 'runtime', 'program', 'program.mjs'), module)
