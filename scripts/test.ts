@@ -13,14 +13,17 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX
   --retry     give a file that failed one more attempt at the end, and name it in the summary
   --no-skips  count a skipped test as a failure`
 
+/** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
+const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue)\.test)/
+
 /**
  * Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. A fault test keeps a job
  * training while it waits, and the jobs of five such tests alone would fill two cores.
  */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
-  default: { jobs: 5, includes: file => !/^test\/(faults|interop)\//.test(file) },
+  default: { jobs: 5, includes: file => !FAULTS.test(file) && !file.startsWith('test/interop/') },
   unit: { jobs: 6, includes: isUnitTest },
-  faults: { jobs: 3, includes: file => file.startsWith('test/faults/') },
+  faults: { jobs: 3, includes: file => FAULTS.test(file) },
   interop: { jobs: 2, includes: file => file.startsWith('test/interop/') }
 }
 
