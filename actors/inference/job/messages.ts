@@ -15,4 +15,4 @@ export type ThreadMessage =
   | { type: 'next' }
   | { type: 'computed'; samples: number }
   | { type: 'written'; part: number }
-  | { type: 'failed'; message: string; mends: Remedy }
+  | { type: 'failed'; message: string; remedy: Remedy }

@@ -86,7 +86,7 @@ class InferenceWorker {
         this.#unfinished.delete(message.part)
         return
       case 'failed':
-        return this.#fail(message.message, message.mends)
+        return this.#fail(message.message, message.remedy)
     }
   }
 
@@ -130,11 +130,11 @@ class InferenceWorker {
     await this.#context.at(Node, self, { node: self }).call('notice', request, { deadline: NOTICE_TIMEOUT_MS })
   }
 
-  #fail(message: string, mends: Remedy): void {
+  #fail(message: string, remedy: Remedy): void {
     if (this.#phase === 'failed') return
     this.#phase = 'failed'
     // If the node cannot be notified, exiting shows it that this worker has stopped working.
-    this.#notify({ type: 'failed', message, mends }).catch(() => process.exit(1))
+    this.#notify({ type: 'failed', message, mends: remedy }).catch(() => process.exit(1))
   }
 }
 

@@ -127,9 +127,9 @@ async function work(dataset: Dataset, predictor: Predictor): Promise<void> {
   }
 }
 
-function fail(error: unknown, mends: 'restart' | 'elsewhere' | 'nothing'): void {
+function fail(error: unknown, remedy: 'restart' | 'elsewhere' | 'nothing'): void {
   const { message } = error as Error
-  post({ type: 'failed', message: mends === 'nothing' ? `${INVALID_INPUT}${message}` : message, mends })
+  post({ type: 'failed', message: remedy === 'nothing' ? `${INVALID_INPUT}${message}` : message, remedy })
 }
 
 function isInvalidInput(error: unknown): boolean {
