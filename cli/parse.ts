@@ -12,7 +12,7 @@ function wrong(flag: string, takes: string, text: string): InvalidParametersErro
 export function integer(min: number, max: number = Number.MAX_SAFE_INTEGER): Parser<number> {
   const takes = max === Number.MAX_SAFE_INTEGER ? `a whole number from ${min}` : `a whole number from ${min} to ${max}`
   return (flag, text) => {
-    const value = /^\d{1,16}$/.test(text) ? Number(text) : Number.NaN
+    const value = (min < 0 ? /^-?\d{1,16}$/ : /^\d{1,16}$/).test(text) ? Number(text) : Number.NaN
     if (!(value >= min && value <= max)) throw wrong(flag, takes, text)
     return value
   }

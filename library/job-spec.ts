@@ -13,6 +13,16 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   loss?: string
   freeze?: string[]
   weights?: string
+  replaceHead?: boolean
+  lora?: number
+  loraAlpha?: number
+  loraTarget?: string[]
+  ignoreLabel?: number
+  labelSmoothing?: number
+  precision?: 'fp32' | 'fp16' | 'bf16'
+  deterministic?: boolean
+  syncBatchNorm?: boolean
+  threads?: number
   data?: string
   shareData?: boolean
   strategy?: string
@@ -106,6 +116,12 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
       engine: flags.engine,
       loss: flags.loss,
       freeze: flags.freeze,
+      lora: flags.lora,
+      loraAlpha: flags.loraAlpha,
+      loraTargets: flags.loraTarget,
+      ignoreLabel: flags.ignoreLabel,
+      labelSmoothing: flags.labelSmoothing,
+      threads: flags.threads,
       weights: flags.weights === undefined ? undefined : resolve(cwd, flags.weights)
     }),
     model,
@@ -113,6 +129,14 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     optimizer: optimizerOf(flags, earlier?.optimizer),
     schedule: scheduleOf(flags, earlier?.schedule)
   }
+  // A setting that is turned off is absent, so that nodes of an earlier release can take part in the job.
+  for (const key of ['replaceHead', 'deterministic', 'syncBatchNorm'] as const) {
+    if (flags[key] ?? spec[key]) spec[key] = true
+    else delete spec[key]
+  }
+  if (flags.precision === 'fp32') delete spec.precision
+  else if (flags.precision !== undefined) spec.precision = flags.precision
+  if (spec.labelSmoothing === 0) delete spec.labelSmoothing
   // If the learning rate decayed until the old last step, it now decays until the new one.
   const { schedule } = spec
   if (flags.steps !== undefined && flags.maxSteps === undefined && 'maxSteps' in schedule && schedule.maxSteps === earlier?.steps)

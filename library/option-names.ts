@@ -12,6 +12,8 @@ export const TRAIN_OPTIONS = [
   ...(['model', 'solver', 'engine', 'engines', 'loss', 'freeze', 'weights', 'out', 'resume', 'snapshot', 'mlflow'] as const),
   ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit'] as const),
   ...(['epochs', 'steps', 'batch', 'globalBatch', 'accumulate', 'seed', 'logEvery', 'checkpointEvery', 'evaluateEvery'] as const),
+  ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'ignoreLabel', 'labelSmoothing'] as const),
+  ...(['precision', 'deterministic', 'syncBatchNorm', 'threads'] as const),
   ...(['keepBest', 'earlyStop'] as const),
   ...(['optimizer', 'momentum', 'nesterov', 'optimizerForm', 'beta1', 'beta2', 'rho', 'epsilon', 'trust'] as const),
   ...(['lr', 'scaleLr', 'weightDecay', 'l1', 'clipNorm'] as const),

@@ -115,10 +115,30 @@ export interface JobSpec extends CommonSpec {
   engine?: string
   /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for a model output. @default softmax-ce or mse */
   loss?: string
-  /** The path of a file with initial weights, such as a `.caffemodel` for a Caffe net. The file is copied to the nodes. */
+  /** The path of a file with initial weights: a `.safetensors` file or a Caffe net's `.caffemodel`. The file is copied to the nodes. */
   weights?: string
   /** The names of parameters that are not trained. In a name, `*` matches any characters and `?` matches one. */
   freeze?: string[]
+  /** Replaces the model's last layer with a new one that has one output for each class of the data. */
+  replaceHead?: true
+  /** The rank of low-rank adapters (LoRA). Only the adapters and a replaced head are trained. The exported model has them merged. */
+  lora?: number
+  /** Adapters are scaled by `loraAlpha / lora`. @default the rank */
+  loraAlpha?: number
+  /** Patterns for the names of the weights that get adapters, as in `freeze`. @default the weights of all linear and convolution layers */
+  loraTargets?: string[]
+  /** A label that counts for neither the loss nor the accuracy, like `ignore_index` in PyTorch. It may be negative. */
+  ignoreLabel?: number
+  /** The share of each label's probability that is spread evenly over all classes, from 0 to 1. @default 0 */
+  labelSmoothing?: number
+  /** The 16-bit type for mixed-precision training. It is absent for float32. */
+  precision?: 'fp16' | 'bf16'
+  /** Uses only algorithms that give the same result in every run. */
+  deterministic?: true
+  /** Computes the statistics of batch normalization over the batches of all trainers. */
+  syncBatchNorm?: true
+  /** The number of CPU threads of each trainer. */
+  threads?: number
   data: string
   strategy: string
   /** The strategy's options by name. docs/strategies.md lists them. */

@@ -61,7 +61,9 @@ export function trainCommand(context: Context): Command {
     )
     .addOption(flag('--engine <name>', 'run the model with an engine that the nodes loaded with --engine-module (docs/engines.md)', text))
     .addOption(list('--engine-module <file>', 'with local trainers, load an engine from this module; may be repeated', text))
-    .addOption(flag('--weights <file>', 'initial weights for a Caffe net, as a .caffemodel file', text))
+    .addOption(
+      flag('--weights <file>', "initial weights: a .safetensors file, which is matched by name, or a Caffe net's .caffemodel", text)
+    )
     .addOption(flag('--data <uri>', `${DATA_HELP}; a Caffe net's default is its own data source`, text))
   addDataOptions(command)
     .addOption(
@@ -70,6 +72,18 @@ export function trainCommand(context: Context): Command {
         'the loss: softmax-ce, soft-ce, bce, mse, l1, huber, or output:NAME for a model output (default: softmax-ce, or mse for regression targets)',
         text
       )
+    )
+    .addOption(
+      flag('--ignore-label <n>', 'leave this label, such as -100, out of the loss and the accuracy', integer(-(2 ** 31), 2 ** 31 - 1))
+    )
+    .addOption(
+      flag('--label-smoothing <share>', 'spread this share of each label over all classes (default: 0)', number({ from: 0, to: 1 }))
+    )
+    .option('--replace-head', "replace the model's last layer with one for the classes of the data (docs/fine-tuning.md)")
+    .addOption(flag('--lora <rank>', 'train only low-rank adapters of this rank, and merge them into the exported model', integer(1, 4096)))
+    .addOption(flag('--lora-alpha <alpha>', 'scale the adapters by alpha / rank (default: the rank)', number({ above: 0, to: 1e6 })))
+    .addOption(
+      list('--lora-target <glob>', 'adapt only weights whose names match this pattern; may be repeated (default: all layers)', text)
     )
     .addOption(list('--freeze <glob>', 'do not train parameters whose names match this pattern, with * and ?; may be repeated', text))
     .addOption(
@@ -136,6 +150,14 @@ export function trainCommand(context: Context): Command {
     .addOption(flag('--batch <n>', 'batch size per trainer (default: 32)', integer(1, 1_000_000)))
     .addOption(flag('--global-batch <n>', 'total batch size, which stays constant as trainers join and leave', integer(1, 100_000_000)))
     .addOption(flag('--accumulate <k>', 'accumulate gradients over k batches per step (default: 1)', integer(1, 65_536)))
+    .addOption(
+      flag('--precision <type>', 'compute in fp32, or in mixed precision with fp16 or bf16 (default: fp32)', oneOf('fp32', 'fp16', 'bf16'))
+    )
+    .option('--deterministic', 'use only algorithms that give the same result in every run')
+    .option('--no-deterministic', 'turn off --deterministic when resuming a run')
+    .option('--sync-batch-norm', 'compute batch normalization statistics over the batches of all trainers')
+    .option('--no-sync-batch-norm', 'turn off --sync-batch-norm when resuming a run')
+    .addOption(flag('--threads <n>', 'number of CPU threads per trainer', integer(1, 1024)))
     .addOption(flag('--lr <rate>', 'learning rate (default: 0.01)', number({ above: 0, to: 1e6 })))
     .option('--scale-lr', 'scale the learning rate with the number of trainers (synchronous strategies only)')
     .option('--no-scale-lr', 'turn off --scale-lr when resuming a run')

@@ -14,7 +14,9 @@ export interface ModelData
 
 /** The job settings, dataset and hardware that a model is opened for. */
 export interface ModelContext {
-  spec: Pick<JobSpec, 'engine' | 'model' | 'loss' | 'freeze' | 'weights'>
+  spec: Pick<JobSpec, 'engine' | 'model' | 'loss' | 'ignoreLabel' | 'labelSmoothing'> &
+    Pick<JobSpec, 'weights' | 'freeze' | 'replaceHead' | 'lora' | 'loraAlpha' | 'loraTargets'> &
+    Pick<JobSpec, 'precision' | 'deterministic' | 'syncBatchNorm' | 'threads'>
   data: ModelData
   /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number
