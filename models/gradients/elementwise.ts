@@ -1,4 +1,5 @@
-import { type Rule, type RuleContext, unbroadcast } from './rule.ts'
+import { floatAttribute } from '../graph/attributes.ts'
+import { masked, type Rule, type RuleContext, unbroadcast } from './rule.ts'
 
 /**
  * Gradients of element-wise operators. If y = f(x) and g is the gradient of y, the gradient of x is g·f'(x). Where f' can be written in
@@ -12,6 +13,20 @@ const unary =
   c => [c.wants(0) ? build(c) : undefined]
 
 const zero: Rule = () => []
+
+const onePlusSquare = (c: RuleContext, x: string): string => c.op('Add', c.scalar(1), c.op('Mul', x, x))
+
+/** Emits 1 − x² as (1 − x)(1 + x), which is accurate near ±1. */
+const oneMinusSquare = (c: RuleContext): string => c.op('Mul', c.op('Sub', c.scalar(1), c.x()), c.op('Add', c.scalar(1), c.x()))
+
+/** The remainder is a − q·b for an integer q, which is recovered from the result so that it rounds as the forward pass did. */
+const remainder: Rule = c => {
+  const quotient = () => c.op('Round', c.op('Div', c.op('Sub', c.x(0), c.y), c.x(1)))
+  return [
+    c.wants(0) ? unbroadcast(c.e, c.g, c.x(0)) : undefined,
+    c.wants(1) ? c.op('Neg', unbroadcast(c.e, c.op('Mul', c.g, quotient()), c.x(1))) : undefined
+  ]
+}
 
 /** The gradient of a minimum or maximum goes to the operand that attains it. Ties share it equally. */
 const extremum: Rule = c => {
@@ -70,6 +85,7 @@ export const elementwise: Record<string, Rule> = {
   Mul: c => [0, 1].map(i => (c.wants(i) ? unbroadcast(c.e, c.op('Mul', c.g, c.x(1 - i)), c.x(i)) : undefined)),
   Div: divide,
   Pow: power,
+  Mod: remainder,
   Min: extremum,
   Max: extremum,
   Neg: unary(c => c.op('Neg', c.g)),
@@ -80,6 +96,16 @@ export const elementwise: Record<string, Rule> = {
   Log: unary(c => c.op('Div', c.g, c.x())),
   Sin: unary(c => c.op('Mul', c.g, c.op('Cos', c.x()))),
   Cos: unary(c => c.op('Neg', c.op('Mul', c.g, c.op('Sin', c.x())))),
+  Tan: unary(c => c.op('Mul', c.g, onePlusSquare(c, c.y))),
+  Asin: unary(c => c.op('Div', c.g, c.op('Sqrt', oneMinusSquare(c)))),
+  Acos: unary(c => c.op('Neg', c.op('Div', c.g, c.op('Sqrt', oneMinusSquare(c))))),
+  Atan: unary(c => c.op('Div', c.g, onePlusSquare(c, c.x()))),
+  Sinh: unary(c => c.op('Mul', c.g, c.op('Cosh', c.x()))),
+  Cosh: unary(c => c.op('Mul', c.g, c.op('Sinh', c.x()))),
+  Asinh: unary(c => c.op('Div', c.g, c.op('Sqrt', onePlusSquare(c, c.x())))),
+  Acosh: unary(c => c.op('Div', c.g, c.op('Sqrt', c.op('Neg', oneMinusSquare(c))))),
+  Atanh: unary(c => c.op('Div', c.g, oneMinusSquare(c))),
+  Shrink: unary(c => masked(c.e, c.g, c.op('Greater', c.op('Abs', c.x()), c.scalar(floatAttribute(c.node, 'lambd', 0.5))))),
   Erf: unary(c => {
     const density = c.op('Mul', c.op('Exp', c.op('Neg', c.op('Mul', c.x(), c.x()))), c.scalar(2 / Math.sqrt(Math.PI)))
     return c.op('Mul', c.g, density)
@@ -92,6 +118,9 @@ export const elementwise: Record<string, Rule> = {
     c.wants(2) ? unbroadcast(c.e, c.op('Where', c.x(0), c.e.scalarLike(c.x(2), 0), c.g), c.x(2)) : undefined
   ],
   Cast: unary(c => c.e.castLike(c.g, c.x())),
+  CastLike: unary(c => c.e.castLike(c.g, c.x())),
+  Hardmax: zero,
+  EyeLike: zero,
   Floor: zero,
   Ceil: zero,
   Round: zero,

@@ -161,14 +161,6 @@ const gatherND: Rule = c => {
   return [c.e.op('ScatterND', [zerosLike(c.e, c.x()), c.x(1), c.g], { reduction: 'add' })]
 }
 
-const scatterElements: Rule = c => {
-  const axis = axisOf(c, 0)
-  const reduction = stringAttribute(c.node, 'reduction', 'none')
-  if (reduction !== 'none' && reduction !== 'add') c.refuse(`reduction '${reduction}' is not supported`)
-  const kept = () => (reduction === 'add' ? c.g : c.e.op('ScatterElements', [c.g, c.x(1), zerosLike(c.e, c.x(2))], { axis }))
-  return [c.wants(0) ? kept() : undefined, undefined, c.wants(2) ? c.e.op('GatherElements', [c.g, c.x(1)], { axis }) : undefined]
-}
-
 const tile: Rule = c => {
   const { e } = c
   const rank = c.shape().length
@@ -268,7 +260,6 @@ export const movement: Record<string, Rule> = {
   Gather: gather,
   GatherND: gatherND,
   GatherElements: c => [c.e.op('ScatterElements', [zerosLike(c.e, c.x()), c.x(1), c.g], { axis: axisOf(c, 0), reduction: 'add' })],
-  ScatterElements: scatterElements,
   TopK: c => [c.e.op('ScatterElements', [zerosLike(c.e, c.x()), c.node.outputs[1], c.g], { axis: axisOf(c, -1) })],
   Expand: c => [unbroadcast(c.e, c.g, c.x())],
   Tile: tile,

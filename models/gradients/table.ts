@@ -9,6 +9,7 @@ import { pooling } from './pooling.ts'
 import { reduction } from './reduction.ts'
 import { resizing } from './resize.ts'
 import type { Rule } from './rule.ts'
+import { scattering } from './scatter.ts'
 import { softmax } from './softmax.ts'
 
 const table = new Map<string, Rule>(
@@ -21,6 +22,7 @@ const table = new Map<string, Rule>(
     ...softmax,
     ...reduction,
     ...movement,
+    ...scattering,
     ...normalization,
     ...resizing
   })

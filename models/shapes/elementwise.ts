@@ -228,6 +228,7 @@ const unary = [
   'Softmax',
   'LogSoftmax',
   'Hardmax',
+  'Shrink',
   'InstanceNormalization',
   'GroupNormalization',
   'LpNormalization',
