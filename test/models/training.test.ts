@@ -175,8 +175,9 @@ t.test('scores of any size give a finite loss', async t => {
 t.test('an operator without a gradient rule is rejected with its node and the parameters to freeze', async t => {
   const graph = copyGraph(layers('odd', [4]).innerProduct('ip', { outputs: 3 }).build('scores'))
   const e = new Emitter(graph)
-  graph.outputs = [e.op('Hardmax', ['scores'], {}, 'sharp')]
-  t.throws(() => trainingGraph(graph), { name: 'InvalidParametersError', message: /Hardmax 'sharp'.*freeze.*'ip.weight'/ })
+  const steps = e.op('Range', [e.op('ReduceSum', ['scores'], { keepdims: 0 }), e.scalar(9), e.scalar(1)], {}, 'steps')
+  graph.outputs = [e.op('Add', ['scores', e.op('ReduceSum', [steps], { keepdims: 0 })])]
+  t.throws(() => trainingGraph(graph), { name: 'InvalidParametersError', message: /Range 'steps'.*freeze.*'ip.weight'/ })
 })
 
 t.test('a half-precision computation is rejected instead of being treated as constant', async t => {
