@@ -1,27 +1,35 @@
 import type { Tensor } from '../../../datasets/index.ts'
 import { add } from '../../../native/index.ts'
-import type { Batch, Engine, Outcome } from './engine.ts'
+import type { Batch, Engine, Outcome, StepOptions } from './engine.ts'
 
-export interface AccumulateOptions {
+export interface AccumulateOptions extends StepOptions {
   /** The number of micro-batches. */
   pieces: number
   /** The array that the engine writes to. It ends up holding the sum over all micro-batches. */
   gradients: Float32Array
-  /** Scratch space for the running sum, as long as `gradients`. */
+  /** Scratch space for the running sum, as long as `gradients`. It is not touched if the engine accumulates. */
   sums: Float32Array
-  /** Called during the last micro-batch when the summed gradients are final from index `from` to the end. */
-  onReady?(from: number): void
   /** Aborts before the next micro-batch. */
   signal?: AbortSignal
 }
 
 /** Runs a batch as micro-batches, so that only the activations of one are in memory at a time, and sums their gradients in order. */
-export async function accumulate(engine: Engine, batch: Batch, { pieces, gradients, sums, onReady, signal }: AccumulateOptions) {
+export async function accumulate(engine: Engine, batch: Batch, options: AccumulateOptions): Promise<Outcome> {
+  const { pieces, gradients, sums, onReady, signal, ...step } = options
   const total: Outcome = { lossSum: 0, denominator: 0, correct: 0, computeMs: 0 }
   const run = async (piece: number, onReady?: (from: number) => void) => {
     const [start, end] = [piece, piece + 1].map(i => Math.floor((batch.count * i) / pieces))
-    const outcome = await engine.forwardBackward(pickSamples(batch, end! - start!, start), { onReady })
+    const own = engine.accumulates ? { microBatch: { index: piece, count: pieces } } : {}
+    const outcome = await engine.forwardBackward(pickSamples(batch, end! - start!, start), { ...step, ...own, onReady })
     for (const key of ['lossSum', 'denominator', 'correct', 'computeMs'] as const) total[key] += outcome[key]
+    if (outcome.overflow !== undefined) total.overflow = outcome.overflow
+  }
+  if (engine.accumulates) {
+    for (let piece = 0; piece < pieces; piece++) {
+      if (piece > 0) signal?.throwIfAborted()
+      await run(piece, piece === pieces - 1 ? onReady : undefined)
+    }
+    return total
   }
   for (let piece = 0; piece < pieces - 1; piece++) {
     await run(piece)

@@ -19,6 +19,54 @@ export interface Outcome {
   /** The number of correct predictions. */
   correct: number
   computeMs: number
+  /** Whether any gradient is not finite. An engine sets it if it got a `lossScale` and kept the gradients on its device. */
+  overflow?: boolean
+}
+
+/** The options of {@link Engine.forwardBackward}. */
+export interface StepOptions {
+  /** To be called for each bucket but the last, when the `gradients` arena is final from index `from` to its end. */
+  onReady?(from: number): void
+  /** Multiplies the loss in a 16-bit backward pass. The gradients are divided by it again, and are not finite after an overflow. */
+  lossScale?: number
+  /** Sums values over all ranks in place, for synchronized batch normalization. If it rejects, the step must reject too. */
+  allreduce?(values: Float32Array | Float64Array): Promise<void>
+  /**
+   * For an engine that {@link Engine.accumulates}: the batch is part `index` of the `count` parts of a step. Part 0 starts a new sum, and
+   * the last part delivers it, including the four numbers after the gradients. The outcome is that of this part alone.
+   */
+  microBatch?: { index: number; count: number }
+  /** For a {@link Engine.resident} engine: the host needs only the four numbers after the gradients, so the rest may stay on the device. */
+  keepGradients?: boolean
+  /** Whether the gradients will be sent with a 16-bit codec, so that they may also be copied from the device in 16 bits. */
+  half?: boolean
+}
+
+/** The arenas that can be on a device. */
+export type ResidentArena = 'parameters' | 'optimizer'
+
+/**
+ * Keeps the `parameters` and `optimizer` arenas on a device, and updates them there. The trainer tracks which side is newer. Calls take
+ * effect in the order in which they are made, also relative to `forwardBackward`, even if earlier ones have not resolved yet.
+ */
+export interface ResidentState {
+  /** Takes one optimizer step with the gradients divided by `denominator`, and adds the changes in the statistics, divided likewise. */
+  update(update: ResidentUpdate): Promise<void>
+  /** Copies an arena from the device to the host. */
+  download(arena: ResidentArena): Promise<void>
+  /** Reports that the host's arena has changed. The engine copies it to the device before it next uses it, and also before the first use. */
+  invalidate(arena: ResidentArena): void
+}
+
+/** The arguments of {@link ResidentState.update}. */
+export interface ResidentUpdate {
+  /** The learning rate. */
+  rate: number
+  denominator: number
+  /** Whether to use the gradients that the last step kept on the device, or the `gradients` arena, which stays unchanged meanwhile. */
+  gradients: 'device' | 'host'
+  /** Whether the arena holds a sum of 16-bit values, so that it may be copied to the device in 16 bits. */
+  half: boolean
 }
 
 /** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
@@ -57,25 +105,28 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly frozen?: ReadonlySet<string>
   /** Set this if the model cannot fail on the job's data, to skip the trial batches when the job is submitted. */
   readonly skipTrial?: boolean
-  /** Replaces the job's optimizer, for example with one that runs on the device. */
+  /** Replaces the job's optimizer. With `resident`, it only describes the state, and its `apply` is not called. */
   readonly optimizer?: Optimizer
+  /** Keeps the parameters and the optimizer state on a device. It must be absent if the engine was opened as `volatile`. */
+  readonly resident?: ResidentState
+  /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
+  readonly accumulates?: boolean
+  /** The bytes that the engine has copied to and from its device so far. It is absent if the engine computes in host memory. */
+  readonly copied?: { toDevice: number; fromDevice: number }
   /** Writes the initial values of the parameters or the running statistics. They must depend only on the model and the seed. */
   initialize(part: 'layout' | 'statistics', seed: number | string, into: Float32Array): void
   /** Acquires the device. It is called once, before the first computation. An engine that is only inspected is closed without it. */
   start(arenas: EngineArenas): void | Promise<void>
+  /** Runs the forward and backward pass with the current parameters and fills the `gradients` arena. */
+  forwardBackward(batch: Batch, options?: StepOptions): Promise<Outcome>
   /**
-   * Runs the forward and backward pass with the current parameters and fills the `gradients` arena.
+   * Evaluates a batch with other parameters, followed by their running statistics. It leaves the arenas unchanged.
    *
-   * @param options.onReady - to be called for each bucket but the last, when the arena is final from index `from` to its end
+   * @param options.unchanged - whether this array was passed before and has not changed since, so that a copy on a device is still valid
    */
-  forwardBackward(batch: Batch, options?: { onReady?(from: number): void }): Promise<Outcome>
-  /** Evaluates a batch with other parameters, followed by their running statistics. It leaves the arenas unchanged. */
-  forward(batch: Batch, parameters: Float32Array): Promise<Outcome>
-  /**
-   * For an engine whose `optimizer` keeps the trainable parameters and its state on a device. This is called before each access to one of
-   * those arenas on the host. The engine must bring the arena up to date, and copy it back to the device before it next uses it there.
-   */
-  toHost?(arena: 'parameters' | 'optimizer'): void
+  forward(batch: Batch, parameters: Float32Array, options?: { unchanged?: boolean }): Promise<Outcome>
+  /** @deprecated Use `resident`. */
+  toHost?(arena: ResidentArena): void
   /** Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names. */
   export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
   close(): void | Promise<void>

@@ -1,0 +1,121 @@
+import { invariant } from '../../../common/index.ts'
+import type { Engine, ResidentArena, ResidentState, StepOptions } from '../engines/engine.ts'
+import type { JobSpec } from '../service-types.ts'
+import { strategyNamed } from '../strategies/index.ts'
+import type { TrainerArenas } from './arenas.ts'
+
+const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const
+
+/**
+ * Tracks whether the host or the device has the newer parameters and optimizer state, and asks the engine to copy them. The copies are
+ * asynchronous, so that they never block the trainer's connections. For an engine that keeps no state on a device, it does nothing.
+ *
+ * Await {@link toHost} before you access those two arenas, and call {@link changed} after you have written to them.
+ */
+export class DeviceSync {
+  /** Whether no other rank needs this trainer's gradients. The training loop sets it for each generation. */
+  localGradients = false
+  readonly #resident: ResidentState | undefined
+  readonly #canKeepGradients: boolean
+  readonly #half: boolean
+  /** The arenas that are out of date on the host, each with the download that will end that, if one has been requested. */
+  readonly #stale = new Map<ResidentArena, { download?: Promise<void> }>()
+  /** The work that the engine has not finished. After a failure it stays here, so that every later wait fails too. */
+  #pending: Promise<unknown> | undefined
+
+  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: JobSpec) {
+    this.#resident = resident
+    this.#canKeepGradients = resident !== undefined && (accumulates === true || (spec.accumulate ?? 1) === 1)
+    // With other strategies, the codec applies to something else than the gradients.
+    const { synchronous, rounds } = strategyNamed(spec.strategy)
+    this.#half = synchronous && !rounds && ['fp16', 'bf16'].includes(String(spec.strategyOptions?.['codec']))
+  }
+
+  /** Whether the optimizer runs on the device, through {@link update}. */
+  get resident(): boolean {
+    return this.#resident !== undefined
+  }
+
+  /** The options that tell the engine where the gradients of the next step have to go. */
+  get stepOptions(): Pick<StepOptions, 'keepGradients' | 'half'> {
+    return { keepGradients: this.#canKeepGradients && this.localGradients, half: this.#half }
+  }
+
+  /** Returns arenas that throw instead of handing out values that are out of date. */
+  guard(host: TrainerArenas): TrainerArenas {
+    if (this.#resident === undefined) return host
+    return new Proxy(host, {
+      get: (_, name: keyof TrainerArenas) => {
+        invariant(!this.#stale.has(name as ResidentArena), `the ${name} arena is copied from the device before it is accessed`)
+        return host[name]
+      }
+    })
+  }
+
+  /** Starts an optimizer step on the device. The `gradients` arena must not change until {@link idle} has resolved. */
+  update(rate: number, denominator: number): void {
+    invariant(this.#resident !== undefined, 'only a resident engine updates its own parameters')
+    for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, {})
+    const gradients = this.stepOptions.keepGradients ? 'device' : 'host'
+    this.#track(this.#resident.update({ rate, denominator, gradients, half: this.#half }))
+  }
+
+  /** Resolves when the engine has finished all updates and copies, and rejects if one has failed. */
+  async idle(): Promise<void> {
+    await this.#pending
+  }
+
+  /** Whether both arenas are up to date on the host. */
+  get current(): boolean {
+    return this.#stale.size === 0
+  }
+
+  /** Resolves when the arenas are up to date on the host. They stay so until the next update. */
+  async toHost(arenas: readonly ResidentArena[] = RESIDENT_ARENAS): Promise<void> {
+    // Another update can start while a download is in progress.
+    while (arenas.some(arena => this.#stale.has(arena))) await Promise.all(arenas.map(arena => this.#download(arena)))
+  }
+
+  /** Reports that the host has written to the arenas. */
+  changed(arenas: readonly ResidentArena[] = RESIDENT_ARENAS): void {
+    for (const arena of arenas) this.#resident?.invalidate(arena)
+  }
+
+  /**
+   * Replaces both arenas, without copying their old values from the device. `write` runs at once, unless the engine is still using them. It
+   * always runs before a later {@link toHost} resolves.
+   */
+  overwrite(write: () => void): void {
+    const replace = () => {
+      this.#stale.clear()
+      write()
+      this.changed()
+    }
+    if (this.#pending === undefined) replace()
+    else {
+      const download = this.#track(this.#pending.then(replace))
+      for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, { download })
+    }
+  }
+
+  #download(arena: ResidentArena): Promise<void> | undefined {
+    const stale = this.#stale.get(arena)
+    if (stale === undefined) return undefined
+    // The download also waits for the update before it, whose failure would otherwise go unnoticed.
+    stale.download ??= this.#track(this.#resident!.download(arena)).then(() => {
+      if (this.#stale.get(arena) === stale) this.#stale.delete(arena)
+    })
+    return stale.download
+  }
+
+  /** Adds work to what is pending, and returns a promise for all of it. */
+  #track(work: Promise<void>): Promise<void> {
+    const all: Promise<void> = Promise.all([this.#pending, work]).then(() => {
+      if (this.#pending === all) this.#pending = undefined
+    })
+    // Whoever next waits for the device receives the error.
+    all.catch(() => {})
+    this.#pending = all
+    return all
+  }
+}
