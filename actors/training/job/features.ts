@@ -3,6 +3,7 @@
  * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
+import { isSafetensors } from '../model/file-name.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { strategies } from '../strategies/index.ts'
@@ -48,10 +49,18 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job whose data release 0.1.0 cannot read, or would read differently. */
 export const NEW_DATA_FEATURE = 'data:2'
 
+/** The feature of a job whose ONNX file release 0.1.0 cannot train, or would read differently. */
+export const NEW_ONNX_FEATURE = 'onnx:2'
+
+/** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
+const SAFETENSORS_FEATURE = 'weights:safetensors'
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     NEW_DATA_FEATURE,
+    NEW_ONNX_FEATURE,
+    SAFETENSORS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
@@ -66,6 +75,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...givenKeys(spec).map(field => `field:${field}`),
     `strategy:${spec.strategy}`,
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
+    ...(isSafetensors(spec.weights) ? [SAFETENSORS_FEATURE] : []),
     ...optimizerFeatures(spec.optimizer),
     ...withSettings(`schedule:${policy}`, givenKeys(settings))
   ])

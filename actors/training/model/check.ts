@@ -3,7 +3,7 @@ import { parseLoss, parseModelName } from '../../../models/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { modelFileName } from './file-name.ts'
 import { sourceOf } from './open.ts'
-import type { ModelContext } from './source.ts'
+import type { CollectOptions, ModelContext } from './source.ts'
 
 /**
  * Performs the checks of a model that do not depend on the dataset.
@@ -23,9 +23,9 @@ export async function checkModel(spec: ModelContext['spec'], options: { signal?:
   else await source.collect(spec.model, modelFileName(spec.model), { ...options, ...weightsOf(spec) })
 }
 
-/** Returns the `weights` option for {@link ModelSource.collect}, if the job has a file of initial weights. */
-export function weightsOf({ weights }: ModelContext['spec']): { weights?: string } {
-  return weights === undefined ? {} : { weights }
+/** Returns the options for {@link ModelSource.collect}. */
+export function weightsOf({ weights, resume, freeze }: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
+  return { weights, resume, freeze }
 }
 
 /** Returns the training settings in a model file. `model` is a local path, or the name of a zoo model, which has no settings. */

@@ -7,3 +7,12 @@ export function modelFileName(path: string): string {
     .slice(-100)
     .replace(/^[.-]/, '_')
 }
+
+export function isSafetensors(path: string | undefined): path is `${string}.safetensors` {
+  return path !== undefined && /\.safetensors$/i.test(path)
+}
+
+/** Returns the name under which a job stores its file of initial weights. */
+export function weightsFileName(path: string): string {
+  return isSafetensors(path) ? 'weights.safetensors' : 'weights.caffemodel'
+}

@@ -7,7 +7,7 @@ import { modelFileName } from './file-name.ts'
 import { builtFor, inputsOf } from './inputs.ts'
 import { dataForLoss } from './labels.ts'
 import { onnxSource } from './onnx.ts'
-import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
+import type { ModelContext, ModelSource, OpenedModel, OpenModelOptions } from './source.ts'
 import { trainable } from './trainable.ts'
 
 /** The file types that `--model` accepts. */
@@ -25,7 +25,7 @@ export function sourceOf(model: string): ModelSource | undefined {
  * @param folder - the folder with the job's model files
  * @throws InvalidParametersError, MalformedError naming the problem
  */
-export async function openModel(context: ModelContext, folder: string, options: { signal?: AbortSignal } = {}): Promise<OpenedModel> {
+export async function openModel(context: ModelContext, folder: string, options: OpenModelOptions = {}): Promise<OpenedModel> {
   const { spec } = context
   const source = sourceOf(spec.model)
   const inputs = inputsOf(context.data)

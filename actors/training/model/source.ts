@@ -81,6 +81,17 @@ export interface ModelFile {
   content: Uint8Array
 }
 
+/** The job's settings that decide which model files it needs. `weights` is the path of a file in the source's own format. */
+export interface CollectOptions extends Pick<JobSpec, 'weights' | 'resume' | 'freeze'> {
+  signal?: AbortSignal
+}
+
+export interface OpenModelOptions {
+  /** Asks for checks that are too slow to repeat on every trainer. */
+  verify?: boolean
+  signal?: AbortSignal
+}
+
 /** The loader for one type of model file. */
 export interface ModelSource {
   /** The file extension, such as `.onnx`. */
@@ -92,10 +103,9 @@ export interface ModelSource {
    *
    * @param path - the file that the user specified
    * @param name - the name of that file in the job; it is the first file of the result
-   * @param options.weights - the path of a file of initial weights, for sources that accept one
    * @throws InvalidParametersError, MalformedError, TooLargeError naming the file
    */
-  collect(path: string, name: string, options: { signal?: AbortSignal; weights?: string }): Promise<ModelFile[]>
+  collect(path: string, name: string, options: CollectOptions): Promise<ModelFile[]>
   /**
    * Returns the training settings in the file. The user's own settings take precedence.
    *
@@ -116,5 +126,5 @@ export interface ModelSource {
    * @param path - the first file; the others are in the same folder
    * @throws InvalidParametersError when the model does not fit the data or the loss
    */
-  open(path: string, context: ModelContext, options: { signal?: AbortSignal }): Promise<OpenedModel>
+  open(path: string, context: ModelContext, options: OpenModelOptions): Promise<OpenedModel>
 }
