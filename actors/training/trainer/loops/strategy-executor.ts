@@ -5,6 +5,7 @@ import { StrategyRunner } from '../../collectives/runner.ts'
 import { type Arenas, isArithmetic, runArithmetic, view } from '../../strategies/arithmetic.ts'
 import type { ExchangeStrategy, ExecutorEffect, Group, Range, StrategyEvent } from '../../strategies/strategy.ts'
 import { bytesOf } from '../arenas.ts'
+import type { DeviceSync } from '../device-sync.ts'
 import { transferName } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 
@@ -31,6 +32,8 @@ export interface ExecutorInit {
   peers: Pick<Peers, 'channel' | 'send'>
   /** The memory that the strategy's ranges refer to. The trainer owns it. */
   arenas: Arenas
+  /** Needed if the parameters and the optimizer state can be on a device. */
+  device?: Pick<DeviceSync, 'current' | 'toHost' | 'changed'>
   clock: Clock
   random: Rng
 }
@@ -39,6 +42,13 @@ export interface ExecutorInit {
 interface Transfer {
   channel: BulkChannel
   name: string
+}
+
+const isState = (arena: unknown) => arena === 'parameters' || arena === 'optimizer'
+
+/** Whether an effect accesses the parameters or the optimizer state on the host. */
+function needsState(effect: ExecutorEffect): boolean {
+  return effect.type === 'commit' || Object.values(effect).some(value => isState((value as Partial<Range> | undefined)?.arena))
 }
 
 /** Runs a strategy for one generation and executes its effects: transfers over bulk channels, arithmetic on the arenas, and timers. */
@@ -54,6 +64,10 @@ export class StrategyExecutor {
   /** The step whose gradients the strategy is waiting for. */
   #requested: number | undefined
   #wakeLoop = () => {}
+  /** The effects that wait, in order, because the first of them needs state that is being copied from the device. */
+  #deferred: ExecutorEffect[] | undefined
+  /** Set if that copy has failed. */
+  #failure: Error | undefined
 
   constructor(strategy: ExchangeStrategy<any>, state: unknown, init: ExecutorInit) {
     this.#strategy = strategy
@@ -62,14 +76,19 @@ export class StrategyExecutor {
     this.#timers = new Timers(init.clock, id => this.event({ type: 'timer', id }))
   }
 
-  /** Whether the strategy waits for this trainer's own gradients. That includes the evaluations and checkpoints between two steps. */
+  /** Whether the strategy waits for this trainer's own gradients. That includes evaluations, checkpoints and copies from a device. */
   get computing(): boolean {
-    return this.#requested !== undefined
+    return this.#requested !== undefined || this.#deferred !== undefined
   }
 
-  /** Waits until the strategy asks for a step, which the loop must answer with `gradients` or `idle`. It is undefined after the freeze. */
+  /**
+   * Waits until the strategy asks for a step, which the loop must answer with `gradients` or `idle`. It is undefined after the freeze.
+   *
+   * @throws the engine's error if state could not be copied from the device
+   */
   async nextStep(): Promise<number | undefined> {
     while (this.#runner !== undefined && this.#requested === undefined) {
+      if (this.#failure !== undefined) throw this.#failure
       await new Promise<void>(resolve => {
         this.#wakeLoop = resolve
       })
@@ -115,6 +134,7 @@ export class StrategyExecutor {
    * ignored. The session must stop a native backend itself.
    */
   freeze(): void {
+    this.#deferred = undefined
     this.event({ type: 'freeze' })
     this.#runner = undefined
     this.#requested = undefined
@@ -130,9 +150,15 @@ export class StrategyExecutor {
   }
 
   #execute(effect: ExecutorEffect): void {
-    const { loop, peers, arenas } = this.#init
+    const { loop, peers, arenas, device } = this.#init
+    if (device?.current === false && this.#deferred === undefined && needsState(effect)) this.#deferUntil(device.toHost())
+    if (this.#deferred !== undefined) {
+      this.#deferred.push(effect)
+      return
+    }
     if (isArithmetic(effect)) {
       runArithmetic(effect, arenas)
+      if (isState(effect.into.arena)) device?.changed([effect.into.arena])
       return
     }
     switch (effect.type) {
@@ -168,6 +194,22 @@ export class StrategyExecutor {
         this.#timers.cancel(effect.id)
         break
     }
+  }
+
+  /** Holds effects back until `copied` resolves. They then run without a pause, so a freeze discards either all of them or none. */
+  #deferUntil(copied: Promise<void>): void {
+    const effects: ExecutorEffect[] = []
+    this.#deferred = effects
+    copied
+      .then(() => {
+        if (this.#deferred !== effects) return
+        this.#deferred = undefined
+        for (const effect of effects) this.#execute(effect)
+      })
+      .catch(error => {
+        this.#failure = error
+        this.#wakeLoop()
+      })
   }
 
   /** Cancels transfers by name. Abort signals would add a cost to every transfer. */
