@@ -120,11 +120,19 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       `${count(rate)}${long ? ' samples' : ''}/s`,
       ...(left === undefined ? [] : [`${time(long || left < 60_000 ? left : Math.ceil(left / 60_000) * 60_000)} left`]),
       long ? plural(size, 'trainer') : `${size} tr`,
-      long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`
+      long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`,
+      ...(long ? lossScaling(metrics) : [])
     ]
   }
   const line = fields(true).join('  ')
   return line.length <= columns ? line : fields(false).join(' ')
+}
+
+/** Describes the loss scaling of a float16 job. With local steps each trainer has its own, so this shows the one that overflows most. */
+function lossScaling(metrics: Metrics[]): string[] {
+  const scales = metrics.flatMap(m => m.lossScale ?? [])
+  if (scales.length === 0) return []
+  return [`loss scale ${Math.min(...scales)}`, `${Math.max(...metrics.map(m => m.skippedSteps ?? 0))} skipped`]
 }
 
 /** Returns the mean over trainers, each of which reports the mean loss of its own batch. */

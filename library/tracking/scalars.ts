@@ -14,6 +14,8 @@ const TRAINING_NAMES = {
   lr: 'train/learning_rate',
   epoch: 'train/epoch',
   staleness: 'train/staleness',
+  lossScale: 'train/loss_scale',
+  skippedSteps: 'train/skipped_steps',
   samplesPerSecond: 'speed/samples_per_second',
   computeMs: 'speed/compute_ms',
   exchangeMs: 'speed/exchange_ms',

@@ -36,6 +36,8 @@ const eventSchema = z.discriminatedUnion('type', [
     updateMs: metric.optional(),
     dataWaitMs: metric.optional(),
     aheadMs: metric.optional(),
+    lossScale: metric.optional(),
+    skippedSteps: count.optional(),
     time: z.number()
   }),
   z.looseObject({

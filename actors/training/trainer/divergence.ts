@@ -31,7 +31,7 @@ export class DivergenceDetector {
   error: GradmeshError | undefined
   /** Called once, when the run diverges. */
   onDiverged: ((error: GradmeshError) => void) | undefined
-  /** Called for the first local step that is skipped. */
+  /** Called for the first step that is skipped because its loss is not finite. */
   onSkipped: ((message: string) => void) | undefined
   readonly #tensors: readonly { name: string; offset: number; size: number }[]
   readonly #outvoted: boolean
@@ -59,6 +59,12 @@ export class DivergenceDetector {
     if (this.error !== undefined) return
     this.error = new GradmeshError(divergenceMessage(step, finding, advice))
     this.onDiverged?.(this.error)
+  }
+
+  /** Records that loss scaling cannot prevent overflows. Under robust aggregation, the other trainers may still make progress. */
+  reportOverflow(step: number, finding: string, advice: string): void {
+    if (this.#outvoted) this.#skippedLoss = Number.POSITIVE_INFINITY
+    else this.report(step, finding, advice)
   }
 
   /** Checks the loss of a step before its update is applied. Returns whether the update may be applied. */
