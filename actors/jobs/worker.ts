@@ -12,6 +12,8 @@ export interface WorkerInit {
   slot: string
   /** The job's folder on this node, where the worker writes its files. */
   folder: string
+  /** The number of CPU threads that the worker may compute with. */
+  threads: number
   /** The multiaddrs that the worker may listen on, with port 0. */
   listen: string[]
   /** The multiaddrs at which others reach this machine, with port 0 as a placeholder for the worker's port. */

@@ -30,7 +30,8 @@ const schema = z.object({
         kind: z.enum(['gpu', 'cpu']),
         name: text,
         memory: z.number().nonnegative().optional(),
-        providers: z.array(text).max(16)
+        providers: z.array(text).max(16),
+        threads: z.int().positive().optional()
       })
     )
     .max(1280),

@@ -9,8 +9,10 @@ export interface FindDevicesOptions {
   signal?: AbortSignal
   /** The number of GPUs to offer. It is an error if fewer are usable. @default all of them */
   gpus?: number
-  /** CPU slots to offer. @default 0 with a usable GPU, else 1 */
+  /** CPU slots to offer. @default 0 with a usable GPU, else as many as it takes to use all cores */
   cpus?: number
+  /** The number of CPU threads per device. @default 1, except that a single CPU slot gets all cores if `cpus` is not set either */
+  threads?: number
   /** Returns the execution providers on which a test session succeeds on `device`. A GPU with none is listed but gets no trainer. */
   probe(device: Device): Promise<string[]>
   /** The name or path of `nvidia-smi`. @default nvidia-smi */
@@ -27,6 +29,12 @@ export interface FindDevicesOptions {
  */
 export async function findDevices(options: FindDevicesOptions): Promise<Device[]> {
   const log = (options.logger ?? silentLogger).child('devices')
+  const cores = availableCores()
+  if (options.threads !== undefined && !(Number.isInteger(options.threads) && options.threads >= 1 && options.threads <= cores)) {
+    throw new InvalidParametersError(
+      `--threads ${options.threads}: give a whole number from 1 to ${cores}, the cores that this node may use`
+    )
+  }
   const { devices: found, problem, hidden = false }: GpuQuery = options.gpus === 0 ? { devices: [] } : await findGpus(options)
   if (problem !== undefined) log.warn(problem)
   const unusable: Device[] = []
@@ -57,18 +65,23 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
       `--gpus ${options.gpus}: ${gpus.length} GPUs can train here (${reason}); to train on the CPU give --cpus N`
     )
   }
-  const slots = options.cpus ?? (gpus.length > 0 ? 0 : 1)
-  const cores = availableCores()
+  const threads = options.threads ?? (options.cpus === undefined && gpus.length === 0 ? cores : 1)
+  const slots = options.cpus ?? (gpus.length > 0 ? 0 : Math.floor(cores / threads))
+  const threaded = threads > 1 ? { threads } : {}
+  gpus = gpus.map(gpu => ({ ...gpu, ...threaded }))
   if (!Number.isInteger(slots) || slots < 0 || slots > MAX_SLOTS) {
     throw new InvalidParametersError(`--cpus ${slots}: give a whole number from 0 to ${MAX_SLOTS}; this machine has ${cores} cores`)
   }
-  if (slots > cores) log.warn(`${slots} CPU slots on ${cores} cores: trainers will share them`)
+  if (slots * threads > cores) {
+    log.warn(`${slots} CPU slots${threads > 1 ? ` of ${threads} threads` : ''} on ${cores} cores: trainers will share them`)
+  }
   if (slots === 0) return [...gpus, ...unusable]
   const cpu: Omit<Device, 'id'> = {
     kind: 'cpu',
     name: cpus()[0]?.model.trim().slice(0, 128) || process.arch,
     memory: memoryLimit(),
-    providers: []
+    providers: [],
+    ...threaded
   }
   const [first] = await probeDevice({ id: 'cpu:0', ...cpu })
   return [...gpus, ...(first === undefined ? [] : Array.from({ length: slots }, (_, i) => ({ ...first, id: `cpu:${i}` }))), ...unusable]

@@ -10,6 +10,8 @@ export interface Device {
   memory?: number
   /** The execution providers on which a test session has succeeded: `cpu`, `cuda` or `webgpu`. */
   providers: string[]
+  /** The number of CPU threads of a worker on this device, unless its job asks for another number. @default 1 */
+  threads?: number
 }
 
 /** Returns the devices that can run a trainer. */

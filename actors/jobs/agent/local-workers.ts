@@ -1,4 +1,6 @@
 import { DeadlineError, NotFoundError } from '../../../common/index.ts'
+import { type Device, threadsOf } from '../../../mesh/index.ts'
+import { availableCores } from '../../../native/index.ts'
 import { Coordinator } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
 import type { Files } from '../files/file-exchange.ts'
@@ -44,7 +46,8 @@ export class LocalWorkers {
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
       // Workers listen on any free port of their node's interfaces.
       const listen = [...new Set(mesh.host.listening().map(anyPort))]
-      const init: WorkerInit = { job: kind.records.encode(record), slot, folder, listen, announce: announce?.map(anyPort) }
+      const threads = this.#threads(job, found)
+      const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
       const { argument, env } = kind.launch?.(record, found, folder) ?? {}
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
@@ -91,6 +94,22 @@ export class LocalWorkers {
       })
     )
     return { trainers: reports.filter(r => r !== undefined) }
+  }
+
+  /** Returns the number of threads that a job asks for, as far as this node has the cores, or else the device's own number. */
+  #threads(job: LocalJob, device: Device): number {
+    const { mesh } = this.#init
+    const { threads }: { threads?: number; trainers?: unknown } = job.record.spec
+    const cores = availableCores()
+    if (threads === undefined) {
+      const others = mesh.alive().flatMap(peer => (peer === mesh.peer ? [] : (mesh.capabilities(peer) ?? [])))
+      return threadsOf(device, mesh.capabilities(mesh.peer)!, others)
+    }
+    if (threads > cores) {
+      const message = `--threads ${threads} exceeds the cores that this node may use, so its trainer uses ${cores}`
+      job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
+    }
+    return Math.min(threads, cores)
   }
 
   /** Handles a worker process that exited unexpectedly. `final` means that it will not be restarted. */

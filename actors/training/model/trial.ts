@@ -3,7 +3,7 @@ import type { Dataset, Split } from '../../../datasets/index.ts'
 import { pickSamples } from '../engines/accumulate.ts'
 import type { Batch, Engine } from '../engines/engine.ts'
 import type { JobSpec } from '../service-types.ts'
-import { createArenas, initializeParameters, sharedCopy } from '../trainer/arenas.ts'
+import { createArenas, initializeParameters } from '../trainer/arenas.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
@@ -52,10 +52,9 @@ export async function runTrial({ seed, train, test }: Trial, engine: Engine): Pr
     optimizer: engine.optimizer?.stateFloats ?? 0
   })
   initializeParameters(engine, seed, arenas.parameters)
-  const evaluated = sharedCopy(arenas.parameters)
   await engine.start(arenas)
   await trySizes(train.batchSizes, count => engine.forwardBackward({ ...pickSamples(train.batch, count), epoch: 0 }))
-  await trySizes(test.batchSizes, count => engine.forward(pickSamples(test.batch, count), evaluated))
+  await trySizes(test.batchSizes, count => engine.forward(pickSamples(test.batch, count), arenas.parameters))
 }
 
 /** Runs a batch of each size. A smaller batch stands in for a slow one, but only a size that the job really uses can fail the trial. */

@@ -8,24 +8,35 @@ import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
 import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
 import { checkShapes } from '../model/index.ts'
-import { sharedCopy, tensorsOf } from './arenas.ts'
+import { type StateArenas, sharedCopy, tensorsOf } from './arenas.ts'
 import type { TrainingRun } from './run.ts'
+import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
 
 /**
- * Writes a checkpoint of a run's current state. The state is copied before anything is awaited, so training may continue meanwhile.
+ * Writes a checkpoint of a run's current state. If `readsInPlace` holds, the caller must not train until it is written. Otherwise the
+ * state is copied before anything is awaited, so training may continue meanwhile.
  *
  * @returns its name and its files, relative to the job's folder
  * @throws GradmeshError if the run has diverged; nothing is written then
  */
-export async function writeCheckpoint(
-  run: TrainingRun,
-  extra: { step?: number }
-): Promise<{ name: string; step: number; files: string[] }> {
-  const { job, engine, arenas } = run
+export async function writeCheckpoint(run: TrainingRun, extra: { step?: number }): Promise<WrittenCheckpoint> {
+  const { parameters, optimizer, state } = run.arenas
+  if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra))
+  return await writeState(run, { parameters: sharedCopy(parameters), optimizer: optimizer.slice(), state: state.slice() }, extra)
+}
+
+interface WrittenCheckpoint {
+  name: string
+  step: number
+  files: string[]
+}
+
+async function writeState(run: TrainingRun, arenas: StateArenas, extra: { step?: number }): Promise<WrittenCheckpoint> {
+  const { job, engine } = run
   const { step = run.progress.step } = extra
   const name = String(step).padStart(8, '0')
   const folder = join(run.folder, 'checkpoints', name)
-  const [parameters, optimizer, state] = [sharedCopy(arenas.parameters), arenas.optimizer.slice(), arenas.state.slice()]
+  const { parameters, optimizer, state } = arenas
   const best = run.best?.save()
   const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
   const manifest = {
@@ -41,7 +52,7 @@ export async function writeCheckpoint(
     initialLoss: run.initialLoss,
     ...extra
   }
-  run.divergence.checkState(step, { parameters, optimizer, state })
+  await checkFinite(run, step, arenas)
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
   await writeSafetensors(

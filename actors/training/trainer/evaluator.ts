@@ -9,15 +9,22 @@ import { sharedCopy } from './arenas.ts'
 import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
 import type { TrainingRun } from './run.ts'
+import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
 
 /** The number of test batches that are loaded while one is evaluated. */
 const BATCHES_AHEAD = 2
 
+/** The arguments of a call are copied, unless they are in a SharedArrayBuffer. Null stands for the run's own parameters. */
 export type EvaluatorCalls = {
   /** See {@link evaluateRun}. */
-  evaluate(parameters: Float32Array): Evaluation
+  evaluate(parameters: Float32Array | null): Evaluation
   /** See {@link exportRun}. */
-  exportModel(request: { parameters: Float32Array; evaluation?: Evaluation }): string[]
+  exportModel(request: { parameters: Float32Array | null; evaluation?: Evaluation }): string[]
+}
+
+/** Returns what to pass to the evaluator for `parameters`, so that large ones are not copied if they cannot change. */
+export function evaluatorArgument(run: TrainingRun, parameters: Float32Array): Float32Array | null {
+  return parameters === run.arenas.parameters && readsInPlace(run) ? null : parameters
 }
 
 /** Evaluates parameters on the test split, or on its first `samples` samples. */
@@ -53,16 +60,23 @@ export async function evaluateModel(
 }
 
 /**
- * Evaluates parameters as a run's job specifies. They are copied before anything is awaited, so training may continue.
+ * Evaluates parameters as a run's job specifies. The run's own parameters are copied before anything is awaited, so that training may
+ * continue, unless `readsInPlace` holds. Other parameters must not change until the evaluation has finished.
  *
  * @throws GradmeshError if the run has diverged, which a test loss that is not finite also shows
  */
 export async function evaluateRun(run: TrainingRun, parameters = run.arenas.parameters, signal?: AbortSignal): Promise<Evaluation> {
+  const own = parameters === run.arenas.parameters
+  if (own && readsInPlace(run)) return await whileUnchanged(run, () => evaluateUnchanging(run, parameters, signal))
+  // Shared memory reaches the engine's thread without another copy for each batch.
+  return await evaluateUnchanging(run, !own && parameters.buffer instanceof SharedArrayBuffer ? parameters : sharedCopy(parameters), signal)
+}
+
+async function evaluateUnchanging(run: TrainingRun, parameters: Float32Array, signal?: AbortSignal): Promise<Evaluation> {
   const { progress, divergence, job } = run
-  const copy = sharedCopy(parameters)
-  divergence.checkState(progress.step, { parameters: copy })
+  await checkFinite(run, progress.step, { parameters })
   const options = { batchSize: evaluationBatchSize(job.spec), samples: job.spec.evaluateSamples, signal }
-  const { lossSum, ...result } = await evaluateModel(run, copy, options)
+  const { lossSum, ...result } = await evaluateModel(run, parameters, options)
   if (!Number.isFinite(lossSum)) {
     divergence.report(progress.step, `the test loss is ${lossSum}`, 'lower --lr, or check the test data for NaN and infinite values')
   }
@@ -73,7 +87,7 @@ export async function evaluateRun(run: TrainingRun, parameters = run.arenas.para
 /** Writes the trained model and returns the names of its files relative to the job's folder. */
 export async function exportRun(run: TrainingRun, parameters: Float32Array, { accuracy }: Partial<Evaluation> = {}): Promise<string[]> {
   const { progress, job, folder } = run
-  run.divergence.checkState(progress.step, { parameters })
+  await checkFinite(run, progress.step, { parameters })
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
   await mkdir(folder, { recursive: true })
   const step = String(run.best?.model?.step ?? progress.step)
@@ -100,8 +114,11 @@ export function evaluatorOn(run: TrainingRun) {
     create: () => run,
     mailbox: 16,
     calls: {
-      evaluate: ({ state, signal }, parameters) => evaluateRun(state, parameters, signal),
-      exportModel: ({ state }, { parameters, evaluation }) => exportRun(state, parameters, evaluation)
+      evaluate: ({ state, signal }, parameters) => evaluateRun(state, parameters ?? undefined, signal),
+      exportModel: ({ state }, { parameters, evaluation }) =>
+        parameters === null
+          ? whileUnchanged(state, () => exportRun(state, state.arenas.parameters, evaluation))
+          : exportRun(state, parameters, evaluation)
     }
   })
 }

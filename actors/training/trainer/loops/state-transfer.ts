@@ -4,6 +4,7 @@ import { strategyNamed } from '../../strategies/index.ts'
 import { bytesOf, type StateArenas } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
 import { transferName } from '../network/messages.ts'
+import { readersFinished } from '../state-readers.ts'
 import type { SessionInit } from './session.ts'
 
 const REQUEST_INTERVAL_MS = 500
@@ -11,6 +12,9 @@ const REQUEST_INTERVAL_MS = 500
 /** Brings the run to the generation's starting state. */
 export async function acquireState(init: SessionInit, generation: Generation): Promise<void> {
   const { run, initialState } = init
+  // The previous generation may still be writing a checkpoint or the model straight from the arenas.
+  await readersFinished(run)
+  generation.signal.throwIfAborted()
   const tasks = generation.acquireState(run)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
