@@ -4,7 +4,7 @@ import { GradmeshError } from '../../../common/index.ts'
 import { preprocessingDigests } from '../../../datasets/index.ts'
 import type { Progress } from '../../jobs/records.ts'
 import { readSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
-import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
+import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../checkpoint/saved-run.ts'
 import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
 import { checkShapes } from '../model/index.ts'
@@ -19,11 +19,13 @@ import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
  * @returns its name and its files, relative to the job's folder
  * @throws GradmeshError if the run has diverged; nothing is written then
  */
-export async function writeCheckpoint(run: TrainingRun, extra: { step?: number }): Promise<WrittenCheckpoint> {
+export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Promise<WrittenCheckpoint> {
   const { parameters, optimizer, state } = run.arenas
-  if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra))
+  if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra), extra.generation)
   return await writeState(run, { parameters: sharedCopy(parameters), optimizer: optimizer.slice(), state: state.slice() }, extra)
 }
+
+type ExtraFields = Pick<CheckpointExtra, 'step' | 'generation'>
 
 interface WrittenCheckpoint {
   name: string
@@ -31,7 +33,7 @@ interface WrittenCheckpoint {
   files: string[]
 }
 
-async function writeState(run: TrainingRun, arenas: StateArenas, extra: { step?: number }): Promise<WrittenCheckpoint> {
+async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields): Promise<WrittenCheckpoint> {
   const { job, engine } = run
   const { step = run.progress.step } = extra
   const name = String(step).padStart(8, '0')

@@ -48,9 +48,10 @@ export async function evaluateModel(
       loading.push(batch)
     }
   }
-  for (loadUpTo(1); loading.length > 0; ) {
+  let unchanged = false
+  for (loadUpTo(1); loading.length > 0; unchanged = true) {
     signal?.throwIfAborted()
-    const running = engine.forward(await loading.shift()!, parameters)
+    const running = engine.forward(await loading.shift()!, parameters, { unchanged })
     loadUpTo(BATCHES_AHEAD)
     const outcome = await running
     for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]

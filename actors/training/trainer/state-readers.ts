@@ -2,10 +2,10 @@
  * Lets checkpoints, evaluations and exports read a large state straight from the arenas, where a copy would double a trainer's memory.
  *
  * Two things write to the arenas. One is the training loop. If all ranks step together, the loop itself awaits these tasks between two
- * steps, and no step is applied without it. The other is the start of the next generation, which waits for {@link readersFinished}.
+ * steps, and no step is applied without it. The other is the start of the next generation, which waits in {@link claimArenas}.
  */
 import { setImmediate } from 'node:timers/promises'
-import { invariant } from '../../../common/index.ts'
+import { AbortedError, invariant } from '../../../common/index.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import type { StateArenas } from './arenas.ts'
 import { firstNonFinite } from './divergence.ts'
@@ -16,7 +16,19 @@ const MIN_IN_PLACE_FLOATS = 2 ** 21
 /** Scanning this many floats takes about a millisecond. */
 const SCAN_FLOATS = 2 ** 22
 
-const readers = new WeakMap<TrainingRun, Promise<unknown>>()
+interface Access {
+  /** The newest generation that has claimed the arenas. */
+  generation: number
+  readers: Set<Promise<unknown>>
+}
+
+const accesses = new WeakMap<TrainingRun, Access>()
+
+function accessOf(run: TrainingRun): Access {
+  const access = accesses.get(run) ?? { generation: 0, readers: new Set() }
+  accesses.set(run, access)
+  return access
+}
 
 /** Whether a run's state is read without a copy. It has to be large, and must not change while the training loop waits. */
 export function readsInPlace({ job: { spec }, engine }: TrainingRun): boolean {
@@ -25,23 +37,28 @@ export function readsInPlace({ job: { spec }, engine }: TrainingRun): boolean {
   return (strategy.backups?.(strategy.create(spec.strategyOptions ?? {})) ?? 0) === 0
 }
 
-/** Runs a task that reads the arenas, and keeps the next generation from overwriting them until it has finished. */
-export async function whileUnchanged<T>(run: TrainingRun, read: () => Promise<T>): Promise<T> {
+/**
+ * Runs a task that reads the arenas, and keeps the next generation from overwriting them until it has finished.
+ *
+ * @param generation - the generation whose training loop awaits the task
+ * @throws AbortedError if a later generation has already claimed the arenas. That generation repeats the tasks that are due at its step.
+ */
+export async function whileUnchanged<T>(run: TrainingRun, read: () => Promise<T>, generation?: number): Promise<T> {
+  const access = accessOf(run)
+  if (generation !== undefined && generation < access.generation) throw new AbortedError(`generation ${generation} has ended`)
   const { step } = run.progress
   const reading = read()
-  // The results are dropped, so that a long run does not collect them.
-  readers.set(
-    run,
-    Promise.allSettled([readers.get(run), reading]).then(() => undefined)
-  )
-  const result = await reading
+  access.readers.add(reading)
+  const result = await reading.finally(() => access.readers.delete(reading))
   invariant(run.progress.step === step, 'no step is applied while the state is read in place')
   return result
 }
 
-/** Resolves when no task of {@link whileUnchanged} is running. */
-export async function readersFinished(run: TrainingRun): Promise<void> {
-  for (let awaited: unknown; awaited !== readers.get(run); await awaited) awaited = readers.get(run)
+/** Resolves when `generation` may write to the arenas, because no task of {@link whileUnchanged} is running. */
+export async function claimArenas(run: TrainingRun, generation: number): Promise<void> {
+  const access = accessOf(run)
+  access.generation = Math.max(access.generation, generation)
+  while (access.readers.size > 0) await Promise.allSettled(access.readers)
 }
 
 /**

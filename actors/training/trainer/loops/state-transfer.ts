@@ -4,7 +4,7 @@ import { strategyNamed } from '../../strategies/index.ts'
 import { bytesOf, type StateArenas } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
 import { transferName } from '../network/messages.ts'
-import { readersFinished } from '../state-readers.ts'
+import { claimArenas } from '../state-readers.ts'
 import type { SessionInit } from './session.ts'
 
 const REQUEST_INTERVAL_MS = 500
@@ -13,7 +13,7 @@ const REQUEST_INTERVAL_MS = 500
 export async function acquireState(init: SessionInit, generation: Generation): Promise<void> {
   const { run, initialState } = init
   // The previous generation may still be writing a checkpoint or the model straight from the arenas.
-  await readersFinished(run)
+  await claimArenas(run, generation.record.generation)
   generation.signal.throwIfAborted()
   const tasks = generation.acquireState(run)
   for (let next = tasks.next(); !next.done; ) {
