@@ -134,6 +134,7 @@ export async function prepareJob(
     await rm(converted, { recursive: true, force: true })
   }
   if (model.length === 0) return { spec, fingerprint, resume }
+  if (spec.engine === undefined && sourceOf(spec.model) === undefined) return { spec, fingerprint, model, resume }
   // The submitter's path means nothing on other nodes, so the record names the model's file as the job stores it.
   return { spec: { ...spec, model: modelFileName(spec.model) }, fingerprint, model, resume }
 }

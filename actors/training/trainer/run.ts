@@ -5,13 +5,14 @@ import { type DataFolders, type Dataset, type Loader, openLoader } from '../../.
 import { type Progress, samplesOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { accumulate } from '../engines/accumulate.ts'
-import type { Batch, Engine, EngineArenas, Outcome } from '../engines/engine.ts'
+import type { Batch, Engine, EngineArenas, Outcome, StepOptions } from '../engines/engine.ts'
 import { engineNamed } from '../engines/registry.ts'
 import type { JobRecord } from '../job/records.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
-import { copiedOnDemand, createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
+import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
 import { BatchReader } from './batch-reader.ts'
 import { BestModel } from './best-model.ts'
+import { DeviceSync } from './device-sync.ts'
 import { DivergenceDetector } from './divergence.ts'
 import { OptimizerStep } from './optimizer-step.ts'
 
@@ -40,9 +41,10 @@ export class TrainingRun {
   readonly batches: BatchReader
   readonly engine: Engine
   readonly step: OptimizerStep
-  /** Take an arena from this object each time it is needed, because the engine may have to copy it from a device first. */
+  readonly device: DeviceSync
+  /** With an engine that keeps its state on a device, await `device.toHost()` before you access the parameters or the optimizer state. */
   readonly arenas: TrainerArenas
-  /** The same memory as `arenas`, without that copy. */
+  /** The same memory as `arenas`, without that check. */
   readonly #host: EngineArenas
   readonly divergence: DivergenceDetector
   /** Set if the job exports its best model instead of its last one. */
@@ -75,7 +77,8 @@ export class TrainingRun {
       optimizer: this.step.optimizer.stateFloats
     })
     this.#host = host
-    this.arenas = engine.toHost === undefined ? host : copiedOnDemand(host, engine.toHost.bind(engine))
+    this.device = new DeviceSync(engine, spec)
+    this.arenas = this.device.guard(host)
     const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions?.['aggregate'] !== undefined
     this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted)
   }
@@ -140,9 +143,10 @@ export class TrainingRun {
    *
    * @param parametersOnly - leaves out the optimizer state, for strategies in which it differs between replicas
    */
-  hash(parametersOnly = false): Promise<string> {
+  async hash(parametersOnly = false): Promise<string> {
+    await this.device.toHost()
     const { parameters, optimizer } = this.arenas
-    return parametersOnly ? stateHash(parameters) : stateHash(parameters, optimizer)
+    return await (parametersOnly ? stateHash(parameters) : stateHash(parameters, optimizer))
   }
 
   /** Whether the job has reached its limit of epochs or steps. */
@@ -179,11 +183,13 @@ export class TrainingRun {
    *
    * @param onReady - called when the gradients from an offset onwards are complete; see {@link Engine.forwardBackward}
    * @param signal - aborted when the gradients are no longer needed
+   * @param allreduce - sums values over all ranks, for synchronized batch normalization
    */
-  compute(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal): Promise<Outcome> {
+  compute(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal, allreduce?: StepOptions['allreduce']): Promise<Outcome> {
     return this.#inTurn(async () => {
+      await this.device.idle()
       this.divergence.throwIfDiverged()
-      const outcome = await this.#forwardBackward(batch, onReady, signal)
+      const outcome = await this.#forwardBackward(batch, { ...this.device.stepOptions, onReady, allreduce }, signal)
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {
         this.probe ??= batch.ids.slice(0, PROBE_SAMPLES)
@@ -195,13 +201,13 @@ export class TrainingRun {
     })
   }
 
-  async #forwardBackward(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal): Promise<Outcome> {
+  async #forwardBackward(batch: Batch, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
     const pieces = Math.min(this.job.spec.accumulate ?? 1, batch.count)
-    if (pieces === 1) return await this.engine.forwardBackward(batch, { onReady })
+    if (pieces === 1) return await this.engine.forwardBackward(batch, options)
     if (pieces > 1) {
-      this.#gradientSums ??= new Float32Array(gradients.length)
-      return await accumulate(this.engine, batch, { pieces, gradients, sums: this.#gradientSums, onReady, signal })
+      this.#gradientSums ??= new Float32Array(this.engine.accumulates ? 0 : gradients.length)
+      return await accumulate(this.engine, batch, { ...options, pieces, gradients, sums: this.#gradientSums, signal })
     }
     gradients.fill(0)
     return { lossSum: 0, denominator: 0, correct: 0, computeMs: 0 }
@@ -226,9 +232,13 @@ export class TrainingRun {
     this.progress = { ...this.progress, step: step + 1 }
     if (denominator === 0 || !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
     if (scale !== 0) this.lastRate = this.step.rate(step) * scale
+    if (this.device.resident) {
+      // State on a device is not copied for the check below. It is checked in full before each checkpoint and evaluation.
+      this.device.update(this.step.rate(step) * scale, denominator)
+      return
+    }
     this.step.apply({ ...this.#host, gradients }, step, scale)
-    // State on a device is not copied for this check. It is checked in full before each checkpoint and evaluation.
-    if (this.engine.toHost === undefined) this.divergence.checkSlice(step + 1, this.arenas)
+    this.divergence.checkSlice(step + 1, this.arenas)
   }
 
   async close(): Promise<void> {

@@ -1,0 +1,27 @@
+/** How a job refers to a PyTorch module and to the dataset in its file. Commands import this, so it loads nothing heavy. */
+import { resolve } from 'node:path'
+
+export const PYTORCH_ENGINE = 'pytorch'
+
+/** The data URI of a job that trains on the `Dataset` of its model's file. */
+export const OWN_DATA = 'python:train_dataset'
+
+/** Splits `net.py:build` into the file and the function, which defaults to `build`. It returns undefined for any other kind of model. */
+export function parseModuleName(model: string): { file: string; builder: string } | undefined {
+  const [, file, builder = 'build'] = /^(.+\.py)(?::([^:/]*))?$/s.exec(model) ?? []
+  return file === undefined ? undefined : { file, builder }
+}
+
+export function isOwnData(uri: string): boolean {
+  return uri.startsWith('python:')
+}
+
+/** Completes the flags of a run whose model is a Python file: the engine, an absolute path, and by default the file's own dataset. */
+export function withPytorchDefaults<Flags extends Partial<Record<'model' | 'engine' | 'data' | 'resume', string>>>(
+  flags: Flags,
+  cwd: string
+): Flags {
+  const { model, engine = PYTORCH_ENGINE, resume, data = resume === undefined ? OWN_DATA : undefined } = flags
+  if (model === undefined || engine !== PYTORCH_ENGINE || parseModuleName(model) === undefined) return flags
+  return { ...flags, engine, model: resolve(cwd, model), data }
+}
