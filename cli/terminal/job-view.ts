@@ -73,9 +73,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       return always(event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`)
     }
     case 'log':
-      return event.level === 'warn' || event.level === 'error'
-        ? always(`${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`)
-        : []
+      return event.level === 'debug' ? [] : always(`${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`)
     case 'checkpoint':
       return [{ text: `checkpoint ${plain(event.name)} at step ${event.step}`, live: false }]
   }
