@@ -45,7 +45,7 @@ const NO_PASS: Pass = { overflowed: false, bucketed: false, onDevice: false }
  */
 export class LossScaler {
   /** The numbers that a joining rank receives along with the parameters, so that all ranks of an allreduce keep the same scale. */
-  readonly state: Float64Array = Float64Array.of(INITIAL_SCALE, 0, 0, 0)
+  readonly state: Float32Array<ArrayBuffer> = Float32Array.of(INITIAL_SCALE, 0, 0, 0)
   readonly #divergence: DivergenceDetector
   /** Whether the gradients are exchanged in buckets, so that their sum has to be checked. */
   readonly #hasBuckets: boolean
