@@ -116,6 +116,13 @@ t.test("a job's events become lines, with progress every two seconds of the job'
   t.match(diverged[0]?.text, /test loss NaN; the run has diverged, train with a lower --lr$/)
 })
 
+t.test('the progress line of a float16 job shows the smallest loss scale and the skipped steps', async t => {
+  const view = createView({ job: 'job-1', epochs: 1, epochSize: 1000 })
+  const metrics = goodRun().flatMap(event => (event.type === 'metrics' ? [event] : []))
+  for (const [i, event] of metrics.slice(0, 2).entries()) observe(view, { ...event, lossScale: 1024 / 2 ** i, skippedSteps: 6 + i })
+  t.match(progressLine(view), /loss scale 512 {2}7 skipped$/)
+})
+
 t.test('the progress line says why a job is not progressing', async t => {
   const job = 'job-1'
   const view = createView({ job, epochs: 2, epochSize: 0, state: 'waiting' })
@@ -131,7 +138,8 @@ t.test('the progress line says why a job is not progressing', async t => {
   t.same(take({ type: 'resumed', job }), ['resumed'])
   t.same(take({ type: 'state', job, state: 'running' }), [])
   t.equal(view.state, 'running')
-  t.same(take({ type: 'log', level: 'info', message: 'chatter', node: 'n' }), [])
+  t.same(take({ type: 'log', level: 'debug', message: 'chatter', node: 'n' }), [])
+  t.same(take({ type: 'log', level: 'info', message: 'printed', node: 'n' }), ['n: printed'])
   t.same(take({ type: 'log', level: 'warn', message: 'slow disk', node: 'n' }), ['n: slow disk'])
   t.same(take({ type: 'epoch', job, epoch: 0, committed: 60_000, duplicated: 64 }), [
     'epoch 1: 60,000 samples committed, 64 of them trained twice'
