@@ -77,7 +77,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#evaluator = evaluatorOf(job, this.#trainers())!
-    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, { ...init, arenas: run.arenas, loop: this })
+    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, { ...init, arenas: run.arenas, device: run.device, loop: this })
     this.#slices = new BatchSlices({ spec, count, world: members.length, rank: generation.rank, backups: this.#backups })
     this.#times = new StepTimes(init.clock, this.#rounds)
     this.#counter = new SampleCounter(count)
@@ -104,6 +104,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { record, rank, signal } = this.generation
     const { job, generation, members } = record
     const others = members.filter(m => m.trainer !== peers.self)
+    await run.device.toHost()
     await this.#connect(others)
     const counts = this.#rounds && (await this.#agreeOnCounts(others))
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, counts }
@@ -111,6 +112,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     resizeArenas(run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#native))
     await acquireState(this.#init, this.generation)
     signal.throwIfAborted()
+    run.device.changed()
+    // A lone rank's plain allreduce leaves the gradients as they are.
+    run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
     this.#catchUp()
     if (this.#rounds) this.#committed.commit()
     this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
@@ -214,6 +218,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#lastBoundary = step
     this.#endedEpoch = undefined
     if (this.#evaluator !== peers.self) return
+    if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
+      await run.device.toHost()
+      if (this.generation.signal.aborted) return
+    }
     if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : undefined
