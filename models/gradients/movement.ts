@@ -1,14 +1,14 @@
 import { has, intAttribute, intsAttribute, stringAttribute } from '../graph/attributes.ts'
+import { isStatic } from '../graph/dims.ts'
 import { floats } from '../graph/tensors.ts'
-import { einsumTerms } from '../shapes/linear.ts'
+import { traceElements } from './rearrange.ts'
 import { type Rule, type RuleContext, reshape, reshapeLike, sum, unbroadcast } from './rule.ts'
 import { applyMatrix, shapeWith, zerosLike } from './shapes.ts'
 import { concat, sizeValue } from './windows.ts'
 
 /**
  * Gradients of operators that rearrange elements. These are linear maps, so the gradient is the transposed map (Griewank & Walther 2008,
- * section 3.2). An element that was copied to several places gets the sum of their gradients, and a dropped element gets zero. The Einsum
- * rule follows Laue 2020.
+ * section 3.2). An element that was copied to several places gets the sum of their gradients, and a dropped element gets zero.
  */
 
 const reshapeBack: Rule = c => [reshapeLike(c.e, c.g, c.x())]
@@ -157,7 +157,7 @@ const gather: Rule = c => {
 }
 
 const gatherND: Rule = c => {
-  if (intAttribute(c.node, 'batch_dims', 0) !== 0) c.refuse('batch_dims other than 0 is not supported')
+  if (intAttribute(c.node, 'batch_dims', 0) !== 0) return traceElements(c)
   return [c.e.op('ScatterND', [zerosLike(c.e, c.x()), c.x(1), c.g], { reduction: 'add' })]
 }
 
@@ -186,22 +186,24 @@ const tile: Rule = c => {
 const pad: Rule = c => {
   const { e } = c
   const mode = stringAttribute(c.node, 'mode', 'constant')
-  if (c.wants(2)) c.refuse('its padding value cannot be trained')
   if (mode === 'constant') {
     const known = e.known(c.x(1))
     const negated = known?.every(d => typeof d === 'number') ? e.ints(known.map(d => -(d as number))) : c.op('Neg', c.x(1))
-    return [e.op('Pad', [c.g, negated, ...(c.has(3) ? ['', c.x(3)] : [])], {})]
+    const inner = e.op('Pad', [c.g, negated, ...(c.has(3) ? ['', c.x(3)] : [])], {})
+    if (!c.wants(2)) return [inner]
+    const border = c.op('Sub', c.g, c.op('Pad', inner, c.x(1), ...(c.has(3) ? ['', c.x(3)] : [])))
+    return [inner, undefined, reshapeLike(e, c.op('ReduceSum', border), c.x(2))]
   }
   const rank = c.shape().length
   const pads = e.known(c.x(1))
   const axes = c.has(3) ? e.known(c.x(3))?.map(a => ((a as number) + rank) % rank) : c.shape().map((_, i) => i)
-  if (pads === undefined || axes === undefined) return c.refuse('its padding is not constant')
+  if (pads === undefined || axes === undefined || !isStatic(pads)) return traceElements(c)
   let g = c.g
   for (const [k, a] of axes.entries()) {
-    const [begin, end] = [pads[k] as number, pads[axes.length + k] as number]
+    const [begin, end] = [pads[k], pads[axes.length + k]]
     if (begin === 0 && end === 0) continue
     const size = c.shape()[a]
-    if (typeof size !== 'number' || begin < 0 || end < 0) return c.refuse(`mode '${mode}' needs a known size and padding of 0 or more`)
+    if (typeof size !== 'number' || begin < 0 || end < 0) return traceElements(c)
     g = applyMatrix(c, g, a, begin + size + end, i => {
       const from = source(mode, i - begin, size)
       return Array.from({ length: size }, (_, j) => (j === from ? 1 : 0))
@@ -215,25 +217,6 @@ function source(mode: string, at: number, size: number): number {
   if (mode === 'edge') return at < 0 ? 0 : size - 1
   if (mode === 'wrap') return ((at % size) + size) % size
   return at < 0 ? -at : 2 * (size - 1) - at
-}
-
-/** An operand's gradient contracts the output gradient with the other operand. A subscript that only this operand has is broadcast. */
-const einsum: Rule = c => {
-  const { e } = c
-  const { operands, result } = einsumTerms(stringAttribute(c.node, 'equation', ''))
-  if (operands.length > 2) c.refuse('only one or two operands are supported')
-  if (operands.some(t => new Set(t).size !== t.length)) c.refuse('a subscript appears twice in one operand')
-  return operands.map((term, i) => {
-    if (!c.wants(i)) return undefined
-    const others = operands.filter((_, k) => k !== i)
-    const there = new Set([...result, ...others.join('')])
-    const kept = [...term].filter(s => there.has(s)).join('')
-    const inputs = [c.g, ...others.map((_, k) => c.x(k < i ? k : k + 1))]
-    const product = e.op('Einsum', inputs, { equation: `${[result, ...others].join(',')}->${kept}` })
-    if (kept === term) return product
-    const missing = [...term].flatMap((s, k) => (there.has(s) ? [] : [k]))
-    return e.op('Expand', [e.op('Unsqueeze', [product, e.ints(missing)]), e.op('Shape', [c.x(i)])])
-  })
 }
 
 /** In CRD mode (PyTorch's `pixel_shuffle`), the input is grouped by output channel. In DCR mode, it is grouped by position in the block. */
@@ -264,7 +247,6 @@ export const movement: Record<string, Rule> = {
   Expand: c => [unbroadcast(c.e, c.g, c.x())],
   Tile: tile,
   Pad: pad,
-  Einsum: einsum,
   DepthToSpace: depthToSpace,
   SpaceToDepth: c => [c.e.op('DepthToSpace', [c.g], { blocksize: intAttribute(c.node, 'blocksize', 1) })],
   Trilu: c => [

@@ -1,6 +1,6 @@
 import { intAttribute } from '../graph/attributes.ts'
 import { product as elements } from '../graph/dims.ts'
-import { expandLike, type Rule, type RuleContext, reshape, sum } from './rule.ts'
+import { expandLike, masked, type Rule, type RuleContext, reshape, sum } from './rule.ts'
 
 /**
  * Gradients of reductions. The gradient is broadcast over the reduced axes and multiplied by the derivative of the reduction (Griewank &
@@ -37,6 +37,16 @@ const extremum: Rule = c => {
   return [c.op('Mul', matches, c.op('Div', keepDims(c, c.g, axes), sum(c.e, matches, axes, true)))]
 }
 
+/** An element's gradient is the product of the other elements. Zeros are counted separately, because they cannot be divided out. */
+const product: Rule = c => {
+  const axes = axesOf(c)
+  if (axes.length === 0) return [c.g]
+  const isZero = c.e.castLike(c.op('Equal', c.x(), c.scalar(0)), c.x())
+  const nonzero = c.op('Add', c.x(), isZero)
+  const others = c.op('Div', c.op('ReduceProd', nonzero, c.e.ints(axes)), nonzero)
+  return [masked(c.e, c.op('Mul', keepDims(c, c.g, axes), others), c.op('Equal', sum(c.e, isZero, axes, true), isZero))]
+}
+
 export const reduction: Record<string, Rule> = {
   ReduceSum: c => [expandLike(c.e, keepDims(c, c.g, axesOf(c)), c.x())],
   ReduceMean: c => {
@@ -45,6 +55,8 @@ export const reduction: Record<string, Rule> = {
   },
   ReduceMax: extremum,
   ReduceMin: extremum,
+  ReduceProd: product,
+  ReduceLogSum: c => [expandLike(c.e, c.op('Div', keepDims(c, c.g, axesOf(c)), sum(c.e, c.x(), axesOf(c), true)), c.x())],
   ReduceL1: c => [c.op('Mul', keepDims(c, c.g, axesOf(c)), c.op('Sign', c.x()))],
   ReduceL2: c => {
     // The gradient is 0 at the origin, as in PyTorch.

@@ -1,7 +1,9 @@
 import { floatAttribute, intAttribute, intsAttribute, stringAttribute } from '../graph/attributes.ts'
 import { sameShape } from '../graph/dims.ts'
+import { along, dimension, iota } from './decompose.ts'
 import type { Rule, RuleContext } from './rule.ts'
 import { applyMatrix } from './shapes.ts'
+import { sizeValue } from './windows.ts'
 
 /**
  * The gradient of Resize in nearest, linear and cubic mode. Along each axis, Resize is a linear map in which each output element depends on
@@ -60,6 +62,17 @@ function row(c: RuleContext, x: number, from: number): number[] {
   return weights
 }
 
+/** Emits the matrix of the map along `axis`, which is the k-th resized axis, by resizing the rows of an identity matrix at run time. */
+function resizedIdentity(c: RuleContext, axis: number, k: number): string {
+  const { e } = c
+  const indices = iota(c, dimension(c, c.x(), axis))
+  const identity = e.castLike(c.op('Equal', along(c, indices, 2, 4), indices), c.x())
+  const { axes: _, ...attributes } = c.node.attributes
+  const scaled = c.has(2) && c.shape(2)[0] !== 0
+  const target = scaled ? ['', c.op('Gather', c.x(2), e.ints([k]))] : ['', '', sizeValue(e, c.y, axis)]
+  return c.op('Squeeze', e.op('Resize', [identity, ...target], { ...attributes, axes: [2] }), e.ints([0, 1]))
+}
+
 const resize: Rule = c => {
   const { e, node } = c
   const mode = stringAttribute(node, 'mode', 'nearest')
@@ -68,8 +81,7 @@ const resize: Rule = c => {
   // If the shape does not change, ONNX Runtime copies the input and ignores the scales.
   if (sameShape(c.shape(), e.shape(c.y))) return [c.g]
   if (mode !== 'nearest' && mode !== 'linear' && mode !== 'cubic') c.refuse(`mode '${mode}' is not supported`)
-  if (intAttribute(node, 'antialias', 0) !== 0) c.refuse('antialiasing is not supported')
-  if (mode === 'cubic' && intAttribute(node, 'exclude_outside', 0) !== 0) c.refuse('exclude_outside is not supported')
+  const plainKernel = intAttribute(node, 'antialias', 0) === 0 && intAttribute(node, 'exclude_outside', 0) === 0
   if (stringAttribute(node, 'keep_aspect_ratio_policy', 'stretch') !== 'stretch')
     c.refuse("only the keep_aspect_ratio_policy 'stretch' is supported")
   if (floatAttribute(node, 'extrapolation_value', 0) !== 0) c.refuse('extrapolation is not supported')
@@ -87,7 +99,11 @@ const resize: Rule = c => {
     const from = c.shape()[axis]
     const to = e.shape(c.y)[axis]
     if (from === to && (scales === undefined || scales[k] === 1)) continue
-    if (typeof from !== 'number' || typeof to !== 'number') return c.refuse('it needs known sizes')
+    if (typeof from !== 'number' || typeof to !== 'number' || !plainKernel) {
+      const perm = c.shape().map((_, i) => (i === axis ? rank - 1 : i === rank - 1 ? axis : i))
+      g = e.op('Transpose', [c.op('MatMul', e.op('Transpose', [g], { perm }), resizedIdentity(c, axis, k))], { perm })
+      continue
+    }
     const scale = float32(scales?.[k] ?? to / from)
     g = applyMatrix(c, g, axis, to, i => row(c, sourceCoordinate(coordinates, i, scale, from, to), from))
   }

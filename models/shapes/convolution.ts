@@ -1,8 +1,9 @@
 import { intAttribute, intsAttribute, stringAttribute } from '../graph/attributes.ts'
 import { addDims, isStatic, mulDims } from '../graph/dims.ts'
-import type { Dim } from '../graph/types.ts'
+import type { Dim, ValueType } from '../graph/types.ts'
 import { areSizes, windowOf } from '../graph/window.ts'
 import type { Infer, InferContext } from './context.ts'
+import { sizesFrom } from './movement.ts'
 
 function pooled(c: InferContext): Dim[] {
   const shape = c.atLeast(0, 3)
@@ -13,7 +14,8 @@ function pooled(c: InferContext): Dim[] {
   return [shape[0], shape[1], ...window.output]
 }
 
-const conv: Infer = (c: InferContext) => {
+/** @param bias - the index of the bias among the inputs */
+function convolved(c: InferContext, bias: number): ValueType[] {
   const x = c.atLeast(0, 3)
   const w = c.shape(1)
   if (w.length !== x.length) c.fail(`weights of ${w.length} dimensions do not match an input of ${x.length}`)
@@ -23,7 +25,7 @@ const conv: Infer = (c: InferContext) => {
   if (group < 1 || w[0] % group !== 0 || (typeof channels === 'number' && channels !== w[1] * group)) {
     c.fail(`weights [${w.join(', ')}] in ${group} groups do not match ${channels} channels`)
   }
-  c.fits(2, [w[0]])
+  c.fits(bias, [w[0]])
   const declared = intsAttribute(c.node, 'kernel_shape')
   if (declared?.some((k, i) => k !== w[i + 2])) c.fail('kernel_shape differs from the weights')
   const window = windowOf(c.node, x.slice(2), w.slice(2)) ?? c.fail('kernel, strides, dilations and pads do not match the input')
@@ -77,8 +79,20 @@ const globalPool: Infer = (c: InferContext) => {
   return [{ type: c.input(0).type, shape: [x[0], x[1], ...x.slice(2).map(() => 1)] }]
 }
 
+const maxUnpool: Infer = (c: InferContext) => {
+  const { type } = c.input(0)
+  const [batch, channels, ...size] = c.atLeast(0, 3)
+  if (c.inputs[2] !== undefined) return [{ type, shape: [batch, channels, ...sizesFrom(c, 2).slice(2)] }]
+  const window =
+    windowOf(c.node, size, intsAttribute(c.node, 'kernel_shape', [])) ?? c.fail('kernel, strides and pads do not match the input')
+  const { kernel, strides, padsBegin, padsEnd } = window
+  const output = size.map((d, i) => addDims(mulDims(addDims(d, -1), strides[i]), kernel[i] - padsBegin[i] - padsEnd[i]))
+  return [{ type, shape: [batch, channels, ...output] }]
+}
+
 export const convolution: Record<string, Infer> = {
-  Conv: conv,
+  Conv: c => convolved(c, 2),
+  DeformConv: c => convolved(c, 3),
   ConvTranspose: (c: InferContext) => {
     const x = c.atLeast(0, 3)
     const w = c.shape(1)
@@ -99,5 +113,7 @@ export const convolution: Record<string, Infer> = {
   AveragePool: c => [{ type: c.input(0).type, shape: pooled(c) }],
   LpPool: c => [{ type: c.input(0).type, shape: pooled(c) }],
   GlobalAveragePool: globalPool,
-  GlobalMaxPool: globalPool
+  GlobalMaxPool: globalPool,
+  GlobalLpPool: globalPool,
+  MaxUnpool: maxUnpool
 }

@@ -145,6 +145,11 @@ export const elementwise: Record<string, Infer> = {
   Or: logical,
   Xor: logical,
   Not: not,
+  ...Object.fromEntries(['BitwiseAnd', 'BitwiseOr', 'BitwiseXor', 'BitShift'].map(op => [op, variadic])),
+  BitwiseNot: like,
+  Multinomial: c => [
+    { type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? 'int32', shape: [c.atLeast(0, 2)[0], intAttribute(c.node, 'sample_size', 1)] }
+  ],
   IsNaN: c => [{ type: 'bool', shape: c.shape(0) }],
   IsInf: c => [{ type: 'bool', shape: c.shape(0) }],
   Where: where,

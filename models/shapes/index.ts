@@ -15,13 +15,14 @@ import { elementwise } from './elementwise.ts'
 import { contrib, linear } from './linear.ts'
 import { MAX_KNOWN_ELEMENTS, movement } from './movement.ts'
 import { reduction } from './reduction.ts'
+import { sampling } from './sampling.ts'
 
 /** The maximum size of a dimension. */
 const MAX_DIM = 2 ** 40
 /** The maximum length of a symbolic size expression, in characters. Without a limit, every node could double it. */
 const MAX_EXPRESSION = 1000
 
-const rules = new Map<string, Infer>(Object.entries({ ...elementwise, ...convolution, ...linear, ...movement, ...reduction }))
+const rules = new Map<string, Infer>(Object.entries({ ...elementwise, ...convolution, ...linear, ...movement, ...reduction, ...sampling }))
 const contributedRules = new Map<string, Infer>(Object.entries(contrib))
 
 /** Whether the operator's shapes can be inferred. */

@@ -1,7 +1,7 @@
 import { intAttribute } from '../graph/attributes.ts'
 import { broadcastShape } from '../graph/dims.ts'
 import type { Dim } from '../graph/types.ts'
-import type { Infer, InferContext } from './context.ts'
+import { type Infer, type InferContext, like } from './context.ts'
 
 function differ(a: Dim, b: Dim): boolean {
   return typeof a === 'number' && typeof b === 'number' && a !== b
@@ -68,7 +68,7 @@ const einsum: Infer = (c: InferContext) => {
   return [{ type: c.sameType(), shape: [...result].map(s => sizes.get(s) ?? c.fail(`subscript '${s}' does not appear in any operand`)) }]
 }
 
-/** LSTM and GRU output all hidden states and the last hidden state. LSTM also outputs the last cell state. */
+/** RNN, LSTM and GRU output all hidden states and the last hidden state. LSTM also outputs the last cell state. */
 const recurrent: Infer = (c: InferContext) => {
   const x = c.atLeast(0, 3)
   const r = c.atLeast(2, 3)
@@ -81,6 +81,8 @@ const recurrent: Infer = (c: InferContext) => {
 export const linear: Record<string, Infer> = {
   LSTM: recurrent,
   GRU: recurrent,
+  RNN: recurrent,
+  Det: c => [{ type: c.input(0).type, shape: c.atLeast(0, 2).slice(0, -2) }],
   Gemm: gemm,
   MatMul: c => [{ type: c.sameType(), shape: matmul(c, c.shape(0), c.shape(1)) }],
   Einsum: einsum
@@ -88,6 +90,7 @@ export const linear: Record<string, Infer> = {
 
 /** The ONNX Runtime contrib operators that training graphs use. */
 export const contrib: Record<string, Infer> = {
+  Inverse: like,
   FusedMatMul: (c: InferContext) => {
     const a = intAttribute(c.node, 'transA', 0) !== 0 ? transposed(c.atLeast(0, 2)) : c.atLeast(0, 2)
     const b = intAttribute(c.node, 'transB', 0) !== 0 ? transposed(c.atLeast(1, 2)) : c.atLeast(1, 2)

@@ -1,8 +1,8 @@
-import { intAttribute, intsAttribute, tensorAttribute } from '../graph/attributes.ts'
+import { has, intAttribute, intsAttribute, tensorAttribute } from '../graph/attributes.ts'
 import { addDims, ceilDivDims, divDims, isStatic, mulDims, product, subDims } from '../graph/dims.ts'
 import { elementAt, sizeOf } from '../graph/tensors.ts'
 import type { Dim, ValueType } from '../graph/types.ts'
-import { type Infer, type InferContext, MAX_RANK } from './context.ts'
+import { type Infer, type InferContext, like, MAX_RANK } from './context.ts'
 
 /** The maximum number of elements in an integer tensor that is evaluated statically. */
 export const MAX_KNOWN_ELEMENTS = 256
@@ -16,8 +16,13 @@ function rankBy(c: InferContext, i: number): number {
 }
 
 /** Creates a symbol for dimension `i` of a result whose size is not known statically. */
-function unknown(c: InferContext, i: number): Dim {
+export function unknown(c: InferContext, i: number): Dim {
   return `${c.node.outputs[0].replace(/[^A-Za-z0-9_]/g, '_')}_${i}`
+}
+
+/** Returns the sizes that the vector input `i` lists, with symbols for them if they are only known at run time. */
+export function sizesFrom(c: InferContext, i: number): Dim[] {
+  return c.content(i) ?? Array.from({ length: rankBy(c, i) }, (_, axis) => unknown(c, axis))
 }
 
 const reshape: Infer = (c: InferContext) => {
@@ -277,6 +282,36 @@ const topK: Infer = (c: InferContext) => {
   ]
 }
 
+/** Returns the input's shape with an unknown size along the attribute `axis`. Without that attribute, the input is flattened first. */
+function selected(c: InferContext): Dim[] {
+  if (!has(c.node, 'axis')) return [unknown(c, 0)]
+  const axis = c.axisAttribute(c.shape(0).length, 0)
+  return c.shape(0).with(axis, unknown(c, axis))
+}
+
+const unique: Infer = (c: InferContext) => {
+  const shape = selected(c)
+  const axis = has(c.node, 'axis') ? c.axisAttribute(shape.length, 0) : undefined
+  const perValue: ValueType = { type: 'int64', shape: [shape[axis ?? 0]] }
+  const perElement: ValueType = { type: 'int64', shape: [axis === undefined ? product(c.shape(0)) : c.shape(0)[axis]] }
+  return [{ type: c.input(0).type, shape }, perValue, perElement, perValue]
+}
+
+const centerCropPad: Infer = (c: InferContext) => {
+  const x = c.shape(0)
+  const axes = intsAttribute(c.node, 'axes')?.map(a => c.axis(a, x.length)) ?? x.map((_, i) => i)
+  c.fits(1, [axes.length])
+  const sizes = sizesFrom(c, 1)
+  return [{ type: c.input(0).type, shape: x.map((d, i) => (axes.includes(i) ? sizes[axes.indexOf(i)] : d)) }]
+}
+
+const col2Im: Infer = (c: InferContext) => {
+  const [batch, rows] = c.atLeast(0, 3)
+  const block = c.input(2).content
+  const channels = block === undefined ? unknown(c, MAX_RANK) : divDims(rows, product(block))
+  return [{ type: c.input(0).type, shape: [batch, channels, ...sizesFrom(c, 1)] }]
+}
+
 export const movement: Record<string, Infer> = {
   Reshape: reshape,
   Flatten: flatten,
@@ -327,6 +362,11 @@ export const movement: Record<string, Infer> = {
   },
   NonMaxSuppression: c => [{ type: 'int64', shape: [unknown(c, 0), 3] }],
   TopK: topK,
+  Unique: unique,
+  Compress: c => [{ type: c.input(0).type, shape: selected(c) }],
+  ReverseSequence: like,
+  CenterCropPad: centerCropPad,
+  Col2Im: col2Im,
   NonZero: c => [{ type: 'int64', shape: [c.shape(0).length, unknown(c, 1)] }],
   OneHot: (c: InferContext) => {
     const x = c.shape(0)
