@@ -6,7 +6,7 @@ import { InferContext } from './shapes/context.ts'
 import { transposedOutput } from './shapes/convolution.ts'
 
 /** The last opset for which the CUDA provider of ONNX Runtime 1.30 implements MaxPool, Elu, Selu and InstanceNormalization. */
-const GPU_OPSET = 21
+export const GPU_OPSET = 21
 
 /**
  * Rewrites a graph into equivalent forms that ONNX Runtime's CUDA provider has kernels for. A node without a kernel would run on the CPU,
