@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import { refuseCredentials } from '../datasets/storage/credentials.ts'
 import { BUILT_IN_NAMES } from '../datasets/uri.ts'
 import { flag, list, text } from './options.ts'
-import { number, type Parser } from './parse.ts'
+import { integer, number, type Parser } from './parse.ts'
 
 export { type DataFlags, dataUri } from '../library/data-uri.ts'
 
@@ -23,6 +23,13 @@ export function addDataOptions(command: Command): Command {
     .addOption(flag('--test-fraction <f>', 'hold out this fraction of the samples as the test split', number({ from: 0, to: 0.99 })))
     .addOption(flag('--augment <preset>', 'random transforms for training images, such as cifar or imagenet (docs/images.md)', text))
     .addOption(flag('--tokenizer <file>', 'a Hugging Face tokenizer.json that splits text into tokens', location))
+    .addOption(
+      flag(
+        '--ignore-label <n>',
+        'leave this label, such as 255 or -100, out of the loss and the accuracy',
+        integer(-(2 ** 31), 2 ** 31 - 1)
+      )
+    )
     .option('--skip-bad', 'skip files and samples that cannot be read, and report how many')
     .addOption(list('--data-option <name=value>', "an option of the data's format (docs/data.md); may be repeated", location))
 }

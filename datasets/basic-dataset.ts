@@ -1,4 +1,5 @@
 import { createHash } from 'node:crypto'
+import { IGNORED_LABEL, ignoredIndex } from './encodings/labels.ts'
 import { sampleOrder } from './order.ts'
 import { type HoldOut, holdOut, type Selection, sourceId } from './selection.ts'
 import { checkId, sampleSize } from './splits.ts'
@@ -55,6 +56,21 @@ export function withHoldOut(dataset: BasicDataset, rule: HoldOut): BasicDataset 
   const digest = validationDigest(dataset.fingerprint.digest, 'every' in rule ? rule.every : rule.fraction)
   const fingerprint = { ...dataset.fingerprint, count: train.count, testCount: test.count, digest }
   return { ...dataset, train: subset(train), test: subset(test), fingerprint }
+}
+
+/** Marks a label as ignored in both splits. */
+export function withIgnoredLabel(dataset: BasicDataset, label: number | undefined): BasicDataset {
+  if (label === undefined) return dataset
+  const { positions, classNames: names } = dataset
+  const ignored = ignoredIndex({ ignored: label, names, shape: positions === undefined ? [] : [positions] })
+  const masked = (split: BasicSplit): BasicSplit => ({
+    count: split.count,
+    read(ids, into, labels) {
+      split.read(ids, into, labels)
+      for (let i = 0; i < ids.length * (positions ?? 1); i++) if (labels[i] === ignored) labels[i] = IGNORED_LABEL
+    }
+  })
+  return { ...dataset, train: masked(dataset.train), test: masked(dataset.test) }
 }
 
 /** Returns the digest of a dataset after samples have been held out with the given ratio or fraction. */

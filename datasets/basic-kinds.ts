@@ -1,5 +1,6 @@
 import { InvalidParametersError } from '../common/index.ts'
-import { fromBasic, withHoldOut } from './basic-dataset.ts'
+import { fromBasic, withHoldOut, withIgnoredLabel } from './basic-dataset.ts'
+import { ignoreLabelOption } from './encodings/labels.ts'
 import { openCifar } from './formats/cifar.ts'
 import { openFashionMnist } from './formats/fashion-mnist.ts'
 import { openIdxFolder } from './formats/idx-folder.ts'
@@ -106,12 +107,13 @@ export async function openBasic(uri: UriParts, options: OpenOptions): Promise<Da
   const values = new Map(read)
   const parameters = new Map(uri.options.flatMap(([name]) => (values.has(name) ? [[name, values.get(name)!] as const] : [])))
   const rule = holdOutOption(given)
+  const ignored = ignoreLabelOption(given)
   const basic = await kind.open(
     prefix === undefined ? { name: location, parameters } : { name: prefix, path: location, parameters },
     options
   )
   if (basic === undefined) return undefined
-  const dataset = fromBasic(rule === undefined ? basic : withHoldOut(basic, rule), prefix ?? location)
+  const dataset = fromBasic(withIgnoredLabel(rule === undefined ? basic : withHoldOut(basic, rule), ignored), prefix ?? location)
   try {
     const transformed = prefix === undefined ? withTransforms(dataset, given) : dataset
     given.checkAllRead()

@@ -22,7 +22,8 @@ export async function openDescribedBuiltIn(uri: UriParts, description: ModelDesc
   const changed = uri.options.find(option => isTransform(option) && training.get(option[0]) !== option[1])
   if (changed !== undefined) throw new InvalidParametersError(`the model decides how images are transformed; remove '${changed[0]}'`)
   const inherits = isTrainingData(uri, description) || uri.location === 'fables'
-  const kept = (inherits ? inheritedOptions(uri, description) : uri.options).filter(option => !isTransform(option))
+  const applies = (option: [string, string]) => inherits || uri.options.includes(option) || option[0] === 'ignore-label'
+  const kept = inheritedOptions(uri, description).filter(option => applies(option) && !isTransform(option))
   const plain = await openBasic({ ...uri, options: kept }, options)
   invariant(plain !== undefined, 'a built-in dataset is always opened')
   try {
@@ -68,7 +69,7 @@ function withModelClasses(dataset: Dataset, description: ModelDescription, mode:
       split.read(ids, into, labels)
       const count = ids.length * (dataset.positions ?? 1)
       for (let i = 0; map !== undefined && i < count; i++) {
-        labels[i] = map[labels[i]!]!
+        labels[i] = map[labels[i]!] ?? IGNORED_LABEL
         if (isText) into[i] = map[into[i]!]!
       }
       if (mode === 'none') labels.fill(IGNORED_LABEL, 0, count)

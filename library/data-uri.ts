@@ -12,6 +12,7 @@ export interface DataFlags {
   augment?: string
   tokenizer?: string
   skipBad?: boolean
+  ignoreLabel?: number
   dataOption?: string[]
 }
 
@@ -23,8 +24,17 @@ const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
  * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
  */
 export function dataUri(data: string, flags: DataFlags, cwd: string): string {
-  const { label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption = [] } = flags
-  const named = { label, input, 'test-data': testData, 'test-fraction': testFraction, augment, tokenizer, 'skip-bad': skipBad && 1 }
+  const { label, input, testData, testFraction, augment, tokenizer, skipBad, ignoreLabel, dataOption = [] } = flags
+  const named = {
+    label,
+    input,
+    'test-data': testData,
+    'test-fraction': testFraction,
+    augment,
+    tokenizer,
+    'skip-bad': skipBad && 1,
+    'ignore-label': ignoreLabel
+  }
   const options: UriParts['options'] = [
     ...Object.entries(named).flatMap(([name, values]) => [values ?? []].flat().map((value): [string, string] => [name, String(value)])),
     ...dataOption.map((option): [string, string] => [option.split('=', 1)[0]!, option.includes('=') ? option.replace(/^.*?=/s, '') : '1'])

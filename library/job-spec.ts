@@ -17,7 +17,6 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   lora?: number
   loraAlpha?: number
   loraTarget?: string[]
-  ignoreLabel?: number
   labelSmoothing?: number
   precision?: 'fp32' | 'fp16' | 'bf16'
   deterministic?: boolean

@@ -2,7 +2,17 @@
 
 const SESSION_OPTIONS = ['node', 'signal', 'onWarning', 'onProgress'] as const
 const QUEUE_OPTIONS = ['trainers', 'priority', 'slice', 'where', 'after', 'wait', 'name'] as const
-export const DATA_FLAGS = ['label', 'input', 'testData', 'testFraction', 'augment', 'tokenizer', 'skipBad', 'dataOption'] as const
+export const DATA_FLAGS = [
+  'label',
+  'input',
+  'testData',
+  'testFraction',
+  'augment',
+  'tokenizer',
+  'skipBad',
+  'ignoreLabel',
+  'dataOption'
+] as const
 const COMMON_OPTIONS = [...SESSION_OPTIONS, ...QUEUE_OPTIONS, ...DATA_FLAGS, 'data', 'shareData'] as const
 
 export const INFERENCE_OPTIONS = [...COMMON_OPTIONS, 'weights', 'split', 'loss', 'batch'] as const
@@ -12,7 +22,7 @@ export const TRAIN_OPTIONS = [
   ...(['model', 'solver', 'engine', 'engines', 'loss', 'freeze', 'weights', 'out', 'resume', 'snapshot', 'mlflow'] as const),
   ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit'] as const),
   ...(['epochs', 'steps', 'batch', 'globalBatch', 'accumulate', 'seed', 'logEvery', 'checkpointEvery', 'evaluateEvery'] as const),
-  ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'ignoreLabel', 'labelSmoothing'] as const),
+  ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'labelSmoothing'] as const),
   ...(['precision', 'deterministic', 'syncBatchNorm', 'threads'] as const),
   ...(['keepBest', 'earlyStop'] as const),
   ...(['optimizer', 'momentum', 'nesterov', 'optimizerForm', 'beta1', 'beta2', 'rho', 'epsilon', 'trust'] as const),

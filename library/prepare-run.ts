@@ -1,5 +1,6 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
+import { weightsFileName } from '../actors/training/model/file-name.ts'
 import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { parseUri } from '../datasets/uri.ts'
@@ -51,11 +52,15 @@ export async function prepareRun(context: RunContext, flags: RunFlags): Promise<
     if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
       context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
     }
+    const { lora, loraAlpha = lora } = config.spec
+    if (lora !== undefined && (flags.loraAlpha ?? loraAlpha) !== loraAlpha) {
+      throw new InvalidParametersError(`the run's adapters were trained with --lora-alpha ${loraAlpha}; omit the flag, or start a new run`)
+    }
     // Prefer the run's own copy of the model to the original file.
     const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
     // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
     const earlier = { ...config.spec, ...(await settingsFromFile(context, flags.solver, flags.data ?? config.spec.data)) }
-    const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path))
+    const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path, earlier.weights))
     const spec = await checked(context, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
     return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
   }
@@ -124,8 +129,8 @@ async function copyOf(model: string, run: string): Promise<string | undefined> {
 }
 
 /** Returns the path of the run folder's copy of the initial weights, if it has one. */
-function copyOfWeights(run: string): string | undefined {
-  const copy = join(run, 'model', 'weights.caffemodel')
+function copyOfWeights(run: string, weights: string): string | undefined {
+  const copy = join(run, 'model', weightsFileName(weights))
   return existsSync(copy) ? copy : undefined
 }
 

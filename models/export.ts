@@ -1,5 +1,6 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { convertRunningSums } from './caffe/statistics.ts'
+import { mergeAdapters } from './fine-tuning/lora.ts'
 import { prune } from './graph/prune.ts'
 import { copyGraph, type Graph, type ParameterLayout, type Tensor } from './graph/types.ts'
 import { type ExternalDataFile, encodeGraph } from './onnx/encode.ts'
@@ -7,7 +8,7 @@ import { initialise, stateLayout } from './parameters.ts'
 
 /**
  * Exports a model as ONNX for inference. The file has the graph's inputs, its outputs except the auxiliary ones, and the parameters as
- * initializers.
+ * initializers. Adapters are merged into their weights.
  *
  * @param layout - the layout of the trained graph, which may have more parameters than `graph`
  * @param parameters - the flat parameter arena of `layout.total` floats
@@ -45,6 +46,7 @@ export function exportModel(
   for (const { name, shape, filler } of finished.states.values())
     if (filler.type === 'given') values.set(name, { type: 'float32', shape, data: filler.values })
   for (const name of graph.frozen ?? []) values.set(name, graph.constants.get(name)!)
+  mergeAdapters(finished, values)
   const options = { values, metadata, ...(aside && { aside }) }
   if (graph.auxiliary.size === 0) return encodeGraph(finished, options)
   finished.outputs = graph.outputs.filter(output => !graph.auxiliary.has(output))

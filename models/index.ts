@@ -46,6 +46,7 @@ export {
 } from './caffe/index.ts'
 export * from './description/index.ts'
 export { exportModel } from './export.ts'
+export { fineTune, loadNamedWeights, type NamedWeights } from './fine-tuning/index.ts'
 export { freezeParameters, nameMatcher } from './freeze.ts'
 export { isStatic } from './graph/dims.ts'
 export type {

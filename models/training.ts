@@ -1,6 +1,7 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { blockConvolutions } from './blocking.ts'
 import { type Scaling, withByteInput } from './byte-input.ts'
+import { avoidAtomics } from './deterministic.ts'
 import { freezeParameters } from './freeze.ts'
 import { backward } from './gradients/index.ts'
 import { isStatic } from './graph/dims.ts'
@@ -15,6 +16,7 @@ import { modelOutputLoss } from './losses/model-output.ts'
 import type { LossDefinition, LossOutputs } from './losses/types.ts'
 import { evaluationLowerings, lower } from './lowering/index.ts'
 import { SAMPLES } from './lowering/types.ts'
+import { autocast, LOSS_SCALE, type Precision, scaledBackward } from './mixed-precision.ts'
 import { encodeGraph } from './onnx/encode.ts'
 import { parameterLayout, stateLayout } from './parameters.ts'
 import { keepOnGpu } from './portable.ts'
@@ -49,6 +51,8 @@ export interface TrainingGraph {
     labels: GraphInput
     /** One hash of (seed, epoch, sample id) per sample, which seeds the random operators. It is absent if neither graph has any. */
     samples?: { name: string; type: 'int32' }
+    /** One number that multiplies the loss in the backward pass. Only `train` has it, and only in float16. */
+    lossScale?: { name: string; type: 'float32' }
   }
   outputs: {
     lossSum: string
@@ -71,6 +75,8 @@ export interface TrainingOptions {
   freeze?: string[]
   /** The loss to append, or the model output that already is a loss. @default 'softmax-ce' */
   loss?: LossName | LossDefinition
+  /** The label smoothing of the losses `softmax-ce` and `soft-ce`. It does not apply to evaluation. @default 0 */
+  labelSmoothing?: number
   /** A different graph or loss for evaluation. Its parameters and states must be a subset of the trained model's. */
   evaluation?: { graph: Graph; loss?: LossName | LossDefinition }
   /**
@@ -81,6 +87,10 @@ export interface TrainingOptions {
   block?: number
   /** Set this for execution providers other than the CPU provider, because they lack some forms of operators. @default false */
   portable?: boolean
+  /** The 16-bit type for the products and convolutions of a training step. It applies only with `portable`. @default float32 */
+  precision?: Precision
+  /** Avoids the GPU kernels whose results differ between runs. It applies only with `portable`. @default false */
+  deterministic?: boolean
   /** How the data was converted from bytes: (byte − mean[channel])·scale. An integer input receives the original bytes. */
   scaling?: Scaling
   /** The maximum number of stages to cut the training graph into. See {@link TrainingGraph.stages}. @default 1 */
@@ -120,7 +130,8 @@ function withLoss(
   e: Emitter,
   loss: LossName | LossDefinition,
   auxiliaries: boolean,
-  data: number
+  data: number,
+  smoothing?: number
 ): { outputs: LossOutputs & { correct: string; counts: boolean }; labels: string } {
   const copy = e.graph
   const lossOutput = typeof loss === 'string' && loss.startsWith('output:') ? loss.slice('output:'.length) : undefined
@@ -138,10 +149,11 @@ function withLoss(
   }
   // The losses compute in float32.
   const toFloat32 = (scores: string) => (copy.types.get(scores)!.type === 'float64' ? e.op('Cast', [scores], { to: 1 }) : scores)
-  const result = lossOutput === undefined ? appended.build(e, toFloat32(copy.outputs[0]), labels) : modelOutputLoss(e, lossOutput, labels)
+  const result =
+    lossOutput === undefined ? appended.build(e, toFloat32(copy.outputs[0]), labels, { smoothing }) : modelOutputLoss(e, lossOutput, labels)
   if (lossOutput === undefined && auxiliaries) {
     for (const [output, weight] of copy.auxiliary) {
-      const { lossSum } = appended.build(e, toFloat32(output), labels)
+      const { lossSum } = appended.build(e, toFloat32(output), labels, { smoothing })
       result.lossSum = e.op('Add', [result.lossSum, e.op('Mul', [lossSum, e.scalar(weight)])])
     }
   }
@@ -199,10 +211,11 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
 
   const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable })
   const train = e.graph
-  const { outputs, labels } = withLoss(e, loss, true, named.length)
+  const { outputs, labels } = withLoss(e, loss, true, named.length, options.labelSmoothing)
   // As in Caffe, no gradient is computed for a parameter whose learning rate multiplier is 0, so it costs no time and adds to no norm.
   const trainable = layout.parameters.filter(p => p.lrMult !== 0).map(p => p.name)
-  const found = backward(e, outputs.lossSum, trainable)
+  const precision = options.portable ? options.precision : undefined
+  const found = (precision === 'fp16' ? scaledBackward : backward)(e, outputs.lossSum, trainable)
   const gradients = new Map<string, string>()
   const renamed = new Map<string, string>()
   const taken = new Set<string>([...train.outputs, ...train.inputs, ...names, ...train.constants.keys()])
@@ -231,6 +244,7 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   })
   prune(train)
   fitToProvider(train, options)
+  if (precision !== undefined) autocast(train, precision)
   orderOutputs(train)
   return {
     train,
@@ -244,7 +258,8 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   }
 }
 
-function fitToProvider(graph: Graph, { block = 1, portable = false }: TrainingOptions): void {
+function fitToProvider(graph: Graph, { block = 1, portable = false, deterministic = false }: TrainingOptions): void {
+  if (portable && deterministic) avoidAtomics(graph)
   if (portable) keepOnGpu(graph)
   else blockConvolutions(graph, block)
 }
@@ -281,7 +296,8 @@ export function trainingGraph(graph: Graph, options: TrainingOptions = {}): Trai
       data: inputSpec(train, data, separateInputs),
       named: named.map(name => inputSpec(train, name, separateInputs)),
       labels: inputSpec(train, labels, separateInputs),
-      ...([train, evaluate].some(g => g.inputs.includes(SAMPLES)) ? { samples: { name: SAMPLES, type: 'int32' as const } } : {})
+      ...([train, evaluate].some(g => g.inputs.includes(SAMPLES)) ? { samples: { name: SAMPLES, type: 'int32' as const } } : {}),
+      ...(train.inputs.includes(LOSS_SCALE) ? { lossScale: { name: LOSS_SCALE, type: 'float32' as const } } : {})
     },
     outputs,
     layout,

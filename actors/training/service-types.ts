@@ -201,11 +201,15 @@ export interface NodeService {
   /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
   withHostNames?(message: string): string
   /**
-   * Submits a job to the mesh. It resolves once the job is queued, with the job's id, warnings for the user, and a summary of its data.
+   * Submits a job to the mesh. It resolves once the job is queued, with the job's id, warnings for the user, and summaries of its data and
+   * of what is trained.
    *
    * @throws InvalidParametersError if the specification is invalid, or if the mesh has too few devices and `wait` is false
    */
-  submit(spec: JobSpec | OtherJobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[]; data?: DataSummary }>
+  submit(
+    spec: JobSpec | OtherJobSpec,
+    options?: CallOptions
+  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[] }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
   /** Returns the status of one job. @throws NotFoundError */

@@ -74,9 +74,6 @@ export function trainCommand(context: Context): Command {
       )
     )
     .addOption(
-      flag('--ignore-label <n>', 'leave this label, such as -100, out of the loss and the accuracy', integer(-(2 ** 31), 2 ** 31 - 1))
-    )
-    .addOption(
       flag('--label-smoothing <share>', 'spread this share of each label over all classes (default: 0)', number({ from: 0, to: 1 }))
     )
     .option('--replace-head', "replace the model's last layer with one for the classes of the data (docs/fine-tuning.md)")
@@ -236,9 +233,10 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
       async signal => {
         const target = await chooseTarget(context, flags, spec, signal)
         try {
-          const { job, warnings, data } = await target.service.submit(spec, { signal })
+          const { job, warnings, data, model = [] } = await target.service.submit(spec, { signal })
           begun = true
           if (data !== undefined) for (const line of dataLines(data)) context.output.line(line)
+          for (const line of model) context.output.line(line)
           for (const warning of warnings) context.output.warn(warning)
           context.output.record({ type: 'submitted', job, out: folder === undefined ? null : remote.show(folder.path), data })
           if (resumed !== undefined) context.output.line(`resuming from checkpoint ${remote.show(resumed)}`)

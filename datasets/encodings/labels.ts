@@ -1,5 +1,5 @@
 import type { Columns, Value } from '../formats/types.ts'
-import { printable } from '../options.ts'
+import { printable, type UriOptions } from '../options.ts'
 import type { Tensor } from '../types.ts'
 import { isArray, stackArrays } from './array.ts'
 import type { BadRecord } from './types.ts'
@@ -25,6 +25,18 @@ export interface LabelSettings {
   maxLength?: number
   /** The number that regression targets are divided by. The model's outputs must be multiplied by it. @default 1 */
   scale?: number
+  /** The label that counts for neither loss nor accuracy. It is a class's name if there is such a class, and otherwise a class index. */
+  ignored?: number
+}
+
+export function ignoreLabelOption(options: UriOptions): number | undefined {
+  return options.parse('ignore-label', 'a whole number', text => (/^-?\d{1,10}$/.test(text) ? Number(text) : undefined))
+}
+
+/** Returns the class index that stands for the ignored label. The names of characters and tokens are never taken for numbers. */
+export function ignoredIndex({ ignored, names, shape }: Pick<LabelSettings, 'ignored' | 'names' | 'shape'>): number | undefined {
+  const named = ignored === undefined || shape.length > 0 ? -1 : (names?.indexOf(String(ignored)) ?? -1)
+  return named < 0 ? ignored : named
 }
 
 export type LabelEncoder = (columns: Columns, count: number) => { labels: Tensor; bad: BadRecord[] }
@@ -38,11 +50,13 @@ export function scalarOf(value: Value | undefined): number | string {
 export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
   const { kind, classes, shape, names, maxLength, scale = 1 } = settings
   const indexOf = new Map(kind === 'name' ? names!.map((name, i) => [name, i]) : [])
+  const ignored = ignoredIndex(settings)
+  if (kind === 'name' && ignored !== undefined) indexOf.set(String(settings.ignored), IGNORED_LABEL)
   const classOf = (value: Value | undefined): number | undefined => {
-    if (kind === 'one-hot') return isArray(value) && value.data.includes(1) ? value.data.indexOf(1) : undefined
-    const scalar = scalarOf(value)
-    if (kind === 'name') return indexOf.get(String(scalar))
-    return Number.isInteger(scalar) && (scalar as number) < classes ? (scalar as number) : undefined
+    if (kind === 'name') return indexOf.get(String(scalarOf(value)))
+    const index = kind !== 'one-hot' ? scalarOf(value) : isArray(value) && value.data.includes(1) ? value.data.indexOf(1) : Number.NaN
+    if (index === ignored) return IGNORED_LABEL
+    return Number.isInteger(index) && (index as number) < classes ? (index as number) : undefined
   }
 
   return (columns, count) => {
@@ -60,6 +74,7 @@ export function createLabelEncoder(fields: string[], settings: LabelSettings): L
       for (let i = 0; scale !== 1 && i < labels.data.length; i++) labels.data[i] /= scale
       const size = labels.data.length / count
       for (let i = 0; !targets && i < labels.data.length; i++) {
+        if (labels.data[i] === ignored) labels.data[i] = IGNORED_LABEL
         if (labels.data[i]! < classes) continue
         const index = Math.floor(i / size)
         bad.push({ index, reason: `it has the label ${labels.data[i]}, but there are only ${classes} classes` })

@@ -1,6 +1,6 @@
 // Matches the labels of new data with the classes or targets of a trained model.
 import { InvalidParametersError } from '../../common/index.ts'
-import { type LabelSettings, scalarOf } from '../encodings/labels.ts'
+import { IGNORED_LABEL, type LabelSettings, scalarOf } from '../encodings/labels.ts'
 import { quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext, SplitIndex } from '../formats/types.ts'
 import { sampleSize } from '../splits.ts'
@@ -55,6 +55,8 @@ export async function matchLabels(
     for (const { plan, records } of splits) {
       const names = plan.index.fields.find(other => other.name === field.name)?.classes?.names ?? own
       const map = classMapOf(names, model, source, note)
+      const ignored = model.ignored === undefined ? -1 : names.indexOf(String(model.ignored))
+      if (ignored >= 0) map[ignored] = IGNORED_LABEL
       plan.classMap = map.map(index => index ?? model.classes)
       if (skipBad || !map.includes(undefined)) continue
       const unknown = await findLabel(records, field, value => plan.classMap![value as number] === model.classes)
@@ -67,7 +69,7 @@ export async function matchLabels(
   const byName = field.type === 'string' || model.kind === 'name' || renumbered
   if (!byName) return { ...model, kind: 'index' }
   const names = namesOf(model)
-  const known = new Set(names)
+  const known = new Set(model.ignored === undefined ? names : [...names, String(model.ignored)])
   for (const { records } of skipBad ? [] : splits) {
     const unknown = await findLabel(records, field, value => !known.has(String(value)))
     if (unknown !== undefined) throw unknownClass(String(unknown), model, source)

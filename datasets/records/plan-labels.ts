@@ -1,6 +1,6 @@
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { isArray } from '../encodings/array.ts'
-import { type LabelSettings, scalarOf } from '../encodings/labels.ts'
+import { ignoredIndex, type LabelSettings, scalarOf } from '../encodings/labels.ts'
 import { nearDuplicates } from '../encodings/table-advice.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import { printable } from '../options.ts'
@@ -28,6 +28,8 @@ interface LabelSummary {
   min: number
   max: number
   negative: number
+  /** The number of labels that `ignore-label` leaves out. They count towards nothing else here. */
+  ignored: number
   whole: boolean
   /** Whether every label is an array with a single 1 and zeros otherwise. */
   oneHot: boolean
@@ -38,6 +40,8 @@ interface LabelSummary {
 export interface LabelContext extends IndexContext {
   /** The loss that the model will be trained with, if it is known. */
   loss: string | undefined
+  /** The label that is not a class. */
+  ignored?: number
   /** Whether the URI has the meaning that gradmesh 0.1.0 gave it, in which integers are always classes. */
   released: boolean
   /** Adds an option to the dataset's canonical URI, so that nodes which do not know the loss read the labels in the same way. */
@@ -51,6 +55,12 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
   const scale = targetScaleOption(options)
   const settings = await chooseSettings(fields, splits, task ?? (scale === undefined ? undefined : 'regression'), context)
   const name = `'${printable(fields[0]!.name)}'`
+  if (context.ignored !== undefined) {
+    if (settings.kind === 'target') throw new InvalidParametersError(`--ignore-label applies to classes, but ${name} is read as quantities`)
+    settings.ignored = context.ignored
+    const named = settings.kind === 'index' ? settings.names?.[ignoredIndex(settings)!] : undefined
+    if (named !== undefined) context.note(`the class '${printable(named)}' counts for neither loss nor accuracy`)
+  }
   if (settings.kind === 'target') {
     if (scale !== undefined) settings.scale = scale
     if (!VECTOR_LOSSES.includes(loss ?? '')) await noteTargetRange(fields, settings, splits[0]!, context)
@@ -97,6 +107,11 @@ async function chooseSettings(
 
   const summary = await summarize(field, splits, context)
   const name = `'${printable(field.name)}'`
+  if (context.ignored !== undefined) {
+    if (summary.values === 0 && summary.ignored > 0) throw new InvalidParametersError(`every label in ${name} is that of --ignore-label`)
+    const total = summary.values + summary.ignored
+    context.note(`${summary.ignored} of ${total} labels in ${name} are ${context.ignored}, so they count for neither loss nor accuracy`)
+  }
   if (summary.values === 0) throw new MalformedError(`every label in ${name} is missing; choose another column with --label`)
   const size = summary.sizes[1]
   if (field.type === 'string') {
@@ -198,12 +213,27 @@ function checkIndices(field: string, { min, max, negative, values, distinct, siz
   if (negative > 0) context.note(`${negative} of ${values} labels in ${field} are negative, so they count for neither loss nor accuracy`)
 }
 
-async function summarize({ name: field, type }: Field, splits: SelectedRecords[], { onProgress }: IndexContext): Promise<LabelSummary> {
+async function summarize({ name: field, type }: Field, splits: SelectedRecords[], context: LabelContext): Promise<LabelSummary> {
+  const { onProgress, ignored } = context
   const [min, max] = [Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY]
-  const summary: LabelSummary = { values: 0, distinct: new Set(), min, max, negative: 0, whole: true, oneHot: true, sizes: [min, 0] }
+  const summary: LabelSummary = {
+    values: 0,
+    distinct: new Set(),
+    min,
+    max,
+    negative: 0,
+    ignored: 0,
+    whole: true,
+    oneHot: true,
+    sizes: [min, 0]
+  }
   const add = (value: number | string): void => {
     // A stray word among numbers is reported later, as a bad record.
     if (Number.isNaN(value) || (typeof value === 'string' && type !== 'string')) return
+    if (ignored !== undefined && value === (typeof value === 'string' ? String(ignored) : ignored)) {
+      summary.ignored++
+      return
+    }
     summary.values++
     if (summary.distinct.size <= MAX_NAMES) summary.distinct.add(value)
     if (typeof value === 'string') return

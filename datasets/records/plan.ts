@@ -3,7 +3,7 @@ import { InvalidParametersError, MalformedError, TooLargeError } from '../../com
 import { badRecordsError, listProblems } from '../bad-records.ts'
 import { inferenceContext } from '../described-uri.ts'
 import { encodings } from '../encodings/index.ts'
-import type { LabelSettings } from '../encodings/labels.ts'
+import { ignoreLabelOption, type LabelSettings } from '../encodings/labels.ts'
 import type { Field, SplitIndex } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
 import { MAX_SAMPLES } from '../order.ts'
@@ -79,7 +79,7 @@ export async function planDataset(
     signal,
     ...(onProgress && { onProgress }),
     loss: model?.loss,
-
+    ignored: ignoreLabelOption(options),
     released: (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file'),
     note: message => notes.add(message),
     bad: message => bad.add(message),
@@ -127,6 +127,10 @@ export async function planDataset(
     const scanned = splits.filter(split => split.count > 0)
     let settings = (describedBy?.preprocessing.label.settings ?? NO_LABELS) as LabelSettings
     if (chosen.labels.length > 0 && describedBy !== undefined && labelMode === 'described') {
+      if (context.ignored !== undefined && settings.kind === 'target') {
+        throw new InvalidParametersError('--ignore-label applies to classes, but the model predicts quantities')
+      }
+      if (context.ignored !== undefined) settings = { ...settings, ignored: context.ignored }
       const parts = [train, test].map((plan, i) => ({ plan, records: splits[i]! }))
       settings = await matchLabels(settings, chosen.labels, parts, name, skipBad, context)
     } else if (chosen.labels.length > 0) {

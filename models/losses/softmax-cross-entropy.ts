@@ -10,6 +10,8 @@ export interface SoftmaxOptions {
   floor?: number
   /** A prediction is correct if the label is among this many highest scores. @default 1 */
   topK?: number
+  /** The share of each target that is spread evenly over all classes (Szegedy et al. 2016). @default 0 */
+  smoothing?: number
 }
 
 /** The maximum number of classes. Training with more would not be feasible. */
@@ -41,17 +43,26 @@ export function classAxis(shape: Dim[], name: string): number {
  * @param scores - [N, classes], or another shape that {@link classAxis} accepts
  * @param labels - int32, with the shape of the scores without the class axis
  */
-export function softmaxCrossEntropy(e: Emitter, scores: string, labels: string, { floor, topK }: SoftmaxOptions = {}): LossOutputs {
+export function softmaxCrossEntropy(e: Emitter, scores: string, labels: string, options: SoftmaxOptions = {}): LossOutputs {
+  const { floor, topK, smoothing = 0 } = options
   const axis = classAxis(e.shape(scores), scores)
   const { isLabel, counted, correct } = matchLabels(e, scores, e.op('Unsqueeze', [labels, e.ints([axis])]), axis, topK)
   const logProbabilities = e.op('LogSoftmax', [scores], { axis })
   const reported = floor === undefined ? logProbabilities : e.op('Max', [logProbabilities, e.scalarLike(scores, floor)])
-  const picked = e.op('Where', [isLabel, reported, e.scalarLike(scores, 0)])
+  const target = (): string => smoothed(e, e.op('Cast', [isLabel], { to: 1 }), axis, smoothing, counted)
+  const picked = smoothing === 0 ? e.op('Where', [isLabel, reported, e.scalarLike(scores, 0)]) : e.op('Mul', [target(), reported])
   const lossSum = e.op('Neg', [e.op('ReduceSum', [picked], { keepdims: 0 })])
-  // The gradient is softmax(x) minus 1 at the label, and 0 for an ignored position (Bridle 1990).
-  const slope = () => e.op('Sub', [e.op('Mul', [e.op('Exp', [logProbabilities]), counted]), e.op('Cast', [isLabel], { to: 1 })])
+  // The gradient is softmax(x) minus the target, and 0 for an ignored position (Bridle 1990).
+  const slope = () => e.op('Sub', [e.op('Mul', [e.op('Exp', [logProbabilities]), counted]), target()])
   e.shortcuts.set(lossSum, { inputs: [scores], rule: g => [e.op('Mul', [slope(), g])] })
   return { lossSum, denominator: e.op('ReduceSum', [counted], { keepdims: 0 }), correct }
+}
+
+/** Emits (1 − smoothing)·targets + smoothing / classes. The second term is left out at positions where `counted` is 0. */
+function smoothed(e: Emitter, targets: string, axis: number, smoothing: number, counted?: string): string {
+  if (smoothing === 0) return targets
+  const share = e.scalar(smoothing / (e.shape(targets)[axis] as number))
+  return e.op('Add', [e.op('Mul', [targets, e.scalar(1 - smoothing)]), counted === undefined ? share : e.op('Mul', [counted, share])])
 }
 
 /**
@@ -92,11 +103,11 @@ function isInTopK(e: Emitter, scores: string, score: string, axis: number, topK 
  *
  * @param targets - float32, with the shape of the scores
  */
-export function softCrossEntropy(e: Emitter, scores: string, targets: string): LossOutputs {
+export function softCrossEntropy(e: Emitter, scores: string, targets: string, { smoothing = 0 }: SoftmaxOptions = {}): LossOutputs {
   const shape = e.shape(scores)
   const axis = classAxis(shape, scores)
   if (!isStatic(shape.slice(1))) throw new InvalidParametersError(`loss soft-ce needs an output of known size, not [${shape.join(', ')}]`)
-  const terms = e.op('Mul', [targets, e.op('LogSoftmax', [scores], { axis })])
+  const terms = e.op('Mul', [smoothed(e, targets, axis, smoothing), e.op('LogSoftmax', [scores], { axis })])
   const lossSum = e.op('Neg', [e.op('ReduceSum', [terms], { keepdims: 0 })])
   const samples = e.op('Cast', [e.op('Squeeze', [e.op('Shape', [scores], { start: 0, end: 1 }), e.ints([0])])], { to: 1 })
   const each = (shape.slice(1) as number[]).reduce((a, b) => a * b, 1) / (shape[axis] as number)

@@ -14,5 +14,5 @@ export interface LossOutputs {
 export interface LossDefinition {
   /** Given the shape of the scores including the batch, returns the type of the labels and their shape without the batch. */
   labels: (scores: Dim[], name: string) => { type: 'int32' | 'float32'; shape: Dim[] }
-  build: (e: Emitter, scores: string, labels: string) => LossOutputs
+  build: (e: Emitter, scores: string, labels: string, options?: { smoothing?: number }) => LossOutputs
 }

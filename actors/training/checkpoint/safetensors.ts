@@ -63,23 +63,81 @@ async function readAll(file: FileHandle, bytes: Uint8Array, position: number): P
  * @throws MalformedError if the file is invalid; sizes in the header are checked before any memory is allocated for them
  */
 export async function readSafetensors(path: string): Promise<{ tensors: Map<string, NamedTensor>; metadata: Record<string, string> }> {
-  const file = await open(path)
-  try {
-    const { entries, metadata } = await readHeader(file, path)
+  return await withFile(path, async (file, { entries, metadata }) => {
     const tensors = new Map<string, NamedTensor>()
-    for (const [name, { shape, start, end }] of entries) {
-      const bytes = new Uint8Array(end - start)
-      if (!(await readAll(file, bytes, start))) throw new MalformedError(`${path}: the file is truncated inside tensor ${name}`)
-      tensors.set(name, { name, shape, data: new Float32Array(bytes.buffer) })
+    for (const [name, entry] of entries) {
+      if (entry.dtype !== 'F32') throw invalidTensor(path, name, `has type ${JSON.stringify(entry.dtype)}; only F32 is supported`)
+      tensors.set(name, { name, shape: entry.shape, data: await readFloats(file, path, name, entry) })
     }
     return { tensors, metadata: typeof metadata === 'object' && metadata !== null ? (metadata as Record<string, string>) : {} }
+  })
+}
+
+/**
+ * Reads a safetensors file that another program may have written. Floating-point tensors of 16 bits or more are converted to float32, and
+ * the others are listed without `data`.
+ *
+ * @throws MalformedError if the file is invalid
+ */
+export async function readAnySafetensors(path: string): Promise<Map<string, { shape: number[]; dtype: string; data?: Float32Array }>> {
+  return await withFile(path, async (file, { entries }) => {
+    const tensors = new Map<string, { shape: number[]; dtype: string; data?: Float32Array }>()
+    for (const [name, entry] of entries) {
+      const { shape, dtype } = entry
+      tensors.set(name, { shape, dtype, data: FLOAT_TYPES.has(dtype) ? await readFloats(file, path, name, entry) : undefined })
+    }
+    return tensors
+  })
+}
+
+/** Checks a file's header without reading its tensors. @throws MalformedError */
+export async function checkSafetensors(path: string): Promise<void> {
+  await withFile(path, async () => {})
+}
+
+async function withFile<T>(
+  path: string,
+  read: (file: FileHandle, header: Awaited<ReturnType<typeof readHeader>>) => Promise<T>
+): Promise<T> {
+  const file = await open(path)
+  try {
+    return await read(file, await readHeader(file, path))
   } finally {
     await file.close()
   }
 }
 
+/** The size of an element of each floating-point type, and its conversion to float32. */
+const FLOAT_TYPES = new Map<string, { bytes: number; convert(buffer: ArrayBuffer): Float32Array }>([
+  ['F32', { bytes: 4, convert: buffer => new Float32Array(buffer) }],
+  ['F64', { bytes: 8, convert: buffer => new Float32Array(new Float64Array(buffer)) }],
+  ['F16', { bytes: 2, convert: buffer => new Float32Array(new Float16Array(buffer)) }],
+  ['BF16', { bytes: 2, convert: buffer => new Float32Array(new Uint32Array(new Uint16Array(buffer)).map(bits => bits << 16).buffer) }]
+])
+
+async function readFloats(file: FileHandle, path: string, name: string, { dtype, start, end }: Entry): Promise<Float32Array> {
+  const bytes = new Uint8Array(end - start)
+  if (!(await readAll(file, bytes, start))) throw new MalformedError(`${path}: the file is truncated inside tensor ${name}`)
+  return FLOAT_TYPES.get(dtype)!.convert(bytes.buffer)
+}
+
+function invalidTensor(path: string, name: string, problem: string): MalformedError {
+  return new MalformedError(`${path}: tensor ${JSON.stringify(name.slice(0, 80))} ${problem}`)
+}
+
+/** Files that are often mistaken for safetensors files, by their first bytes, and what to do about each. */
+const OTHER_FILES: [start: string, advice: string][] = [
+  ['version ', 'it is a Git LFS pointer, so download the weights with git lfs pull'],
+  ['PK\x03\x04', 'it is a zip file such as torch.save writes, so save the weights with safetensors.torch.save_file']
+]
+
 /** A tensor's shape and the byte range of its data in the file. */
-type Entry = ReturnType<typeof checkEntry>
+interface Entry {
+  shape: number[]
+  dtype: string
+  start: number
+  end: number
+}
 
 async function readHeader(file: FileHandle, path: string): Promise<{ entries: Map<string, Entry>; metadata: unknown }> {
   const { size } = await file.stat()
@@ -87,6 +145,8 @@ async function readHeader(file: FileHandle, path: string): Promise<{ entries: Ma
   if ((await file.read(length, 0, 8, 0)).bytesRead < 8) throw new MalformedError(`${path}: the file is shorter than a safetensors header`)
   const headerBytes = Number(length.readBigUInt64LE())
   if (headerBytes > MAX_HEADER_BYTES || headerBytes + 8 > size) {
+    const advice = OTHER_FILES.find(([start]) => length.toString('latin1').startsWith(start))?.[1]
+    if (advice !== undefined) throw new MalformedError(`${path} is not a safetensors file; ${advice}`)
     throw new MalformedError(`${path}: invalid header length of ${headerBytes} bytes in a file of ${size} bytes`)
   }
   const head = Buffer.alloc(headerBytes)
@@ -95,8 +155,8 @@ async function readHeader(file: FileHandle, path: string): Promise<{ entries: Ma
   const data = 8 + headerBytes
   const entries = new Map<string, Entry>()
   for (const [name, entry] of Object.entries(tensors)) {
-    const { shape, start, end } = checkEntry(path, name, entry, size - data)
-    entries.set(name, { shape, start: data + start, end: data + end })
+    const { shape, dtype, start, end } = checkEntry(path, name, entry, size - data)
+    entries.set(name, { shape, dtype, start: data + start, end: data + end })
   }
   return { entries, metadata }
 }
@@ -111,16 +171,16 @@ function parseHeader(path: string, text: string): Record<string, unknown> {
   throw new MalformedError(`${path}: its header is not a JSON object`)
 }
 
-function checkEntry(path: string, name: string, entry: unknown, available: number): { shape: number[]; start: number; end: number } {
+function checkEntry(path: string, name: string, entry: unknown, available: number): Entry {
   const { dtype, shape, data_offsets: offsets } = (entry ?? {}) as { dtype?: unknown; shape?: unknown; data_offsets?: unknown }
-  const wrong = (what: string) => new MalformedError(`${path}: tensor ${JSON.stringify(name.slice(0, 80))} ${what}`)
-  if (dtype !== 'F32') throw wrong(`has type ${JSON.stringify(dtype)}; only F32 is supported`)
+  const wrong = (what: string) => invalidTensor(path, name, what)
+  if (typeof dtype !== 'string' || !/^\w{1,16}$/.test(dtype)) throw wrong('has no valid type')
   const natural = (x: unknown): x is number => Number.isSafeInteger(x) && (x as number) >= 0
   if (!Array.isArray(shape) || shape.length > 16 || !shape.every(natural)) throw wrong('has no valid shape')
   if (!Array.isArray(offsets) || offsets.length !== 2 || !offsets.every(natural)) throw wrong('has no valid offsets')
   const [start, end] = offsets as [number, number]
-  const bytes = shape.reduce((a, b) => a * b, 4)
+  const bytes = shape.reduce((a, b) => a * b, FLOAT_TYPES.get(dtype)?.bytes ?? 0)
   if (end < start || end > available) throw wrong(`has the byte range ${start} to ${end}, outside the file's ${available} bytes of data`)
-  if (end - start !== bytes) throw wrong(`has ${end - start} bytes for shape [${shape}], which needs ${bytes}`)
-  return { shape, start, end }
+  if (FLOAT_TYPES.has(dtype) && end - start !== bytes) throw wrong(`has ${end - start} bytes for shape [${shape}], which needs ${bytes}`)
+  return { shape, dtype, start, end }
 }

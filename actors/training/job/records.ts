@@ -1,6 +1,7 @@
 // The specification and the record of a training job. The parts that all kinds of jobs share are in actors/jobs/records.ts.
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { withOptions } from '../../../datasets/uri.ts'
 import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
@@ -79,7 +80,15 @@ export function checkSpec(input: unknown): JobSpec {
   if ((spec.batch === undefined) === (spec.globalBatch === undefined)) {
     throw new InvalidParametersError('give exactly one of batch (per trainer) and globalBatch (all trainers together)')
   }
-  return spec
+  if (spec.lora === undefined && (spec.loraAlpha ?? spec.loraTargets) !== undefined) {
+    throw new InvalidParametersError('--lora-alpha and --lora-target need --lora RANK')
+  }
+  if ((spec.engine ?? 'onnx') !== 'onnx' && (spec.replaceHead ?? spec.lora) !== undefined) {
+    const [flag, what] = spec.replaceHead ? ['--replace-head', 'replace the last layer'] : ['--lora', 'add the adapters']
+    throw new InvalidParametersError(`${flag} does not work with the ${spec.engine} engine; ${what} in the model's own code`)
+  }
+  // The readers of the data apply the label to ignore.
+  return spec.ignoreLabel === undefined ? spec : { ...spec, data: withOptions(spec.data, [['ignore-label', String(spec.ignoreLabel)]]) }
 }
 
 /** Returns the samples per step of one trainer, or undefined if the job sets `globalBatch` instead of `batch`. */

@@ -6,6 +6,7 @@ import {
   caffeData,
   caffeModel,
   freezeParameters,
+  loadNamedWeights,
   loadWeights,
   parseLoss,
   readWeights,
@@ -16,8 +17,9 @@ import { collectMeans, meanFiles, meanOf, storedMeans } from './caffe-mean.ts'
 import { restore, snapshot } from './caffe-snapshot.ts'
 import { jobOf } from './caffe-solver.ts'
 import { netDataset } from './caffe-sources.ts'
+import { isSafetensors } from './file-name.ts'
 import { inputsOf } from './inputs.ts'
-import { labelsFor } from './labels.ts'
+import { checkLabelOptions, labelsFor } from './labels.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
 
 /** The name of the weights file in a job. */
@@ -67,8 +69,8 @@ export const caffeSource: ModelSource = {
   },
   async open(path, context, options) {
     const files = await readCaffe(path, { ...options, carried: true })
-    const weights =
-      context.spec.weights === undefined ? undefined : await readBytes(join(dirname(path), WEIGHTS), MAX_WEIGHTS_BYTES, options.signal)
+    const isOwn = context.spec.weights !== undefined && !isSafetensors(context.spec.weights)
+    const weights = !isOwn ? undefined : await readBytes(join(dirname(path), WEIGHTS), MAX_WEIGHTS_BYTES, options.signal)
     return await openCaffe(files, context, { weights, means: await storedMeans(files, path, options.signal) }, options)
   }
 }
@@ -106,11 +108,18 @@ async function openCaffe(
       ...(testNet === undefined ? {} : { testNet })
     }
   )
+  checkOptions(model, spec)
   checkClasses(model, net, data.classes)
   if (weights !== undefined) loadWeights(model.train, [model.train.graph, model.graph], readWeights(weights, WEIGHTS), spec.weights!)
+  const loaded = context.weights && loadNamedWeights(model.train.graph, context.weights)
+  if (loaded !== undefined) {
+    model.train.graph = loaded.graph
+    model.graph = loadNamedWeights(model.graph, context.weights!).graph
+  }
   const opened = trainable(model, context)
   return {
     ...opened,
+    ...(loaded && { summary: loaded.summary, notes: loaded.notes }),
     sources: inputsOf(data),
     encodeLabels: labelsFor(opened.training.inputs.labels, data),
     snapshot: state => snapshot(model, files, state),
@@ -118,12 +127,34 @@ async function openCaffe(
   }
 }
 
-function trainable(model: CaffeModel, { spec: { loss, freeze = [] }, block = 1, portable = false, stages = 1 }: ModelContext) {
+function trainable(model: CaffeModel, { spec, block = 1, portable = false, stages = 1 }: ModelContext) {
+  const { loss, labelSmoothing, precision, deterministic, freeze = [] } = spec
   const frozen = freeze.length === 0 ? {} : { freeze }
   const graph = freeze.length === 0 ? model.graph : freezeParameters(model.graph, freeze)
   const named = loss === undefined ? undefined : parseLoss(loss)
   const options = named === undefined ? model.training : { loss: named, evaluation: { graph: model.test.graph, loss: named } }
-  return { graph, training: trainingGraph(model.train.graph, { ...options, ...frozen, block, portable, stages }) }
+  const settings = { labelSmoothing, precision, deterministic, block, portable, stages }
+  return { graph, training: trainingGraph(model.train.graph, { ...options, ...frozen, ...settings }) }
+}
+
+/** Rejects the job's options that a Caffe net expresses in its own way. */
+function checkOptions({ train, test }: CaffeModel, spec: ModelContext['spec']): void {
+  if (spec.replaceHead) {
+    throw new InvalidParametersError('--replace-head does not apply to a Caffe net; rename its last layer and set its num_output instead')
+  }
+  if (spec.lora !== undefined) {
+    throw new InvalidParametersError('--lora does not apply to a Caffe net; convert it with mesh model convert NET net.onnx --weights FILE')
+  }
+  if (spec.loss !== undefined) checkLabelOptions(spec, spec.loss)
+  else checkLabelOptions({ ...spec, ignoreLabel: undefined }, "the net's own")
+  if (spec.loss !== undefined || spec.ignoreLabel === undefined) return
+  for (const layer of [...train.layers, ...test.layers]) {
+    const type = layer.string('type')
+    if (!/Loss$|^Accuracy$/.test(type) || layer.message(type === 'Accuracy' ? 'accuracy_param' : 'loss_param').has('ignore_label')) continue
+    throw new InvalidParametersError(
+      `layer '${layer.string('name')}' would count the samples of --ignore-label; give it ignore_label: ${spec.ignoreLabel}, or pass --loss softmax-ce`
+    )
+  }
 }
 
 /** Checks that a classifier has at least one output per class of the dataset. */

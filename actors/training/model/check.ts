@@ -1,9 +1,10 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { parseLoss, parseModelName } from '../../../models/index.ts'
 import type { JobSpec } from '../service-types.ts'
-import { modelFileName } from './file-name.ts'
+import { isSafetensors, modelFileName } from './file-name.ts'
 import { sourceOf } from './open.ts'
-import type { CollectOptions, ModelContext } from './source.ts'
+import type { CollectOptions, ModelContext, ModelFile } from './source.ts'
+import { collectWeights } from './weights.ts'
 
 /**
  * Performs the checks of a model that do not depend on the dataset.
@@ -16,16 +17,29 @@ export async function checkModel(spec: ModelContext['spec'], options: { signal?:
   if (spec.engine !== undefined) return
   if (spec.loss !== undefined) parseLoss(spec.loss)
   const source = sourceOf(spec.model)
-  if (spec.weights !== undefined && source?.takesWeights !== true) {
-    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${spec.model}; remove the flag`)
+  if (spec.weights !== undefined && !isSafetensors(spec.weights) && source?.takesWeights !== true) {
+    throw new InvalidParametersError(
+      `--weights takes a .safetensors file, not ${spec.weights}; a .caffemodel requires a Caffe net (.prototxt), ` +
+        'and a PyTorch state_dict is converted with safetensors.torch.save_file'
+    )
   }
   if (source === undefined) parseModelName(spec.model)
-  else await source.collect(spec.model, modelFileName(spec.model), { ...options, ...weightsOf(spec) })
+  await collectModel(spec, modelFileName(spec.model), options)
+}
+
+/**
+ * Reads the files that a job of the ONNX engine needs: those of the model unless it is built in, and those of its initial weights.
+ *
+ * @param name - the name of the model's main file in the job
+ */
+export async function collectModel(spec: ModelContext['spec'], name: string, options: { signal?: AbortSignal } = {}): Promise<ModelFile[]> {
+  const files = await sourceOf(spec.model)?.collect(spec.model, name, { ...options, ...weightsOf(spec) })
+  return [...(files ?? []), ...(await collectWeights(spec.weights, options.signal))]
 }
 
 /** Returns the options for {@link ModelSource.collect}. */
 export function weightsOf({ weights, resume, freeze }: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
-  return { weights, resume, freeze }
+  return { weights: isSafetensors(weights) ? undefined : weights, resume, freeze }
 }
 
 /** Returns the training settings in a model file. `model` is a local path, or the name of a zoo model, which has no settings. */

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Tensor } from '../../../datasets/index.ts'
 import type { TrainingGraph } from '../../../models/index.ts'
-import type { ModelData } from './source.ts'
+import type { ModelContext, ModelData } from './source.ts'
 
 /** Converts the labels of a batch from the dataset's representation to the one that a training graph takes. */
 export type LabelEncoder = (labels: Tensor) => Tensor
@@ -47,6 +47,16 @@ export function labelsFor(labels: TrainingGraph['inputs']['labels'], data: Model
   throw new InvalidParametersError(
     `${described}, which does not match the data (${classes} classes${each}); choose another loss or other data`
   )
+}
+
+/** @throws InvalidParametersError if the loss cannot apply the job's label options */
+export function checkLabelOptions({ ignoreLabel, labelSmoothing }: ModelContext['spec'], loss: string): void {
+  if (labelSmoothing && loss !== 'softmax-ce' && loss !== 'soft-ce') {
+    throw new InvalidParametersError(`--label-smoothing needs --loss softmax-ce or soft-ce, but the loss is ${loss}`)
+  }
+  if (ignoreLabel !== undefined && loss !== 'softmax-ce' && !loss.startsWith('output:')) {
+    throw new InvalidParametersError(`--ignore-label needs --loss softmax-ce, but the loss is ${loss}`)
+  }
 }
 
 function oneHot({ data: labels }: Tensor, classes: number): Tensor {

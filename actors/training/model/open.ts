@@ -9,6 +9,7 @@ import { dataForLoss } from './labels.ts'
 import { onnxSource } from './onnx.ts'
 import type { ModelContext, ModelSource, OpenedModel, OpenModelOptions } from './source.ts'
 import { trainable } from './trainable.ts'
+import { openWeights } from './weights.ts'
 
 /** The file types that `--model` accepts. */
 const sources: readonly ModelSource[] = [onnxSource, caffeSource, ...descriptionSources]
@@ -33,10 +34,11 @@ export async function openModel(context: ModelContext, folder: string, options: 
   const data = { ...dataForLoss(context.data, spec.loss), inputs: source === onnxSource ? inputs : inputs.slice(0, 1) }
   // An ONNX file declares its own input layout, which is channels-last in models from TensorFlow.
   if (source !== onnxSource) checkChannels(data.shape)
+  const full = { ...context, data, weights: await openWeights(spec.weights, folder) }
   const opened =
     source === undefined
-      ? trainable(buildNamedModel(spec.model, builtFor(data)), { ...context, data }, spec.model)
-      : await source.open(join(folder, modelFileName(spec.model)), { ...context, data }, options)
+      ? trainable(buildNamedModel(spec.model, builtFor(data)), full, spec.model)
+      : await source.open(join(folder, modelFileName(spec.model)), full, options)
   const unused = inputs.map(input => input.name).filter(name => !opened.sources.some(input => input.name === name))
   if (unused.length === 0) return opened
   return { ...opened, notes: [...(opened.notes ?? []), `the model has no input for ${unused.join(', ')} of the data, which is not used`] }

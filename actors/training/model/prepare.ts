@@ -20,11 +20,13 @@ export interface PrepareOptions {
   engines?: string[]
   /** Receives the engine's notes on how the data reaches the model. */
   onNote?(note: string): void
+  /** Receives the engine's sentences on what is trained, if it has any. */
+  onSummary?(summary: string[]): void
   signal?: AbortSignal
 }
 
 /** The request to the process that reads a model. */
-export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote'> {
+export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 'onSummary'> {
   /** `context.spec.model` is a local path or a zoo name. */
   context: Pick<EngineContext, 'spec' | 'data'>
   /** The folder to write the job's model files to. */
@@ -32,7 +34,7 @@ export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote'> {
 }
 
 /** The process sends the names of the files when they are written, and then either `done` or an error. */
-export type PrepareReply = { names: string[]; notes: string[] } | { done: true } | { error: WireError }
+export type PrepareReply = { names: string[]; notes: string[]; summary?: string[] } | { done: true } | { error: WireError }
 
 /**
  * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
@@ -60,6 +62,7 @@ export async function prepareModel(context: PrepareData['context'], folder: stri
     else if ('names' in reply) {
       names = reply.names
       for (const note of reply.notes) options.onNote?.(note)
+      if (reply.summary?.length) options.onSummary?.(reply.summary)
     } else done.resolve(names!)
   })
   child.on('error', error => done.reject(new CrashedError(`the process that reads the model failed: ${error.message}`)))

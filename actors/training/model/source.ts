@@ -1,5 +1,5 @@
 import type { DatasetInfo, Fingerprint, Scaling, Split, Tensor, TensorSpec } from '../../../datasets/index.ts'
-import type { Graph, TrainingGraph } from '../../../models/index.ts'
+import type { Graph, NamedWeights, TrainingGraph } from '../../../models/index.ts'
 import type { JobSpec } from '../service-types.ts'
 
 /** The dataset that a model is trained on. Without `inputs`, it has one float32 input of the shape `shape`. */
@@ -18,6 +18,8 @@ export interface ModelContext {
     Pick<JobSpec, 'weights' | 'freeze' | 'replaceHead' | 'lora' | 'loraAlpha' | 'loraTargets'> &
     Pick<JobSpec, 'precision' | 'deterministic' | 'syncBatchNorm' | 'threads'>
   data: ModelData
+  /** The tensors of `spec.weights` if that is a safetensors file. `openModel` reads them. */
+  weights?: NamedWeights
   /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number
   /** Whether the graph will run on an execution provider other than the CPU. @default false */
@@ -45,6 +47,8 @@ export interface OpenedModel {
   encodeLabels(labels: Tensor): Tensor
   /** What the user should know about how the data reaches the model, one sentence each. They are shown when the job is submitted. */
   notes?: string[]
+  /** Sentences that say what is trained. They are shown when the job is submitted, and unlike `notes` they are not warnings. */
+  summary?: string[]
 }
 
 /** The current state of a run, for {@link OpenedModel.snapshot}. */
@@ -96,7 +100,7 @@ export interface OpenModelOptions {
 export interface ModelSource {
   /** The file extension, such as `.onnx`. */
   readonly ending: string
-  /** Whether initial weights can be given in a separate file. */
+  /** Whether initial weights can be given in a separate file of the source's own format. */
   readonly takesWeights?: boolean
   /**
    * Reads all the model files that the job needs. This runs on the submitting machine.

@@ -3,7 +3,7 @@ import type { TensorSpec } from '../../../datasets/index.ts'
 import {
   type DataType,
   dataInputs,
-  freezeParameters,
+  fineTune,
   type Graph,
   type GraphInput,
   parseLoss,
@@ -12,25 +12,37 @@ import {
   trainingGraph
 } from '../../../models/index.ts'
 import { inputsOf, isJoinedRow, limitOf, matchInputs } from './inputs.ts'
-import { labelsFor } from './labels.ts'
+import { checkLabelOptions, labelsFor } from './labels.ts'
 import type { ModelContext, ModelData, OpenedModel } from './source.ts'
 
 /** The input types that dataset values can be converted to. */
 const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64', 'uint8', 'bool']
 
 /**
- * Builds the training graph with the job's loss and frozen parameters, and checks it against the job's dataset.
+ * Builds the training graph with the job's loss and fine-tuning settings, and checks it against the job's dataset.
  *
  * @param name - the model's name in error messages
  * @throws InvalidParametersError if the graph does not match the loss or the dataset
  */
-export function trainable(whole: Graph, { spec, data, block = 1, portable = false, stages = 1 }: ModelContext, name: string): OpenedModel {
-  const graph = spec.freeze === undefined || spec.freeze.length === 0 ? whole : freezeParameters(whole, spec.freeze)
-  if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
+export function trainable(whole: Graph, context: ModelContext, name: string): OpenedModel {
+  const { spec, data, weights, block = 1, portable = false, stages = 1 } = context
   const loss = parseLoss(spec.loss ?? (data.targets ? 'mse' : 'softmax-ce'))
+  checkLabelOptions(spec, loss)
+  const { graph, summary, notes } = fineTune(whole, {
+    weights,
+    freeze: spec.freeze,
+    head: spec.replaceHead && { outputs: data.classes, loss },
+    lora: spec.lora === undefined ? undefined : { rank: spec.lora, alpha: spec.loraAlpha, targets: spec.loraTargets }
+  })
+  if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
   const sources = matchInputs(dataInputs(graph, loss.startsWith('output:')), data, name)
   const scaling = sources[0]!.name === inputsOf(data)[0]!.name ? data.scaling : undefined
-  const training = differentiated(graph, { loss, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) }, name)
+  const { labelSmoothing, precision, deterministic } = spec
+  const training = differentiated(
+    graph,
+    { loss, labelSmoothing, precision, deterministic, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) },
+    name
+  )
   for (const [i, input] of training.inputs.named.entries()) checkInput(input, sources[i]!, data, graph, name)
   const scores = graph.outputs[0]!
   const shape = graph.types.get(scores)!.shape
@@ -43,11 +55,11 @@ export function trainable(whole: Graph, { spec, data, block = 1, portable = fals
     const classes = shape[shape.length === 3 ? 2 : 1] as number
     if (classes < data.classes) {
       throw new InvalidParametersError(
-        `${name} predicts ${classes} classes, but the data has ${data.classes}; give it one output per class`
+        `${name} predicts ${classes} classes, but the data has ${data.classes}; give it one output per class, or pass --replace-head`
       )
     }
   }
-  return { graph, training, sources, encodeLabels: labelsFor(training.inputs.labels, data) }
+  return { graph, training, sources, encodeLabels: labelsFor(training.inputs.labels, data), summary, ...(notes.length > 0 && { notes }) }
 }
 
 function checkInput(input: GraphInput, source: TensorSpec, data: ModelData, graph: Graph, name: string): void {

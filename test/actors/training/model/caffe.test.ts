@@ -272,7 +272,7 @@ t.test('weights are sent with their net, initialize it, and can be exported from
   t.same(Buffer.concat(kept!.parts), Buffer.concat(caffemodel!.parts), 'what is frozen keeps its values')
   await t.rejects(checkModel({ model: 'lenet', weights: 'x' }), {
     name: 'InvalidParametersError',
-    message: /--weights requires a Caffe net/
+    message: /a .caffemodel requires a Caffe net/
   })
 })
 
