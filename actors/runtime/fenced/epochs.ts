@@ -122,16 +122,18 @@ export class Epochs {
       const epoch = (before?.epoch ?? 0) + 1
       const isNew = before === undefined || this.#isAbandoned(before)
       const deciders = isNew ? { ...this.electorate.firstVoters(name), group: ELECTORATE_GROUP } : { voters: before.voters }
-      const next = this.voters(name, before?.voters ?? [], replicas)
+      const old = before?.voters ?? []
       const decision = mesh.agreement.propose(registerKey(name, epoch), {
         ...deciders,
-        learners: next,
+        learners: this.voters(name, old, replicas),
         outsider: true,
         alive: () => mesh.alive(),
         deadline: DECISION_TIMEOUT_MS,
         choose: reports => {
           const sources = before?.erased === true ? [] : sourcesOf(before, reports.map(decodeReport))
-          return encodeRecord({ epoch, owner: mesh.peer, life, voters: next, sources, runs })
+          // The voters are chosen only now. A node that was cut off when it proposed would have made itself the only one.
+          const answered = reports.map(report => report.peer).filter(peer => old.includes(peer))
+          return encodeRecord({ epoch, owner: mesh.peer, life, voters: this.voters(name, old, replicas, answered), sources, runs })
         }
       })
       const { value } = await decision.catch(error => {
@@ -284,11 +286,17 @@ export class Epochs {
     )
   }
 
-  /** Returns the voters of the next epoch, given this node's view of the mesh. */
-  voters(name: string, old: readonly string[], replicas: number): string[] {
+  /**
+   * Returns the voters of the next epoch, given this node's view of the mesh.
+   *
+   * @param answered - nodes that have just voted, and so are alive even if the membership protocol has not noticed that yet
+   */
+  voters(name: string, old: readonly string[], replicas: number, answered: readonly string[] = []): string[] {
     const { mesh, staying } = this.#init
-    const known = mesh.members().filter(m => m.state !== 'left')
-    return nextVoters(name, old, replicas, { staying: staying(), alive: mesh.alive(), known: known.map(m => m.peer) })
+    const alive = mesh.alive()
+    const known = mesh.members().flatMap(m => (m.state === 'left' ? [] : [m.peer]))
+    const returned = answered.filter(peer => !alive.includes(peer) && !mesh.members().some(m => m.peer === peer && m.state === 'left'))
+    return nextVoters(name, old, replicas, { staying: [...staying(), ...returned], alive, known })
   }
 
   /** Returns the addresses of the actors on whose epochs this node has voted. */

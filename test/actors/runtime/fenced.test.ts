@@ -62,6 +62,21 @@ t.test('a minority stops its fenced actors, the majority continues, and no ackno
   t.equal(await a!.at(Counter, key).call('get'), 101, 'the change without a majority is gone')
 })
 
+t.test('a node that claims an actor while it is cut off, and wins when the partition heals, keeps the other voters', async t => {
+  const meshes = await mesh(t, 'a', 'b', 'c')
+  const [a, b] = meshes.runtimes
+  const key = keyOn(a!, 'counter', 'b')
+  t.equal(await b!.at(Counter, key).call('add', 1), 1)
+  meshes.cut(['a'], ['b', 'c'])
+  const claiming = a!.at(Counter, key).call('add', 1)
+  await until('the claim to begin', () => a!.isActive(Counter, key))
+  meshes.heal()
+  t.equal(await claiming, 2)
+  t.same(a!.voters({ actor: 'counter', key }), ['a', 'b', 'c'])
+  meshes.kill('a')
+  t.equal(await b!.at(Counter, key).call('get'), 2, 'the acknowledged change survives the loss of that node')
+})
+
 t.test('a loop resumes when its node restarts, and when its voters are reachable again', async t => {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])
   let begun = 0

@@ -8,6 +8,7 @@ const PATIENCE = 90_000
 /** The interval between faults, in milliseconds. It is shorter if enough increments have succeeded. */
 const FAULT = 1500
 const CALLERS = 16
+const CALLERS_WHILE_CUT = 2
 
 export interface Outcome {
   acknowledged: number
@@ -38,14 +39,19 @@ export class CounterCluster {
     await first!.start('')
     const invite = String((await first!.ask('invite')).value)
     await Promise.all(rest.map(node => node.start(invite)))
-    await cluster.until('all to see all', async () => {
-      const seen = await Promise.all(cluster.nodes.map(n => n.ask('alive')))
-      return seen.every(a => a.value === size)
-    })
+    await cluster.#untilAllAre('alive')
     return cluster
   }
 
-  /** @throws Error with each node's view, on a timeout */
+  /** Waits until every node counts all nodes as live members, or as voters of the counter. */
+  async #untilAllAre(what: 'alive' | 'voters'): Promise<void> {
+    await this.until(`all nodes to be ${what}`, async () => {
+      const counts = await Promise.all(this.nodes.map(n => n.ask(what)))
+      return counts.every(count => count.value === this.nodes.length)
+    })
+  }
+
+  /** @throws Error with each node's last answers and its view, on a timeout */
   async until(what: string, condition: () => boolean | Promise<boolean>): Promise<void> {
     const end = performance.now() + PATIENCE
     while (!(await condition())) {
@@ -82,11 +88,12 @@ export class CounterCluster {
     let ahead = 0
     const caller = async () => {
       while (!over && outcome.acknowledged < target) {
+        // A node that is cut off holds each call for seconds. Without a limit, all callers would soon be waiting there.
+        const answering = this.nodes.filter(n => n.up || (n.answers && n.pending < CALLERS_WHILE_CUT))
         if (outcome.acknowledged >= ahead) {
           await new Promise(resolve => setTimeout(resolve, 5))
           continue
         }
-        const answering = this.nodes.filter(n => n.answers)
         const answer = await answering[random.int(answering.length)]!.ask('add')
         if (answer.error === undefined) outcome.acknowledged++
         else {
@@ -130,6 +137,8 @@ export class CounterCluster {
   /** Takes down three of five nodes, so that every increment must fail with a reason. Returns the names of the errors. */
   async stop(): Promise<string[]> {
     const [a, b, c, ...rest] = this.nodes
+    // A restarted owner may have dropped voters that it had not met yet, and two nodes could then be a majority.
+    await this.#untilAllAre('voters')
     await a!.cut()
     for (const frozen of [b!, c!]) frozen.freeze()
     const told: string[] = []
@@ -148,7 +157,7 @@ export class CounterCluster {
   }
 
   async #views(): Promise<string> {
-    const views = this.nodes.map(async n => (n.answers ? (await n.ask('view')).value : 'nothing'))
-    return JSON.stringify(await Promise.all(views))
+    const views = this.nodes.map(async n => ({ lastAnswers: n.lastAnswers, view: n.answers ? (await n.ask('view')).value : 'none' }))
+    return JSON.stringify(await Promise.all(views), undefined, 2)
   }
 }

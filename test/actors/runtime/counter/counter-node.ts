@@ -4,6 +4,8 @@ import type { Answer, Command } from './node.ts'
 /** The test's handle on one node of the cluster. */
 export class CounterNode {
   readonly directory: string
+  /** The latest answers to increments, for the message of a failed test. */
+  lastAnswers: Answer[] = []
   #child: ChildProcess | undefined
   #waiting = new Map<number, (answer: Answer) => void>()
   #sequence = 0
@@ -22,6 +24,11 @@ export class CounterNode {
   /** Whether the node answers commands, which it also does while disconnected. */
   get answers(): boolean {
     return this.#child !== undefined && !this.#frozen
+  }
+
+  /** The number of commands that the node has not answered yet. */
+  get pending(): number {
+    return this.#waiting.size
   }
 
   async start(invite: string): Promise<void> {
@@ -48,7 +55,10 @@ export class CounterNode {
     const id = ++this.#sequence
     return new Promise(resolve => {
       if (this.#child === undefined) return resolve({ id, error: 'Killed' })
-      this.#waiting.set(id, resolve)
+      this.#waiting.set(id, answer => {
+        if (type === 'add') this.lastAnswers = [...this.lastAnswers.slice(-2), answer]
+        resolve(answer)
+      })
       this.#child.send({ id, type } satisfies Command, () => {})
     })
   }

@@ -19,7 +19,7 @@ export const Counter = actor('counter', {
 })
 
 /** A command from the test, whose `id` is echoed in the reply. `cut` disconnects the node, and `mend` reconnects it. */
-export type Command = { id: number; type: 'add' | 'get' | 'invite' | 'alive' | 'view' | 'cut' | 'mend' }
+export type Command = { id: number; type: 'add' | 'get' | 'invite' | 'alive' | 'voters' | 'view' | 'cut' | 'mend' }
 export type Answer = { id: number; value?: unknown; error?: string; message?: string }
 
 /** Tracks this process's connections, and whether it may have any. */
@@ -65,8 +65,10 @@ if (process.send !== undefined) {
     if (type === 'add') return await counter.call('add', 1, { deadline: 15_000 })
     if (type === 'get') return await counter.call('get', null, { deadline: 15_000 })
     if (type === 'cut' || type === 'mend') return cable.set(type === 'cut')
+    const voters = runtime.voters({ actor: 'counter', key: 'x' })
+    if (type === 'voters') return voters.length
     if (type === 'view')
-      return { self: mesh.peer, members: mesh.members().map(m => `${m.peer} ${m.state}`), owner: runtime.owner('counter', 'x') }
+      return { self: mesh.peer, members: mesh.members().map(m => `${m.peer} ${m.state}`), owner: runtime.owner('counter', 'x'), voters }
     return type === 'invite' ? mesh.invite() : mesh.alive().length
   }
   process.on('disconnect', () => process.kill(process.pid, 'SIGKILL'))
