@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import type { Test } from 'tap'
 import type { JobEvent, JobSpec, NodeService, NodeStatus } from '../../actors/training/index.ts'
 import { ControlClient } from '../../cli/control/client.ts'
-import { defaults } from './embedded.ts'
+import { defaults } from './defaults.ts'
 
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname
 /** The timeout of every wait, in milliseconds. It is far more than a busy machine needs, so that only a hang reaches it. */

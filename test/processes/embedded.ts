@@ -3,6 +3,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Test } from 'tap'
 import { type JobEvent, type JobSpec, type RunningNode, readSafetensors, startEmbedded } from '../../actors/training/index.ts'
+import { defaults } from './defaults.ts'
+
+export { defaults }
 
 /** The results of a finished job. */
 export interface Run {
@@ -13,22 +16,6 @@ export interface Run {
   accuracy: number
   /** The content ids of the files, by name. */
   files: Map<string, string>
-}
-
-export const defaults: JobSpec = {
-  model: 'lenet',
-  data: 'digits?train=640&test=100',
-  strategy: 'allreduce',
-  trainers: 1,
-  epochs: 1,
-  lr: 0.02,
-  optimizer: { name: 'sgd', momentum: 0.9 },
-  schedule: { policy: 'fixed' },
-  seed: 1,
-  onSplit: 'wait',
-  wait: false,
-  logEvery: 1,
-  scaleLr: false
 }
 
 /** Starts an embedded mesh, which stops when the test ends. */

@@ -52,6 +52,15 @@ const sourceUrls = {
   }
 }
 
+/** Importing node:http as an ES module evaluates its lazy exports, which loads all of undici and takes a tenth of a command's start. */
+const lazyHttp = {
+  name: 'lazy-http',
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /^(node:)?http$/ }, () => ({ path: 'http', namespace: 'builtin' }))
+    onLoad({ filter: /^http$/, namespace: 'builtin' }, () => ({ contents: "module.exports = process.getBuiltinModule('node:http')" }))
+  }
+}
+
 if (folder !== null && !existsSync(folder)) {
   const all = dirname(folder)
   mkdirSync(all, { recursive: true })
@@ -68,8 +77,11 @@ if (folder !== null && !existsSync(folder)) {
       platform: 'node',
       target: 'node22',
       keepNames: true,
+      // Every start reads and hashes the bundles. Names stay as they are, and short lines keep the report of an uncaught error readable.
+      minifyWhitespace: true,
+      lineLimit: 140,
       external,
-      plugins: [sourceUrls],
+      plugins: [sourceUrls, lazyHttp],
       banner: { js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);" },
       logLevel: 'warning'
     })
