@@ -103,3 +103,33 @@ t.test('a row with a single unit is skipped, but a record with a stray word is r
   for (const row of ['-,$,,', ',EUR,,', '-,[EUR],name,class']) t.equal((await withRow(row)).dataset.train.count, 30, row)
   await t.rejects(withRow(',twelve,c1,yes'), { exitCode: 2, message: /'twelve' among numbers/ })
 })
+
+t.test('the label of ignore-label is no class, and stays ignored in new data for the model', async t => {
+  for (const [name, ignored, classes] of [
+    ['high', 255, ['0', '1']],
+    ['negative', -100, ['1', '2']],
+    ['sparse', 9999, ['5000', '7000']],
+    ['names', -1, ['cat', 'dog']]
+  ] as const) {
+    const row = (i: number) => `${i},${[...classes, ignored][i % 3]}`
+    const { dataset, labels, notes } = await open(`${table(`${name}.csv`, 'x,label', row)}?ignore-label=${ignored}`)
+    const expected = name === 'negative' ? [1, 2, -1] : [0, 1, -1]
+    t.same([labels, dataset.classes], [expected, expected[1] + 1], name)
+    t.match(notes, `10 of 30 labels in 'label' are ${ignored}, so they count for neither loss nor accuracy`)
+    t.same((await open(table(`new-${name}.csv`, 'x,label', row), { describedBy: describeDataset(dataset) })).labels, expected)
+  }
+  const masks = write('masks.jsonl', [0, 1, 2].map(i => `{"x":[${i},1],"label":[${i},255]}`).join('\n'))
+  const { dataset, labels } = await open(`${masks}?ignore-label=255`)
+  t.same([labels, dataset.classes], [[0, -1, 1, -1, 2, -1], 3])
+
+  const digits = 'digits?train=3&test=1'
+  const [first, ...rest] = (await open(digits)).labels
+  const masked = await open(`${digits}&ignore-label=${first}`)
+  t.same(masked.labels, [-1, ...rest.map(label => (label === first ? -1 : label))])
+  t.same((await open(digits, { describedBy: describeDataset(masked.dataset) })).labels, masked.labels)
+
+  const prices = table('prices.csv', 'x,label', i => `${i},${i + 0.5}`)
+  await t.rejects(open(`${prices}?ignore-label=0`), { exitCode: 2, message: /applies to classes/ })
+  await t.rejects(open(`${prices}?ignore-label=x`), { exitCode: 2, message: /must be a whole number/ })
+  await t.rejects(open(`${table('void.csv', 'x,label', i => `${i},7`)}?ignore-label=7`), { exitCode: 2, message: /every label/ })
+})
