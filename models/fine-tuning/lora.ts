@@ -71,7 +71,8 @@ export function addAdapters(original: Graph, options: LoraOptions): AdaptedGraph
     }
     const frozen = unusedName(graph, `${node.outputs[0]}/frozen`)
     e.push({ ...node, outputs: [frozen] })
-    e.op('Add', [frozen, emitUpdate(e, node, adapter, scale)], {}, node.outputs[0])
+    const inputs = [frozen, emitUpdate(e, node, adapter, scale)]
+    e.push({ op: 'Add', domain: '', name: e.fresh('Add'), inputs, outputs: node.outputs, attributes: {} })
   }
   return { ...graph, lora: { adapters, scale, plainNodes: original.nodes } }
 }
