@@ -24,7 +24,7 @@ import { inferenceRecord } from './records.ts'
 /** The number of batches that are loaded while one is computed. */
 const BATCHES_AHEAD = 2
 
-const { job, folder, provider, data } = workerData as InferenceInit
+const { job, folder, provider, threads, data } = workerData as InferenceInit
 const { spec, samples, partSize, digest } = inferenceRecord.decode(job)
 const { description, interpretation }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
 
@@ -106,7 +106,7 @@ async function openData(): Promise<Dataset> {
 async function openPredictor(): Promise<Predictor> {
   const model = await OnnxModel.read(join(folder, MODEL_FILE), { name: spec.model })
   const logits = spec.task === 'test' && interpretation.activated
-  return await Predictor.load(model, { provider, logits, layers: spec.layers, outputs: [model.scores.name] })
+  return await Predictor.load(model, { provider, threads, logits, layers: spec.layers, outputs: [model.scores.name] })
 }
 
 async function work(dataset: Dataset, predictor: Predictor): Promise<void> {

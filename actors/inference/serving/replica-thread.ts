@@ -28,10 +28,10 @@ async function compute(predictor: Predictor, inputs: EncodedTensors): Promise<En
 }
 
 await reply(0, async () => {
-  const { folder, provider } = workerData as { folder: string; provider: string }
+  const { folder, provider, threads } = workerData as { folder: string; provider: string; threads: number }
   const model = await OnnxModel.read(join(folder, MODEL_FILE), { name: 'the model' })
   const outputs = model.outputs.filter(({ type }) => isElementType(type)).map(({ name }) => name)
-  const predictor = await Predictor.load(model, { provider, outputs })
+  const predictor = await Predictor.load(model, { provider, threads, outputs })
   parentPort!.on('message', ({ id, inputs }: { id: number; inputs: EncodedTensors }) => reply(id, () => compute(predictor, inputs)))
   return {}
 })

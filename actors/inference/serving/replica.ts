@@ -68,10 +68,10 @@ class Replica {
   }
 
   async #startThread(): Promise<Worker> {
-    const { folder, provider, gpu } = this.#context.argument
+    const { folder, provider, threads, gpu } = this.#context.argument
     if (gpu !== undefined) await holdDevice(gpu)
     // An uncaught error in the thread ends this process, which its node then restarts.
-    const thread = new Worker(startOf(moduleUrl(import.meta.url, './replica-thread')), { workerData: { folder, provider } })
+    const thread = new Worker(startOf(moduleUrl(import.meta.url, './replica-thread')), { workerData: { folder, provider, threads } })
     thread.on('message', ({ id, outputs, error }: ThreadReply) => {
       const pending = this.#pending.get(id)
       this.#pending.delete(id)

@@ -200,10 +200,10 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   /** Claims the device and opens the data and the model. */
-  async #load({ gpu, resume, provider, folder, data, engines }: TrainerInit, network: Network, logger: Logger): Promise<void> {
+  async #load({ gpu, resume, provider, threads, folder, data, engines }: TrainerInit, network: Network, logger: Logger): Promise<void> {
     if (gpu !== undefined) await holdDevice(gpu)
     const saved = resume && (await readSavedRun(resume))
-    const run = await TrainingRun.open({ job: this.#record, provider, threads: 1, folder, ...data, ...(engines && { engines }) })
+    const run = await TrainingRun.open({ job: this.#record, provider, threads, folder, ...data, ...(engines && { engines }) })
     const peers = this.#peers
     this.#loaded = {
       ...network,
