@@ -8,6 +8,7 @@ import { decodeLedger } from '../../jobs/ledger/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { checkDeterministic } from '../engines/numerics.ts'
 import { describeData, isSnapshot, modelFileName, planTrial, prepareModel, sourceOf } from '../model/index.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
@@ -117,6 +118,9 @@ export async function prepareJob(
     signal,
     engines: node.engines,
     onNote: note => submission.warnings.push(note),
+    onSummary(summary) {
+      submission.details['model'] = summary
+    },
     trial,
     snapshot,
     checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer }
@@ -157,6 +161,7 @@ export function checkStrategy(spec: JobSpec): void {
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'
     )
   }
+  checkDeterministic(spec)
   if (!scaleLr || strategyNamed(strategy).synchronous) return
   throw new InvalidParametersError(
     `--scale-lr requires a synchronous strategy, but ${strategy} is asynchronous; remove the flag, or pass --no-scale-lr when resuming`

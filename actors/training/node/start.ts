@@ -59,8 +59,8 @@ const MIN_ORPHAN_AGE_MS = 60_000
 export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
   const place = options.stateDir === undefined ? openFirstFree() : alone(openState(options.stateDir))
   try {
-    const { cpus, threads, logger, gpus = cpus === undefined ? undefined : 0 } = options
-    const devices = await findDevices({ gpus, cpus, threads, probe: device => workingProviders(device, logger), logger })
+    const { cpus, gpus = cpus === undefined ? undefined : 0 } = options
+    const devices = await findDevices({ gpus, cpus, probe: device => workingProviders(device, options.logger), logger: options.logger })
     return await run(place, devices, options)
   } catch (error) {
     place.state.close()

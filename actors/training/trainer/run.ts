@@ -14,6 +14,7 @@ import { BatchReader } from './batch-reader.ts'
 import { BestModel } from './best-model.ts'
 import { DeviceSync } from './device-sync.ts'
 import { DivergenceDetector } from './divergence.ts'
+import { LossScaler } from './loss-scaler.ts'
 import { OptimizerStep } from './optimizer-step.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
@@ -47,6 +48,8 @@ export class TrainingRun {
   /** The same memory as `arenas`, without that check. */
   readonly #host: EngineArenas
   readonly divergence: DivergenceDetector
+  /** Set if the job trains in float16. */
+  readonly scaler: LossScaler | undefined
   /** Set if the job exports its best model instead of its last one. */
   readonly best: BestModel | undefined
   progress: Progress = { step: 0, epoch: 0, position: 0 }
@@ -81,6 +84,7 @@ export class TrainingRun {
     this.arenas = this.device.guard(host)
     const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions?.['aggregate'] !== undefined
     this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted)
+    this.scaler = LossScaler.of(spec, engine, this.divergence)
   }
 
   /**
@@ -134,6 +138,7 @@ export class TrainingRun {
     initializeParameters(this.engine, this.job.spec.seed, this.arenas.parameters)
     this.arenas.optimizer.fill(0)
     this.arenas.state.fill(0)
+    this.scaler?.restore()
     this.progress = { step: 0, epoch: 0, position: 0 }
     this.initialised = true
   }
@@ -189,7 +194,9 @@ export class TrainingRun {
     return this.#inTurn(async () => {
       await this.device.idle()
       this.divergence.throwIfDiverged()
-      const outcome = await this.#forwardBackward(batch, { ...this.device.stepOptions, onReady, allreduce }, signal)
+      const options = { ...this.device.stepOptions, onReady, allreduce }
+      const pass = (options: StepOptions) => this.#forwardBackward(batch, options, signal)
+      const outcome = await (this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {
         this.probe ??= batch.ids.slice(0, PROBE_SAMPLES)
@@ -230,6 +237,7 @@ export class TrainingRun {
     const { lossSum, denominator } = this.tail(gradients)
     const { step } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
+    if (this.scaler?.skips(step + 1, gradients)) return
     if (denominator === 0 || !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
     if (scale !== 0) this.lastRate = this.step.rate(step) * scale
     if (this.device.resident) {
