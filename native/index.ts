@@ -32,7 +32,7 @@ export { checked } from './kernels/checked.ts'
 export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'
 export { operatorLibrary } from './operators.ts'
 export { availableCores, availableMemory, type CgroupLimits, cgroupLimits, memoryLimit } from './resource-limits.ts'
-export { createSession, type NativeSession, type NativeTensor } from './session.ts'
+export * from './session.ts'
 export { createShmLink, type ShmLink, shmProblem } from './shm.ts'
 export {
   ADD,

@@ -43,7 +43,9 @@ export class CommittedState {
     const copy = this.#copy
     if (copy === undefined || copy.progress.step === this.#run.progress.step) return
     this.#copy = undefined
-    for (const name of STATE_ARENAS) this.#run.arenas[name].set(copy[name])
+    this.#run.device.overwrite(() => {
+      for (const name of STATE_ARENAS) this.#run.arenas[name].set(copy[name])
+    })
     this.#run.progress = copy.progress
   }
 }
