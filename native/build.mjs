@@ -127,7 +127,9 @@ async function build(part, path, flags) {
   if (compiler === undefined) throw new Error('there is no C++ compiler; install one (Debian: apt-get install g++)')
   const paths = await includes()
   const folder = join(root, 'build', 'native')
-  mkdirSync(join(folder, 'objects'), { recursive: true })
+  // An object file is named after its source, flags and compiler, so installations can share the folder.
+  const cache = process.env.GRADMESH_BUILD_CACHE || join(folder, 'objects')
+  for (const path of [folder, cache]) mkdirSync(path, { recursive: true })
   const sources = sourcesOf(part)
   const headers = createHash('sha256')
   for (const file of sources.filter(name => name.endsWith('.h'))) headers.update(readFileSync(file))
@@ -138,7 +140,7 @@ async function build(part, path, flags) {
     const hash = createHash('sha256')
       .update([process.platform, process.arch, compiler.version, common, ...args].join('\0'))
       .update(readFileSync(file))
-    const object = join(folder, 'objects', `${hash.digest('hex').slice(0, 24)}.o`)
+    const object = join(cache, `${hash.digest('hex').slice(0, 24)}.o`)
     objects.push(object)
     if (!existsSync(object)) compile(compiler.command, [...args, ...paths, '-c', file], object)
   }

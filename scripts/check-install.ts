@@ -72,6 +72,8 @@ function userEnvironment(): NodeJS.ProcessEnv {
     PATH: [join(scratch, 'bin'), ...path].join(delimiter),
     XDG_STATE_HOME: join(scratch, 'state'),
     NPM_CONFIG_USERCONFIG: join(scratch, 'npmrc'),
+    // The installed packages reuse this checkout's object files wherever their C++ sources are the same.
+    GRADMESH_BUILD_CACHE: join(root, 'build', 'native', 'objects'),
     // Otherwise ONNX Runtime's installer downloads the CUDA provider.
     ONNXRUNTIME_NODE_INSTALL: 'skip',
     // The clone that npm makes needs the same packages as this checkout, so they are usually in the cache.

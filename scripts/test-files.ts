@@ -9,10 +9,13 @@ export function startsProcesses(file: string): boolean {
   return uses.test(readFileSync(join(root, file), 'utf8'))
 }
 
-/** Long seeded simulations, and meshes in one process that wait for real timeouts. */
-const SLOW = ['test/simulation/', 'test/experiments/simulat', '/strategies/shards', 'test/mesh/mesh.test.ts', '/runtime/fenced.test.ts']
+/** Long seeded simulations and whole studies. */
+const SIMULATIONS = /^test\/(simulation\/|experiments\/(simulat|library))|\/strategies\/shards/
+
+/** Peers in one process that move bulk data over real sockets, or wait for real timeouts. */
+const NETWORKS = /^test\/mesh\/(bulk\/|(mesh|clocks|connections)\.)|\/(runtime\/fenced|storage\/shared|collectives\/contract)\.test/
 
 /** Returns whether a file belongs to `npm run test:unit`, which should stay fast enough to run after every change. */
 export function isUnitTest(file: string): boolean {
-  return !startsProcesses(file) && !SLOW.some(part => file.includes(part))
+  return !startsProcesses(file) && !SIMULATIONS.test(file) && !NETWORKS.test(file)
 }

@@ -31,6 +31,8 @@ const LONGEST = /\/(counts|strategies|handover|stalls|mixed-releases|failed-runs
 const PROCESS_TIMEOUT_MS = 25 * 60_000
 /** A process that a test left behind can keep the output pipe open forever. */
 const OUTPUT_DRAIN_MS = 2000
+/** The tests allocate many short-lived objects, and V8's default size makes them spend more time in garbage collection. */
+const LARGE_YOUNG_GENERATION = '--min-semi-space-size=32'
 const MAX_FAILURE_LINES = 120
 const SHARING_HINT = 'Unit test files share processes. If one passes by itself, look at what the files before it leave behind.'
 
@@ -92,7 +94,7 @@ async function runTogether(files: string[], record: (result: Result) => void): P
     lines = []
     started = performance.now()
   }
-  const problem = await runNode(['scripts/test-together.ts', ...files], line => {
+  const problem = await runNode([LARGE_YOUNG_GENERATION, 'scripts/test-together.ts', ...files], line => {
     lines.push(line)
     const [, verdict, file] = /^(ok|not ok) \d+ - (\S+)/.exec(line) ?? []
     if (file !== undefined && file === files[results.length]) finishFile(verdict === 'ok')

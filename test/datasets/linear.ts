@@ -53,7 +53,8 @@ class Linear {
   learn(split: Split, ids: ArrayLike<number>, rate: number): void {
     const row = this.#size + 1
     split.read(ids, this.#input, this.#labels)
-    for (let i = 0; i < this.#velocity.length; i++) this.#velocity[i]! *= MOMENTUM
+    const [size, input, velocity, weights] = [this.#size, this.#input, this.#velocity, this.#weights]
+    for (let i = 0; i < velocity.length; i++) velocity[i]! *= MOMENTUM
     for (let n = 0; n < ids.length; n++) {
       this.#score(n)
       const scores = this.#scores
@@ -62,11 +63,11 @@ class Linear {
       for (let c = 0; c < this.#classes; c++) sum += scores[c] = Math.exp(scores[c]! - top)
       for (let c = 0; c < this.#classes; c++) {
         const slope = (rate / ids.length) * (scores[c]! / sum - (c === this.#labels[n] ? 1 : 0))
-        for (let i = 0; i < this.#size; i++) this.#velocity[c * row + i]! -= slope * this.#input[n * this.#size + i]!
-        this.#velocity[c * row + this.#size]! -= slope
+        for (let i = n * size, at = c * row; i < (n + 1) * size; i++) velocity[at++]! -= slope * input[i]!
+        velocity[c * row + size]! -= slope
       }
     }
-    for (let i = 0; i < this.#weights.length; i++) this.#weights[i]! += this.#velocity[i]!
+    for (let i = 0; i < weights.length; i++) weights[i]! += velocity[i]!
   }
 
   accuracy(split: Split): number {
@@ -80,10 +81,11 @@ class Linear {
   }
 
   #score(n: number): void {
-    const row = this.#size + 1
+    const [size, input, weights] = [this.#size, this.#input, this.#weights]
+    const row = size + 1
     for (let c = 0; c < this.#classes; c++) {
-      let sum = this.#weights[c * row + this.#size]!
-      for (let i = 0; i < this.#size; i++) sum += this.#weights[c * row + i]! * this.#input[n * this.#size + i]!
+      let sum = weights[c * row + size]!
+      for (let i = n * size, at = c * row; i < (n + 1) * size; i++) sum += weights[at++]! * input[i]!
       this.#scores[c] = sum
     }
   }

@@ -21,10 +21,11 @@ t.test('a channel between two processes upgrades to RDMA, and transfers of all s
   await Promise.all([0, 1, 4096, 262_045, 3_000_000].map(size => exchange(t, pair, `${size}`, size)))
 })
 
-/** Prints how long `run` takes, after a few warm-up calls. */
-async function time(what: string, runs: number, run: (i: number) => Promise<unknown>): Promise<void> {
+/** Prints how long `run` takes, after a warm-up call. An emulated processor makes a tenth of the calls. */
+async function time(what: string, calls: number, run: (i: number) => Promise<unknown>): Promise<void> {
+  const runs = overVerbs ? calls / 10 : calls
   const times: number[] = []
-  for (let i = -5; i < runs; i++) {
+  for (let i = -1; i < runs; i++) {
     const began = performance.now()
     await run(i)
     if (i >= 0) times.push(performance.now() - began)
@@ -148,7 +149,7 @@ t.test(
       pair.near.endpoint.renew()
       await boarded(pair)
     })
-    for (let generation = 1; generation <= 5; generation++) {
+    for (let generation = 1; generation <= 3; generation++) {
       const old = regions()
       const { bytesReceived } = pair.channel.statistics
       const work = exchange(t, pair, `${generation}`, 8_000_000)

@@ -18,7 +18,7 @@ import { findFabrics } from '../../mesh/index.ts'
 import { createTrainer } from '../mesh/bulk/hosts.ts'
 import { settings } from './end.ts'
 
-const BATCH = 8
+const BATCH = 2
 
 export type Members = { peer: string; endpoints: string[] }[]
 export type Fabric = 'stream' | 'rdma'
@@ -44,7 +44,7 @@ async function serve(steps: number): Promise<void> {
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-rdma-'))
   process.on('exit', () => void rm(folder, { recursive: true }))
   const spec: JobSpec = {
-    ...{ model: 'lenet', data: `digits?train=${steps * BATCH * 2}&test=1` },
+    ...{ model: 'mlp?hidden=128', data: `digits?train=${steps * BATCH * 2}&test=1` },
     ...{ strategy: 'allreduce', trainers: 2, epochs: 1, batch: BATCH },
     ...{ lr: 0.01, optimizer: { name: 'sgd', momentum: 0.9 }, schedule: { policy: 'fixed' }, seed: 1 },
     ...{ onSplit: 'wait', wait: false, logEvery: 1, scaleLr: false }

@@ -16,7 +16,7 @@ export function check(holds: boolean, what: string): void {
 }
 
 /**
- * Runs two trainer processes (trainer.ts), whose group this process defines instead of a mesh. They train LeNet for 20 steps over the
+ * Runs two trainer processes (trainer.ts), whose group this process defines instead of a mesh. They train an MLP for 20 steps over the
  * stream and then over RDMA. With a device, they train again while it is removed. Only the time to detect that is limited.
  *
  * @param program - the trainer's program
