@@ -13,9 +13,12 @@ export function startsProcesses(file: string): boolean {
 const SIMULATIONS = /^test\/(simulation\/|experiments\/(simulat|library))|\/strategies\/shards/
 
 /** Peers in one process that move bulk data over real sockets, or wait for real timeouts. */
-const NETWORKS = /^test\/mesh\/(bulk\/|(mesh|clocks|connections)\.)|\/(runtime\/fenced|storage\/shared|collectives\/contract)\.test/
+const NETWORKS = [
+  /^test\/mesh\/(bulk\/|control\/|(mesh|clocks|connections|own-addresses|records\/records|admission\/gate)\.test)/,
+  /\/(runtime\/fenced|storage\/shared|collectives\/contract|native\/tcp-allreduce)\.test/
+]
 
 /** Returns whether a file belongs to `npm run test:unit`, which should stay fast enough to run after every change. */
 export function isUnitTest(file: string): boolean {
-  return !startsProcesses(file) && !SIMULATIONS.test(file) && !NETWORKS.test(file)
+  return !startsProcesses(file) && !SIMULATIONS.test(file) && !NETWORKS.some(pattern => pattern.test(file))
 }
