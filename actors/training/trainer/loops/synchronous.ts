@@ -77,7 +77,12 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#evaluator = evaluatorOf(job, this.#trainers())!
-    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, { ...init, arenas: run.arenas, device: run.device, loop: this })
+    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
+      ...init,
+      arenas: run.arenas,
+      device: run.device,
+      loop: this
+    })
     this.#slices = new BatchSlices({ spec, count, world: members.length, rank: generation.rank, backups: this.#backups })
     this.#times = new StepTimes(init.clock, this.#rounds)
     this.#counter = new SampleCounter(count)
