@@ -2,8 +2,9 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { describe, float, floatAttribute, intAttribute } from '../graph/attributes.ts'
 import { product } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
+import { emitExchange } from '../graph/exchange.ts'
 import type { GraphNode } from '../graph/types.ts'
-import type { Lowering } from './types.ts'
+import type { Lowered, Lowering } from './types.ts'
 
 /**
  * Batch normalization with the statistics of the current batch (Ioffe & Szegedy 2015). The running statistics move towards them by 1 −
@@ -13,7 +14,13 @@ import type { Lowering } from './types.ts'
  * A node that is not in training mode keeps its fixed statistics if its scale and bias are both frozen, or if they and the statistics are
  * all constants.
  */
-export const lowerBatchNormalization: Lowering = ({ e, updates, portable }, node) => {
+export const lowerBatchNormalization: Lowering = (lowered, node) =>
+  lowerWith(lowered.portable ? normaliseInSteps : normaliseInOnePass, lowered, node)
+
+/** The same with the statistics of the batches of all ranks, as in `torch.nn.SyncBatchNorm`. Each pass needs one exchange per node. */
+export const lowerSyncBatchNormalization: Lowering = (lowered, node) => lowerWith(normaliseOverRanks, lowered, node)
+
+function lowerWith(normalise: Normalise, { e, updates }: Lowered, node: GraphNode): boolean {
   const { graph } = e
   const [x, scale, bias, mean, variance] = node.inputs
   const training = intAttribute(node, 'training_mode', 0) !== 0
@@ -28,10 +35,10 @@ export const lowerBatchNormalization: Lowering = ({ e, updates, portable }, node
   }
   const axes = shape.map((_, i) => i).filter(i => i !== 1)
   const epsilon = floatAttribute(node, 'epsilon', 1e-5)
-  const { batchMean, batchVariance } = (portable ? normaliseInSteps : normaliseInOnePass)(e, node, { axes, epsilon })
+  const { batchMean, batchVariance, globalCount } = normalise(e, node, { axes, epsilon })
   e.shortcuts.set(node.outputs[0], {
     inputs: [x, scale, bias],
-    rule: g => batchNormGradients(e, g, { x, scale, batchMean, batchVariance, epsilon })
+    rule: g => batchNormGradients(e, g, { x, scale, batchMean, batchVariance, globalCount, epsilon })
   })
 
   const momentum = floatAttribute(node, 'momentum', 0.9)
@@ -44,19 +51,22 @@ export const lowerBatchNormalization: Lowering = ({ e, updates, portable }, node
   if (varianceOutput !== '') movingAverage(variance, batchVariance, varianceOutput)
   if (!graph.states.has(mean) || !graph.states.has(variance)) return true
   updates.set(mean, movingAverage(mean, batchMean))
-  const rest = product(axes.map(a => shape[a]))
-  const count =
-    typeof rest === 'number'
-      ? e.scalar(rest)
-      : e.op('Cast', [e.op('ReduceProd', [e.op('Gather', [e.op('Shape', [x]), e.ints(axes)])], { keepdims: 0 })], { to: 1 })
+  const count = globalCount ?? valuesPerChannel(e, x, axes)
   // Bessel's correction is n/(n − 1). With a single element, keep the biased value.
   const fewer = e.op('Max', [e.op('Sub', [count, e.scalar(1)]), e.scalar(1)])
   updates.set(variance, movingAverage(variance, e.op('Mul', [batchVariance, e.op('Div', [count, fewer])])))
   return true
 }
 
+/** Emits a float32 scalar with the number of values that each channel's statistics are computed from. */
+function valuesPerChannel(e: Emitter, x: string, axes: number[]): string {
+  const count = product(axes.map(a => e.shape(x)[a]))
+  if (typeof count === 'number') return e.scalar(count)
+  return e.op('Cast', [e.op('ReduceProd', [e.op('Gather', [e.op('Shape', [x]), e.ints(axes)])], { keepdims: 0 })], { to: 1 })
+}
+
 /** Normalizes with the statistics of the batch, and returns those statistics. */
-type Normalise = (e: Emitter, node: GraphNode, how: { axes: number[]; epsilon: number }) => Pick<Normalised, 'batchMean' | 'batchVariance'>
+type Normalise = (e: Emitter, node: GraphNode, how: { axes: number[]; epsilon: number }) => Statistics
 
 /**
  * Uses ONNX Runtime's own kernel, which outputs the batch statistics if the momentum is 0. The kernel overwrites its input statistics, so
@@ -81,14 +91,31 @@ const normaliseInOnePass: Normalise = (e, { name, inputs: [x, scale, bias], outp
 }
 
 /** Uses the inference form of the operator, which every provider supports. The CUDA provider rejects training mode from opset 14 on. */
-const normaliseInSteps: Normalise = (e, { name, inputs: [x, scale, bias], outputs: [y] }, { axes, epsilon }) => {
+const normaliseInSteps: Normalise = (e, node, { axes, epsilon }) => normaliseBy(e, node, localStatistics(e, node.inputs[0], axes), epsilon)
+
+const normaliseOverRanks: Normalise = (e, node, { axes, epsilon }) => {
+  const [x] = node.inputs
+  const { batchMean: mean, batchVariance: variance } = localStatistics(e, x, axes)
+  const local = e.op('Concat', [mean, variance, e.op('Reshape', [valuesPerChannel(e, x, axes), e.ints([1])])], { axis: 0 })
+  const global = emitExchange(e, 'moments', local)
+  const [batchMean, batchVariance] = halves(e, e.op('Slice', [global, e.ints([0]), e.ints([-1])]))
+  const globalCount = e.op('Gather', [global, e.int(-1)])
+  return normaliseBy(e, node, { batchMean, batchVariance, globalCount }, epsilon)
+}
+
+const halves = (e: Emitter, vector: string): string[] => e.ops('Split', [vector], { axis: 0, num_outputs: 2 }, 2)
+
+function localStatistics(e: Emitter, x: string, axes: number[]): Statistics {
   const mean = (of: string) => e.op('ReduceMean', [of, e.ints(axes)], { keepdims: 0 })
   const batchMean = mean(x)
   const centred = e.op('Sub', [x, alongChannels(e, batchMean, e.shape(x).length)])
-  const batchVariance = mean(e.op('Mul', [centred, centred]))
-  const attributes = { epsilon: float(epsilon) }
-  e.push({ op: 'BatchNormalization', domain: '', name, inputs: [x, scale, bias, batchMean, batchVariance], outputs: [y], attributes })
-  return { batchMean, batchVariance }
+  return { batchMean, batchVariance: mean(e.op('Mul', [centred, centred])) }
+}
+
+function normaliseBy(e: Emitter, { name, inputs, outputs: [y] }: GraphNode, statistics: Statistics, epsilon: number): Statistics {
+  const operands = [...inputs.slice(0, 3), statistics.batchMean, statistics.batchVariance]
+  e.push({ op: 'BatchNormalization', domain: '', name, inputs: operands, outputs: [y], attributes: { epsilon: float(epsilon) } })
+  return statistics
 }
 
 /** Reshapes a per-channel vector so that it broadcasts over [N, channels, …]. */
@@ -96,12 +123,17 @@ function alongChannels(e: Emitter, vector: string, rank: number): string {
   return e.op('Reshape', [vector, e.ints([1, -1, ...new Array<number>(rank - 2).fill(1)])])
 }
 
-interface Normalised {
-  x: string
-  scale: string
+interface Statistics {
   /** The statistics of the batch, each of shape [channels]. */
   batchMean: string
   batchVariance: string
+  /** If the batch is that of all ranks, the number of values per channel in it. */
+  globalCount?: string
+}
+
+interface Normalised extends Statistics {
+  x: string
+  scale: string
   epsilon: number
 }
 
@@ -111,9 +143,9 @@ interface Normalised {
  * dx = γσ⁻¹·(g − mean g − c·σ⁻²·mean(g·c)), dγ = σ⁻¹·Σ g·c, dβ = Σ g
  *
  * So dx is g times a per-channel factor, plus a per-channel affine function of c. The inference form of BatchNormalization computes that
- * function in one pass.
+ * function in one pass. Over several ranks, the means are those of all ranks, but dγ and dβ stay local sums like every other gradient.
  */
-function batchNormGradients(e: Emitter, g: string, { x, scale, batchMean, batchVariance, epsilon }: Normalised): string[] {
+function batchNormGradients(e: Emitter, g: string, { x, scale, batchMean, batchVariance, globalCount, epsilon }: Normalised): string[] {
   const rank = e.shape(x).length
   const axes = e.ints(Array.from({ length: rank }, (_, i) => i).filter(i => i !== 1))
   const broadcast = (name: string) => alongChannels(e, name, rank)
@@ -121,15 +153,16 @@ function batchNormGradients(e: Emitter, g: string, { x, scale, batchMean, batchV
   const centred = e.op('Sub', [x, broadcast(batchMean)])
   const gradientTimesCentred = e.op('Mul', [g, centred])
   const gain = e.op('Mul', [scale, inverse])
-  const mean = (name: string) => e.op('ReduceMean', [name, axes], { keepdims: 0 })
-  const slope = e.op('Neg', [e.op('Mul', [e.op('Mul', [gain, mean(gradientTimesCentred)]), e.op('Mul', [inverse, inverse])])])
-  const offset = e.op('Neg', [e.op('Mul', [gain, mean(g)])])
+  const terms = [gradientTimesCentred, g]
+  const sums = terms.map(name => e.op('ReduceSum', [name, axes], { keepdims: 0 }))
+  const [meanProduct, meanGradient] =
+    globalCount === undefined
+      ? terms.map(name => e.op('ReduceMean', [name, axes], { keepdims: 0 }))
+      : halves(e, e.op('Div', [emitExchange(e, 'sum', e.op('Concat', sums, { axis: 0 })), globalCount]))
+  const slope = e.op('Neg', [e.op('Mul', [e.op('Mul', [gain, meanProduct]), e.op('Mul', [inverse, inverse])])])
+  const offset = e.op('Neg', [e.op('Mul', [gain, meanGradient])])
   const zeros = e.op('Mul', [batchMean, e.scalar(0)])
   const ones = e.op('Add', [zeros, e.scalar(1)])
   const line = e.op('BatchNormalization', [centred, slope, offset, zeros, ones], { epsilon: float(0) })
-  return [
-    e.op('Add', [e.op('Mul', [g, broadcast(gain)]), line]),
-    e.op('Mul', [e.op('ReduceSum', [gradientTimesCentred, axes], { keepdims: 0 }), inverse]),
-    e.op('ReduceSum', [g, axes], { keepdims: 0 })
-  ]
+  return [e.op('Add', [e.op('Mul', [g, broadcast(gain)]), line]), e.op('Mul', [sums[0], inverse]), sums[1]]
 }

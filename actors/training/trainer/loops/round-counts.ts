@@ -1,5 +1,5 @@
-import { UnreachableError } from '../../../../common/index.ts'
 import type { Host } from '../../../../mesh/index.ts'
+import { offerAnswer } from '../network/ask-peers.ts'
 
 /** A trainer that accepts this protocol can send sample counts with each averaging round. No data is sent over the protocol itself. */
 const PROTOCOL = '/gradmesh/round-counts/1.0.0'
@@ -13,22 +13,7 @@ export type RoundCountsProbe = (trainers: readonly string[], signal: AbortSignal
  * The counts lengthen the array that is summed, so all ranks must agree on whether to send them, and trainers of release 0.1.0 cannot.
  * Every rank asks every other rank and gets a definite answer, so all ranks come to the same conclusion.
  */
-export async function offerRoundCounts({ libp2p }: Pick<Host, 'libp2p'>): Promise<RoundCountsProbe> {
-  await libp2p.handle(PROTOCOL, stream => stream.close())
-  return async (trainers, signal) => {
-    const connections = new Map(libp2p.getConnections().map(connection => [connection.remotePeer.toString(), connection]))
-    const accepts = async (trainer: string): Promise<boolean> => {
-      const connection = connections.get(trainer)
-      if (connection === undefined) throw new UnreachableError(`the connection to trainer ${trainer} has closed`)
-      try {
-        const stream = await connection.newStream(PROTOCOL, { signal })
-        await stream.close({ signal })
-        return true
-      } catch (error) {
-        if ((error as Error).name === 'UnsupportedProtocolError') return false
-        throw error
-      }
-    }
-    return (await Promise.all(trainers.map(accepts))).every(Boolean)
-  }
+export async function offerRoundCounts(host: Pick<Host, 'libp2p'>): Promise<RoundCountsProbe> {
+  const ask = await offerAnswer(host, PROTOCOL, Promise.resolve(''))
+  return async (trainers, signal) => !(await ask(trainers, signal)).includes(undefined)
 }

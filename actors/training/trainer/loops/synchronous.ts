@@ -9,12 +9,13 @@ import type { BestModel } from '../best-model.ts'
 import type { Generation } from '../generations-core.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import { BatchSlices } from './batch-slices.ts'
+import { BatchStatistics } from './batch-statistics.ts'
 import { evaluateForBest, finishWithBest } from './best-model-tasks.ts'
 import { CommittedState } from './committed-state.ts'
+import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { RoundCountsProbe } from './round-counts.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
-import type { SessionInit } from './session.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { type Due, dueAt, evaluatedEpoch } from './step-boundaries.ts'
 import { StepTimes } from './step-times.ts'
@@ -27,7 +28,7 @@ import { StrategyExecutor, type TrainingLoop } from './strategy-executor.ts'
 const CONNECT_TIMEOUT_MS = 20_000
 const CONNECT_TIMEOUT_PER_PEER_MS = 50
 
-export interface SynchronousInit extends SessionInit {
+export interface SynchronousInit extends DriftInit {
   /** Whether other trainers on this host may read this trainer's memory. */
   sharesMemory: boolean
   /** Asks whether the other trainers can send sample counts with each averaging round. */
@@ -52,6 +53,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #counter: SampleCounter
   readonly #committed: CommittedState
   readonly #epochs: EpochAnnouncements
+  /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
+  readonly #drift: DriftCheck | undefined
+  /** It is present if the job synchronizes batch normalization. */
+  readonly #statistics: BatchStatistics | undefined
   #native: NativeBackend | undefined
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
@@ -88,6 +93,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#counter = new SampleCounter(count)
     this.#committed = new CommittedState(run)
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
+    if (!this.#rounds && this.#backups === 0)
+      this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
+    if (spec.syncBatchNorm) this.#statistics = new BatchStatistics(init, generation, before === undefined ? undefined : before.#statistics)
     if (before !== undefined) {
       this.#warnedOfCounts = before.#warnedOfCounts
       before.#native?.close()
@@ -112,6 +120,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await run.device.toHost()
     await this.#connect(others)
     const counts = this.#rounds && (await this.#agreeOnCounts(others))
+    await this.#drift?.begin()
+    await this.#statistics?.begin()
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, counts }
     await this.#chooseBackend(group)
     resizeArenas(run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#native))
@@ -143,6 +153,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         if (this.#stoppedEarly) return
       }
       if (signal.aborted || run.finished) return
+      if (this.#drift?.due) await this.#drift.check()
 
       // Read this rank's slice of the global batch.
       const { progress } = run
@@ -159,9 +170,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
-      const computing = run.compute(batch, from => executor.event({ type: 'ready', ...step, from }), signal)
+      const allreduce = this.#statistics?.allreduce.bind(this.#statistics, step.step)
+      const computing = run.compute(batch, from => executor.event({ type: 'ready', ...step, from }), signal, allreduce)
       run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
       const { denominator, computeMs } = await computing
+      this.#statistics?.finish(step.step, count)
       this.#times.computeFinished()
       this.#computed = { trained: count, computeMs }
 
@@ -182,6 +195,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applied.
     const counted = this.#rounds ? undefined : this.#counter.commit(run.progress, [samples])
     run.progress = counted?.progress ?? run.progress
+    this.#drift?.applied()
     const updateMs = this.#times.updateFinished()
     // A local step without samples has no loss to report.
     if (this.#rounds && samples === 0) return
@@ -259,6 +273,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   message(from: string, message: TrainerMessage): void {
     const { generation } = this
     if (message.type === 'state') generation.stateRequested(from, message.generation)
+    else if (message.type === 'statistics') this.#statistics?.receive(from, message)
+    else if (message.type === 'drift') this.#drift?.requested(from, message)
     else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
       this.#executor.event({ type: 'message', from, body: message.body })
     }

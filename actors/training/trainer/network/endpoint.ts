@@ -3,6 +3,7 @@ import { type Logger, systemClock } from '../../../../common/index.ts'
 import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
 import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
 import type { TrainerInit } from '../definition.ts'
+import { offerUpdateKinds } from '../loops/drift.ts'
 import { offerRoundCounts } from '../loops/round-counts.ts'
 import type { NodeClient } from '../node-client.ts'
 import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
@@ -29,5 +30,10 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
     },
     ...(bulkPorts && { ports: bulkPorts.lanes })
   })
-  return { endpoint, sharesMemory: ways.some(way => way.kind === 'shm'), roundCounts: await offerRoundCounts(host) }
+  return {
+    endpoint,
+    sharesMemory: ways.some(way => way.kind === 'shm'),
+    roundCounts: await offerRoundCounts(host),
+    updateKinds: await offerUpdateKinds(host)
+  }
 }

@@ -1,5 +1,11 @@
 import { MalformedError } from '../../../../common/index.ts'
 
+/** One rank's part of a sum for synchronized batch normalization. Without values, it says that the rank has finished the step. */
+export type StatisticsMessage = { type: 'statistics'; generation: number; step: number; values: Float64Array }
+
+/** Requests the hash of the receiver's state after `step`, and the state itself if that hash differs from this one. */
+export type DriftMessage = { type: 'drift'; generation: number; step: number; hash: string }
+
 /** A control message between trainers. Parameters and gradients are sent separately, as transfers. */
 export type TrainerMessage =
   /** A message for the exchange strategy. */
@@ -12,18 +18,28 @@ export type TrainerMessage =
   | { type: 'final'; round: number }
   /** Answers `final` with the push-sum weight of the parameters, which follow as a transfer. A weight of 0 means that none follow. */
   | { type: 'weight'; round: number; weight: number }
+  | StatisticsMessage
+  | DriftMessage
 
-const kinds = ['strategy', 'state', 'ledger', 'final', 'weight'] as const
+/** Release 0.1.0 knows the first five kinds, and must not be sent the others. */
+const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift'] as const
+
+function bodyOf(message: TrainerMessage): Uint8Array {
+  const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
+  if (message.type === 'weight') return float64s(message.weight)
+  if (message.type === 'statistics') return float64s(message.step, ...message.values)
+  if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
+  return 'body' in message ? message.body : new Uint8Array(0)
+}
 
 /** Encodes the type in one byte, the generation or round in four (little-endian), and then the body. */
 export function encodeMessage(message: TrainerMessage): Uint8Array {
-  const body = 'body' in message ? message.body : new Uint8Array(message.type === 'weight' ? 8 : 0)
+  const body = bodyOf(message)
   const bytes = new Uint8Array(5 + body.length)
   const view = new DataView(bytes.buffer)
   bytes[0] = kinds.indexOf(message.type)
   view.setUint32(1, 'generation' in message ? message.generation : 'round' in message ? message.round : 0, true)
   bytes.set(body, 5)
-  if (message.type === 'weight') view.setFloat64(5, message.weight, true)
   return bytes
 }
 
@@ -48,6 +64,16 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       const weight = view.getFloat64(5, true)
       if (!(weight >= 0 && weight <= 1e6)) throw new MalformedError(`malformed weight message: ${weight} is not between 0 and 1e6`)
       return { type, round: number, weight }
+    }
+    case 'statistics':
+    case 'drift': {
+      if (body.length < 8 || body.length % 8 !== 0) throw new MalformedError(`malformed ${type} message of ${body.length} bytes`)
+      const header = { generation: number, step: view.getFloat64(5, true) }
+      // The copy is aligned for float64.
+      const rest = new Uint8Array(body.subarray(8))
+      return type === 'drift'
+        ? { type, ...header, hash: Buffer.from(rest).toString() }
+        : { type, ...header, values: new Float64Array(rest.buffer) }
     }
   }
 }

@@ -1,0 +1,131 @@
+import { InvalidParametersError, UnreachableError } from '../../../../common/index.ts'
+import type { Generation } from '../generations-core.ts'
+import { encodeMessage, type StatisticsMessage, transferName } from '../network/messages.ts'
+import type { SessionInit } from './session.ts'
+
+/** A longer vector is sent in parts, because a message holds at most 64 KiB. */
+const VALUES_PER_MESSAGE = 8000
+
+const NO_EFFECT =
+  '--sync-batch-norm has no effect, because the model trains no batch normalization layer or its engine does not synchronize them'
+
+/**
+ * Sums small vectors over the ranks of one generation in the middle of a step, for synchronized batch normalization.
+ *
+ * Each rank sends its vector to every other rank, and adds all vectors in rank order, so all ranks get the same bits after one network
+ * delay. Messages arrive in order, so a rank's k-th vector of a step meets every other rank's k-th. A rank that has finished its
+ * computation says so, and counts as zeros from then on. That covers a rank with an empty batch slice or with fewer micro-batches.
+ *
+ * Nothing here changes the state of the run. When the generation ends, a waiting sum rejects, and the next generation repeats the step.
+ */
+export class BatchStatistics {
+  readonly #init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>
+  readonly #generation: Generation
+  /** The messages of each other rank that have not been used yet. */
+  readonly #inboxes: Map<string, StatisticsMessage[]>
+  /** The last step that this rank has finished computing. */
+  #finished = 0
+  #wake = () => {}
+  /** Whether the engine has asked for a sum, or the job has been warned that it does not. */
+  #used: boolean
+
+  /** @param before - the object of the previous generation */
+  constructor(init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>, generation: Generation, before?: BatchStatistics) {
+    this.#init = init
+    this.#generation = generation
+    this.#inboxes = new Map(generation.record.members.flatMap(({ trainer }) => (trainer === init.peers.self ? [] : [[trainer, []]])))
+    this.#used = before === undefined ? false : before.#used
+    generation.signal.addEventListener('abort', () => this.#wake())
+  }
+
+  /** Waits until all other ranks have entered the generation, because they would drop a message that came earlier. */
+  async begin(): Promise<void> {
+    const { record, signal } = this.#generation
+    const id = transferName(record.generation, 'statistics')
+    const transfers = [...this.#inboxes.keys()].flatMap(trainer => {
+      const channel = this.#channel(trainer)
+      return [channel.send(id, new Uint8Array(1), { signal }), channel.receive(id, new Uint8Array(1), { signal })]
+    })
+    await Promise.all(transfers)
+  }
+
+  receive(from: string, message: StatisticsMessage): void {
+    if (message.generation !== this.#generation.record.generation || message.step <= this.#finished) return
+    this.#inboxes.get(from)?.push(message)
+    this.#wake()
+  }
+
+  /**
+   * Replaces `values` with their sum over all ranks. Calls must not overlap.
+   *
+   * @throws AbortedError if the generation ends first, InvalidParametersError if the ranks' vectors differ in length
+   */
+  async allreduce(step: number, values: Float32Array | Float64Array): Promise<void> {
+    this.#used = true
+    for (let start = 0; start < values.length; start += VALUES_PER_MESSAGE) {
+      const own = Float64Array.from(values.subarray(start, start + VALUES_PER_MESSAGE))
+      this.#broadcast(step, own)
+      const sum = new Float64Array(own.length)
+      for (const { trainer } of this.#generation.record.members) {
+        const inbox = this.#inboxes.get(trainer)
+        const part = inbox === undefined ? own : await this.#next(inbox)
+        if (part.length > 0 && part.length !== own.length) {
+          throw new InvalidParametersError(
+            `in step ${step}, one trainer synchronized ${own.length} batch statistics and another ${part.length}; ` +
+              'with --sync-batch-norm, the model must run the same normalization layers for every batch'
+          )
+        }
+        for (let i = 0; i < part.length; i++) sum[i] += part[i]
+      }
+      values.set(sum, start)
+    }
+  }
+
+  /** Call it when this rank has computed its gradients for `step`, even if it had no samples. */
+  finish(step: number, samples: number): void {
+    this.#broadcast(step, new Float64Array(0))
+    this.#finished = step
+    for (const [trainer, inbox] of this.#inboxes)
+      this.#inboxes.set(
+        trainer,
+        inbox.filter(message => message.step > step)
+      )
+    if (this.#used || samples === 0 || this.#generation.rank > 0) return
+    this.#used = true
+    this.#init.reporter.warn(NO_EFFECT)
+  }
+
+  /** Returns a rank's next vector of the current step, which is empty if the rank has finished. */
+  async #next(inbox: StatisticsMessage[]): Promise<Float64Array> {
+    while (inbox.length === 0) {
+      this.#generation.signal.throwIfAborted()
+      await new Promise<void>(resolve => {
+        this.#wake = resolve
+      })
+    }
+    const { values } = inbox[0]
+    if (values.length > 0) inbox.shift()
+    return values
+  }
+
+  #broadcast(step: number, values: Float64Array): void {
+    const { record, signal } = this.#generation
+    signal.throwIfAborted()
+    const bytes = encodeMessage({ type: 'statistics', generation: record.generation, step, values })
+    for (const [trainer, inbox] of this.#inboxes) {
+      if (inbox[0]?.step === step && inbox[0].values.length === 0) continue
+      try {
+        this.#channel(trainer).message(bytes)
+      } catch (error) {
+        // The report ends the generation, and with it the wait of every rank.
+        this.#init.coordinator.reportFault(error as Error, trainer)
+      }
+    }
+  }
+
+  #channel(trainer: string) {
+    const channel = this.#init.peers.channel(trainer)
+    if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
+    return channel
+  }
+}

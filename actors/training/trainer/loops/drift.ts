@@ -1,0 +1,220 @@
+import { cpus } from 'node:os'
+import { aborted } from 'node:util'
+import { invariant, UnreachableError } from '../../../../common/index.ts'
+import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
+import type { Host } from '../../../../mesh/index.ts'
+import { bytesOf } from '../arenas.ts'
+import type { Generation } from '../generations-core.ts'
+import { type AskPeers, offerAnswer } from '../network/ask-peers.ts'
+import { type DriftMessage, encodeMessage, transferName } from '../network/messages.ts'
+import type { TrainingRun } from '../run.ts'
+import type { SessionInit } from './session.ts'
+
+/** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */
+const INTERVAL_STEPS = 500
+/** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
+const PART_FLOATS = 2 ** 22
+/** A difference above this fraction of the largest parameter is more than rounding. */
+const SUSPICIOUS_DRIFT = 1e-2
+/** The length of a state hash. */
+const HASH_BYTES = 8
+
+/** The update of the job's own optimizer, which gives the same bits on every CPU. */
+const HOST = 'host'
+/** The update on a GPU, of which nothing is assumed. */
+const DEVICE = 'device'
+
+/** Tells other trainers, and asks them, what computes their optimizer step. */
+export interface UpdateKinds {
+  announce(kind: string): void
+  ask: AskPeers
+}
+
+export async function offerUpdateKinds(host: Pick<Host, 'libp2p'>): Promise<UpdateKinds> {
+  const { promise, resolve } = Promise.withResolvers<string>()
+  return { announce: resolve, ask: await offerAnswer(host, '/gradmesh/update-kind/1.0.0', promise) }
+}
+
+function updateKindOf({ engine }: TrainingRun): string {
+  if (engine.resident === undefined && engine.optimizer === undefined) return HOST
+  // An engine's own optimizer may choose its instructions by the processor.
+  return engine.copied === undefined ? `engine on ${cpus()[0]?.model}` : DEVICE
+}
+
+export interface DriftInit extends SessionInit {
+  /** Without it, the replicas are not compared. */
+  updateKinds?: UpdateKinds
+  /** The number of steps between two checks. @default 500 */
+  driftInterval?: number
+}
+
+/**
+ * Keeps replicas equal that apply the same sum of gradients with different rounding, such as a CPU and a GPU. One object serves one
+ * generation of a job whose ranks apply every step together.
+ *
+ * The reference is the first rank that updates on the host, or else rank 0. A rank that may round differently is a follower. At an interval
+ * it sends the reference a request, receives the hash of its state, and copies that state if its own hash differs. The reference does not
+ * pause: it cannot apply the next step before the follower has contributed to it, so its state stays as it is. Other ranks do nothing.
+ *
+ * If the generation ends during a copy, the follower holds parts of two replicas of the same step. That is as valid as either of them, and
+ * the next generation starts by making all replicas equal.
+ */
+export class DriftCheck {
+  readonly #init: DriftInit
+  readonly #generation: Generation
+  readonly #kind: string
+  /** The trainer to compare with. It is set on followers only. */
+  #reference: string | undefined
+  /** The followers whose request waits until this rank has applied that step too. */
+  readonly #requests = new Map<string, DriftMessage>()
+  #hash: { step: number; value: Promise<string> } | undefined
+  /** The largest relative difference that has been logged. */
+  #reported: number
+
+  /** @param before - the object of the previous generation */
+  constructor(init: DriftInit, generation: Generation, before?: DriftCheck) {
+    this.#init = init
+    this.#generation = generation
+    this.#kind = updateKindOf(init.run)
+    this.#reported = before === undefined ? -1 : before.#reported
+    init.updateKinds?.announce(this.#kind)
+  }
+
+  /**
+   * Finds out whether this rank is a follower.
+   *
+   * @returns false if a trainer of release 0.1.0 takes part. It cannot serve as the reference, so this rank must update on the host as well.
+   */
+  async begin(): Promise<boolean> {
+    const { updateKinds, peers } = this.#init
+    const { record, rank, signal } = this.#generation
+    if (this.#kind === HOST || updateKinds === undefined) return true
+    const trainers = record.members.map(member => member.trainer)
+    const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
+    if (kinds.includes(undefined)) return false
+    const reference = Math.max(0, kinds.indexOf(HOST))
+    if (trainers[reference] !== peers.self && (this.#kind === DEVICE || this.#kind !== kinds[reference]))
+      this.#reference = trainers[reference]
+    return true
+  }
+
+  /** Whether {@link check} has to run before the next step is computed. */
+  get due(): boolean {
+    const { run, driftInterval = INTERVAL_STEPS } = this.#init
+    const { step } = run.progress
+    return this.#reference !== undefined && step > this.#generation.record.resume.step && step % driftInterval === 0
+  }
+
+  /** Makes this follower's state equal to the reference's. A failed transfer is reported, which ends the generation. */
+  async check(): Promise<void> {
+    const { run } = this.#init
+    const { record, signal } = this.#generation
+    const reference = this.#reference
+    invariant(reference !== undefined, 'only a follower checks for drift')
+    const { step } = run.progress
+    const own = await run.hash()
+    await this.#withChannel(reference, async channel => {
+      channel.message(encodeMessage({ type: 'drift', generation: record.generation, step, hash: own }))
+      const hash = Buffer.alloc(HASH_BYTES)
+      await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
+      if (hash.toString() === own) return
+      let [difference, largest] = [0, 0]
+      const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
+      for (const { id, arena, values } of this.#parts(step)) {
+        const received = buffer.subarray(0, values.length)
+        await channel.receive(id, bytesOf(received), { signal })
+        // After the end of the generation, the state may already have been reported in a vote.
+        signal.throwIfAborted()
+        for (let i = 0; arena === 'parameters' && i < values.length; i++) {
+          difference = Math.max(difference, Math.abs(values[i] - received[i]))
+          largest = Math.max(largest, Math.abs(received[i]))
+        }
+        values.set(received)
+        run.device.changed([arena])
+      }
+      this.#report(step, difference, largest)
+    })
+  }
+
+  /** Handles a follower's request. */
+  requested(follower: string, request: DriftMessage): void {
+    if (request.generation !== this.#generation.record.generation || !this.#generation.includes(follower)) return
+    this.#requests.set(follower, request)
+    this.applied()
+  }
+
+  /** Call it after each step that this rank has applied. */
+  applied(): void {
+    const { run, reporter } = this.#init
+    const { signal } = this.#generation
+    for (const [follower, { step, hash }] of this.#requests) {
+      if (step !== run.progress.step || signal.aborted) continue
+      this.#requests.delete(follower)
+      this.#answer(follower, step, hash).catch(error => signal.aborted || reporter.failed(error))
+    }
+  }
+
+  async #answer(follower: string, step: number, theirs: string): Promise<void> {
+    const { signal } = this.#generation
+    if (this.#hash?.step !== step) this.#hash = { step, value: this.#init.run.hash() }
+    const hash = await this.#hash.value
+    await this.#withChannel(follower, async channel => {
+      const parts = hash === theirs ? [] : this.#parts(step)
+      const sending = parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))
+      await Promise.all([channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal }), ...sending])
+    })
+  }
+
+  /** Runs transfers with a peer. If they fail, it reports that and rejects once the generation has ended. */
+  async #withChannel(peer: string, transfer: (channel: BulkChannel) => Promise<void>): Promise<void> {
+    const { peers, coordinator } = this.#init
+    const { signal } = this.#generation
+    signal.throwIfAborted()
+    try {
+      const channel = peers.channel(peer)
+      if (channel === undefined) throw new UnreachableError(`the channel to ${peer} has closed`)
+      await transfer(channel)
+    } catch (error) {
+      if (!signal.aborted) {
+        coordinator.reportFault(error as Error, peer)
+        await aborted(signal, this)
+      }
+      throw error
+    }
+  }
+
+  #parts(step: number) {
+    return (['parameters', 'optimizer'] as const).flatMap(arena => {
+      const all = this.#init.run.arenas[arena]
+      return Array.from({ length: Math.ceil(all.length / PART_FLOATS) }, (_, i) => ({
+        id: this.#transferId(step, `${arena}/${i}`),
+        arena,
+        values: all.subarray(i * PART_FLOATS, (i + 1) * PART_FLOATS)
+      }))
+    })
+  }
+
+  #transferId(step: number, name: string): string {
+    return transferName(this.#generation.record.generation, `drift/${step}/${name}`)
+  }
+
+  /** Unlike devices differ at every check, so only the first difference and much larger ones are logged. */
+  #report(step: number, difference: number, largest: number): void {
+    const { reporter } = this.#init
+    const { record, rank } = this.#generation
+    const relative = difference / (largest || 1)
+    if (relative <= 4 * this.#reported) return
+    this.#reported = relative
+    const message =
+      `at step ${step}, the parameters of rank ${rank} differed from the reference replica by up to ` +
+      `${difference.toPrecision(2)} and were resynchronized`
+    if (relative < SUSPICIOUS_DRIFT)
+      reporter.event({
+        type: 'log',
+        level: 'info',
+        message: `${message}; unlike devices round differently`,
+        node: record.members[rank].node
+      })
+    else reporter.warn(`${message}; that is more than rounding explains, so check the device with mesh doctor --gpu`)
+  }
+}
