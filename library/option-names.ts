@@ -1,6 +1,6 @@
 // The names of the library's options, with which misspelled ones are found at run time.
 
-const SESSION_OPTIONS = ['node', 'signal', 'onWarning', 'onProgress'] as const
+const SESSION_OPTIONS = ['node', 'python', 'signal', 'onWarning', 'onProgress'] as const
 const QUEUE_OPTIONS = ['trainers', 'priority', 'slice', 'where', 'after', 'wait', 'name'] as const
 export const DATA_FLAGS = [
   'label',

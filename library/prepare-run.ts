@@ -1,5 +1,6 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
+import { withPytorchDefaults } from '../actors/training/engines/pytorch/names.ts'
 import { weightsFileName } from '../actors/training/model/file-name.ts'
 import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
@@ -38,7 +39,8 @@ export interface PreparedRun {
 }
 
 /** Validates the job and claims its run folder, so that bad input is rejected before anything starts. */
-export async function prepareRun(context: RunContext, flags: RunFlags): Promise<PreparedRun> {
+export async function prepareRun(context: RunContext, given: RunFlags): Promise<PreparedRun> {
+  const flags = withPytorchDefaults(given, context.cwd)
   checkMlflow(flags)
   if (flags.resume !== undefined) {
     if (flags.snapshot !== undefined)

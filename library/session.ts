@@ -9,6 +9,8 @@ import { throwIfAborted } from '../datasets/pace.ts'
 export interface SessionOptions {
   /** A node from `join` or `embed`, which runs the job on its mesh and stays open. @default a private node that lasts for this call */
   node?: NodeService
+  /** Without `node`: a Python interpreter with PyTorch, which a PyTorch model needs. */
+  python?: string
   /** Stops the job. The call then rejects. */
   signal?: AbortSignal
   /** Receives each warning. @default `process.emitWarning` */
@@ -52,10 +54,10 @@ export class Session {
   }
 
   /** Returns the caller's node, or else starts an embedded one. */
-  async node(trainers: JobSpec['trainers'], engines?: (string | URL)[]): Promise<NodeService> {
-    const { node, signal } = this.#options
+  async node(trainers: JobSpec['trainers'], engines?: (string | URL)[], threads?: number): Promise<NodeService> {
+    const { node, python, signal } = this.#options
     if (node !== undefined) return node
-    this.embedded = await startEmbedded({ trainers, engines, signal })
+    this.embedded = await startEmbedded({ trainers, engines, threads, python, signal })
     for (const warning of this.embedded.warnings) this.warn(warning)
     return this.embedded
   }

@@ -57,7 +57,7 @@ export async function train(options: TrainOptions): Promise<Run> {
     const { spec, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
     invariant(folder !== undefined, 'a run that is followed has a folder')
     try {
-      const service = await session.node(spec.trainers, options.engines)
+      const service = await session.node(spec.trainers, options.engines, spec.threads)
       const { job, warnings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
       folder.begin(job, spec, new Date(), resumed)

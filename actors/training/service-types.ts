@@ -111,7 +111,7 @@ export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 export interface JobSpec extends CommonSpec {
   /** The name of a built-in model, with options after a question mark, or the path of a model file. The file is copied to the nodes. */
   model: string
-  /** The engine that runs the model. It is absent for the built-in ONNX engine. See docs/engines.md. */
+  /** The engine that runs the model. It is absent for the ONNX engine, and `pytorch` for a model such as `net.py:build`. */
   engine?: string
   /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for a model output. @default softmax-ce or mse */
   loss?: string
@@ -260,8 +260,12 @@ export interface StartNodeOptions extends CallOptions {
   stateDir?: string
   /** The number of GPUs to train on. The node does not start if fewer are visible. @default all, or none if `cpus` is set */
   gpus?: number
-  /** The number of CPU slots to train on. @default 0 if the node has a GPU, otherwise 1 */
+  /** The number of CPU slots to train on. @default 0 if the node has a GPU, otherwise enough to use all cores */
   cpus?: number
+  /** The number of CPU threads per trainer. @default all cores if the node has no GPU and `cpus` is not set, otherwise 1 */
+  threads?: number
+  /** A Python interpreter with PyTorch. Only with it does the node take part in PyTorch jobs, whose code runs with its privileges. */
+  python?: string
   /** An invite from a member of the mesh to join. */
   invite?: string
   /** The path of a shared key file. */
@@ -299,11 +303,13 @@ export interface StartNodeOptions extends CallOptions {
 
 /** The options of `startEmbedded`, which starts a mesh of one node on the loopback interface in this process. */
 export interface StartEmbeddedOptions
-  extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'cacheSize' | 'fabrics' | 'engines' | 'kinds' | 'logger'> {
+  extends Pick<StartNodeOptions, 'signal' | 'dataRoots' | 'cacheSize' | 'fabrics' | 'engines' | 'python' | 'kinds' | 'logger'> {
   /** The number of trainers, as in {@link JobSpec}. With `all` there is one per GPU, or one per core if there is no GPU. */
   trainers: JobSpec['trainers']
   /** The kind of device for the trainers. @default GPUs if there are enough, otherwise CPU slots */
   device?: 'gpu' | 'cpu'
+  /** The number of threads that each trainer will use. With `trainers: 'all'`, there is one CPU slot for this many cores. @default 1 */
+  threads?: number
 }
 
 /** A node in this process. */

@@ -35,6 +35,7 @@ interface TrainFlags extends RunFlags {
   embedded?: boolean
   dataRoot?: string[]
   engineModule?: string[]
+  python?: string
   minAccuracy?: number
   node?: string
 }
@@ -52,7 +53,7 @@ export function trainCommand(context: Context): Command {
     .addOption(
       flag(
         '--model <name|file>',
-        'a built-in model such as lenet (docs/models.md), or an ONNX, YAML, JSON or Caffe (.prototxt) file, which is sent with the job',
+        'a built-in model such as lenet (docs/models.md), an ONNX, YAML, JSON or Caffe (.prototxt) file, or a PyTorch module as FILE.py:FUNCTION',
         text
       )
     )
@@ -60,6 +61,7 @@ export function trainCommand(context: Context): Command {
       flag('--solver <file>', 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/caffe.md)', text)
     )
     .addOption(flag('--engine <name>', 'run the model with an engine that the nodes loaded with --engine-module (docs/engines.md)', text))
+    .addOption(flag('--python <path>', 'with local trainers, the Python interpreter that runs a PyTorch model (docs/pytorch.md)', text))
     .addOption(list('--engine-module <file>', 'with local trainers, load an engine from this module; may be repeated', text))
     .addOption(
       flag('--weights <file>', "initial weights: a .safetensors file, which is matched by name, or a Caffe net's .caffemodel", text)
@@ -154,7 +156,9 @@ export function trainCommand(context: Context): Command {
     .option('--no-deterministic', 'turn off --deterministic when resuming a run')
     .option('--sync-batch-norm', 'compute batch normalization statistics over the batches of all trainers')
     .option('--no-sync-batch-norm', 'turn off --sync-batch-norm when resuming a run')
-    .addOption(flag('--threads <n>', 'number of CPU threads per trainer', integer(1, 1024)))
+    .addOption(
+      flag('--threads <n>', 'CPU threads per trainer (default: as set by mesh join, or 1 without a running node)', integer(1, 1024))
+    )
     .addOption(flag('--lr <rate>', 'learning rate (default: 0.01)', number({ above: 0, to: 1e6 })))
     .option('--scale-lr', 'scale the learning rate with the number of trainers (synchronous strategies only)')
     .option('--no-scale-lr', 'turn off --scale-lr when resuming a run')
@@ -272,6 +276,7 @@ async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, 
       context.output.line(`submitting the job to node ${found.name}`)
       if (flags.engineModule !== undefined)
         context.output.warn(`--engine-module applies only to local trainers; pass it to ${context.mesh} join`)
+      if (flags.python !== undefined) context.output.warn(`--python applies only to local trainers; pass it to ${context.mesh} join`)
       return { service: found.client }
     }
     if (flags.detach)
@@ -283,6 +288,8 @@ async function chooseTarget(context: Context, flags: TrainFlags, spec: JobSpec, 
   const node = await context.startEmbedded({
     engines,
     trainers,
+    threads: spec.threads,
+    python: flags.python,
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     logger: nodeLogger(context.output, 'warn'),
     signal
@@ -373,13 +380,14 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
 function resumeCommand(
   { mesh }: Context,
-  { embedded, dataRoot = [], engineModule = [], node, shareData, mlflow }: TrainFlags,
+  { embedded, dataRoot = [], engineModule = [], node, shareData, mlflow, python }: TrainFlags,
   out: string
 ): string {
   const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
   const engines = engineModule.map(file => ` --engine-module ${quote(file)}`).join('')
+  const interpreter = python === undefined ? '' : ` --python ${quote(python)}`
   const tracker = mlflow === undefined ? '' : ` --mlflow ${quote(mlflow)}`
-  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${tracker}${atNode(node)}`
+  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${interpreter}${tracker}${atNode(node)}`
 }
 
 /** Handles Ctrl-C if the job runs on another node, where it continues. */
