@@ -7,12 +7,12 @@
 import { Emitter } from '../graph/emitter.ts'
 import { copyGraph, type Graph } from '../graph/types.ts'
 import { type BatchAxis, batchAxes } from './batch-axes.ts'
-import { lowerBatchNormalization } from './batch-normalization.ts'
+import { lowerBatchNormalization, lowerSyncBatchNormalization } from './batch-normalization.ts'
 import { lowerDropout } from './dropout.ts'
 import { lowerElementwise, lowerGemm } from './features-first.ts'
 import { lowerLikelihood } from './likelihood.ts'
 import { lowerRandomLike } from './random.ts'
-import { lowerGru, lowerLstm } from './recurrent.ts'
+import { lowerGru, lowerLstm, lowerRnn } from './recurrent.ts'
 import type { Lowered, Lowering } from './types.ts'
 
 export interface LowerOptions {
@@ -40,10 +40,14 @@ const training: Record<string, Lowering> = {
   Dropout: lowerDropout,
   LSTM: lowerLstm,
   GRU: lowerGru,
+  RNN: lowerRnn,
   Gemm: lowerGemm,
   ...evaluationLowerings,
   ...Object.fromEntries(elementwise.map(op => [op, lowerElementwise]))
 }
+
+/** The lowerings for training with batch normalization that is synchronized between the ranks. */
+export const synchronizedLowerings: Record<string, Lowering> = { ...training, BatchNormalization: lowerSyncBatchNormalization }
 
 /** Lowers a copy of `graph`. The result includes an emitter for appending further nodes. */
 export function lower(graph: Graph, prefix: string, { block = 1, portable = false, table = training }: LowerOptions = {}): Lowered {

@@ -4,8 +4,8 @@ import type { GraphNode } from '../graph/types.ts'
 import type { Lowering } from './types.ts'
 
 /**
- * Unrolls recurrent layers over a sequence of fixed length: LSTM (Hochreiter & Schmidhuber 1997, with the forget gates of Gers 1999) and
- * GRU (Cho 2014), using ONNX's gate order. The input projections of all time steps are computed at once.
+ * Unrolls recurrent layers over a sequence of fixed length: RNN (Elman 1990), LSTM (Hochreiter & Schmidhuber 1997, with the forget gates of
+ * Gers 1999) and GRU (Cho 2014), using ONNX's gate order. The input projections of all time steps are computed at once.
  */
 
 interface Cell {
@@ -23,10 +23,26 @@ interface Direction {
   hidden: number
   /** For a GRU, whether the reset gate is applied after the matrix product. */
   resetAfter: boolean
+  /** For an RNN, the operator of its activation. */
+  activation: string
 }
 
 function parts(e: Emitter, x: string, count: number, size: number): string[] {
   return e.ops('Split', [x, e.ints(new Array(count).fill(size))], { axis: -1 }, count)
+}
+
+const rnn: Cell = {
+  gates: 1,
+  step: (e, input, [h], { recurrent, bias, activation }) => {
+    const sum = e.op('Add', [input, e.op('MatMul', [h, recurrent])])
+    return [e.op(activation, [bias === undefined ? sum : e.op('Add', [sum, bias])])]
+  }
+}
+
+/** Returns the activation of each direction of an RNN, or undefined for one that is not supported. */
+function rnnActivations(node: GraphNode): (string | undefined)[] {
+  const given = [node.attributes['activations'] ?? []].flat()
+  return given.map(name => ['Tanh', 'Relu', 'Sigmoid'].find(op => op.toLowerCase() === String(name).toLowerCase()))
 }
 
 const lstm: Cell = {
@@ -80,7 +96,10 @@ function whyNotUnrollable(node: GraphNode, e: Emitter, states: number): string |
   const [steps] = e.shape(node.inputs[0])
   if (typeof steps !== 'number' || typeof e.shape(node.inputs[2])[2] !== 'number') return 'needs a sequence of known length in training'
   if (steps > MAX_STEPS) return `has ${steps} steps, but training unrolls at most ${MAX_STEPS}`
-  if (!hasDefaultActivations(node, states)) return 'has activations other than Sigmoid and Tanh, which training does not support'
+  if (node.op === 'RNN') {
+    if (rnnActivations(node).includes(undefined))
+      return 'has an activation other than Tanh, Relu or Sigmoid, which training does not support'
+  } else if (!hasDefaultActivations(node, states)) return 'has activations other than Sigmoid and Tanh, which training does not support'
   if (intAttribute(node, 'layout', 0) !== 0) return 'has layout 1, which training does not support'
   if (states === 2 && ((node.inputs[7] ?? '') !== '' || intAttribute(node, 'input_forget', 0) !== 0))
     return 'has peepholes or coupled gates, which training does not support'
@@ -123,7 +142,8 @@ function unrolled(cell: Cell, states: number): Lowering {
         recurrent: e.op('Transpose', [at(r, 0, d)], { perm: [1, 0] }),
         bias: outer,
         hidden,
-        resetAfter: intAttribute(node, 'linear_before_reset', 0) !== 0
+        resetAfter: intAttribute(node, 'linear_before_reset', 0) !== 0,
+        activation: rnnActivations(node)[d] ?? 'Tanh'
       }
       // Split all steps at once. The gradient of a Split is one Concat, whereas each Slice would need a gradient tensor for all steps.
       const each = steps === 1 ? [inputs] : e.ops('Split', [inputs, e.ints(new Array(steps).fill(1))], { axis: 0 }, steps)
@@ -166,5 +186,6 @@ function zeros(e: Emitter, like: string, hidden: number): string {
   return e.zeros(e.op('Concat', [batch, e.ints([hidden])], { axis: 0 }), like)
 }
 
+export const lowerRnn: Lowering = unrolled(rnn, 1)
 export const lowerLstm: Lowering = unrolled(lstm, 2)
 export const lowerGru: Lowering = unrolled(gru, 1)

@@ -1,4 +1,4 @@
-import { intAttribute } from '../graph/attributes.ts'
+import { intAttribute, intsAttribute } from '../graph/attributes.ts'
 import { addDims, divDims, mulDims, product, subDims } from '../graph/dims.ts'
 import type { DataType, Dim, ValueType } from '../graph/types.ts'
 import { typeNames } from '../onnx/constants.ts'
@@ -117,6 +117,13 @@ const likeWithDtype: Infer = (c: InferContext) => [
   { type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? c.input(0).type, shape: c.shape(0) }
 ]
 
+const drawn: Infer = (c: InferContext) => [
+  {
+    type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? 'float32',
+    shape: intsAttribute(c.node, 'shape') ?? c.fail('attribute shape is missing')
+  }
+]
+
 /** Checks ONNX's unidirectional broadcasting: the input must broadcast to the first input without changing that input's shape. */
 function checkBroadcastsToFirst(c: InferContext, input: number, what: string): void {
   const [x, own] = [c.shape(0), c.shape(input)]
@@ -147,6 +154,8 @@ export const elementwise: Record<string, Infer> = {
   Not: not,
   ...Object.fromEntries(['BitwiseAnd', 'BitwiseOr', 'BitwiseXor', 'BitShift'].map(op => [op, variadic])),
   BitwiseNot: like,
+  RandomNormal: drawn,
+  RandomUniform: drawn,
   Multinomial: c => [
     { type: typeNames[intAttribute(c.node, 'dtype', 0)] ?? 'int32', shape: [c.atLeast(0, 2)[0], intAttribute(c.node, 'sample_size', 1)] }
   ],
