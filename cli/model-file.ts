@@ -1,6 +1,8 @@
 import { existsSync } from 'node:fs'
 import { readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
+import { isSafetensors } from '../actors/training/model/file-name.ts'
+import { readNamedWeights } from '../actors/training/model/weights.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import {
   buildModel,
@@ -14,6 +16,7 @@ import {
   exportModel,
   type Graph,
   initialise,
+  loadNamedWeights,
   loadWeights,
   modelInput,
   modelNames,
@@ -40,6 +43,9 @@ export interface SourceModel {
   seed: number
   /** Phrases that describe what the file specifies but the graph cannot represent. */
   lost?: string[]
+  /** What was loaded from a safetensors file, and warnings about the rest. */
+  summary?: string[]
+  notes?: string[]
 }
 
 /** Settings from the command line that complete or override those of the model. */
@@ -48,7 +54,7 @@ export interface ReadOptions {
   input?: number[]
   classes?: number
   seed?: number
-  /** The path of a `.caffemodel` file with the weights of a Caffe net. */
+  /** The path of a `.safetensors` file, or of a `.caffemodel` file with the weights of a Caffe net. */
   weights?: string
 }
 
@@ -77,10 +83,18 @@ function endingOf(path: string): Ending | undefined {
  * @throws InvalidParametersError or MalformedError, naming the file and the position in it
  */
 export async function readModel(from: string, path: string, settings: ReadOptions): Promise<SourceModel> {
+  const { weights } = settings
+  const model = await readFormat(from, path, isSafetensors(weights) ? { ...settings, weights: undefined } : settings)
+  if (isSafetensors(weights)) Object.assign(model, loadNamedWeights(model.graph, await readNamedWeights(weights)))
+  if (endingOf(from) === '.prototxt') convertRunningSums(model.graph)
+  return model
+}
+
+async function readFormat(from: string, path: string, settings: ReadOptions): Promise<SourceModel> {
   const { input, classes, seed, weights } = settings
   const ending = endingOf(from)
   if (weights !== undefined && ending !== '.prototxt')
-    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), but the model is ${from}; remove the flag`)
+    throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt) or a .safetensors file, but the model is ${from}`)
   switch (ending) {
     case '.onnx':
       return { graph: await openOnnx(path, input === undefined ? {} : { sample: input, labelled: true }), seed: seed ?? 1 }
@@ -132,7 +146,6 @@ async function readNet(path: string, input?: number[], weights?: string): Promis
   const { meanFile } = caffeData(net, 'TEST')
   const { graph, test, train } = caffeModel(net, { shape, mean: () => new Float32Array(shape.reduce((a, b) => a * b, 1)) })
   if (weights !== undefined) loadWeights(test, [graph], readWeights(await readBytes(weights), weights), weights)
-  convertRunningSums(graph)
   const losses = new Set(train.layers.map(layer => layer.string('type')).filter(type => /Loss$/.test(type) && type !== 'SoftmaxWithLoss'))
   const lost = [
     ...(meanFile === undefined ? [] : [`the mean of its mean_file '${meanFile}'`]),

@@ -53,12 +53,14 @@ export function modelCommand(context: Context): Command {
     .argument('<from>', 'a built-in model or a model file')
     .argument('<to>', 'the file to write, ending in .onnx, .yaml, .json or .prototxt')
     .addOption(flag('--seed <n>', "random seed for the initial weights of an ONNX file (default: the model's seed, or 1)", integer(0)))
-    .addOption(flag('--weights <file>', 'a .caffemodel file with the weights of a Caffe net', text))
+    .addOption(flag('--weights <file>', "the weights: a .safetensors file, or a Caffe net's .caffemodel", text))
     .option('--force', 'overwrite existing files')
     .action(async (from: string, to: string, flags: Flags) => {
       const { readModel, writeModel } = await import('../model-file.ts')
       const weights = flags.weights === undefined ? {} : { weights: resolve(context.cwd, flags.weights) }
       const source = await readModel(from, resolve(context.cwd, from), { ...flags, ...weights })
+      for (const line of source.summary ?? []) context.output.line(line)
+      for (const note of source.notes ?? []) context.output.warn(note)
       const path = resolve(context.cwd, to)
       const { lost, paths } = await writeModel(source, path, flags)
       for (const what of lost) context.output.warn(`${to} leaves out ${what}`)

@@ -1,6 +1,7 @@
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
+import { writeSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
 import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { caffeModel, loadOnnx, parseNet, writeWeights } from '../../models/index.ts'
@@ -139,6 +140,14 @@ t.test('a trained Caffe net keeps its weights when converted to ONNX and back', 
   t.equal(loadOnnx(readFileSync(path('b.onnx'))).parameters.get(file)?.filler.type, 'given')
   t.equal(await w.mesh('model', 'convert', 'lenet', 'x.onnx', '--weights', 'a.caffemodel'), 2)
   t.match(w.stderr.text, /--weights requires a Caffe net/)
+
+  const stored = loadOnnx(readFileSync(path('b.onnx'))).parameters.get(file)!
+  const values = new Float32Array(stored.shape.reduce((a, b) => a * b)).fill(0.5)
+  await writeSafetensors(path('w.safetensors'), [{ name: file, shape: stored.shape, data: values }])
+  t.equal(await w.mesh('model', 'convert', 'b.onnx', 'x.onnx', '--weights', 'w.safetensors'), 0)
+  t.same(loadOnnx(readFileSync(path('x.onnx'))).parameters.get(file)!.filler, { type: 'given', values })
+  t.match(w.stderr.text, /are missing in w.safetensors/)
+  t.equal(await w.mesh('model', 'convert', 'b.onnx', 'y.onnx', '--weights', 'missing.safetensors'), 2)
 })
 
 t.test('a model that cannot be read, written or expressed gives a one-line error', async t => {

@@ -1,5 +1,6 @@
 // The file of initial weights of a job, if it is in the safetensors format. Caffe's own format is handled with its nets.
 import { basename, join } from 'node:path'
+import { InvalidParametersError } from '../../../common/index.ts'
 import type { NamedWeights } from '../../../models/index.ts'
 import { checkSafetensors, readAnySafetensors } from '../checkpoint/safetensors.ts'
 import { MAX_WEIGHTS_BYTES, readBytes } from './caffe-files.ts'
@@ -20,5 +21,15 @@ export async function collectWeights(path: string | undefined, signal?: AbortSig
 
 /** Reads the job's copy, in `folder`, of the file that the user gave as `path`. */
 export async function openWeights(path: string | undefined, folder: string): Promise<NamedWeights | undefined> {
-  return isSafetensors(path) ? { file: basename(path), tensors: await readAnySafetensors(join(folder, weightsFileName(path))) } : undefined
+  return isSafetensors(path) ? await readNamedWeights(join(folder, weightsFileName(path)), basename(path)) : undefined
+}
+
+/** @param file - the name of the file in messages */
+export async function readNamedWeights(path: string, file = basename(path)): Promise<NamedWeights> {
+  try {
+    return { file, tensors: await readAnySafetensors(path) }
+  } catch (error) {
+    const { code } = error as NodeJS.ErrnoException
+    throw typeof code === 'string' ? new InvalidParametersError(`${path} cannot be read (${code})`, { cause: error }) : error
+  }
 }

@@ -367,3 +367,21 @@ t.test('values are named after their blobs, and in-place results also after thei
   )
   t.strictSame((await blobOf({ net: lenet(), data: ref([2, 1, 28, 28]) }, 'f2')).shape, [2, 10])
 })
+
+t.test('an autoencoder without labels is trained on its reconstruction, and a loss of weight 0 adds nothing', async t => {
+  const text = `layer { name: "data" type: "Data" top: "data" }
+    layer { name: "flat" type: "Flatten" bottom: "data" top: "flat" }
+    layer { name: "decode" type: "InnerProduct" bottom: "data" top: "decode" inner_product_param { num_output: 4 weight_filler { value: 0 } } }
+    layer { name: "loss" type: "SigmoidCrossEntropyLoss" bottom: "decode" bottom: "flat" top: "entropy" }
+    layer { name: "loss" type: "EuclideanLoss" bottom: "decode" bottom: "flat" top: "error" loss_weight: 0 }`
+  const { train, training } = caffeModel(parseNet(text, 'net.prototxt'), { shape: [1, 2, 2] })
+  const parts = trainingParts(train.graph, training)
+  const feeds = new Map([
+    ['data', ref([1, 1, 2, 2], [0, 0.25, 0.5, 1])],
+    ['labels', ref([1], [7])],
+    ...parts.layout.parameters.map(({ name, shape }) => [name, ref(shape)] as const)
+  ])
+  const found = await runOrt(parts.train, feeds)
+  t.equal(found.get('lossSum')!.data[0].toFixed(5), (4 * Math.LN2).toFixed(5))
+  t.same([...found.get(parts.outputs.gradients[1])!.data], [0.5, 0.25, 0, -0.5])
+})
