@@ -2,6 +2,7 @@ import { InvalidParametersError } from '../common/index.ts'
 import { blockConvolutions } from './blocking.ts'
 import { type Scaling, withByteInput } from './byte-input.ts'
 import { avoidAtomics } from './deterministic.ts'
+import { hasExchanges, stagesWithExchanges } from './exchanges.ts'
 import { freezeParameters } from './freeze.ts'
 import { backward } from './gradients/index.ts'
 import { isStatic } from './graph/dims.ts'
@@ -14,7 +15,7 @@ import { type LossName, losses, parseLoss } from './losses/index.ts'
 import { withLogits } from './losses/logits.ts'
 import { modelOutputLoss } from './losses/model-output.ts'
 import type { LossDefinition, LossOutputs } from './losses/types.ts'
-import { evaluationLowerings, lower } from './lowering/index.ts'
+import { evaluationLowerings, lower, synchronizedLowerings } from './lowering/index.ts'
 import { SAMPLES } from './lowering/types.ts'
 import { autocast, LOSS_SCALE, type Precision, scaledBackward } from './mixed-precision.ts'
 import { encodeGraph } from './onnx/encode.ts'
@@ -77,6 +78,8 @@ export interface TrainingOptions {
   loss?: LossName | LossDefinition
   /** The label smoothing of the losses `softmax-ce` and `soft-ce`. It does not apply to evaluation. @default 0 */
   labelSmoothing?: number
+  /** Normalizes with the statistics of all ranks' batches. The graph is then cut into stages at each exchange. @default false */
+  syncBatchNorm?: boolean
   /** A different graph or loss for evaluation. Its parameters and states must be a subset of the trained model's. */
   evaluation?: { graph: Graph; loss?: LossName | LossDefinition }
   /**
@@ -209,7 +212,8 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   prune(evaluate)
   fitToProvider(evaluate, options)
 
-  const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable })
+  const table = options.syncBatchNorm ? synchronizedLowerings : undefined
+  const { e, updates } = lower(withLogits(graph, loss), 'g/', { block: options.block, portable: options.portable, table })
   const train = e.graph
   const { outputs, labels } = withLoss(e, loss, true, named.length, options.labelSmoothing)
   // As in Caffe, no gradient is computed for a parameter whose learning rate multiplier is 0, so it costs no time and adds to no norm.
@@ -288,9 +292,10 @@ export function trainingGraph(graph: Graph, options: TrainingOptions = {}): Trai
   const { train, evaluate, outputs, data, named, labels, layout, state } = trainingParts(graph, options)
   const { stages: count = 1, separateInputs } = options
   const first = [outputs.lossSum, outputs.denominator, outputs.correct, ...outputs.states]
+  const cut = hasExchanges(train) ? stagesWithExchanges : count > 1 ? trainingStages : undefined
   return {
     train: encodeGraph(train),
-    ...(count > 1 ? { stages: trainingStages(train, { layout, gradients: outputs.gradients, first, count }) } : {}),
+    ...(cut && { stages: cut(train, { layout, gradients: outputs.gradients, first, count }) }),
     evaluate: encodeGraph(evaluate),
     inputs: {
       data: inputSpec(train, data, separateInputs),

@@ -37,10 +37,10 @@ export function trainable(whole: Graph, context: ModelContext, name: string): Op
   if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
   const sources = matchInputs(dataInputs(graph, loss.startsWith('output:')), data, name)
   const scaling = sources[0]!.name === inputsOf(data)[0]!.name ? data.scaling : undefined
-  const { labelSmoothing, precision, deterministic } = spec
+  const { labelSmoothing, precision, deterministic, syncBatchNorm } = spec
   const training = differentiated(
     graph,
-    { loss, labelSmoothing, precision, deterministic, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) },
+    { loss, labelSmoothing, precision, deterministic, syncBatchNorm, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) },
     name
   )
   for (const [i, input] of training.inputs.named.entries()) checkInput(input, sources[i]!, data, graph, name)
