@@ -1,0 +1,3 @@
+#define TABLE avx2Kernels
+#define LANES 8
+#include "implementation.h"

@@ -1,0 +1,3 @@
+#define TABLE avx512Kernels
+#define LANES 16
+#include "implementation.h"
