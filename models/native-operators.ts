@@ -12,6 +12,7 @@
  * | BatchNormGradient | g, x, scale, mean, variance | dx, dScale, dBias |
  * | LayerNorm | x, scale, bias? | y |
  * | LayerNormGradient | g, x, scale | dx, dScale, dBias |
+ * | GatherGradient | g, table, indices | dTable |
  * | ReluGradient | g, y | dx |
  * | Gelu | x | y |
  * | GeluGradient | g, x | dx |
@@ -26,6 +27,7 @@ import type { Emitter } from './graph/emitter.ts'
 import { sizeOf } from './graph/tensors.ts'
 import type { Attribute, DataType, Dim, GraphNode } from './graph/types.ts'
 import { type Window, windowOf } from './graph/window.ts'
+import { typeNumbers } from './onnx/constants.ts'
 
 const DOMAIN = 'gradmesh'
 
@@ -183,6 +185,15 @@ function isLastAxis(node: GraphNode, shape: Dim[]): boolean {
   return [-1, shape.length - 1].includes(intAttribute(node, 'axis', -1))
 }
 
+/** Fuses the gradient of an embedding, which otherwise copies a table of zeros and is not safe with several threads. */
+function fuseGather(f: Fusion, node: GraphNode): void {
+  const { e } = f
+  const [table, indices] = node.inputs
+  if (intAttribute(node, 'axis', 0) !== 0) return
+  const wide = () => (e.type(indices).type === 'int64' ? indices : e.op('Cast', [indices], { to: typeNumbers.int64 }))
+  e.shortcuts.set(node.outputs[0], { inputs: [table], rule: g => f.emit('GatherGradient', [g, table, wide()], {}, e.shape(table)) })
+}
+
 /** The forward node stays, because ONNX Runtime runs it in place. */
 function fuseRelu(f: Fusion, { inputs, outputs: [y] }: GraphNode): void {
   f.e.shortcuts.set(y, { inputs, rule: g => f.emit('ReluGradient', [g, y], {}, f.e.shape(y)) })
@@ -243,6 +254,7 @@ const fusions = new Map<string, (f: Fusion, node: GraphNode) => void>([
   ['MaxPool', fuseMaxPool],
   ['BatchNormalization', fuseBatchNormalization],
   ['LayerNormalization', fuseLayerNormalization],
+  ['Gather', fuseGather],
   ['Relu', fuseRelu],
   ['Gelu', fuseGelu],
   ['MatMul', fuseAttention]

@@ -1,6 +1,6 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { exportModel } from '../../../models/index.ts'
+import { exportModel, inlineExternalData } from '../../../models/index.ts'
 import { writeAtomically } from './write-file.ts'
 
 /** ONNX runtimes cannot open a file of 2 GiB or more. This limit on the weights leaves space for the graph. */
@@ -18,13 +18,17 @@ export async function writeModel(
   [graph, layout, parameters, metadata, states]: Parameters<typeof exportModel>,
   maxInlineBytes = MAX_INLINE_BYTES
 ): Promise<string[]> {
-  const external = { location: 'model.onnx.data', above: maxInlineBytes, parts: [] as Uint8Array[] }
+  // Encoding every model with external data leaves the weights in `parameters`, from where they are written without a copy.
+  const external = { location: 'model.onnx.data', above: -1, parts: [] as Uint8Array[] }
   const bytes = exportModel(graph, layout, parameters, metadata, states, external)
   await mkdir(folder, { recursive: true })
-  const files = [
-    ...(external.parts.length > 0 ? [{ name: external.location, content: external.parts }] : []),
-    { name: 'model.onnx', content: bytes }
-  ]
+  const files =
+    external.parts.reduce((sum, part) => sum + part.length, 0) > maxInlineBytes
+      ? [
+          { name: external.location, content: external.parts },
+          { name: 'model.onnx', content: [bytes] }
+        ]
+      : [{ name: 'model.onnx', content: inlineExternalData(bytes, external.parts) }]
   for (const { name, content } of files) await writeAtomically(join(folder, name), content)
   return files.map(({ name }) => name)
 }

@@ -44,6 +44,7 @@ constexpr uint32_t API_VERSION = 17, OPERATOR_VERSION = 16;
 constexpr int ORT_FAIL = 1;
 constexpr int ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT = 1;
 constexpr int ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 = 2;
+constexpr int ONNX_TENSOR_ELEMENT_DATA_TYPE_INT64 = 7;
 constexpr int INPUT_OUTPUT_REQUIRED = 0;
 constexpr int INPUT_OUTPUT_OPTIONAL = 1;
 constexpr int OrtMemTypeDefault = 0;
@@ -189,7 +190,10 @@ void compute(const Kernel& kernel, void* context) {
 
 const Operator& definitionOf(const CustomOp* op) { return *static_cast<const Registration*>(op)->definition; }
 
-int elementType(char letter) { return letter == 'b' ? ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 : ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT; }
+int elementType(char letter) {
+  if (letter == 'l') return ONNX_TENSOR_ELEMENT_DATA_TYPE_INT64;
+  return letter == 'b' ? ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 : ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT;
+}
 
 /** Returns the description of an operator. It is never freed, because sessions may use it until the process ends. */
 const CustomOp* describe(const Operator& definition) {

@@ -269,6 +269,26 @@ void layerNormGradient(const Call& call) {
   std::copy_n(sums + length, length, floatOutput(call, 2, {length}));
 }
 
+void gatherGradient(const Call& call) {
+  const Input &g = call.inputs[0], &table = call.inputs[1], &indices = call.inputs[2];
+  require(!table.shape.empty(), "the table must have rows");
+  const int64_t rows = table.shape[0];
+  const size_t width = sizeOf(table.shape, 1), count = sizeOf(indices.shape);
+  const auto* const wanted = static_cast<const int64_t*>(indices.data);
+  require(sizeOf(g.shape) == count * width, "the gradient does not match the indices");
+  require(std::all_of(wanted, wanted + count, [=](int64_t row) { return row >= -rows && row < rows; }), "an index is out of range");
+  float* const dTable = floatOutput(call, 0, table.shape);
+  // Each task owns a range of rows, and adds their gradients in the order of the indices.
+  eachBlock(call, rows, std::max<size_t>(rows / 64, TASK_FLOATS / (width + 1)) + 1, [&](size_t first, size_t owned) {
+    std::fill_n(dTable + first * width, owned * width, 0.0f);
+    for (size_t i = 0; i < count; i++) {
+      const size_t row = wanted[i] < 0 ? wanted[i] + rows : wanted[i];
+      if (row < first || row >= first + owned) continue;
+      for (size_t j = 0; j < width; j++) dTable[row * width + j] += g.floats()[i * width + j];
+    }
+  });
+}
+
 void reluGradient(const Call& call) {
   const Input &g = call.inputs[0], &y = differentiated(call);
   float* const dx = floatOutput(call, 0, y.shape);
@@ -376,6 +396,7 @@ const std::vector<Operator>& allOperators() {
       {"BatchNormGradient", "fffff", "fff", batchNormGradient},
       {"LayerNorm", "ffo", "f", layerNorm},
       {"LayerNormGradient", "fff", "fff", layerNormGradient},
+      {"GatherGradient", "ffl", "f", gatherGradient},
       {"ReluGradient", "ff", "f", reluGradient},
       {"Gelu", "f", "f", gelu},
       {"GeluGradient", "ff", "f", geluGradient},

@@ -37,7 +37,7 @@ struct Call {
 
 struct Operator {
   const char* name;
-  /** One letter per tensor: `f` is float32, `b` is uint8, and `o` is an optional float32. */
+  /** One letter per tensor: `f` is float32, `b` is uint8, `l` is int64, and `o` is an optional float32. */
   const char *inputs, *outputs;
   /** Throws std::invalid_argument if the shapes do not fit each other. */
   void (*run)(const Call&);
