@@ -241,7 +241,8 @@ function fuseAttention(f: Fusion, node: GraphNode): void {
   const heads = e.shape(q.name).slice(0, -2)
   if (heads.length === 0 || ![keys.name, v].every(name => sameShape(e.shape(name).slice(0, -2), heads))) return
   const transpose = f.absorbable(keys.name, 'Transpose')
-  const swapsLast = transpose !== undefined && intsAttribute(transpose, 'perm', []).join() === [...heads.keys(), heads.length + 1, heads.length].join()
+  const swapsLast =
+    transpose !== undefined && intsAttribute(transpose, 'perm', []).join() === [...heads.keys(), heads.length + 1, heads.length].join()
   const inputs = [q.name, swapsLast ? transpose.inputs[0] : keys.name, v]
   const attributes = { scale: float(product.scale * q.scale * keys.scale), transposed: Number(!swapsLast) }
   f.replace(node, 'Attention', [...inputs, ...mask], attributes, g =>

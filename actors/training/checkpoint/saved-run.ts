@@ -3,6 +3,7 @@ import { checkFormatVersion, InvalidParametersError, MalformedError } from '../.
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../../jobs/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
+import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
 
 const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */
@@ -49,6 +50,8 @@ export interface SavedRun {
   taken?: number
   /** The loss of the run's first batch, which divergence is measured against. Release 0.1.0 does not write it. */
   initialLoss?: number
+  /** Only a run in float16 has it. */
+  lossScale?: LossScaleState
   /** This field and the following ones are absent if the checkpoint was converted from a Caffe snapshot. */
   optimizer?: OptimizerSpec
   seed?: number
@@ -94,7 +97,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   checkFormat(path, (manifest as { format?: unknown } | null | undefined)?.format)
   const progress = parseProgress(manifest)
   if (progress === undefined) throw new InvalidParametersError(`${path} is not a valid checkpoint manifest`)
-  const { ledger, strategy, founders, taken, initialLoss, optimizer, seed, data, preprocessing } = manifest as Partial<
+  const { ledger, strategy, founders, taken, initialLoss, lossScale, optimizer, seed, data, preprocessing } = manifest as Partial<
     Omit<SavedRun, 'ledger'>
   > & {
     ledger?: unknown
@@ -107,6 +110,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(Number.isSafeInteger(founders) && founders! > 0 && { founders }),
     ...(Number.isFinite(taken) && taken! >= 0 && { taken }),
     ...(Number.isFinite(initialLoss) && { initialLoss }),
+    ...(isLossScaleState(lossScale) && { lossScale }),
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(data !== undefined && { data }),

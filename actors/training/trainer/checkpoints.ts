@@ -52,6 +52,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     spec: job.spec,
     parameters: engine.layout.total,
     initialLoss: run.initialLoss,
+    lossScale: run.scaler?.save(),
     ...extra
   }
   await checkFinite(run, step, arenas)

@@ -38,6 +38,7 @@ export class InitialState {
       // The divergence limit derives from the first loss, which resuming on the same data must not raise.
       const sameData = saved.data === run.job.fingerprint.digest || (saved.data !== undefined && (await run.dataset.matches(saved.data)))
       if (sameData) run.initialLoss = saved.initialLoss ?? run.initialLoss
+      run.scaler?.restore(saved.lossScale)
       const sameStrategy = saved.strategy.name === run.job.spec.strategy
       await restoreCheckpoint(run, saved.state, saved.progress, sameStrategy, signal).catch(error => this.failJobIfInvalid(error))
     } finally {

@@ -29,7 +29,7 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
   logger.debug(`fetching the state of step ${record.resume.step} from ${donor}`)
   const channel = peers.channel(donor)
   if (channel === undefined) throw new AbortedError(`the channel to ${donor} has closed`)
-  const transfers = transfersOf(generation, run.arenas).map(({ id, bytes }) => channel.receive(id, bytes, { signal }))
+  const transfers = transfersOf(generation, run.arenas, run.scaler?.state).map(({ id, bytes }) => channel.receive(id, bytes, { signal }))
   let cancel = () => {}
   const request = () => {
     peers.send(donor, { type: 'state', generation: record.generation })
@@ -47,15 +47,19 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
 }
 
 /** Sends the starting state to a member. The arenas need no copy, because no step is committed until the receiver takes part. */
-export function sendState({ peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
+export function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
   const { signal } = generation
   const channel = peers.channel(to)
-  for (const { id, bytes } of transfersOf(generation, arenas)) {
+  for (const { id, bytes } of transfersOf(generation, arenas, run.scaler?.state.slice())) {
     channel?.send(id, bytes, { signal }).catch(error => signal.aborted || coordinator.reportFault(error, to))
   }
 }
 
-function transfersOf({ record }: Generation, { parameters, optimizer, state }: StateArenas): { id: string; bytes: Uint8Array }[] {
-  const arenas = Object.entries({ parameters, optimizer, strategy: state }).filter(([, arena]) => arena.length > 0)
+function transfersOf(
+  { record }: Generation,
+  { parameters, optimizer, state }: StateArenas,
+  scaler = new Float32Array(0)
+): { id: string; bytes: Uint8Array }[] {
+  const arenas = Object.entries({ parameters, optimizer, strategy: state, scaler }).filter(([, arena]) => arena.length > 0)
   return arenas.map(([name, arena]) => ({ id: transferName(record.generation, `state/${name}`), bytes: bytesOf(arena) }))
 }
