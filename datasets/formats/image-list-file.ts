@@ -1,6 +1,7 @@
 import path from 'node:path'
 import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
+import { ignoreLabelOption } from '../encodings/labels.ts'
 import { printable } from '../options.ts'
 import { createPace } from '../pace.ts'
 import { isHttp, isRemote, joinLocation } from '../storage/location.ts'
@@ -33,7 +34,7 @@ interface Place {
   extension: string
 }
 
-type ListContext = Pick<IndexContext, 'storage' | 'bad' | 'signal' | 'note'>
+type ListContext = Pick<IndexContext, 'storage' | 'bad' | 'signal' | 'note'> & Partial<Pick<IndexContext, 'options'>>
 
 /** Returns whether a file's first line, or the one below its header, is the name of an image and a class. */
 export async function isImageList(file: FileEntry, storage: Storage): Promise<boolean> {
@@ -65,12 +66,13 @@ export async function readImageList(list: FileEntry, bases: string[], context: L
   const filled = lines.filter(line => line.trim() !== '')
   const [hasHeader, table] = [headerOf(filled) !== undefined, isTable(list, filled)]
   const start = hasHeader ? lines.indexOf(filled[0]!) + 1 : 0
+  const ignored = context.options && ignoreLabelOption(context.options)
   const rows: [name: string, label: string][] = []
   for (const [i, line] of lines.entries()) {
     if (pace.due()) await pace.rest()
     if (i < start || line.trim() === '') continue
     const row = (table ? parseRow(line) : undefined) ?? parseLine(line)
-    if (row === undefined) {
+    if (row === undefined || (typeof row.label === 'number' && row.label < 0 && row.label !== ignored)) {
       const expected = `an image path followed by a class number${table ? ' or name' : ''}`
       throw new MalformedError(`${displayName}:${i + 1}: expected ${expected}, but found '${printable(line.slice(0, 80))}'`)
     }
@@ -92,7 +94,8 @@ export async function readImageList(list: FileEntry, bases: string[], context: L
     )
   }
   const labels = [...new Set(rows.map(([, label]) => label))]
-  const classes = labels.every(label => /^\d+$/.test(label) && Number(label) < MAX_CLASSES) ? undefined : labels.sort()
+  const isNumber = (label: string): boolean => label === String(ignored ?? '') || (/^\d+$/.test(label) && Number(label) < MAX_CLASSES)
+  const classes = labels.every(isNumber) ? undefined : labels.sort()
   const indexOf = new Map(classes?.map((name, i) => [name, i]))
   const entries = rows.map(([name, label]): Entry => ({ name: name + extension, label: indexOf.get(label) ?? Number(label) }))
   const listed = await listCommonFolder(entries, base, context)
@@ -158,7 +161,7 @@ function parseRow(line: string): { name: string; label: string } | undefined {
 function parseLine(line: string): Entry | undefined {
   // A class number has at most nine digits, so match only the end of the line. A whole line could be too long to match quickly.
   const text = line.trimEnd()
-  const [label] = /(?<=[\s,;])\d{1,9}$/.exec(text.slice(-10)) ?? []
+  const [label] = /(?<=[\s,;])-?\d{1,9}$/.exec(text.slice(-11)) ?? []
   if (label === undefined || Number(label) >= MAX_CLASSES) return undefined
   const rest = text.slice(0, -label.length).trim()
   const written = rest.endsWith(',') || rest.endsWith(';') ? rest.slice(0, -1).trimEnd() : rest

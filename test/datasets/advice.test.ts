@@ -122,6 +122,11 @@ t.test('the label of ignore-label is no class, and stays ignored in new data for
   const { dataset, labels } = await open(`${masks}?ignore-label=255`)
   t.same([labels, dataset.classes], [[0, -1, 1, -1, 2, -1], 3])
 
+  write('list/a.pgm', 'P5 1 1 255 x')
+  const list = write('list/all.txt', 'a.pgm -1\na.pgm 1\na.pgm 0\n')
+  t.match(await open(`${list}?ignore-label=-1&test-fraction=0`), { labels: [-1, 1, 0], dataset: { classes: 2 } })
+  await t.rejects(open(list), { exitCode: 2, message: /all.txt:1: expected an image path followed by a class number/ })
+
   const digits = 'digits?train=3&test=1'
   const [first, ...rest] = (await open(digits)).labels
   const masked = await open(`${digits}&ignore-label=${first}`)
