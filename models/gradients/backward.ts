@@ -17,7 +17,7 @@ function reachable(graph: Graph, nodes: readonly GraphNode[], sources: Iterable<
     if (!node.inputs.some(i => reached.has(i))) continue
     for (const output of node.outputs) {
       const type = graph.types.get(output)
-      if (type !== undefined && floating.has(type.type)) reached.add(output)
+      if (type !== undefined && floating.has(type.type) && !graph.detached?.has(output)) reached.add(output)
     }
   }
   return reached
@@ -58,7 +58,7 @@ export function backward(e: Emitter, result: string, sources: Iterable<string>):
     if (rule === undefined) reject(e.unlowered.get(node) ?? 'has no gradient rule')
     // Read the inputs first, because a rule may decompose the node and change them.
     const inputs = shortcut?.inputs ?? node.inputs
-    const context = new RuleContext(node, e, node.outputs.map(collect), wanted, reject)
+    const context = new RuleContext(node, e, withoutPadding(e, node, node.outputs.map(collect)), wanted, reject)
     const inputGradients = rule(context)
     context.checkUsed()
     inputs.forEach((input, k) => {
@@ -71,6 +71,15 @@ export function backward(e: Emitter, result: string, sources: Iterable<string>):
     if (gradient !== undefined) found.set(source, gradient)
   }
   return found
+}
+
+/** Zeroes the gradient of an embedding lookup wherever it has read the padding row. */
+function withoutPadding(e: Emitter, node: GraphNode, gradients: (string | undefined)[]): (string | undefined)[] {
+  const row = e.graph.paddingRows?.get(node.outputs[0])
+  const [gradient] = gradients
+  if (row === undefined || gradient === undefined || node.op !== 'Gather') return gradients
+  const padded = e.op('Equal', [node.inputs[1], e.scalarLike(node.inputs[1], row)])
+  return [e.op('Where', [e.op('Unsqueeze', [padded, e.ints([-1])]), e.scalarLike(gradient, 0), gradient])]
 }
 
 /**

@@ -147,6 +147,10 @@ export interface Graph {
   states: Map<string, Parameter>
   /** For each state that nodes update, the name of the value that it takes after a step. */
   updates?: Map<string, string>
+  /** Values through which no gradient flows, as after PyTorch's `detach()`. */
+  detached?: ReadonlySet<string>
+  /** For the result of a Gather from an embedding table, the row that gets no gradient from it, as with PyTorch's `padding_idx`. */
+  paddingRows?: ReadonlyMap<string, number>
   /** The type of every input, constant, parameter, state and node output. */
   types: Map<string, ValueType>
 }

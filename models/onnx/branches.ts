@@ -3,6 +3,7 @@ import { describe, stringAttribute } from '../graph/attributes.ts'
 import { sameShape } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { GraphNode } from '../graph/types.ts'
+import { nodeOf } from './draft.ts'
 
 /**
  * Appends nodes and replaces each `If`. If the condition follows from shapes and constants, only the chosen branch is appended; exporters
@@ -37,7 +38,7 @@ export function appendBranches(
       const taken = of[known === 0 ? 1 : 0]
       taken.nodes.forEach(take)
       node.outputs.forEach((output, i) => {
-        if (output !== '') e.op('Identity', [taken.results[i]], {}, output)
+        if (output !== '') append(nodeOf('Identity', [taken.results[i]], output))
       })
       return
     }

@@ -43,7 +43,11 @@ export function decodeTensor(proto: TensorProto, where: string, external: Extern
   const count = shape.reduce((a, b) => a * b, 1)
   if (count > MAX_ELEMENTS) throw new TooLargeError(`${where}: ${count} elements exceed the limit of ${MAX_ELEMENTS}`)
   const bytes = count * typeBytes[type]
-  if (proto.dataLocation === EXTERNAL) return { type, shape, data: new Elements(copy(decodeExternal(proto, where, bytes, external))) }
+  if (proto.dataLocation === EXTERNAL) {
+    // External data is usually read into a buffer of its own. Not copying it halves the memory that a large model needs.
+    const piece = decodeExternal(proto, where, bytes, external)
+    return { type, shape, data: new Elements(piece.byteLength === piece.buffer.byteLength ? (piece.buffer as ArrayBuffer) : copy(piece)) }
+  }
   if (proto.rawData !== undefined) {
     if (proto.rawData.byteLength !== bytes) {
       throw new MalformedError(`${where}: [${shape.join(', ')}] of ${type} needs ${bytes} bytes, but has ${proto.rawData.byteLength}`)

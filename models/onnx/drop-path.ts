@@ -1,6 +1,7 @@
 import { constantOf } from '../graph/attributes.ts'
 import { elementAt, floats, sizeOf } from '../graph/tensors.ts'
 import type { Graph, GraphNode } from '../graph/types.ts'
+import { neededNodes } from './draft.ts'
 
 /** A residual branch that is kept with probability `kept`, and is then divided by that probability. */
 interface DropPath {
@@ -27,14 +28,7 @@ export function dropPaths(graph: Graph, nodes: GraphNode[], outputs: ReadonlySet
     return path === undefined ? [node] : dropout(graph, path, node.outputs[0]!)
   })
   // Remove the nodes that only the replaced random operators needed.
-  const read = new Set(outputs)
-  const kept: GraphNode[] = []
-  for (const node of found.reverse()) {
-    if (!node.outputs.some(name => read.has(name))) continue
-    for (const input of node.inputs) read.add(input)
-    kept.push(node)
-  }
-  return kept.reverse()
+  return neededNodes(found, outputs)
 }
 
 function finder(graph: Graph, nodes: GraphNode[]): (node: GraphNode) => DropPath | undefined {

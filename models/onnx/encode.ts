@@ -1,6 +1,7 @@
 import { create, toBinary } from '@bufbuild/protobuf'
 import { InvalidParametersError } from '../../common/index.ts'
 import { describe } from '../graph/attributes.ts'
+import { declaredOpset } from '../graph/opset.ts'
 import type { Attribute, Dim, Graph, GraphNode, Tensor, ValueType } from '../graph/types.ts'
 import { attributeTypes, EXTERNAL, IR_VERSION, typeNumbers } from './constants.ts'
 import {
@@ -54,11 +55,13 @@ export function encodeGraph(graph: Graph, options: EncodeOptions = {}): Uint8Arr
   const constants = [...graph.constants].filter(([name]) => !values.has(name))
   const domains = new Set(graph.nodes.map(n => n.domain))
   domains.delete('')
+  // ONNX Runtime cannot infer the shapes of gradmesh's own operators, and would not optimize the nodes behind them.
+  const declared = graph.nodes.flatMap(n => (n.domain === 'gradmesh' ? n.outputs : [])).filter(n => n !== '' && !graph.outputs.includes(n))
   const model = create(ModelProtoSchema, {
     irVersion: BigInt(IR_VERSION),
     producerName: 'gradmesh',
     opsetImport: [
-      create(OperatorSetIdProtoSchema, { domain: '', version: BigInt(graph.opset) }),
+      create(OperatorSetIdProtoSchema, { domain: '', version: BigInt(declaredOpset(graph)) }),
       ...[...domains].map(domain => create(OperatorSetIdProtoSchema, { domain, version: BigInt(graph.domains?.get(domain) ?? 1) }))
     ],
     metadataProps: Object.entries(metadata).map(([key, value]) => create(StringStringEntryProtoSchema, { key, value })),
@@ -67,7 +70,8 @@ export function encodeGraph(graph: Graph, options: EncodeOptions = {}): Uint8Arr
       node: [...constants.map(([name, tensor]) => constantNode(name, tensor)), ...graph.nodes].map(encodeNode),
       initializer: [...values].map(([name, tensor]) => encode(tensor, name)),
       input: inputs.map(name => encodeValue(name, graph.types.get(name)!)),
-      output: graph.outputs.map(name => encodeValue(name, graph.types.get(name)!))
+      output: graph.outputs.map(name => encodeValue(name, graph.types.get(name)!)),
+      valueInfo: declared.map(name => encodeValue(name, graph.types.get(name)!))
     })
   })
   return toBinary(ModelProtoSchema, model)

@@ -1,12 +1,11 @@
 import { open, readFile, realpath, stat } from 'node:fs/promises'
 import { dirname, isAbsolute, join } from 'node:path'
-import { toBinary } from '@bufbuild/protobuf'
+import { create, toBinary } from '@bufbuild/protobuf'
 import { AbortedError, contains, InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import type { Graph } from '../graph/types.ts'
 import { EXTERNAL } from './constants.ts'
-import { type LoadOptions, loadOnnx, parse } from './load.ts'
-import { type ModelProto, ModelProtoSchema, type TensorProto } from './pb/onnx_pb.ts'
-import { missingParameters, moduleTensors, signatureOf } from './torch.ts'
+import { type LoadOptions, parse, type ReadModel, readOnnx } from './load.ts'
+import { type ModelProto, ModelProtoSchema, type NodeProto, StringStringEntryProtoSchema, type TensorProto } from './pb/onnx_pb.ts'
 
 /** The size limit of the ONNX format in bytes. Larger models store their weights in external data files. */
 const MAX_FILE = 2 ** 31 - 1
@@ -24,10 +23,25 @@ export interface OpenOptions extends Omit<LoadOptions, 'external' | 'name'> {
  * @throws MalformedError with the file name and the problem
  */
 export async function openOnnx(path: string, options: OpenOptions = {}): Promise<Graph> {
+  return (await readOnnxFile(path, options)).graph
+}
+
+/** Like {@link openOnnx}, but also returns what was found out about the file. */
+export async function readOnnxFile(path: string, options: OpenOptions = {}): Promise<ReadModel> {
   const { signal, ...rest } = options
   return await withFileErrors(path, signal, async () => {
-    const { bytes, pieces } = await readModel(path, signal)
-    return loadOnnx(bytes, { ...rest, name: path, external: (...wanted) => pieceOf(pieces, ...wanted) })
+    const { bytes, model, ranges } = await readModel(path, signal)
+    const pieces = new Map<string, Uint8Array>()
+    for (const range of ranges.values()) if (!pieces.has(range.key)) pieces.set(range.key, await readRange(range, signal))
+    return readOnnx(model ?? bytes, { ...rest, name: path, external: (...wanted) => pieceOf(pieces, ...wanted) })
+  })
+}
+
+/** Returns the size of an ONNX file and its external data in bytes, without reading a file of more than `limit` bytes. */
+export async function onnxSize(path: string, limit: number, options: { signal?: AbortSignal } = {}): Promise<number> {
+  return await withFileErrors(path, options.signal, async () => {
+    const { size } = await stat(path)
+    return size > limit ? size : (await readModel(path, options.signal)).size
   })
 }
 
@@ -38,41 +52,47 @@ export async function openOnnx(path: string, options: OpenOptions = {}): Promise
  */
 export async function packOnnx(path: string, options: { signal?: AbortSignal } = {}): Promise<Uint8Array> {
   const { signal } = options
-  return await withFileErrors(path, signal, async () => {
-    const { bytes, model, pieces } = await readModel(path, signal)
-    if (model === undefined || pieces.size === 0) return bytes
-    let total = bytes.byteLength
-    for (const tensor of externalTensors(model)) {
-      const entry = (key: string) => tensor.externalData.find(e => e.key === key)?.value
-      const length = entry('length')
-      const piece = pieces.get(keyOf(entry('location') ?? '', Number(entry('offset') ?? 0), length))!
-      total += piece.byteLength
-      if (total > MAX_FILE)
-        throw new TooLargeError(`${path} and its data files exceed ${MAX_FILE} bytes, which is the most that can be submitted with a job`)
-      tensor.rawData = piece
-      tensor.dataLocation = 0
-      tensor.externalData = []
-    }
-    return toBinary(ModelProtoSchema, model)
-  })
+  return await withFileErrors(path, signal, async () => await embed(path, await readModel(path, signal), signal))
 }
 
 /**
- * Lists the parameters of the original PyTorch module that the exported file is missing. The exporter folds batch normalization into
- * convolutions, and merges weights that have equal values. The list is empty if every parameter is present, even in transposed form, or if
- * the file does not describe its module.
+ * Like {@link packOnnx}, but a model that is too large for one file gets a single data file instead, however many it has now.
  *
- * @throws the same errors as {@link openOnnx}
+ * @param options.location - the name that the data file will have, next to the model
+ * @param options.above - the size in bytes above which the data file is used
  */
-export async function mergedParameters(path: string, options: { signal?: AbortSignal } = {}): Promise<string[]> {
-  const { signal } = options
+export async function bundleOnnx(
+  path: string,
+  { location, above = MAX_FILE, signal }: { location: string; above?: number; signal?: AbortSignal }
+): Promise<{ model: Uint8Array; data?: Uint8Array }> {
   return await withFileErrors(path, signal, async () => {
-    const { bytes, model, pieces } = await readModel(path, signal)
-    if (model?.graph === undefined || signatureOf(model.graph) === undefined) return []
-    const graph = loadOnnx(bytes, { name: path, external: (...wanted) => pieceOf(pieces, ...wanted) })
-    return missingParameters(moduleTensors(model.graph)!, graph)
+    const file = await readModel(path, signal)
+    const { bytes, model, ranges, size } = file
+    if (model === undefined || size <= above || ranges.size === 0) return { model: await embed(path, file, signal) }
+    const data = new Uint8Array(size - bytes.byteLength)
+    let offset = 0
+    for (const [tensor, range] of ranges) {
+      await readRange(range, signal, data.subarray(offset, offset + range.length))
+      const place = { location, offset: String(offset), length: String(range.length) }
+      tensor.externalData = Object.entries(place).map(([key, value]) => create(StringStringEntryProtoSchema, { key, value }))
+      offset += range.length
+    }
+    return { model: toBinary(ModelProtoSchema, model), data }
   })
 }
+
+async function embed(path: string, { bytes, model, ranges, size }: ModelFile, signal?: AbortSignal): Promise<Uint8Array> {
+  if (model === undefined || ranges.size === 0) return bytes
+  if (size > MAX_FILE) throw new TooLargeError(`${path} and its data files exceed ${MAX_FILE} bytes, which is the limit for one ONNX file`)
+  for (const [tensor, range] of ranges) {
+    tensor.rawData = await readRange(range, signal)
+    tensor.dataLocation = 0
+    tensor.externalData = []
+  }
+  return toBinary(ModelProtoSchema, model)
+}
+
+export { readOnnxFile as mergedParameters }
 
 /** Converts file system errors into errors that name the file. */
 async function withFileErrors<T>(path: string, signal: AbortSignal | undefined, read: () => Promise<T>): Promise<T> {
@@ -90,8 +110,18 @@ interface ModelFile {
   bytes: Uint8Array
   /** Undefined if the bytes cannot be parsed. The loader then reports the problem. */
   model?: ModelProto
-  /** The byte ranges that were read from its external data files. */
-  pieces: Map<string, Uint8Array>
+  /** Where each tensor with external data is stored. */
+  ranges: Map<TensorProto, Range>
+  /** The size of the file and of those ranges, in bytes. */
+  size: number
+}
+
+interface Range {
+  /** See {@link keyOf}. */
+  key: string
+  file: string
+  offset: number
+  length: number
 }
 
 async function readModel(path: string, signal?: AbortSignal): Promise<ModelFile> {
@@ -103,9 +133,10 @@ async function readModel(path: string, signal?: AbortSignal): Promise<ModelFile>
   try {
     model = parse(bytes)
   } catch {
-    return { bytes, pieces: new Map() }
+    return { bytes, ranges: new Map(), size: bytes.byteLength }
   }
-  return { bytes, model, pieces: await readExternal(path, model, signal) }
+  const ranges = await locateExternal(path, model, signal)
+  return { bytes, model, ranges, size: [...ranges.values()].reduce((sum, range) => sum + range.length, bytes.byteLength) }
 }
 
 /** A tensor without a length extends to the end of its data file. */
@@ -119,18 +150,21 @@ function pieceOf(pieces: ReadonlyMap<string, Uint8Array>, tensor: string, locati
   throw new MalformedError(`${tensor}: its data file '${location}' is too short`)
 }
 
-function* externalTensors(model: ModelProto): Generator<TensorProto> {
-  for (const t of model.graph?.initializer ?? []) if (t.dataLocation === EXTERNAL) yield t
-  for (const n of [...(model.graph?.node ?? []), ...model.functions.flatMap(f => f.node)]) {
-    for (const a of n.attribute) if (a.t?.dataLocation === EXTERNAL) yield a.t
+/** Yields all tensors of a graph, including those in its branches and loops. */
+function* tensorsOf(graph: { initializer?: TensorProto[]; node: NodeProto[] }): Generator<TensorProto> {
+  yield* graph.initializer ?? []
+  for (const { t, g } of graph.node.flatMap(node => node.attribute)) {
+    if (t !== undefined) yield t
+    if (g !== undefined) yield* tensorsOf(g)
   }
 }
 
-/** Reads the external data of every tensor, after checking that the file is inside the model's folder and contains the range. */
-async function readExternal(path: string, model: ModelProto, signal?: AbortSignal): Promise<Map<string, Uint8Array>> {
-  const pieces = new Map<string, Uint8Array>()
+/** Finds the external data of every tensor, and checks that the file is inside the model's folder and contains the range. */
+async function locateExternal(path: string, model: ModelProto, signal?: AbortSignal): Promise<Map<TensorProto, Range>> {
+  const ranges = new Map<TensorProto, Range>()
   let total = 0
-  for (const tensor of externalTensors(model)) {
+  for (const tensor of [model.graph ?? { node: [] }, ...model.functions].flatMap(graph => [...tensorsOf(graph)])) {
+    if (tensor.dataLocation !== EXTERNAL) continue
     signal?.throwIfAborted()
     const entry = (key: string) => tensor.externalData.find(e => e.key === key)?.value
     const location = entry('location') ?? ''
@@ -145,16 +179,15 @@ async function readExternal(path: string, model: ModelProto, signal?: AbortSigna
     }
     total += length
     if (total > MAX_EXTERNAL) throw new TooLargeError(`${path}: its data files hold more than ${MAX_EXTERNAL} bytes`)
-    const key = keyOf(location, offset, entry('length'))
-    if (!pieces.has(key)) pieces.set(key, await readRange(file, offset, length))
+    ranges.set(tensor, { key: keyOf(location, offset, entry('length')), file, offset, length })
   }
-  return pieces
+  return ranges
 }
 
-async function readRange(file: string, offset: number, length: number): Promise<Uint8Array> {
+async function readRange({ file, offset, length }: Range, signal?: AbortSignal, buffer = new Uint8Array(length)): Promise<Uint8Array> {
+  signal?.throwIfAborted()
   const handle = await open(file, 'r')
   try {
-    const buffer = new Uint8Array(length)
     let done = 0
     while (done < length) {
       const { bytesRead } = await handle.read(buffer, done, Math.min(length - done, 2 ** 30), offset + done)

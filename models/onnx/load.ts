@@ -1,28 +1,24 @@
 import { fromBinary } from '@bufbuild/protobuf'
 import { GradmeshError, InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { freezeParameters } from '../freeze.ts'
-import { constantOf, describe } from '../graph/attributes.ts'
 import { isStatic } from '../graph/dims.ts'
-import { Emitter } from '../graph/emitter.ts'
 import { sizeOf } from '../graph/tensors.ts'
-import { type Attribute, createGraph, type Dim, type Graph, type GraphNode, OPSET, type Tensor, type ValueType } from '../graph/types.ts'
-import { inferNode, isKnownOperator } from '../shapes/index.ts'
-import { appendBranches } from './branches.ts'
-import { decodeAttribute, decodeTensor, decodeValue, type ExternalData, tensorType } from './decode.ts'
+import { copyGraph, createGraph, type Dim, type Graph, OPSET, type Tensor, type ValueType } from '../graph/types.ts'
+import { Assembler, MAX_NODES } from './assemble.ts'
+import { decodeTensor, decodeValue, type ExternalData, tensorType } from './decode.ts'
+import type { Draft } from './draft.ts'
 import { inlineFunctions } from './functions.ts'
 import { inferenceForm } from './inference.ts'
-import { type GraphProto, type ModelProto, ModelProtoSchema, type TensorProto } from './pb/onnx_pb.ts'
+import { checkNames, topologicalOrder } from './nodes.ts'
+import { acceptsAnyBatch, openBatch } from './open-batch.ts'
+import { type GraphProto, type ModelProto, ModelProtoSchema, type ValueInfoProto } from './pb/onnx_pb.ts'
 import { singlePrecision } from './precision.ts'
+import { recover } from './recover/index.ts'
 import { moduleTensors } from './torch.ts'
-import { upgradeNode } from './upgrade.ts'
 import { isSetting, takeParameters } from './weights.ts'
 
-/** The oldest and newest supported opset version. */
-const OPSETS = [13, 22]
-/** The maximum number of nodes in a model. Differentiating that many takes up to a minute. */
-const MAX_NODES = 50_000
-/** The maximum length of a name. */
-const MAX_NAME = 1024
+/** The oldest supported opset version, and the newest one, which is also the newest that ONNX Runtime supports. */
+const OPSETS = [9, 26]
 
 export interface LoadOptions {
   /** The name of the file in error messages. @default 'model' */
@@ -37,20 +33,44 @@ export interface LoadOptions {
   inputs?: ReadonlyMap<string, number[]>
   /** Whether the last of several inputs receives the labels. */
   labelled?: boolean
+  /** Trains the float initializers as they are stored, without undoing an exporter's optimizations, as release 0.1.0 did. @default false */
+  verbatim?: boolean
+}
+
+/** A model, and what was found out while reading it. */
+export interface ReadModel {
+  graph: Graph
+  /** What the user should know about the file, one sentence each. */
+  notes: string[]
+  /** The module's buffers that the graph reads as constants. */
+  buffers: string[]
+  /** Parameters that look like buffers. */
+  likelyBuffers: string[]
+  /** Whether release 0.1.0 rejects the file or trains it differently, apart from the operators that it has no gradients for. */
+  differs: boolean
+  /** The graph with the batch size of its export, if constants had to be changed to open that size. `graph` must compute the same. */
+  fixed?: Graph
+  /** Why the batch size of the export could not be opened. The graph may still work, if it mixes the samples of a batch on purpose. */
+  obstacle?: string
 }
 
 /**
- * Loads a forward model from the bytes of an ONNX file. Opsets 13 to 22 are accepted and upgraded to 22. Floating-point initializers become
+ * Loads a forward model from the bytes of an ONNX file. Opsets 9 to 26 are accepted and converted to 22. Floating-point initializers become
  * float32 parameters with their stored values, whatever their precision. All other initializers become constants.
  *
  * @throws MalformedError with the names of the file and of the invalid node or tensor
  * @throws InvalidParametersError if the file is valid but uses an unsupported feature
  */
 export function loadOnnx(bytes: Uint8Array, options: LoadOptions = {}): Graph {
+  return readOnnx(bytes, options).graph
+}
+
+/** Like {@link loadOnnx}, but also returns what was found out about the file. */
+export function readOnnx(source: Uint8Array | ModelProto, options: LoadOptions = {}): ReadModel {
   const file = options.name ?? 'model'
   try {
-    const graph = build(parse(bytes), options)
-    return options.freeze === undefined ? graph : freezeParameters(graph, options.freeze)
+    const read = build(source instanceof Uint8Array ? parse(source) : source, options)
+    return options.freeze === undefined ? read : { ...read, graph: freezeParameters(read.graph, options.freeze) }
   } catch (error) {
     if (error instanceof MalformedError) throw new MalformedError(`${file}: ${error.message}`, { cause: error })
     if (error instanceof TooLargeError) throw new TooLargeError(`${file}: ${error.message}`, { cause: error })
@@ -77,7 +97,8 @@ export function parse(bytes: Uint8Array): ModelProto {
   }
 }
 
-function build(model: ModelProto, { external = refuseExternal, sample, inputs, labelled = false }: LoadOptions): Graph {
+function build(model: ModelProto, options: LoadOptions): ReadModel {
+  const { external = refuseExternal, verbatim = false } = options
   if (model.graph === undefined || model.graph.node.length === 0) throw new MalformedError('it contains no graph')
   if (model.graph.sparseInitializer.length > 0)
     throw new InvalidParametersError('sparse initializers are not supported; export the model with dense initializers')
@@ -85,7 +106,7 @@ function build(model: ModelProto, { external = refuseExternal, sample, inputs, l
   const opset = Number(model.opsetImport.find(o => o.domain === '' || o.domain === 'ai.onnx')?.version ?? 0)
   if (opset < OPSETS[0] || opset > OPSETS[1]) {
     throw new InvalidParametersError(
-      `operator set ${opset} is not supported; convert the model to a version from ${OPSETS[0]} to ${OPSETS[1]}`
+      `operator set ${opset} is not supported; convert the model to a version from ${OPSETS[0]} to ${OPSETS[1]} with onnx.version_converter`
     )
   }
   const flat = inlineFunctions(model, opset, MAX_NODES)
@@ -98,8 +119,65 @@ function build(model: ModelProto, { external = refuseExternal, sample, inputs, l
     graph.constants.set(name, tensor)
     graph.types.set(name, tensorType(tensor))
   }
+  const first = addInputs(
+    graph,
+    proto.input.filter(input => !initializers.has(input.name)),
+    options
+  )
+  graph.outputs = proto.output.map(o => o.name)
+  const assembler = new Assembler(model, opset, external)
+  const decoded = assembler.decode(flat)
+  const sorted = topologicalOrder(new Set(graph.types.keys()), decoded)
+  const draft: Draft = { graph, initializers, nodes: sorted, isWeight: new Map(), notes: [], likelyBuffers: [], changed: false }
+  const module = moduleTensors(proto)
+  if (!verbatim) recover(draft, { model, module, protos: new Map(decoded.map((node, i) => [node, flat.nodes[i]])), batch: first.shape[0] })
+  const nodes = inferenceForm(graph, singlePrecision(graph, initializers, draft.nodes, isSetting), new Set(graph.outputs))
+  const described = new Map([...proto.valueInfo, ...proto.output].map(v => [v.name, v]))
+  const assemble = (fixedBatch?: number): Graph => {
+    const built = copyGraph(graph)
+    for (const name of fixedBatch === undefined ? [] : built.inputs) {
+      const type = built.types.get(name)!
+      if (type.shape[0] === 'N') built.types.set(name, { ...type, shape: [fixedBatch!, ...type.shape.slice(1)] })
+    }
+    assembler.assemble(built, nodes, name => {
+      const type = described.has(name) ? decodeValue(described.get(name)!, 'value') : undefined
+      return type === undefined || fixedBatch !== undefined ? type : withDynamicBatch(type, first)
+    })
+    takeParameters(built, initializers, { module, producer: model.producerName, known: draft.isWeight })
+    return built
+  }
+  const read = withOpenBatch(assemble, first.shape[0])
+  const differs = draft.changed || assembler.unrolled || read.fixed !== undefined || opset < 13 || opset > OPSET
+  const isBuffer = (name: string) => draft.isWeight.get(name) === false || module?.others.has(name)
+  const buffers = [...initializers.keys()].filter(name => isBuffer(name) && read.graph.constants.get(name)?.type === 'float32')
+  return { ...read, notes: draft.notes, buffers, likelyBuffers: draft.likelyBuffers, differs }
+}
+
+/**
+ * Builds the graph with a symbolic batch size. If the export fixed that size in constants, they are changed.
+ *
+ * @param assemble - builds the graph as the file has it, for the given batch size or else for a symbolic one
+ */
+function withOpenBatch(assemble: (batch?: number) => Graph, exported: Dim | undefined): Pick<ReadModel, 'graph' | 'fixed' | 'obstacle'> {
+  if (typeof exported !== 'number') return { graph: assemble() }
+  let graph: Graph | undefined
+  try {
+    graph = assemble()
+    if (acceptsAnyBatch(graph, exported)) return { graph }
+  } catch (error) {
+    // If the fixed size is not the cause, the next attempt throws the error again.
+    if (!(error instanceof GradmeshError)) throw error
+  }
+  const fixed = assemble(exported)
+  const opened = openBatch(fixed)
+  if ('graph' in opened) return { graph: opened.graph, fixed }
+  if (graph === undefined) throw new InvalidParametersError(`${opened.obstacle}; export the model with a dynamic batch dimension`)
+  return { graph, obstacle: opened.obstacle }
+}
+
+/** Adds the data inputs with a symbolic batch size, and returns the type that the file declares for the first one. */
+function addInputs(graph: Graph, dataInputs: ValueInfoProto[], { sample, inputs, labelled = false }: LoadOptions): ValueType {
   let first: ValueType | undefined
-  const dataInputs = proto.input.filter(input => !initializers.has(input.name))
   const singleInput = dataInputs.length === 1 || (dataInputs.length === 2 && labelled)
   // Record resolved symbols, because the labels may share a dimension with the data.
   const sizes = new Map<Dim, Dim>()
@@ -122,24 +200,8 @@ function build(model: ModelProto, { external = refuseExternal, sample, inputs, l
       sampleShape.length === 0 ? opened : { ...opened, shape: [batch, ...sampleShape.map(d => sizes.get(d) ?? d)] }
     )
   }
-  if (graph.inputs.length === 0) throw new InvalidParametersError('the model has no input to feed data to')
-  graph.outputs = proto.output.map(o => o.name)
-  const read = readNodes(proto, external)
-  const branches = new Map(read.flatMap((node, i) => (flat.branches.has(proto.node[i]) ? [[node, flat.branches.get(proto.node[i])!]] : [])))
-  const single = singlePrecision(graph, initializers, topologicalOrder(graph, read), isSetting)
-  const nodes = inferenceForm(graph, single, new Set(graph.outputs))
-  const e = new Emitter(graph, 'upgraded/')
-  const described = new Map([...proto.valueInfo, ...proto.output].map(v => [v.name, v]))
-  const declared = (name: string) => {
-    const value = described.get(name)
-    return value === undefined ? undefined : withDynamicBatch(decodeValue(value, 'value'), first!)
-  }
-  appendBranches(e, nodes, branches, node => append(e, node, opset, declared))
-  if (graph.outputs.length === 0) throw new MalformedError('it has no outputs')
-  for (const output of graph.outputs)
-    if (!graph.types.has(output)) throw new MalformedError(`output '${output}' is not produced by any node`)
-  takeParameters(graph, initializers, { module: moduleTensors(proto), producer: model.producerName })
-  return graph
+  if (first === undefined) throw new InvalidParametersError('the model has no input to feed data to')
+  return first
 }
 
 /** Makes the batch dimension of an input dynamic, and fills in its other dynamic dimensions from `sample`. */
@@ -167,32 +229,6 @@ function sharedSize(shapes: Dim[][], row: number): [Dim, number] | undefined {
   return Number.isInteger(size) && size > 0 ? [symbol, size] : undefined
 }
 
-/** Names appear in messages and terminals, so they must have a limited length and no control characters. */
-function checkNames(proto: GraphProto): void {
-  const check = (name: string, what: string) => {
-    if (name.length > MAX_NAME)
-      throw new MalformedError(`the name of ${what} has ${name.length} characters; at most ${MAX_NAME} are supported`)
-    for (let i = 0; i < name.length; i++) {
-      const c = name.charCodeAt(i)
-      if (c < 32 || c === 127) throw new MalformedError(`the name of ${what} contains a control character at ${i}`)
-    }
-  }
-  proto.input.forEach((v, i) => {
-    check(v.name, `input ${i}`)
-  })
-  proto.output.forEach((v, i) => {
-    check(v.name, `output ${i}`)
-  })
-  proto.initializer.forEach((v, i) => {
-    check(v.name, `initializer ${i}`)
-  })
-  proto.node.forEach((n, i) => {
-    for (const name of [n.name, n.opType, n.domain]) check(name, `node ${i}`)
-    for (const name of [...n.input, ...n.output]) check(name, `a value of node ${i}`)
-    for (const a of n.attribute) check(a.name, `an attribute of node ${i}`)
-  })
-}
-
 function readInitializers(proto: GraphProto, external: ExternalData): Map<string, Tensor> {
   const initializers = new Map<string, Tensor>()
   for (const t of proto.initializer) {
@@ -200,110 +236,4 @@ function readInitializers(proto: GraphProto, external: ExternalData): Map<string
     initializers.set(t.name, decodeTensor(t, `initializer '${t.name}'`, external))
   }
   return initializers
-}
-
-function readNodes(proto: GraphProto, external: ExternalData): GraphNode[] {
-  // Decode a function's tensors only once, however often it is called.
-  const tensors = new Map<TensorProto, Attribute>()
-  return proto.node.map(n => {
-    const node: GraphNode = {
-      op: n.opType,
-      domain: n.domain === 'ai.onnx' ? '' : n.domain,
-      name: n.name,
-      inputs: [...n.input],
-      outputs: [...n.output],
-      attributes: {}
-    }
-    const where = `node ${describe(node)}`
-    if (!node.outputs.some(o => o !== '')) throw new MalformedError(`${where} has no output`)
-    for (const a of n.attribute) {
-      if (a.name === '__proto__') throw new MalformedError(`${where} has an attribute called '${a.name}'`)
-      const value = (a.t && tensors.get(a.t)) ?? decodeAttribute(a, where, external)
-      if (a.t) tensors.set(a.t, value)
-      node.attributes[a.name] = value
-    }
-    return node
-  })
-}
-
-/** Returns the nodes in file order if that is topological, and otherwise sorts them (Kahn 1962). */
-function topologicalOrder(graph: Graph, nodes: GraphNode[]): GraphNode[] {
-  const producer = new Map<string, number>()
-  let inOrder = true
-  nodes.forEach((node, i) => {
-    for (const output of node.outputs) {
-      if (output === '') continue
-      if (producer.has(output) || graph.types.has(output)) throw new MalformedError(`node ${describe(node)}: '${output}' is assigned twice`)
-      producer.set(output, i)
-    }
-  })
-  const waiting = new Array<number>(nodes.length).fill(0)
-  const readers: number[][] = nodes.map(() => [])
-  nodes.forEach((node, i) => {
-    for (const input of new Set(node.inputs)) {
-      if (input === '' || graph.types.has(input)) continue
-      const from = producer.get(input)
-      if (from === undefined)
-        throw new MalformedError(`node ${describe(node)} reads '${input}', which no input, initializer or node produces`)
-      if (from >= i) inOrder = false
-      waiting[i]++
-      readers[from].push(i)
-    }
-  })
-  if (inOrder) return nodes
-  const order: GraphNode[] = []
-  const ready = nodes.flatMap((_, i) => (waiting[i] === 0 ? [i] : []))
-  for (let at = 0; at < ready.length; at++) {
-    order.push(nodes[ready[at]])
-    for (const reader of readers[ready[at]]) if (--waiting[reader] === 0) ready.push(reader)
-  }
-  if (order.length < nodes.length) {
-    const stuck = nodes.find((_, i) => waiting[i] > 0)!
-    throw new MalformedError(`the graph has a cycle through or before node ${describe(stuck)}`)
-  }
-  return order
-}
-
-/** @param declared - returns the type that the file declares for a value, which is used for the results of unknown operators */
-function append(e: Emitter, node: GraphNode, opset: number, declared: (name: string) => ValueType | undefined): void {
-  const { graph } = e
-  const constant = node.op === 'Constant' && node.domain === '' ? constantOf(node) : undefined
-  if (constant !== undefined) {
-    graph.constants.set(node.outputs[0], constant)
-    graph.types.set(node.outputs[0], tensorType(constant))
-    return
-  }
-  for (const [name, value] of Object.entries(node.attributes)) {
-    if (typeof value === 'object' && !Array.isArray(value) && 'unknown' in value) {
-      throw new InvalidParametersError(
-        `node ${describe(node)}: attribute '${name}' has an unsupported type (If is the only supported control flow operator)`
-      )
-    }
-  }
-  if (node.domain === '') upgradeNode(e, node, opset)
-  const types = isKnownOperator(node) ? inferNode(node, graph.types) : node.outputs.map(name => typeOf(node, name, declared(name)))
-  graph.nodes.push(node)
-  node.outputs.forEach((output, i) => {
-    if (output === '') return
-    if (types[i] === undefined)
-      throw new MalformedError(`node ${describe(node)} has ${node.outputs.length} outputs, but the operator has ${types.length}`)
-    graph.types.set(output, types[i])
-  })
-}
-
-/** The operator domains that ONNX Runtime implements. */
-const RUNTIME_DOMAINS = ['', 'ai.onnx.ml', 'com.microsoft']
-
-/** An unknown operator is allowed if no gradient passes through it. Otherwise, differentiation rejects it later. */
-function typeOf(node: GraphNode, name: string, declared: ValueType | undefined): ValueType {
-  if (!RUNTIME_DOMAINS.includes(node.domain)) {
-    throw new InvalidParametersError(
-      `operator ${describe(node)} of '${node.domain}' is not implemented by ONNX Runtime; replace it before exporting the model`
-    )
-  }
-  if (declared !== undefined || name === '') return declared ?? { type: 'float32', shape: [] }
-  throw new InvalidParametersError(
-    `operator ${describe(node)} is unknown, and the file does not declare the shape of '${name}'; ` +
-      'add shapes to the file with onnx.shape_inference, or replace the operator'
-  )
 }

@@ -1,4 +1,4 @@
-import { intAttribute, intsAttribute, stringAttribute } from '../graph/attributes.ts'
+import { floatAttribute, has, intAttribute, intsAttribute, stringAttribute } from '../graph/attributes.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import type { DataType, Graph, GraphNode } from '../graph/types.ts'
 import { windowOf } from '../graph/window.ts'
@@ -6,19 +6,24 @@ import { InferContext } from '../shapes/context.ts'
 import { transposedOutput } from '../shapes/convolution.ts'
 import { typeNumbers } from './constants.ts'
 import { spellOutEllipsis } from './ellipsis.ts'
-import { unpackSequence } from './sequences.ts'
+import { upgradeToOpset13 } from './old-opsets.ts'
+
+/** An attribute that the reader gives to a BatchNormalization whose running statistics also apply in training. */
+export const FIXED_STATISTICS = 'fixed_statistics'
 
 /** The reductions whose axes were an attribute up to opset 17. */
 const reductions = new Set(['L1', 'L2', 'LogSum', 'LogSumExp', 'Max', 'Mean', 'Min', 'Prod', 'SumSquare'].map(k => `Reduce${k}`))
 
 /**
- * Upgrades a node from opsets 13 to 21 to its form in opset 22. If an operator has several equivalent forms, it is also normalized to the
+ * Upgrades a node from opsets 9 to 21 to its form in opset 22. If an operator has several equivalent forms, it is also normalized to the
  * one that the shape and gradient rules expect.
  *
  * @param e - the emitter of the graph that the node will be appended to, which receives any helper nodes
  * @param opset - the opset version that the node was written for
  */
 export function upgradeNode(e: Emitter, node: GraphNode, opset: number): void {
+  if (opset < 13) upgradeToOpset13(e, node, opset)
+  if (opset < 16 && node.op === 'RoiAlign') node.attributes['coordinate_transformation_mode'] = 'output_half_pixel'
   if (opset < 18 && reductions.has(node.op)) {
     const axes = intsAttribute(node, 'axes')
     delete node.attributes['axes']
@@ -35,10 +40,29 @@ export function upgradeNode(e: Emitter, node: GraphNode, opset: number): void {
   if (node.op === 'Squeeze' && (node.inputs[1] ?? '') === '') squeezeKnown(e, node)
   if (node.op === 'Resize') replaceScalesWithSizes(e, node)
   if (node.op === 'CastLike') castTo(node, e.graph.types.get(node.inputs[1])?.type)
-  if (node.op === 'SplitToSequence' || node.op === 'SequenceAt') unpackSequence(e, node)
+  if (has(node, FIXED_STATISTICS)) normalizeByArithmetic(e, node)
   if (node.op === 'Einsum') spellOutEllipsis(e, node)
   if (node.op === 'ConvTranspose') explicitTransposed(e.graph, node)
   else explicitPadding(e.graph, node)
+}
+
+/** Writes a BatchNormalization as the affine function that it is in inference, so that it is not trained with batch statistics. */
+function normalizeByArithmetic(e: Emitter, node: GraphNode): void {
+  const [x, scale, bias, mean, variance] = node.inputs
+  const perChannel = (vector: string) =>
+    e.op('Reshape', [
+      vector,
+      e.ints(
+        e
+          .shape(x)
+          .slice(1)
+          .map((_, i) => (i === 0 ? -1 : 1))
+      )
+    ])
+  const deviation = e.op('Sqrt', [e.op('Add', [variance, e.scalarLike(variance, floatAttribute(node, 'epsilon', 1e-5))])])
+  const gain = e.op('Div', [scale, deviation])
+  const shift = e.op('Sub', [bias, e.op('Mul', [mean, gain])])
+  Object.assign(node, { op: 'Add', inputs: [e.op('Mul', [x, perChannel(gain)]), perChannel(shift)], attributes: {} })
 }
 
 function renameModes(node: GraphNode): void {

@@ -29,8 +29,14 @@ const layers = new Set([
   'LayerNormalization',
   'GroupNormalization',
   'InstanceNormalization',
-  'PRelu'
+  'PRelu',
+  'RNN'
 ])
+
+/** Whether an input of a node is the weight or the bias of a layer. */
+export function isLayerWeight(node: GraphNode, input: number): boolean {
+  return input > 0 && node.domain === '' && layers.has(node.op)
+}
 
 /** Whether an input of a node is a setting or statistic rather than a weight. */
 export function isSetting(node: GraphNode, input: number): boolean {
@@ -44,11 +50,12 @@ export function isSetting(node: GraphNode, input: number): boolean {
  * buffers are excluded. A constant-folded value (a transposed weight, but also the √2 of a GELU) is then a weight only if it was computed
  * from a parameter or, if the file does not record that, if a layer uses it as a weight.
  * @param from.producer - the name of the exporter. In files from tf2onnx, only the rank distinguishes scalar constants from weights.
+ * @param from.known - whether an initializer is a weight, where that is already decided
  */
 export function takeParameters(
   graph: Graph,
   initializers: ReadonlyMap<string, Tensor>,
-  { module, producer }: { module: ModuleTensors | undefined; producer: string }
+  { module, producer, known }: { module: ModuleTensors | undefined; producer: string; known: ReadonlyMap<string, boolean> }
 ): void {
   const setting = new Set<string>()
   const read = new Set<string>()
@@ -57,7 +64,7 @@ export function takeParameters(
     node.inputs.forEach((input, i) => {
       read.add(input)
       if (isSetting(node, i)) setting.add(input)
-      if (i > 0 && node.domain === '' && layers.has(node.op)) ofLayer.add(input)
+      if (isLayerWeight(node, i)) ofLayer.add(input)
     })
   }
   for (const node of graph.nodes) {
@@ -70,6 +77,7 @@ export function takeParameters(
     }
   }
   const isWeight = (name: string, { shape }: Tensor) => {
+    if (known.has(name)) return known.get(name)
     if (producer === 'tf2onnx' && shape.length === 0) return false
     if (module === undefined || module.parameters.has(name)) return true
     const origins = module.origins.get(name)
@@ -77,9 +85,10 @@ export function takeParameters(
   }
   for (const [name, tensor] of initializers) {
     if (tensor.type !== 'float32' || setting.has(name) || !read.has(name) || !isWeight(name, tensor)) continue
+    graph.types.set(name, { type: 'float32', shape: tensor.shape })
+    if (graph.frozen?.has(name)) continue
     graph.parameters.set(name, given(name, tensor))
     graph.constants.delete(name)
-    graph.types.set(name, { type: 'float32', shape: tensor.shape })
   }
 }
 

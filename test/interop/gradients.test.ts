@@ -3,42 +3,13 @@ import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
-import { initialise, openOnnx, type TrainingGraph, trainingGraph } from '../../models/index.ts'
+import { openOnnx, trainingGraph } from '../../models/index.ts'
 import { findPython, runPython } from './programs.ts'
+import { type Batch, step } from './pytorch/autograd.ts'
 
-interface Expected {
-  shape: number[]
-  data: number[]
-  labels: number[]
+interface Expected extends Batch {
   loss: number
   gradients: Record<string, number[]>
-}
-
-async function step(training: TrainingGraph, given: Expected): Promise<{ loss: number; gradients: Map<string, Float32Array> }> {
-  const { inputs, outputs, layout, state } = training
-  const [batch] = given.shape
-  const { data, labels } = inputs
-  const feeds: Record<string, Tensor> = {
-    [data.name]:
-      data.type === 'int64'
-        ? new Tensor('int64', BigInt64Array.from(given.data, BigInt), given.shape)
-        : new Tensor('float32', Float32Array.from(given.data), given.shape),
-    [labels.name]:
-      labels.type === 'int64'
-        ? new Tensor('int64', BigInt64Array.from(given.labels, BigInt), [batch, ...labels.shape])
-        : new Tensor('int32', Int32Array.from(given.labels), [batch, ...labels.shape])
-  }
-  for (const part of [layout, state]) {
-    const arena = new Float32Array(part.total)
-    initialise(part, 0, arena)
-    for (const p of part.parameters) feeds[p.name] = new Tensor('float32', arena.subarray(p.offset, p.offset + p.size), p.shape)
-  }
-  const session = await InferenceSession.create(training.train, { intraOpNumThreads: 1, logSeverityLevel: 3 })
-  const results = await session.run(feeds)
-  await session.release()
-  const values = (name: string) => results[name].data as Float32Array
-  return { loss: values(outputs.lossSum)[0], gradients: new Map(layout.parameters.map((p, i) => [p.name, values(outputs.gradients[i])])) }
 }
 
 const { path: python, skip } = findPython('torch', 'onnx', 'onnxscript')

@@ -306,9 +306,9 @@ t.test('each invalid model gives a one-line error with the file name and the loc
   refused(
     t,
     m => {
-      graphOf(m).node[2].opType = 'Loop'
+      graphOf(m).node[2].opType = 'Mystery'
     },
-    /operator Loop 'relu' is unknown/,
+    /operator Mystery 'relu' is unknown/,
     'InvalidParametersError'
   )
   refused(

@@ -1,9 +1,6 @@
 // Graphs that are built in the test, in the forms that PyTorch's newer exporter (torch.onnx.export(…, dynamo=True)) produces.
-import { writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import t, { type Test } from 'tap'
-import { modelNotes } from '../../actors/training/model/index.ts'
 import { createRng } from '../../common/index.ts'
 import { float } from '../../models/graph/attributes.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
@@ -11,6 +8,7 @@ import { floats } from '../../models/graph/tensors.ts'
 import { createGraph, type Graph, type Tensor } from '../../models/graph/types.ts'
 import { loadOnnx } from '../../models/index.ts'
 import { encodeGraph } from '../../models/onnx/encode.ts'
+import { readOnnx } from '../../models/onnx/load.ts'
 import { ModelProtoSchema, StringStringEntryProtoSchema, ValueInfoProtoSchema } from '../../models/onnx/pb/onnx_pb.ts'
 import { trainingParts } from '../../models/training.ts'
 import { assertClose, normal, runOrt } from './reference/check.ts'
@@ -123,22 +121,18 @@ const scaled = {
 t.test('a constant-folded initializer is trained if the metadata traces it to a parameter', t => {
   const origins = { val_1: "['gain', 'val_0']", val_2: "['val_0']" }
   const graph = loadOnnx(file(scaled.initializers, signatures['since 2.9'], scaled.build, origins))
-  t.strictSame([...graph.parameters.keys()].sort(), ['fc.bias', 'fc.weight', 'val_1'])
+  t.strictSame([...graph.parameters.keys()].sort(), ['fc.bias', 'fc.weight', 'gain.folded'])
   t.end()
 })
 
-t.test('parameters that the exporter merged into others are reported', async t => {
-  const folder = t.testdir({})
-  const notes = async (signature: string | undefined, origins = {}) => {
-    const path = join(folder, 'net.onnx')
-    await writeFile(path, file(scaled.initializers, signature, scaled.build, origins))
-    return await modelNotes(path)
-  }
-  t.same(await notes(undefined), [])
-  t.same(await notes(signatures['since 2.9'], { val_1: "['gain']" }), [])
-  const [note, ...more] = await notes(signatures['since 2.9'])
-  t.match(note, /net\.onnx lacks parameter 'gain' of its PyTorch module.*optimize=False/)
+t.test('parameters that the exporter merged into others without a trace are reported', t => {
+  const notes = (signature: string | undefined, origins = {}) => readOnnx(file(scaled.initializers, signature, scaled.build, origins)).notes
+  t.same(notes(undefined), [])
+  t.same(notes(signatures['since 2.9'], { val_1: "['gain']" }), [])
+  const [note, ...more] = notes(signatures['since 2.9'])
+  t.match(note, /lacks 'gain' of its PyTorch module.*gradmesh\.export/)
   t.same(more, [])
+  t.end()
 })
 
 t.test('any signature is parsed in linear time', t => {

@@ -1,35 +1,47 @@
-import { basename } from 'node:path'
-import { GradmeshError } from '../../../common/index.ts'
+import { existsSync } from 'node:fs'
+import { basename, dirname, join } from 'node:path'
+import { GradmeshError, InvalidParametersError } from '../../../common/index.ts'
 import type { TensorSpec } from '../../../datasets/index.ts'
-import { loadOnnx, mergedParameters, openOnnx, packOnnx } from '../../../models/index.ts'
+import { bundleOnnx, onnxSize, readOnnxFile } from '../../../models/onnx/file.ts'
+import type { ReadModel } from '../../../models/onnx/load.ts'
+import { trainingSummary, trainingWarnings } from '../../../models/onnx/report.ts'
 import { inputsOf, isJoinedRow, limitOf } from './inputs.ts'
-import type { ModelSource, OpenedModel } from './source.ts'
+import { verifyOpenedBatch } from './onnx-batch.ts'
+import { needsNewerReader, READER_MARKER } from './onnx-reader.ts'
+import type { CollectOptions, ModelContext, ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
 
-/** An ONNX file. Its external data is inlined when it is stored with a job. */
+/** A larger model is checked only when its job is submitted, in a process that gives the memory back. */
+const MAX_EARLY_CHECK_BYTES = 2 ** 26
+
+/** An ONNX file. A job stores it as one file with its external data, or as two if it is too large for that. */
 export const onnxSource: ModelSource = {
   ending: '.onnx',
-  async collect(path, name, options) {
-    const content = await packOnnx(path, options)
-    loadOnnx(content, { name: path })
-    return [{ name, content }]
-  },
-  async notes(path, options) {
-    const [first, ...more] = await mergedParameters(path, options)
-    if (first === undefined) return []
-    const which = more.length === 0 ? `parameter '${first}'` : `parameters '${first}' and ${more.length} more`
+  async collect(path, name, options: CollectOptions & { checkOnly?: boolean }) {
+    const { signal, checkOnly } = options
+    if (checkOnly && (await onnxSize(path, MAX_EARLY_CHECK_BYTES, { signal })) > MAX_EARLY_CHECK_BYTES) return []
+    const marked = await needsNewerReader(path, options)
+    const location = `${name}.data`
+    const { model, data } = await bundleOnnx(path, { location, signal })
     return [
-      `${basename(path)} lacks ${which} of its PyTorch module; parameters that are not tied or unused were merged into others; torch.onnx.export(…, optimize=False) keeps them separate`
+      { name, content: model },
+      ...(data === undefined ? [] : [{ name: location, content: data }]),
+      ...(marked ? [READER_MARKER] : [])
     ]
   },
-  async open(path, context, options) {
+  async open(path, context, { signal, verify }) {
     const { spec, data } = context
     const name = basename(path)
     const inputs = inputsOf(data)
+    const marked = existsSync(join(dirname(path), READER_MARKER.name))
     const openWith = async (shapeOf: (input: TensorSpec) => number[]): Promise<OpenedModel> => {
       const shapes = isJoinedRow(data) ? {} : { inputs: new Map(inputs.map(input => [input.name, shapeOf(input)])) }
-      const labelled = spec.loss?.startsWith('output:') === true
-      return trainable(await openOnnx(path, { ...options, sample: shapeOf(inputs[0]!), ...shapes, labelled }), context, name)
+      const options = { signal, sample: shapeOf(inputs[0]!), ...shapes, labelled: spec.loss?.startsWith('output:') === true }
+      let read = await readOnnxFile(path, options)
+      if (read.differs && !marked) read = await readOnnxFile(path, { ...options, verbatim: true })
+      const opened = trainableFile(read, context, name)
+      if (verify && read.fixed !== undefined) await verifyOpenedBatch(read.graph, read.fixed, name)
+      return described(opened, read, context, name)
     }
     try {
       return await openWith(input => input.shape)
@@ -38,7 +50,31 @@ export const onnxSource: ModelSource = {
       // Some operators can be differentiated only with fixed sizes. If the cause is another one, this attempt throws it again.
       const opened = await openWith(input => limitOf(input, data))
       const note = `every batch is padded to [${data.shape.join(', ')}], because ${name} cannot be trained with varying sizes`
-      return { ...opened, notes: [`${note}: ${error.message}`] }
+      return { ...opened, notes: [`${note}: ${error.message}`, ...(opened.notes ?? [])] }
     }
   }
+}
+
+function trainableFile({ graph, obstacle }: ReadModel, context: ModelContext, name: string): OpenedModel {
+  try {
+    return trainable(graph, context, name)
+  } catch (error) {
+    if (obstacle === undefined || !(error instanceof InvalidParametersError)) throw error
+    throw new InvalidParametersError(`${error.message} (${obstacle})`, { cause: error })
+  }
+}
+
+/** Adds what the user should know about the file to the model's summary and notes. */
+function described(opened: OpenedModel, read: ReadModel, { spec }: ModelContext, name: string): OpenedModel {
+  const { graph } = opened
+  const exported = read.fixed?.types.get(graph.inputs[0]!)?.shape[0]
+  const result = spec.loss?.startsWith('output:') ? spec.loss.slice('output:'.length) : graph.outputs[0]!
+  const warnings = [...read.notes, ...trainingWarnings(graph, result, read.likelyBuffers)]
+  const notes = [...(opened.notes ?? []), ...warnings.map(warning => `${name}: ${warning}`)]
+  const summary = [
+    ...(exported === undefined ? [] : [`${name} was exported for a batch of ${exported}, and now takes any batch size`]),
+    ...(opened.summary ?? []),
+    `${name} ${trainingSummary(graph, read.buffers)}`
+  ]
+  return { ...opened, summary, ...(notes.length > 0 && { notes }) }
 }
