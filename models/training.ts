@@ -18,9 +18,11 @@ import type { LossDefinition, LossOutputs } from './losses/types.ts'
 import { evaluationLowerings, lower, synchronizedLowerings } from './lowering/index.ts'
 import { SAMPLES } from './lowering/types.ts'
 import { autocast, LOSS_SCALE, type Precision, scaledBackward } from './mixed-precision.ts'
+import { useNativeOperators } from './native-operators.ts'
 import { encodeGraph } from './onnx/encode.ts'
 import { parameterLayout, stateLayout } from './parameters.ts'
 import { keepOnGpu } from './portable.ts'
+import { avoidRacingScatters } from './serial-scatter.ts'
 import { type TrainingStage, trainingStages } from './stages.ts'
 
 /** An input of a training graph. `shape` excludes the batch dimension, which may have any positive size. A size of −1 may vary too. */
@@ -88,6 +90,12 @@ export interface TrainingOptions {
    * @default 1, which gives a graph that runs on any machine
    */
   block?: number
+  /**
+   * How the CPU provider will run the graph: with how many threads, and whether the session has the native addon's fused operators.
+   *
+   * @default one thread and no fused operators, which gives a graph that any ONNX Runtime can run
+   */
+  cpu?: { threads: number; nativeOperators: boolean }
   /** Set this for execution providers other than the CPU provider, because they lack some forms of operators. @default false */
   portable?: boolean
   /** The 16-bit type for the products and convolutions of a training step. It applies only with `portable`. @default float32 */
@@ -219,6 +227,7 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   // As in Caffe, no gradient is computed for a parameter whose learning rate multiplier is 0, so it costs no time and adds to no norm.
   const trainable = layout.parameters.filter(p => p.lrMult !== 0).map(p => p.name)
   const precision = options.portable ? options.precision : undefined
+  if (options.cpu?.nativeOperators) useNativeOperators(e, trainable)
   const found = (precision === 'fp16' ? scaledBackward : backward)(e, outputs.lossSum, trainable)
   const gradients = new Map<string, string>()
   const renamed = new Map<string, string>()
@@ -262,7 +271,8 @@ export function trainingParts(whole: Graph, options: TrainingOptions = {}): Trai
   }
 }
 
-function fitToProvider(graph: Graph, { block = 1, portable = false, deterministic = false }: TrainingOptions): void {
+function fitToProvider(graph: Graph, { block = 1, portable = false, deterministic = false, cpu }: TrainingOptions): void {
+  if (cpu !== undefined && cpu.threads > 1) avoidRacingScatters(graph)
   if (portable && deterministic) avoidAtomics(graph)
   if (portable) keepOnGpu(graph)
   else blockConvolutions(graph, block)

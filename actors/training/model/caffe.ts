@@ -127,13 +127,13 @@ async function openCaffe(
   }
 }
 
-function trainable(model: CaffeModel, { spec, block = 1, portable = false, stages = 1 }: ModelContext) {
+function trainable(model: CaffeModel, { spec, block = 1, cpu, portable = false, stages = 1 }: ModelContext) {
   const { loss, labelSmoothing, precision, deterministic, syncBatchNorm, freeze = [] } = spec
   const frozen = freeze.length === 0 ? {} : { freeze }
   const graph = freeze.length === 0 ? model.graph : freezeParameters(model.graph, freeze)
   const named = loss === undefined ? undefined : parseLoss(loss)
   const options = named === undefined ? model.training : { loss: named, evaluation: { graph: model.test.graph, loss: named } }
-  const settings = { labelSmoothing, precision, deterministic, syncBatchNorm, block, portable, stages }
+  const settings = { labelSmoothing, precision, deterministic, syncBatchNorm, block, cpu, portable, stages }
   return { graph, training: trainingGraph(model.train.graph, { ...options, ...frozen, ...settings }) }
 }
 

@@ -24,7 +24,7 @@ export async function checkModel(spec: ModelContext['spec'], options: { signal?:
     )
   }
   if (source === undefined) parseModelName(spec.model)
-  await collectModel(spec, modelFileName(spec.model), options)
+  await collectModel(spec, modelFileName(spec.model), { ...options, checkOnly: true })
 }
 
 /**
@@ -32,9 +32,13 @@ export async function checkModel(spec: ModelContext['spec'], options: { signal?:
  *
  * @param name - the name of the model's main file in the job
  */
-export async function collectModel(spec: ModelContext['spec'], name: string, options: { signal?: AbortSignal } = {}): Promise<ModelFile[]> {
+export async function collectModel(
+  spec: ModelContext['spec'],
+  name: string,
+  options: Pick<CollectOptions, 'signal' | 'checkOnly'> = {}
+): Promise<ModelFile[]> {
   const files = await sourceOf(spec.model)?.collect(spec.model, name, { ...options, ...weightsOf(spec) })
-  return [...(files ?? []), ...(await collectWeights(spec.weights, options.signal))]
+  return [...(files ?? []), ...(await collectWeights(spec.weights, options))]
 }
 
 /** Returns the options for {@link ModelSource.collect}. */

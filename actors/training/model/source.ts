@@ -22,6 +22,8 @@ export interface ModelContext {
   weights?: NamedWeights
   /** The channels per block in ONNX Runtime's layout on the target machine. The default gives a graph for any machine. @default 1 */
   block?: number
+  /** See `TrainingOptions.cpu`. */
+  cpu?: { threads: number; nativeOperators: boolean }
   /** Whether the graph will run on an execution provider other than the CPU. @default false */
   portable?: boolean
   /** The maximum number of gradient buckets (stages) in the training graph. @default 1 */
@@ -87,6 +89,8 @@ export interface ModelFile {
 
 /** The job's settings that decide which model files it needs. `weights` is the path of a file in the source's own format. */
 export interface CollectOptions extends Pick<JobSpec, 'weights' | 'resume' | 'freeze'> {
+  /** Only checks the files, which a source may put off until the job is submitted if they are large. */
+  checkOnly?: boolean
   signal?: AbortSignal
 }
 

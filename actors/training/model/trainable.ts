@@ -1,4 +1,4 @@
-import { GradmeshError, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { GradmeshError, InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
 import type { TensorSpec } from '../../../datasets/index.ts'
 import {
   type DataType,
@@ -18,6 +18,9 @@ import type { ModelContext, ModelData, OpenedModel } from './source.ts'
 /** The input types that dataset values can be converted to. */
 const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64', 'uint8', 'bool']
 
+/** Frozen weights are part of the training graph, which ONNX limits to 2 GiB. This leaves space for the nodes. */
+const MAX_FROZEN_BYTES = 2 ** 31 - 2 ** 27
+
 /**
  * Builds the training graph with the job's loss and fine-tuning settings, and checks it against the job's dataset.
  *
@@ -25,7 +28,7 @@ const INPUT_TYPES: readonly DataType[] = ['float32', 'float64', 'int32', 'int64'
  * @throws InvalidParametersError if the graph does not match the loss or the dataset
  */
 export function trainable(whole: Graph, context: ModelContext, name: string): OpenedModel {
-  const { spec, data, weights, block = 1, portable = false, stages = 1 } = context
+  const { spec, data, weights, block = 1, cpu, portable = false, stages = 1 } = context
   const loss = parseLoss(spec.loss ?? (data.targets ? 'mse' : 'softmax-ce'))
   checkLabelOptions(spec, loss)
   const { graph, summary, notes } = fineTune(whole, {
@@ -35,12 +38,25 @@ export function trainable(whole: Graph, context: ModelContext, name: string): Op
     lora: spec.lora === undefined ? undefined : { rank: spec.lora, alpha: spec.loraAlpha, targets: spec.loraTargets }
   })
   if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
+  checkFrozenSize(graph, name)
   const sources = matchInputs(dataInputs(graph, loss.startsWith('output:')), data, name)
   const scaling = sources[0]!.name === inputsOf(data)[0]!.name ? data.scaling : undefined
   const { labelSmoothing, precision, deterministic, syncBatchNorm } = spec
   const training = differentiated(
     graph,
-    { loss, labelSmoothing, precision, deterministic, syncBatchNorm, block, portable, stages, scaling, separateInputs: !isJoinedRow(data) },
+    {
+      loss,
+      labelSmoothing,
+      precision,
+      deterministic,
+      syncBatchNorm,
+      block,
+      cpu,
+      portable,
+      stages,
+      scaling,
+      separateInputs: !isJoinedRow(data)
+    },
     name
   )
   for (const [i, input] of training.inputs.named.entries()) checkInput(input, sources[i]!, data, graph, name)
@@ -60,6 +76,14 @@ export function trainable(whole: Graph, context: ModelContext, name: string): Op
     }
   }
   return { graph, training, sources, encodeLabels: labelsFor(training.inputs.labels, data), summary, ...(notes.length > 0 && { notes }) }
+}
+
+function checkFrozenSize({ frozen = new Set(), constants }: Graph, name: string): void {
+  const size = [...frozen].reduce((sum, weight) => sum + (constants.get(weight)?.data.byteLength ?? 0), 0)
+  if (size <= MAX_FROZEN_BYTES) return
+  throw new TooLargeError(
+    `${name} has ${size} bytes of frozen weights, and the limit is ${MAX_FROZEN_BYTES}; freeze fewer, or use the PyTorch engine`
+  )
 }
 
 function checkInput(input: GraphInput, source: TensorSpec, data: ModelData, graph: Graph, name: string): void {
