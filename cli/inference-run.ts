@@ -23,6 +23,7 @@ export interface InferenceFlags extends DataFlags, Partial<Omit<InferenceSpec, '
   detach?: boolean
   embedded?: boolean
   dataRoot?: string[]
+  python?: string
   node?: string
 }
 
@@ -52,6 +53,7 @@ export function inferenceCommand(name: InferenceSpec['task'], description: strin
     .option('--share-data', 'serve the files of --data from this node to the other nodes (docs/storage.md)')
     .option('--detach', 'submit the job and exit; mesh fetch gets its results (requires a running node)')
     .option('--embedded', "use this machine's devices directly even if a node runs on it")
+    .addOption(flag('--python <path>', 'without a node, the Python interpreter that runs a PyTorch model (docs/pytorch.md)', text))
     .addOption(list('--data-root <dir>', 'without a node, allow --data to read only from this folder or URL prefix; may be repeated', text))
 }
 
@@ -151,12 +153,16 @@ function dataOf(context: Context, flags: InferenceFlags): string | undefined {
 export async function withNode(context: Context, flags: InferenceFlags, signal: AbortSignal, use: (service: NodeService) => Promise<void>) {
   const { output, stateBase: base } = context
   const found = flags.embedded ? undefined : await findNode({ base, node: flags.node, embedded: flags.node !== undefined, signal })
-  if (found !== undefined) return await use(found.client)
+  if (found !== undefined) {
+    if (flags.python !== undefined) output.warn(`--python applies only without a node; pass it to ${context.mesh} join`)
+    return await use(found.client)
+  }
   if (flags.detach) throw new InvalidParametersError(`--detach needs a running node to keep the job; start one with ${context.mesh} join`)
   const roots = dataRoots(flags.dataRoot, context.cwd)
   const node = await context.startEmbedded({
     trainers: flags.trainers ?? 'all',
     dataRoots: roots,
+    python: flags.python,
     logger: nodeLogger(output, 'warn'),
     signal
   })

@@ -2,6 +2,7 @@ import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import {
   cellOf,
+  findPytorchRun,
   type InferenceProgress,
   type InferenceSpec,
   type InferenceOptions as JobOptions,
@@ -13,6 +14,7 @@ import {
   runTest,
   submitInference,
   type TestReport,
+  type TrainedModel,
   type WrittenResults,
   withModelFile
 } from '../actors/inference/index.ts'
@@ -126,7 +128,7 @@ function withJobOptions<T>(
     if (options.node === undefined) await withModelFile(undefined, model, async () => {})
     const data = await dataOf(session, model, options)
     const shareData = options.shareData ?? (typeof options.data === 'object' && (await session.hasOtherNodes()))
-    const settings = Object.fromEntries(Object.entries(options).filter(([name]) => !['node', ...DATA_FLAGS].includes(name)))
+    const settings = Object.fromEntries(Object.entries(options).filter(([name]) => !['node', 'python', ...DATA_FLAGS].includes(name)))
     const node = await session.node(options.trainers ?? 'all')
     return await run(node, { ...settings, model: existsSync(model) ? resolve(model) : model, data, shareData, onWarning: session.warn })
   })
@@ -141,9 +143,9 @@ async function dataOf(session: Session, model: string, options: InferenceOptions
   }
   if (typeof data === 'string') return dataUri(data, options, process.cwd())
   const inputShape = async (path: string): Promise<number[] | undefined> => {
-    const { onnx, description } = await openTrainedModel(path, { weights, signal })
-    const shape = description?.inputs[0]?.shape ?? onnx.inputs[0]!.shape.slice(1)
-    return shape.includes(-1) ? undefined : shape
+    const { onnx, description }: Partial<TrainedModel> = (await findPytorchRun(path)) ?? (await openTrainedModel(path, { weights, signal }))
+    const shape = description?.inputs[0]?.shape ?? onnx?.inputs[0]?.shape.slice(1)
+    return shape?.includes(-1) ? undefined : shape
   }
   const sampleShape = await withModelFile(node, model, inputShape, { signal })
   return dataUri(await writeArrays(await session.folder(), data, sampleShape), options, process.cwd())

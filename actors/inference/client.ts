@@ -1,16 +1,23 @@
 /** Submits inference jobs and waits for their results. This file loads neither ONNX Runtime nor the code of a node. */
 import { existsSync, statSync } from 'node:fs'
-import { mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { parseUri } from '../../datasets/uri.ts'
+import { PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
 import { writeOutput } from './output-file.ts'
 import { checkLayersFit, type InferenceService, type ResultOptions, readResults, readTestReport } from './results.ts'
 import type { InferenceSpec, ResultBatch, TestReport } from './types.ts'
 
 export { writeFileAt } from './output-file.ts'
 export { type InferenceProgress, type InferenceService, type ResultOptions, readResults, readTestReport, writeResults } from './results.ts'
+
+/** The main file of a trained model, and all the files of its job that are needed to use it. A PyTorch module needs its code. */
+const MODEL_FILES = {
+  onnx: ['model.onnx', /^model\.onnx(\.data)?$/],
+  pytorch: [RESULT_FILE, /^model(\.safetensors|\.description\.json|\/(?!weights\.safetensors$)\w[\w.-]*)$/]
+} as const
 
 export interface InferenceOptions extends Omit<InferenceSpec, 'kind' | 'task' | 'trainers'>, ResultOptions {
   /** The number of devices. @default all */
@@ -50,10 +57,12 @@ export async function withModelFile<T>(
   })
   if (kind !== undefined) throw new InvalidParametersError(`job ${job} has no model, because it is not a training job`)
   if (state !== 'done') throw new InvalidParametersError(`job ${job} has no model, because its state is ${state}; give a job that is done`)
-  const names = (await service.files(job, { signal })).map(file => file.name).filter(name => /^model\.onnx(\.data)?$/.test(name))
-  if (names.length === 0) throw new NotFoundError(`no running node has a model.onnx of job ${job}; give its run folder instead`)
+  const [main, wanted] = MODEL_FILES[(spec as { engine?: string }).engine === PYTORCH_ENGINE ? 'pytorch' : 'onnx']
+  const names = (await service.files(job, { signal })).map(file => file.name).filter(name => wanted.test(name))
+  if (!names.includes(main)) throw new NotFoundError(`no running node has a ${main} of job ${job}; give its run folder instead`)
   const folder = await mkdtemp(join(tmpdir(), `job-${job}-`))
   try {
+    await mkdir(join(folder, 'model'))
     for (const name of names) await writeFile(join(folder, name), service.file(job, name, { signal }))
     await writeFile(join(folder, 'config.json'), JSON.stringify({ job, spec }))
     return await use(folder)

@@ -34,6 +34,16 @@ export function measure(output: OutputTensor, labels: Tensor, interpretation: In
   }))
 }
 
+/** Returns the columns for a batch whose loss the model has computed itself. They replace the loss of {@link measure}. */
+export function ownLossColumns({ sum, denominator }: { sum: number; denominator: number }, count: number): ResultColumn[] {
+  const spread = (name: string, total: number): ResultColumn => ({
+    name,
+    type: 'float',
+    values: new Float64Array(count).fill(total / count)
+  })
+  return [spread('ownLoss', sum), spread('ownDenominator', denominator)]
+}
+
 type Measured = Record<string, Float32Array | Float64Array | Int32Array>
 
 function measureElements(output: OutputTensor, labels: Tensor): Measured {
@@ -95,6 +105,7 @@ export class TestTally {
   #correct = 0
   #inTopK = 0
   #loss = 0
+  readonly #ownLoss = { sum: 0, denominator: 0 }
   #isSequence = false
   #classes: { support: number; predicted: number; correct: number }[] = []
   #confusion: number[][] | undefined
@@ -112,6 +123,8 @@ export class TestTally {
     if (count === 0) return
     const measured = Object.fromEntries(columns.map(({ name, values }) => [name, values])) as Measured
     this.#samples += count
+    this.#ownLoss.sum += count * (measured['ownLoss']?.[0] ?? 0)
+    this.#ownLoss.denominator += count * (measured['ownDenominator']?.[0] ?? 0)
     if (this.#interpretation.kind === 'classes') this.#addClasses(measured, columns[0]!.width!)
     else this.#addElements(measured, columns[0]!.width!)
   }
@@ -121,7 +134,8 @@ export class TestTally {
     const n = this.#counted
     if (n === 0) throw new InvalidParametersError('no sample of the data has a label, so there is nothing to test')
     const { kind, classNames, scale = 1 } = this.#interpretation
-    const basics = { samples: this.#samples, loss: this.#loss / n }
+    const { sum, denominator } = this.#ownLoss
+    const basics = { samples: this.#samples, loss: denominator > 0 ? sum / denominator : this.#loss / n }
     if (kind === 'regression') {
       const targets = this.#targets
       const r2 = meanOf(targets, ({ deviation, squared }) => (deviation > 0 ? 1 - squared / deviation : Number(squared === 0)))
@@ -147,7 +161,7 @@ export class TestTally {
       accuracy: this.#correct / n,
       ...(kind === 'classes' && classes.length > this.#k && { topK: { k: this.#k, accuracy: this.#inTopK / n } }),
       ...(this.#margins.every(scores => scores.length > 0) && { auc: areaUnderCurve(...this.#margins) }),
-      ...(this.#isSequence && { perplexity: Math.exp(basics.loss) }),
+      ...(this.#isSequence && { perplexity: Math.exp(this.#loss / n) }),
       classes,
       macro: average(() => 1),
       weighted: average(c => c.support),

@@ -1,13 +1,17 @@
 import { existsSync } from 'node:fs'
-import { resolve } from 'node:path'
+import { mkdtemp, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join, resolve } from 'node:path'
 import { NotFoundError } from '../../common/index.ts'
-import { joinUri, openDataset } from '../../datasets/index.ts'
+import { type DataBatch, type Dataset, joinUri, openDataset } from '../../datasets/index.ts'
+import { checkPython } from '../training/engines/pytorch/interpreter.ts'
 import { feedsOf } from './feeds.ts'
 import { dataOptions } from './job/plan.ts'
 import { Predictor } from './predictor.ts'
-import { type Interpretation, interpret, predictionsOf } from './scores.ts'
-import { isCaffeNet, openTrainedModel, recoverDescription, undescribedWarning } from './trained-model.ts'
-import type { ResultBatch, ResultColumn } from './types.ts'
+import { findPytorchRun, PytorchModel, type PytorchRun } from './pytorch-model.ts'
+import { type Interpretation, interpret, predictionsOf, type ScoresInfo } from './scores.ts'
+import { isCaffeNet, openTrainedModel, recoverDescription, type TrainedModel, undescribedWarning } from './trained-model.ts'
+import type { OutputTensor, ResultBatch, ResultColumn } from './types.ts'
 
 const BATCH = 32
 
@@ -16,6 +20,8 @@ export interface PredictFilesOptions {
   weights?: string
   /** The loss that the model was trained with. @default the one in its description */
   loss?: string
+  /** The interpreter that runs a PyTorch model. */
+  python?: string
   /** The base of relative paths in `files`. @default the working directory */
   cwd?: string
   signal?: AbortSignal
@@ -37,11 +43,12 @@ export async function* predictFiles(
   const missing = files.find(file => !existsSync(resolve(cwd, file)))
   if (missing !== undefined)
     throw new NotFoundError(`there is no file ${missing}; to read a URL or a built-in dataset, pass it with --data`)
-  const trained = isCaffeNet(model) ? undefined : await openTrainedModel(model, { weights, signal })
-  const loss = options.loss ?? trained?.loss
-  const description = trained && (await recoverDescription(trained, { signal }, onWarning))
-  if (trained !== undefined && description === undefined) onWarning(undescribedWarning(model))
-  let predictor: Predictor | undefined
+  const run = await findPytorchRun(model, { weights })
+  const trained = run !== undefined || isCaffeNet(model) ? undefined : await openTrainedModel(model, { weights, signal })
+  const loss = options.loss ?? (run ?? trained)?.loss
+  const description = run?.description ?? (trained && (await recoverDescription(trained, { signal }, onWarning)))
+  if ((run ?? trained) !== undefined && description === undefined) onWarning(undescribedWarning(model))
+  let scorer: Scorer | undefined
   try {
     for (const file of files) {
       const dataset = await openDataset(joinUri({ location: resolve(cwd, file), options: [] }), {
@@ -50,18 +57,17 @@ export async function* predictFiles(
       })
       try {
         for (const note of dataset.notes ?? []) onWarning(note)
-        const { onnx } = predictor
-          ? { onnx: predictor.model }
-          : (trained ?? (await openTrainedModel(model, { weights, signal, input: dataset })))
-        predictor ??= await Predictor.load(onnx, { outputs: [onnx.scores.name] })
-        const interpretation = interpret(onnx, description ?? dataset, loss)
+        scorer ??= await (run === undefined
+          ? onnxScorer(trained ?? (await openTrainedModel(model, { weights, signal, input: dataset })))
+          : pytorchScorer(run, options))
         for (const split of [dataset.train, dataset.test]) {
           for (let start = 0; start < split.count; start += BATCH) {
             const indices = Array.from({ length: Math.min(BATCH, split.count - start) }, (_, i) => start + i)
-            const outputs = await predictor.run(feedsOf(onnx, dataset, await split.load(indices, { signal })))
+            const { scores, info } = await scorer.score(dataset, await split.load(indices, { signal }))
+            const interpretation = interpret(info, description ?? dataset, loss)
             const values = dataset.train.count + dataset.test.count === 1 ? [file] : (await split.ids(indices)).map(id => `${file}:${id}`)
             const id: ResultColumn = { name: 'id', type: 'string', values }
-            yield { count: indices.length, columns: [id, ...predictionsOf(outputs[onnx.scores.name]!, interpretation)], interpretation }
+            yield { count: indices.length, columns: [id, ...predictionsOf(scores, interpretation)], interpretation }
           }
         }
       } finally {
@@ -69,6 +75,39 @@ export async function* predictFiles(
       }
     }
   } finally {
-    await predictor?.close()
+    await scorer?.close()
+  }
+}
+
+interface Scorer {
+  score(dataset: Dataset, batch: DataBatch): Promise<{ scores: OutputTensor; info: ScoresInfo }>
+  close(): Promise<void>
+}
+
+async function onnxScorer({ onnx }: TrainedModel): Promise<Scorer> {
+  const { name } = onnx.scores
+  const predictor = await Predictor.load(onnx, { outputs: [name] })
+  return {
+    score: async (dataset, batch) => ({ scores: (await predictor.run(feedsOf(onnx, dataset, batch)))[name]!, info: onnx }),
+    close: () => predictor.close()
+  }
+}
+
+async function pytorchScorer(run: PytorchRun, options: PredictFilesOptions): Promise<Scorer> {
+  const python = options.python && (await checkPython(options.python))
+  // The run folder may be read-only.
+  const scratch = await mkdtemp(join(tmpdir(), 'gradmesh-model-'))
+  const clean = () => rm(scratch, { recursive: true, force: true })
+  const init = { python, run, ownData: false, provider: 'cpu', threads: 1, scratch, signal: options.signal }
+  const model = await PytorchModel.open({ ...init, spec: { task: 'predict' } }).catch(async error => {
+    await clean()
+    throw error
+  })
+  return {
+    async score(_, batch) {
+      const scores = (await model.run(batch)).outputs['scores']!
+      return { scores, info: { scores } }
+    },
+    close: () => model.close().finally(clean)
   }
 }

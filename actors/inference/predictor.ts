@@ -62,9 +62,12 @@ export class Predictor {
       layers?.map((name): [string, string] => [name, model.layerValue(name)]) ??
       (options.outputs ?? model.outputs.map(({ name }) => name)).map(name => [name, name])
     try {
-      const session = await ort.InferenceSession.create(model.edited({ values: fetched.map(([, value]) => value), logits }), {
+      const bytes = model.edited({ values: fetched.map(([, value]) => value), logits })
+      // ONNX Runtime's ScatterND loses updates to a repeated index if several threads run it.
+      const races = threads > 1 && Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).includes('ScatterND')
+      const session = await ort.InferenceSession.create(bytes, {
         executionProviders: [provider],
-        intraOpNumThreads: threads,
+        intraOpNumThreads: races ? 1 : threads,
         interOpNumThreads: 1,
         // Errors are thrown, so ONNX Runtime does not need to print them too.
         logSeverityLevel: 4

@@ -7,6 +7,9 @@ import type { OutputTensor, ResultColumn } from './types.ts'
 
 const LOSSES = ['softmax-ce', 'soft-ce', 'bce', 'mse', 'l1', 'huber'] as const
 
+/** The shape of a model's scores, and the operator with which the model itself turns them into probabilities. */
+export type ScoresInfo = { scores: { shape: number[] } } & Partial<Pick<OnnxModel, 'activation'>>
+
 /** What a model's scores mean. It is plain data. */
 export interface Interpretation {
   loss: (typeof LOSSES)[number]
@@ -30,7 +33,7 @@ export interface Interpretation {
  * @throws InvalidParametersError if the loss is unknown
  */
 export function interpret(
-  model: OnnxModel,
+  model: ScoresInfo,
   data: Partial<Pick<DatasetInfo, 'targets' | 'labels' | 'classNames' | 'preprocessing'>>,
   given?: string
 ): Interpretation {

@@ -4,6 +4,7 @@ import { GradmeshError, InvalidParametersError, NotFoundError } from '../../comm
 import { DESCRIPTION_KEY, describeDataset, type ModelDescription, openInBackground, parseDescription } from '../../datasets/index.ts'
 import type { CaffeInput } from '../../models/index.ts'
 import { OnnxModel } from './onnx-model.ts'
+import { findPytorchRun } from './pytorch-model.ts'
 
 export interface TrainedModel {
   onnx: OnnxModel
@@ -40,6 +41,11 @@ export async function openTrainedModel(path: string, options: TrainedModelOption
     return { onnx: new OnnxModel(await caffeToOnnx(path, weights, input, signal), path) }
   }
   if (weights !== undefined) throw new InvalidParametersError(`--weights requires a Caffe net (.prototxt), not ${path}; remove the flag`)
+  if ((await findPytorchRun(path)) !== undefined) {
+    throw new InvalidParametersError(
+      `${path} is a PyTorch run, but this needs an ONNX model; load its model.safetensors into the module, and call gradmesh.export`
+    )
+  }
   const file = await onnxFileOf(path)
   const onnx = await OnnxModel.read(file, { signal })
   const json = onnx.metadata[DESCRIPTION_KEY]

@@ -14,6 +14,14 @@ import { version } from './version.ts'
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
 
+/** The features that a node's operator has to allow, each with the flag of `mesh join` that does so. */
+const OPT_IN_FLAGS: Record<string, string | undefined> = { 'engine:pytorch': '--python PATH' }
+
+/** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */
+function flagsFor(missing: readonly string[]): string | undefined {
+  return missing.every(feature => OPT_IN_FLAGS[feature]) ? missing.map(feature => OPT_IN_FLAGS[feature]).join(' and ') : undefined
+}
+
 /** Returns the features that stand for a kind itself. */
 export function kindFeatures({ name }: JobKind): string[] {
   return name === DEFAULT_KIND ? [] : [`kind:${name}`]
@@ -54,7 +62,8 @@ export function describeOutdated(mesh: Pick<Mesh, 'capabilities' | 'alive' | 'ho
   const missing = features.filter(feature => outdated.some(peer => !supports(mesh, peer, [feature])))
   const hosts = outdated.slice(0, MAX_NAMED_HOSTS).map(peer => `${mesh.hostName(peer)} with release ${releaseOf(mesh, peer)}`)
   const others = outdated.length > hosts.length ? ` and ${outdated.length - hosts.length} more nodes` : ''
-  return `${hosts.join(', ')}${others} cannot run this job, which needs ${missing.join(', ')}`
+  const flags = flagsFor(missing)
+  return `${hosts.join(', ')}${others} cannot run this job, which needs ${flags ? `a node that was started with ${flags}` : missing.join(', ')}`
 }
 
 /**
@@ -66,6 +75,8 @@ export function readJobRecord(key: string, payload: Uint8Array, kinds: readonly 
   const supported = featuresOf(kinds)
   const missing = requirementsOf(payload).filter(feature => !supported.includes(feature))
   if (missing.length === 0) return kindNamed(kinds, anyJobRecord.decode(payload).kind).records.decode(payload)
+  const flags = flagsFor(missing)
+  if (flags) throw new MalformedError(`job ${key} needs a node that was started with ${flags}, so this node does not take part in it`)
   throw new MalformedError(
     `job ${key} needs ${missing.join(', ')}, which this node's release (${version}) does not support; use a node with a newer release, or upgrade this one`
   )

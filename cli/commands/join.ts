@@ -24,6 +24,7 @@ const MAX_POLL_MS = 3000
 interface JoinFlags {
   gpus?: number
   cpus?: number
+  threads?: number
   invite?: string
   key?: string
   peer?: string[]
@@ -32,6 +33,7 @@ interface JoinFlags {
   label?: Record<string, string>
   dataRoot?: string[]
   engineModule?: string[]
+  python?: string
   stateDir?: string
   bulkPorts?: [number, number]
   fabric?: FabricChoice[]
@@ -49,7 +51,12 @@ export function joinCommand(context: Context): Command {
     'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
   )
     .addOption(flag('--gpus <n>', 'train on n GPUs (default: all)', integer(0, 1024)))
-    .addOption(flag('--cpus <n>', 'train on n CPU slots instead of GPUs (default: one slot if there is no GPU)', integer(0, 1024)))
+    .addOption(
+      flag('--cpus <n>', 'train on n CPU slots instead of GPUs (default without a GPU: enough slots to use all cores)', integer(0, 1024))
+    )
+    .addOption(
+      flag('--threads <n>', 'CPU threads per trainer (default: all cores on a machine without a GPU, or 1 with --cpus)', integer(1, 1024))
+    )
     .addOption(flag('--invite <token>', 'an invite from mesh invite (default: the GRADMESH_INVITE environment variable)', text))
     .addOption(flag('--key <file>', "the mesh's shared key, from mesh key new", text))
     .option('--new-mesh', 'create a new mesh instead of joining that of another node on this machine')
@@ -61,6 +68,13 @@ export function joinCommand(context: Context): Command {
       list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated (default: anywhere)', text)
     )
     .addOption(list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/engines.md); may be repeated', text))
+    .addOption(
+      flag(
+        '--python <path>',
+        "take part in PyTorch jobs with this interpreter; their code runs with the node's privileges (docs/pytorch.md)",
+        text
+      )
+    )
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))
     .addOption(
@@ -166,6 +180,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     stateDir: flags.stateDir === undefined ? undefined : path(flags.stateDir),
     gpus: flags.gpus,
     cpus: flags.cpus,
+    threads: flags.threads,
     invite: flags.invite ?? (context.env['GRADMESH_INVITE'] || undefined),
     keyFile: flags.key === undefined ? undefined : path(flags.key),
     peers: flags.peer,
@@ -174,6 +189,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     labels: flags.label,
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     engines: flags.engineModule?.map(path),
+    python: flags.python,
     bulkPorts: flags.bulkPorts,
     fabrics: flags.fabric,
     mdns: flags.mdns,
@@ -206,7 +222,9 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   else output.line(`node ${plain(status.node)} ${founded ? 'has created' : 'has joined'} mesh ${status.mesh}`)
   output.line(`peer ${status.peer}`)
   for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
-  for (const device of status.devices.filter(d => d.providers.length > 0)) output.line(`trains on ${device.kind} ${plain(device.name)}`)
+  for (const { kind, name } of status.devices.filter(d => d.providers.length > 0)) {
+    output.line(`trains on ${kind} ${plain(name)}`)
+  }
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${context.mesh} join --invite ${invite}`)
   else output.line(`${context.mesh} invite prints an invite for others`)
   for (const warning of node.warnings) output.warn(warning)

@@ -41,7 +41,8 @@ async function predictSingleFiles(context: Context, given: string, files: string
   await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
     const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
     await withModelFile(node?.client, model, async path => {
-      const batches = predictFiles(path, files, { weights, loss: flags.loss, cwd, signal, onWarning: message => output.warn(message) })
+      const { loss, python } = flags
+      const batches = predictFiles(path, files, { weights, loss, python, cwd, signal, onWarning: message => output.warn(message) })
       if (flags.out !== undefined) {
         const out = outputPath(context, flags.out)
         for (const file of files) checkNotInput(out, outputPath(context, file))

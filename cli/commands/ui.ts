@@ -20,6 +20,7 @@ interface UiFlags {
   allowHost?: string[]
   embedded?: boolean
   trainers?: number
+  python?: string
   untilStdinCloses?: boolean
 }
 
@@ -33,6 +34,7 @@ export function uiCommand(context: Context): Command {
     .addOption(allowHostOption())
     .option('--embedded', 'start a private node that ends with this command')
     .addOption(flag('--trainers <n>', 'the number of devices of the private node (default: all GPUs, or all cores)', integer(1, MAX_SLOTS)))
+    .addOption(flag('--python <path>', 'the Python interpreter with which the private node runs PyTorch models', text))
     .option('--until-stdin-closes', 'exit when standard input closes, so that the server ends with the program that started it')
     .action((runs: string[], flags: UiFlags) => ui(context, runs, flags))
 }
@@ -41,6 +43,7 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
   if ([runs.length > 0, flags.embedded, flags.node !== undefined].filter(Boolean).length > 1)
     throw new InvalidParametersError('run folders, --embedded and --node each select what to show: give only one of them')
   if (flags.trainers !== undefined && !flags.embedded) throw new InvalidParametersError('--trainers applies only with --embedded')
+  if (flags.python !== undefined && !flags.embedded) throw new InvalidParametersError('--python applies only with --embedded')
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
   let isServing = false
   const serve = async (server: HttpServer, ...ends: Promise<void>[]) => {
@@ -67,7 +70,8 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
         const { mesh } = context
         throw new NotFoundError(`no node runs on this machine; start one with ${mesh} join, or show finished runs with ${mesh} ui runs`)
       }
-      const node = await context.startEmbedded({ trainers: flags.trainers ?? 'all', logger: nodeLogger(context.output, 'warn'), signal })
+      const { trainers = 'all', python } = flags
+      const node = await context.startEmbedded({ trainers, python, logger: nodeLogger(context.output, 'warn'), signal })
       for (const warning of node.warnings) context.output.warn(warning)
       // The server does not need this socket, which fails if the home folder is read-only or its path is too long.
       const control = await serveEmbedded(context.stateBase, node).catch(error => {

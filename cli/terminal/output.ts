@@ -22,6 +22,8 @@ export interface OutputInit {
 type Style = Parameters<typeof styleText>[0]
 
 const REDRAW_INTERVAL_MS = 100
+/** Starts each line of a Python traceback in an error's message. */
+const QUOTED_LINE = '\n  | '
 
 /**
  * Prints all output of a command, as text or, with `--json`, as one JSON object per line. Results go to stdout, and warnings and errors go
@@ -74,11 +76,11 @@ export class Output {
     this.#above(this.#init.stderr, `${where}${level === 'info' ? '' : `${level}: `}${message}${rest.join('')}\n`)
   }
 
-  /** Prints any error as one line, followed by its stack if `GRADMESH_DEBUG` is set. */
+  /** Prints any error as one line. It is followed by the output of a Python model that failed, and by its stack if `GRADMESH_DEBUG` is set. */
   error(error: unknown): void {
     this.endLive()
     const wire = toWireError(error)
-    const message = plain(wire.message)
+    const message = wire.message.split(QUOTED_LINE).map(plain).join(QUOTED_LINE)
     const stack = isSet(this.#init.env['GRADMESH_DEBUG']) && error instanceof Error ? `${error.stack}\n` : ''
     const line = this.json
       ? JSON.stringify({ type: 'error', name: wire.name, message, retryable: wire.retryable })

@@ -26,12 +26,14 @@ Job: TypeAlias = "Run | JobStatus | str"
 _POLL_INTERVAL_S = 0.25
 
 
-def start(trainers: int | None = None, *, progress: bool | None = None) -> "Client":
+def start(trainers: int | None = None, *, python: "Location | None" = None, progress: bool | None = None) -> "Client":
     """Starts a private node on this machine, which ends when the client is closed or this process ends.
 
-    `trainers` is its number of devices (default: all GPUs, or all cores).
+    `trainers` is its number of devices (default: all GPUs, or all cores). With `python`, such as `sys.executable`, the node runs PyTorch
+    models with that interpreter.
     """
-    server = Server(["--embedded"] if trainers is None else ["--embedded", f"--trainers={trainers}"])
+    flags = {"trainers": trainers, "python": None if python is None else os.fspath(python)}
+    server = Server(["--embedded", *(f"--{name}={value}" for name, value in flags.items() if value is not None)])
     return Client(Http(server.url, server.token), server, progress)
 
 

@@ -14,7 +14,7 @@ import { type Env, jsonBody, sendLines, started } from '../http.ts'
 
 const COMMANDS: CommandName[] = ['train', 'test', 'predict', 'features', 'fetch', 'export']
 /** Flags that choose the node or the output format, which the server does itself. */
-const RESERVED_FLAGS = ['node', 'embedded', 'engine-module', 'json', 'help', 'version']
+const RESERVED_FLAGS = ['node', 'embedded', 'engine-module', 'python', 'json', 'help', 'version']
 const MAX_RUNNING = 64
 
 interface CommandRecord {

@@ -13,14 +13,19 @@ const InferenceWorker = processActor<WorkerCalls>('inference-worker', {
   restart: { intensity: 5, window: 60_000, backoff: 100 }
 })
 
-/** Returns the kind of job that tests a model, predicts with it or extracts its features. @param data - gives access to the node's data */
-export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrainer'>): JobKind<InferenceRecord> {
+/**
+ * Returns the kind of job that tests a model, predicts with it or extracts its features.
+ *
+ * @param data - gives access to the node's data
+ * @param python - the node's interpreter for PyTorch models, if it has one
+ */
+export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrainer'>, python?: string): JobKind<InferenceRecord> {
   return {
     name: 'inference',
     records: inferenceRecord,
     worker: InferenceWorker,
     resultFiles: /^parts\/\d{3}$/,
-    otherFiles: /^model\/(model\.onnx|plan\.json)$/,
+    otherFiles: /^model\/(model\.(onnx|safetensors)|code\.json|plan\.json)$/,
     parseSpec(input) {
       const spec = parseSpec(specSchema, input)
       const { task, layers = [] } = spec
@@ -30,11 +35,12 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
       if (clash !== undefined) throw new InvalidParametersError(`the output would have two columns called '${clash}'; name each layer once`)
       return spec
     },
-    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission.folder)),
+    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission.folder), python),
     describe: ({ samples, partSize, inputs }) => ({ epochSize: samples, parts: Math.ceil(samples / partSize), inputs }),
     launch(record, device) {
       const argument: Partial<InferenceInit> = {
         data: data.forTrainer(record),
+        python,
         provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),
         gpu: device.kind === 'gpu' ? device.uuid : undefined
       }

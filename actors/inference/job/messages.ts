@@ -8,6 +8,8 @@ export interface InferenceInit extends WorkerInit {
   /** The vendor's UUID of the device, if it is a GPU. */
   gpu?: string
   data: DataFolders
+  /** The node's interpreter for PyTorch models, if it has one. */
+  python?: string | undefined
 }
 
 /** A message from the compute thread. The answer to `next` is the number of a part. */
@@ -15,4 +17,5 @@ export type ThreadMessage =
   | { type: 'next' }
   | { type: 'computed'; samples: number }
   | { type: 'written'; part: number }
+  | { type: 'log'; level: 'info' | 'warn' | 'error'; lines: string[] }
   | { type: 'failed'; message: string; remedy: Remedy }

@@ -85,6 +85,13 @@ class InferenceWorker {
         await this.#notify({ type: 'files', names: [partName(message.part)] })
         this.#unfinished.delete(message.part)
         return
+      case 'log': {
+        const { level, lines } = message
+        return await this.#notify({
+          type: 'events',
+          events: lines.map(message => ({ type: 'log', level, message, node: this.#context.self }))
+        })
+      }
       case 'failed':
         return this.#fail(message.message, message.remedy)
     }

@@ -28,7 +28,7 @@ const recordSchema = z.object({
   partSize: z.int().positive(),
   /** The digest of the data on the submitting node. */
   digest: z.string().max(128),
-  inputs: z.array(blockSchema).max(2)
+  inputs: z.array(blockSchema).max(3)
 })
 
 /** The record of an inference job. Its specification always has `data`, `split` and `batch`. */

@@ -10,23 +10,25 @@ import { GradmeshError, MalformedError, NotFoundError } from '../../../common/in
 import { type DataBatch, type Dataset, openInBackground, type Split } from '../../../datasets/index.ts'
 import { partName } from '../../jobs/coordinator/parts.ts'
 import { startOf } from '../../runtime/index.ts'
+import { isOwnData } from '../../training/engines/pytorch/names.ts'
 import { feedsOf } from '../feeds.ts'
-import { measure } from '../metrics.ts'
+import { measure, ownLossColumns } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
+import { type Computed, PytorchModel, type PytorchModelInit, type PytorchSettings } from '../pytorch-model.ts'
 import { classColumn, floatsOf, predictionsOf, targetScale, widthOf } from '../scores.ts'
 import type { ResultBatch, ResultColumn } from '../types.ts'
 import { encodeFrame } from './frames.ts'
 import type { InferenceInit, ThreadMessage } from './messages.ts'
-import { dataOptions, INVALID_INPUT, MODEL_FILE, PLAN_FILE, type Plan } from './plan.ts'
+import { CODE_FILE, dataOptions, INVALID_INPUT, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
 import { inferenceRecord } from './records.ts'
 
 /** The number of batches that are loaded while one is computed. */
 const BATCHES_AHEAD = 2
 
-const { job, folder, provider, threads, data } = workerData as InferenceInit
+const { job, folder, provider, threads, data, python } = workerData as InferenceInit
 const { spec, samples, partSize, digest } = inferenceRecord.decode(job)
-const { description, interpretation }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
+const { description, interpretation, pytorch }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
 
 function post(message: ThreadMessage): void {
   parentPort!.postMessage(message)
@@ -72,17 +74,23 @@ async function load(split: Split, indices: number[]): Promise<Loaded> {
   return { ...(await load(split, readable)), skipped: batch.skipped }
 }
 
-async function compute(predictor: Predictor, dataset: Dataset, { batch, ids, skipped }: Loaded): Promise<ResultBatch> {
+/** A model and the data that it is applied to. */
+interface Opened {
+  dataset: Dataset
+  run(batch: DataBatch): Promise<Computed>
+}
+
+async function compute({ dataset, run }: Opened, { batch, ids, skipped }: Loaded): Promise<ResultBatch> {
   if (batch === undefined) return { count: 0, columns: [], skipped }
-  const { count, labels } = batch
-  const outputs = await predictor.run(feedsOf(predictor.model, dataset, batch))
+  const { count } = batch
+  const { outputs, labels, loss } = await run(batch)
   for (const [name, { shape }] of Object.entries(outputs)) {
     if (shape[0] !== count)
       throw new MalformedError(`'${name}' has the shape [${shape.join(', ')}], which has no row for each of ${count} samples`)
   }
   const result = (columns: ResultColumn[]): ResultBatch => ({ count, columns, ...(skipped && { skipped }) })
   const [scores] = Object.values(outputs)
-  if (spec.task === 'test') return result(measure(scores!, labels, interpretation))
+  if (spec.task === 'test') return result([...measure(scores!, labels, interpretation), ...(loss ? ownLossColumns(loss, count) : [])])
   const id: ResultColumn = { name: 'id', type: typeof ids[0] === 'string' ? 'string' : 'integer', values: ids }
   if (spec.task === 'predict') return result([id, ...predictionsOf(scores!, interpretation)])
   const layers = spec.layers!.map((name): ResultColumn => {
@@ -97,8 +105,9 @@ async function compute(predictor: Predictor, dataset: Dataset, { batch, ids, ski
   return result([id, ...layers, label])
 }
 
-async function openData(): Promise<Dataset> {
-  const dataset = await openInBackground(spec.data!, { ...data, ...dataOptions(description, spec), locate: startOf })
+/** @param own - the dataset of a PyTorch model's file, if the job uses that */
+async function openData(own?: Dataset): Promise<Dataset> {
+  const dataset = own ?? (await openInBackground(spec.data!, { ...data, ...dataOptions(description, spec), locate: startOf }))
   if (await dataset.matches(digest)) return dataset
   throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)
 }
@@ -109,13 +118,30 @@ async function openPredictor(): Promise<Predictor> {
   return await Predictor.load(model, { provider, threads, logits, layers: spec.layers, outputs: [model.scores.name] })
 }
 
-async function work(dataset: Dataset, predictor: Predictor): Promise<void> {
+async function openOnnx(): Promise<Opened | undefined> {
+  // Data that cannot be opened is this node's problem, because the submitting node has opened it.
+  const [dataset, predictor] = await Promise.all([
+    openData().catch(error => fail(error, 'elsewhere')),
+    openPredictor().catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'elsewhere'))
+  ])
+  if (!dataset || !predictor) return undefined
+  return { dataset, run: async batch => ({ outputs: await predictor.run(feedsOf(predictor.model, dataset, batch)), labels: batch.labels }) }
+}
+
+async function openPytorch(settings: PytorchSettings): Promise<Opened> {
+  const run = { code: join(folder, CODE_FILE), weights: join(folder, WEIGHTS_FILE), settings, description }
+  const log: PytorchModelInit['log'] = (level, lines) => post({ type: 'log', level, lines })
+  const model = await PytorchModel.open({ python, run, spec, ownData: isOwnData(spec.data!), provider, threads, log })
+  return { dataset: await openData(model.dataset), run: batch => model.run(batch) }
+}
+
+async function work(opened: Opened): Promise<void> {
   await mkdir(join(folder, 'parts'), { recursive: true })
-  const queue = Readable.from(batchesOf(dataset[spec.split!]), { highWaterMark: BATCHES_AHEAD })
+  const queue = Readable.from(batchesOf(opened.dataset[spec.split!]), { highWaterMark: BATCHES_AHEAD })
   const temporary = join(folder, 'parts', `${process.pid}.part`)
   let file: ReturnType<typeof createWriteStream> | undefined
   for await (const { part, size, isLast, loaded } of queue as AsyncIterable<Loading>) {
-    const frame = encodeFrame(await compute(predictor, dataset, await loaded))
+    const frame = encodeFrame(await compute(opened, await loaded))
     file ??= createWriteStream(temporary, { highWaterMark: 2 ** 22 }).on('error', error => fail(error, 'restart'))
     if (!file.write(Buffer.concat(frame))) await once(file, 'drain')
     post({ type: 'computed', samples: size })
@@ -136,9 +162,6 @@ function isInvalidInput(error: unknown): boolean {
   return error instanceof GradmeshError && error.exitCode === 2 && !(error instanceof NotFoundError)
 }
 
-// Data that cannot be opened is this node's problem, because the submitting node has opened it.
-const [dataset, predictor] = await Promise.all([
-  openData().catch(error => fail(error, 'elsewhere')),
-  openPredictor().catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'elsewhere'))
-])
-if (dataset && predictor) await work(dataset, predictor).catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'restart'))
+// The code of a PyTorch model has run on the submitting node, so a failure to load it is this node's problem, such as a missing package.
+const opened = await (pytorch === undefined ? openOnnx() : openPytorch(pytorch).catch(error => fail(error, 'elsewhere')))
+if (opened) await work(opened).catch(error => fail(error, isInvalidInput(error) ? 'nothing' : 'restart'))

@@ -108,7 +108,7 @@ function place({ mesh, queue }: AgentComponents, spec: CommonSpec, requires: str
   const outdated = describeOutdated(mesh, requires)
   if (usable >= min || outdated === undefined) return slots
   const sameRelease = mesh.alive().every(peer => releaseOf(mesh, peer) === version)
-  const remedy = sameRelease ? 'restart those nodes with the same modules as this one' : `upgrade those nodes to ${version}`
+  const remedy = sameRelease ? 'restart those nodes with the same flags and modules as this one' : `upgrade those nodes to ${version}`
   throw new InvalidParametersError(
     `${outdated}. That leaves ${usable} of the ${min} devices that it needs; ${remedy}, ask for fewer trainers, or pass --wait`
   )

@@ -2,6 +2,14 @@ import { pathToFileURL } from 'node:url'
 import { fromWireError, GradmeshError, InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import type { EngineDefinition } from './engine.ts'
 import { onnxEngine } from './onnx.ts'
+import { checkPython } from './pytorch/interpreter.ts'
+import { PYTORCH_ENGINE } from './pytorch/names.ts'
+
+/**
+ * The PyTorch engine is listed among a node's engine modules as this prefix and the path of the interpreter. The processes of a node that
+ * was started without `--python` therefore cannot find the engine.
+ */
+const PYTHON_PREFIX = 'python:'
 
 /**
  * Converts the errors that an object's methods throw to the classes of the same name in this process. The process runs from a bundle, so a
@@ -31,6 +39,7 @@ function withOwnErrors<T extends object>(object: T): T {
 }
 
 async function importEngine(url: string): Promise<EngineDefinition> {
+  if (url.startsWith(PYTHON_PREFIX)) return (await import('./pytorch/definition.ts')).pytorchEngine(url.slice(PYTHON_PREFIX.length))
   const { default: engine } = await import(url).catch(cause => {
     throw new InvalidParametersError(`the engine module ${url} cannot be loaded: ${String(cause.message).split('\n')[0]}`, { cause })
   })
@@ -44,14 +53,20 @@ async function importEngine(url: string): Promise<EngineDefinition> {
 /**
  * Loads a node's engine modules once, so that a mistake stops the node from starting. Its other processes load them from `urls`.
  *
- * @throws InvalidParametersError if a module defines no engine, or one whose name is taken
+ * @param python - the interpreter for the PyTorch engine, if the node has one
+ * @throws InvalidParametersError if a module defines no engine or one whose name is taken, or if the interpreter has no PyTorch
  */
-export async function checkEngineModules(modules: (string | URL)[]): Promise<{ urls: string[]; names: string[] }> {
+export async function checkEngineModules(
+  modules: (string | URL)[],
+  python?: string
+): Promise<{ urls: string[]; names: string[]; python?: string }> {
   const urls = modules.map(String).map(module => (module.startsWith('file:') ? module : pathToFileURL(module).href))
   const names = (await Promise.all(urls.map(importEngine))).map(engine => engine.name)
-  const taken = names.findIndex((name, i) => name === onnxEngine.name || names.indexOf(name) < i)
+  const taken = names.findIndex((name, i) => [onnxEngine.name, PYTORCH_ENGINE].includes(name) || names.indexOf(name) < i)
   if (taken >= 0) throw new InvalidParametersError(`${urls[taken]}: there already is an engine called '${names[taken]}'; rename it`)
-  return { urls, names }
+  if (python === undefined) return { urls, names }
+  const checked = await checkPython(python)
+  return { urls: [...urls, PYTHON_PREFIX + checked], names: [...names, PYTORCH_ENGINE], python: checked }
 }
 
 /**
@@ -64,5 +79,6 @@ export async function engineNamed(name = onnxEngine.name, urls: string[] = []): 
   if (name === onnxEngine.name) return onnxEngine
   const found = (await Promise.all(urls.map(importEngine))).find(engine => engine.name === name)
   if (found !== undefined) return found
-  throw new NotFoundError(`this node has no engine called '${name}'; start it with --engine-module FILE`)
+  const flag = name === PYTORCH_ENGINE ? '--python PATH' : '--engine-module FILE'
+  throw new NotFoundError(`this node has no engine called '${name}'; start it with ${flag}`)
 }

@@ -3,6 +3,8 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
+import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
+import { PYTORCH_ENGINE, withPytorchEngine } from '../engines/pytorch/names.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import type { SharedData } from '../node/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
@@ -39,9 +41,10 @@ export function trainingKind(
       }
     },
     parseSpec(input) {
-      const spec = checkSpec(input)
+      const spec = checkSpec(withPytorchEngine(input))
       checkStrategy(spec)
       if (spec.engine === undefined || engineNames.includes(spec.engine)) return spec
+      if (spec.engine === PYTORCH_ENGINE) throw pythonIsMissing()
       const loaded = engineNames.length === 0 ? '' : ` (it has ${engineNames.join(', ')})`
       throw new InvalidParametersError(`this node has no engine '${spec.engine}'${loaded}; start the nodes with --engine-module FILE`)
     },

@@ -9,17 +9,27 @@ import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { checkDeterministic } from '../engines/numerics.ts'
-import { describeData, isSnapshot, modelFileName, planTrial, prepareModel, sourceOf } from '../model/index.ts'
+import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { checkOwnDataOptions, ownDataset, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
+import { readOwnDataInfo, SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
+import { describeData, isSnapshot, modelFileName, type PrepareOptions, planTrial, prepareModel, sourceOf } from '../model/index.ts'
+import { READER_MARKER } from '../model/onnx-reader.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
-import { NEW_DATA_FEATURE } from './features.ts'
+import { NEW_DATA_FEATURE, NEW_ONNX_FEATURE } from './features.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
+import { checkSyncBatchNorm } from './sync-batch-norm.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
+const NO_TEST_DATASET = "the model's file has no test_dataset(), so the model is not evaluated"
 
 type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume'>
+
+function usesOwnData({ engine, data }: JobSpec): boolean {
+  return engine === PYTORCH_ENGINE && isOwnData(data)
+}
 
 /**
  * Opens the job's data, reports what it contains, and takes the samples for the model's trial.
@@ -36,7 +46,10 @@ async function inspectData(
   const resumedDigest = resumed?.data
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
-  const dataset = await openInBackground(given.data, { ...folders, signal: submission.signal, model, locate: startOf })
+  const ownData = usesOwnData(given)
+  const dataset = ownData
+    ? ownDataset(await readOwnDataInfo(join(submission.folder, 'model')))
+    : await openInBackground(given.data, { ...folders, signal: submission.signal, model, locate: startOf })
   try {
     const spec = { ...given }
     const { prefix, location, options } = parseUri(given.data)
@@ -45,7 +58,8 @@ async function inspectData(
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt')) spec.loss ??= 'mse'
     checkBestModel(spec, dataset)
     submission.details.data = summarize(dataset)
-    submission.warnings.push(...(dataset.notes ?? []), ...(dataset.test.count === 0 ? [NO_TEST_SPLIT] : []))
+    submission.warnings.push(...(dataset.notes ?? []))
+    if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     // An earlier release may have computed another digest for the same data.
     const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
@@ -99,6 +113,23 @@ export async function prepareJob(
   const { folder, workers, signal } = submission
   const checkpoint = submitted.resume === undefined || isSnapshot(submitted.resume) ? undefined : await latestCheckpoint(submitted.resume)
   const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
+  const prepare = (context: Parameters<typeof prepareModel>[0], options?: PrepareOptions): Promise<string[]> =>
+    prepareModel(context, join(folder, 'model'), {
+      signal,
+      engines: node.engines,
+      onNote: note => submission.warnings.push(note),
+      onSummary(summary) {
+        submission.details['model'] = summary
+      },
+      checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer: submitted.optimizer },
+      ...options
+    })
+  let names: string[] | undefined
+  if (usesOwnData(submitted)) {
+    // The datasets of a PyTorch model are known only once its code has run.
+    checkOwnDataOptions(submitted.data)
+    names = await prepare({ spec: submitted, data: UNKNOWN_DATA })
+  }
   const { spec: given, fingerprint, data, trial } = await inspectData(submitted, submission, node.data, from)
   const { count } = fingerprint
   checkBatch(given, workers, count)
@@ -114,17 +145,10 @@ export async function prepareJob(
     spec.resume !== undefined && isSnapshot(spec.resume)
       ? { path: spec.resume, folder: converted, optimizer, seed, samples, count }
       : undefined
-  const names = await prepareModel({ spec, data }, join(folder, 'model'), {
-    signal,
-    engines: node.engines,
-    onNote: note => submission.warnings.push(note),
-    onSummary(summary) {
-      submission.details['model'] = summary
-    },
-    trial,
-    snapshot,
-    checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer }
-  })
+  const located: JobSpec = { ...spec, resume: checkpoint ?? spec.resume }
+  names ??= await prepare({ spec: located, data }, { trial, snapshot })
+  if (names.includes(READER_MARKER.name)) submission.requires.push(NEW_ONNX_FEATURE)
+  if (spec.engine === PYTORCH_ENGINE) names.push(SIGNATURE_FILE)
   const model = await submission.addInputs(names.map(name => `model/${name}`))
   const source = snapshot?.folder ?? checkpoint
   let resume: Block[] | undefined
@@ -162,6 +186,7 @@ export function checkStrategy(spec: JobSpec): void {
     )
   }
   checkDeterministic(spec)
+  checkSyncBatchNorm(spec)
   if (!scaleLr || strategyNamed(strategy).synchronous) return
   throw new InvalidParametersError(
     `--scale-lr requires a synchronous strategy, but ${strategy} is asynchronous; remove the flag, or pass --no-scale-lr when resuming`

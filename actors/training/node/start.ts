@@ -59,8 +59,8 @@ const MIN_ORPHAN_AGE_MS = 60_000
 export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
   const place = options.stateDir === undefined ? openFirstFree() : alone(openState(options.stateDir))
   try {
-    const { cpus, gpus = cpus === undefined ? undefined : 0 } = options
-    const devices = await findDevices({ gpus, cpus, probe: device => workingProviders(device, options.logger), logger: options.logger })
+    const { cpus, threads, logger, gpus = cpus === undefined ? undefined : 0 } = options
+    const devices = await findDevices({ gpus, cpus, threads, probe: device => workingProviders(device, logger), logger })
     return await run(place, devices, options)
   } catch (error) {
     place.state.close()
@@ -143,13 +143,13 @@ function alone(state: State): FirstFree {
 async function run({ state, taken, foreign }: FirstFree, devices: Device[], options: StartNodeOptions): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
-  const engines = await checkEngineModules(options.engines ?? [])
+  const engines = await checkEngineModules(options.engines ?? [], options.python)
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
   const shared = new SharedData(data)
   const kinds = [
     trainingKind({ data, shared, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names),
-    inferenceKind(shared),
+    inferenceKind(shared, engines.python),
     servingKind,
     ...(options.kinds ?? [])
   ]

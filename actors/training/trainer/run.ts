@@ -1,11 +1,15 @@
 import { join } from 'node:path'
 import pLimit from 'p-limit'
-import { MalformedError } from '../../../common/index.ts'
+import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, type Loader, openLoader } from '../../../datasets/index.ts'
 import { type Progress, samplesOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { accumulate } from '../engines/accumulate.ts'
 import type { Batch, Engine, EngineArenas, Outcome, StepOptions } from '../engines/engine.ts'
+import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import type { Log } from '../engines/pytorch/output.ts'
+import { OwnDataLoader } from '../engines/pytorch/own-data.ts'
+import { readOwnDataInfo } from '../engines/pytorch/signature.ts'
 import { engineNamed } from '../engines/registry.ts'
 import type { JobRecord } from '../job/records.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
@@ -28,6 +32,8 @@ export interface RunInit extends DataFolders {
   engines?: string[]
   /** The job's folder, which holds the model's files and receives the checkpoints and the trained model. */
   folder: string
+  /** Adds the engine's output to the job's log. */
+  log?: Log
   signal?: AbortSignal
 }
 
@@ -96,6 +102,9 @@ export class TrainingRun {
   static async open(init: RunInit): Promise<TrainingRun> {
     const { spec, fingerprint } = init.job
     const { dataRoots, cache, cacheSize, shared, signal } = init
+    if (spec.engine === PYTORCH_ENGINE && isOwnData(spec.data)) {
+      return await TrainingRun.#start(init, new OwnDataLoader(await readOwnDataInfo(join(init.folder, 'model')), spec))
+    }
     const loader = await openLoader(spec.data, {
       dataRoots,
       cache,
@@ -122,7 +131,7 @@ export class TrainingRun {
     const definition = await engineNamed(spec.engine, init.engines)
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train' },
-      ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
+      ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), log: init.log, signal: init.signal },
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0
     })
@@ -245,7 +254,15 @@ export class TrainingRun {
       this.device.update(this.step.rate(step) * scale, denominator)
       return
     }
-    this.step.apply({ ...this.#host, gradients }, step, scale)
+    try {
+      this.step.apply({ ...this.#host, gradients }, step, scale)
+    } catch (error) {
+      if (!(error instanceof InvalidParametersError)) throw error
+      // An engine's optimizer has failed halfway. As after a divergence, the job fails and this state is never saved.
+      this.divergence.error ??= error
+      this.divergence.onDiverged?.(error)
+      return
+    }
     this.divergence.checkSlice(step + 1, this.arenas)
   }
 

@@ -22,7 +22,7 @@ import { Peers } from './network/peers.ts'
 import { NodeClient } from './node-client.ts'
 import { processLogger } from './process-logger.ts'
 import { Reporter } from './reporter.ts'
-import { TrainingRun } from './run.ts'
+import { type RunInit, TrainingRun } from './run.ts'
 import { StopTimeout } from './stop-timeout.ts'
 
 type Network = Awaited<ReturnType<typeof openEndpoint>>
@@ -203,7 +203,11 @@ export class Trainer implements CoordinatedTrainer {
   async #load({ gpu, resume, provider, threads, folder, data, engines }: TrainerInit, network: Network, logger: Logger): Promise<void> {
     if (gpu !== undefined) await holdDevice(gpu)
     const saved = resume && (await readSavedRun(resume))
-    const run = await TrainingRun.open({ job: this.#record, provider, threads, folder, ...data, ...(engines && { engines }) })
+    const log: RunInit['log'] = (level, lines) => {
+      const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#node.peer }))
+      this.#node.notify({ type: 'events', events }).catch(error => logger.warn(`${lines.length} log lines were lost: ${error.message}`))
+    }
+    const run = await TrainingRun.open({ job: this.#record, provider, threads, folder, log, ...data, ...(engines && { engines }) })
     const peers = this.#peers
     this.#loaded = {
       ...network,

@@ -25,3 +25,15 @@ export function withPytorchDefaults<Flags extends Partial<Record<'model' | 'engi
   if (model === undefined || engine !== PYTORCH_ENGINE || parseModuleName(model) === undefined) return flags
   return { ...flags, engine, model: resolve(cwd, model), data }
 }
+
+/** Selects the PyTorch engine in a specification that has not been validated yet, if its model is a Python file and it names no engine. */
+export function withPytorchEngine(spec: unknown): unknown {
+  const { model, engine = PYTORCH_ENGINE } = (spec ?? {}) as Record<string, unknown>
+  return typeof model === 'string' && parseModuleName(model) !== undefined ? { ...(spec as object), engine } : spec
+}
+
+/** The name under which a job stores its initial weights. */
+export const WEIGHTS_FILE = 'weights.safetensors'
+
+/** The name of the trained model. */
+export const RESULT_FILE = 'model.safetensors'

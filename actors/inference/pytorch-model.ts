@@ -1,0 +1,133 @@
+/** Runs the module of a finished PyTorch run in a Python process. */
+import { existsSync } from 'node:fs'
+import { readFile } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import {
+  type DataBatch,
+  type Dataset,
+  DESCRIPTION_FILE,
+  type ModelDescription,
+  parseDescription,
+  type Tensor
+} from '../../datasets/index.ts'
+import { pythonIsMissing } from '../training/engines/pytorch/interpreter.ts'
+import { type LaunchInit, launch } from '../training/engines/pytorch/launch.ts'
+import { isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { type OwnDataInfo, ownDataset, samplesOf } from '../training/engines/pytorch/own-data.ts'
+import type { PythonProcess } from '../training/engines/pytorch/process.ts'
+import { Staging } from '../training/engines/pytorch/shared-memory.ts'
+import { modelFileName } from '../training/model/file-name.ts'
+import type { JobSpec } from '../training/service-types.ts'
+import type { InferenceSpec, OutputTensor } from './types.ts'
+
+/** The settings of a training job that decide what its file builds and which labels count. */
+export type PytorchSettings = Pick<JobSpec, 'seed' | 'ignoreLabel'>
+
+export interface PytorchRun {
+  /** The paths of the packed code and of the trained weights. */
+  code: string
+  weights: string
+  settings: PytorchSettings
+  /** It is absent if the module was trained on its file's own dataset. */
+  description?: ModelDescription | undefined
+  data: string
+  loss?: string | undefined
+}
+
+/** What a model has computed for a batch. */
+export interface Computed {
+  outputs: Record<string, OutputTensor>
+  labels: Tensor
+  /** The loss, if the model's file or the module defines it. */
+  loss?: { sum: number; denominator: number }
+}
+
+/**
+ * Returns the run that a folder or its `model.safetensors` belongs to, or undefined if it is not a PyTorch run. No code is executed.
+ *
+ * @throws NotFoundError if the run has not finished
+ */
+export async function findPytorchRun(path: string, options: { weights?: string | undefined } = {}): Promise<PytorchRun | undefined> {
+  const folder = basename(path) === RESULT_FILE ? dirname(path) : path
+  // Any other kind of model is reported by the code that reads it.
+  const config = await readFile(join(folder, 'config.json'), 'utf8')
+    .then(JSON.parse)
+    .catch(() => undefined)
+  const spec: JobSpec | undefined = config?.spec
+  if (spec?.engine !== PYTORCH_ENGINE) return undefined
+  if (options.weights !== undefined) throw new InvalidParametersError(`${path} has weights of its own; remove --weights`)
+  const [code, weights, described] = [join('model', modelFileName(spec.model)), RESULT_FILE, DESCRIPTION_FILE].map(name => {
+    if (existsSync(join(folder, name))) return join(folder, name)
+    throw new NotFoundError(`${folder} has no ${name}; give the folder of a run that is done, or finish this one with mesh train --resume`)
+  }) as [string, string, string]
+  const description = parseDescription(await readFile(described, 'utf8'), described)
+  const { data, loss } = description
+  const settings = { seed: spec.seed, ignoreLabel: spec.ignoreLabel }
+  return { code, weights, settings, description: isOwnData(data) ? undefined : description, data, loss }
+}
+
+export interface PytorchModelInit extends Omit<LaunchInit, 'python' | 'code'> {
+  /** The interpreter of the node or the command. Without one, the model is refused. */
+  python: string | undefined
+  run: Pick<PytorchRun, 'code' | 'weights' | 'settings' | 'description'>
+  spec: Pick<InferenceSpec, 'task' | 'layers' | 'loss'>
+  /** Whether the samples come from the file's own dataset. */
+  ownData: boolean
+}
+
+interface Predicted {
+  tensors: { name: string; type: 'float32' | 'int32'; shape: number[] }[]
+  loss?: { sum: number | string; denominator: number }
+}
+
+export class PytorchModel {
+  /** The file's own dataset, if it was asked for. */
+  readonly dataset: Dataset | undefined
+  readonly #python: PythonProcess
+  readonly #request: object
+  readonly #staging = new Staging()
+
+  private constructor(python: PythonProcess, data: OwnDataInfo | undefined, { spec, run }: PytorchModelInit) {
+    this.#python = python
+    this.dataset = data && ownDataset(data)
+    const positions = (data ?? run.description)?.labels?.shape[0]
+    this.#request = { measure: spec.task === 'test', layers: spec.layers, positions }
+  }
+
+  /** @throws InvalidParametersError if there is no interpreter, or if the model's code fails */
+  static async open(init: PytorchModelInit): Promise<PytorchModel> {
+    const { run, spec, ownData } = init
+    if (init.python === undefined) throw pythonIsMissing()
+    const settings = run.description?.preprocessing.inputs[0]?.settings as { vocabulary?: number } | undefined
+    const { python, description } = await launch<{ data?: OwnDataInfo }>(
+      { ...init, python: init.python, code: run.code },
+      {
+        ...{ mode: 'infer', ...run.settings, loss: spec.loss, ownData, inputs: [] },
+        weights: { path: run.weights, label: RESULT_FILE, strict: true },
+        mayBeTokens: settings?.vocabulary !== undefined
+      }
+    )
+    return new PytorchModel(python, description.data, init)
+  }
+
+  /** Computes the scores of a batch, or the outputs of the layers. Wait for each batch before you pass the next. */
+  async run(batch: DataBatch): Promise<Computed> {
+    const samples = this.dataset === undefined ? { ...this.#staging.batch(batch), ids: Array.from(batch.ids) } : samplesOf(batch)
+    const { result, payload } = await this.#python.call<Predicted>({ type: 'predict', ...samples, ...this.#request })
+    const computed: Computed = { outputs: {}, labels: batch.labels }
+    let offset = 0
+    for (const { name, type, shape } of result.tensors) {
+      const data = new (type === 'int32' ? Int32Array : Float32Array)(shape.reduce((a, b) => a * b, 1))
+      offset += payload.copy(new Uint8Array(data.buffer), 0, offset)
+      if (name === '') computed.labels = { data, shape }
+      else computed.outputs[name] = { type, data, shape }
+    }
+    return { ...computed, ...(result.loss && { loss: { ...result.loss, sum: Number(result.loss.sum) } }) }
+  }
+
+  async close(): Promise<void> {
+    await this.#python.close()
+    this.#staging.close()
+  }
+}

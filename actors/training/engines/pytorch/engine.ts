@@ -1,0 +1,223 @@
+import { closeSync, openSync } from 'node:fs'
+import { join } from 'node:path'
+import pLimit from 'p-limit'
+import { invariant } from '../../../../common/index.ts'
+import { createOptimizer, type Optimizer } from '../../optimizers/index.ts'
+import type {
+  Batch,
+  Engine,
+  EngineArenas,
+  EngineContext,
+  Outcome,
+  ResidentArena,
+  ResidentState,
+  StepOptions,
+  TensorLayout
+} from '../engine.ts'
+import { deviceOf } from './launch.ts'
+import { RESULT_FILE } from './names.ts'
+import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
+import { type Frame, type PythonProcess, type Request, readFully } from './process.ts'
+import { placeOf, Staging } from './shared-memory.ts'
+
+/** The parameters of an evaluation are freed by the first step that starts this long after it. */
+const RELEASE_DELAY_MS = 2000
+/** The number of test batches that a `Dataset`'s workers read ahead. */
+const TEST_BATCHES_AHEAD = 8
+
+type Tensors = Omit<TensorLayout['parameters'][number], 'lrMult' | 'decayMult'>[]
+
+/** The reply to `open`. A number that may not be finite can be a string. */
+export interface ModuleDescription {
+  parameters: Tensors
+  statistics: Tensors
+  buckets: number[]
+  frozen: string[]
+  frozenSum: number | string
+  /** The size of the state of the file's optimizer, if the file has one. */
+  optimizerSize: number | null
+  resident: boolean
+  notes: string[]
+  data?: OwnDataInfo
+  pid: number
+  /** The process's descriptors of the file with the initial values, and of the pipes for blocking calls. */
+  initial: number
+  pipes: number[]
+}
+
+type Copied = NonNullable<Engine['copied']>
+type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; copied: Copied }
+
+/** The trainer's side of a module that a Python process has built. python/gradmesh_engine/training.py is the other side. */
+export class PytorchEngine implements Engine {
+  readonly layout: TensorLayout
+  readonly statistics: TensorLayout
+  readonly buckets: number[]
+  readonly frozen: ReadonlySet<string>
+  readonly notes: string[]
+  readonly summary: string[]
+  readonly skipTrial: boolean
+  readonly accumulates = true
+  readonly optimizer?: Optimizer
+  readonly resident?: ResidentState
+  copied?: Copied
+  /** This is known only once a batch has been computed. */
+  classifies = false
+  readonly #python: PythonProcess
+  readonly #ownData: OwnDataInfo | undefined
+  readonly #upcoming: (() => SampleRequest[]) | undefined
+  readonly #initial: number
+  readonly #inTurn = pLimit(1)
+  readonly #staging = { batch: new Staging(), evaluated: new Staging(), gradients: new Staging() }
+  /** The arenas that have changed on the host since the last request. */
+  readonly #stale = new Set<ResidentArena>(['parameters', 'optimizer'])
+  #evaluated: { parameters: Float32Array; at: number } | undefined
+  #closed = false
+
+  constructor(python: PythonProcess, description: ModuleDescription, { spec, data, provider }: EngineContext, summary: string[]) {
+    this.#python = python
+    this.layout = layoutOf(description.parameters)
+    this.statistics = layoutOf(description.statistics)
+    this.buckets = description.buckets
+    this.frozen = new Set(description.frozen)
+    this.notes = description.notes
+    this.summary = summary
+    this.#ownData = description.data
+    this.#upcoming = (data as { upcoming?(): SampleRequest[] }).upcoming
+    // The Python process has tried the file's datasets itself.
+    this.skipTrial = description.data !== undefined
+    if (deviceOf(provider) !== undefined) this.copied = { toDevice: 0, fromDevice: 0 }
+    if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
+    if (description.resident) {
+      this.optimizer ??= createOptimizer(spec.optimizer, this.layout)
+      this.resident = {
+        update: update => this.#onDevice({ type: 'update', ...update }),
+        download: arena => this.#onDevice({ type: 'download', arena }),
+        invalidate: arena => void this.#stale.add(arena)
+      }
+    }
+    python.connect(description.pid, description.pipes)
+    this.#initial = openSync(`/proc/${description.pid}/fd/${description.initial}`, 'r')
+  }
+
+  /** The module was built with the job's seed. */
+  initialize(part: 'layout' | 'statistics', _seed: number | string, into: Float32Array): void {
+    const isComplete = readFully(this.#initial, into.subarray(0, this[part].total), part === 'layout' ? 0 : 4 * this.layout.total)
+    invariant(isComplete, 'the Python process has written all initial values')
+  }
+
+  async start({ parameters, gradients, optimizer }: EngineArenas): Promise<void> {
+    const state = optimizer.subarray(0, this.optimizer?.stateFloats ?? 0)
+    await this.#python.call({ type: 'start', parameters: placeOf(parameters), gradients: placeOf(gradients), optimizer: placeOf(state) })
+  }
+
+  forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
+    const { onReady, allreduce, lossScale, keepGradients = false, microBatch: { index, count: pieces } = { index: 0, count: 1 } } = options
+    const stale = this.#takeStale()
+    return this.#inTurn(async () => {
+      await this.#releaseEvaluated()
+      let failure: { error: unknown } | undefined
+      const onNotice = async ({ message, payload }: Frame): Promise<void> => {
+        try {
+          if (message.ready !== undefined) return onReady?.(message.ready)
+          const values = new Float64Array(Uint8Array.from(payload).buffer)
+          await allreduce?.(values)
+          this.#python.send({}, new Uint8Array(values.buffer))
+        } catch (error) {
+          failure ??= { error }
+          if (message.allreduce) this.#python.send({ failed: true })
+        }
+      }
+      const settings = { index, pieces, lossScale, keepGradients, stale, allreduce: allreduce !== undefined }
+      const outcome = await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, onNotice).catch(error => {
+        throw failure?.error ?? error
+      })
+      if (failure !== undefined) throw failure.error
+      return outcome
+    })
+  }
+
+  forward(batch: Batch, parameters: Float32Array, { unchanged = false } = {}): Promise<Outcome> {
+    return this.#inTurn(() => this.#compute({ type: 'evaluate', batch: this.#describe(batch), ...this.#hold(parameters, unchanged) }))
+  }
+
+  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]> {
+    await this.#inTurn(() =>
+      this.#python.call({ type: 'export', path: join(folder, RESULT_FILE), metadata, ...this.#hold(parameters, false) })
+    )
+    return [RESULT_FILE]
+  }
+
+  async close(): Promise<void> {
+    if (this.#closed) return
+    this.#closed = true
+    closeSync(this.#initial)
+    await this.#python.close()
+    await this.#inTurn(() => {
+      for (const staging of Object.values(this.#staging)) staging.close()
+    })
+  }
+
+  /** The trainer's own optimizers also take their step on its main thread, because a strategy's next effects depend on it. */
+  #fileOptimizer(stateFloats: number): Optimizer {
+    const { total } = this.layout
+    return {
+      name: "the file's optimizer()",
+      stateFloats,
+      stateParts: [{ name: 'torch.optim', offset: 0, size: stateFloats }],
+      apply: ({ parameters, gradients, state, rate, scale }) => {
+        const arrays = { parameters: placeOf(parameters.subarray(0, total)), state: placeOf(state.subarray(0, stateFloats)) }
+        const summed = this.#staging.gradients.share(gradients.subarray(0, total))
+        this.#python.callBlocking({ type: 'apply', ...arrays, gradients: summed, rate, scale })
+      }
+    }
+  }
+
+  async #compute(request: Request, onNotice?: (frame: Frame) => void): Promise<Outcome> {
+    const { lossSum, correct, copied, ...rest } = (await this.#python.call<Computed>(request, onNotice)).result
+    this.classifies ||= correct !== null
+    this.copied &&= copied
+    return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
+  }
+
+  async #onDevice(request: Request): Promise<void> {
+    const stale = this.#takeStale()
+    this.copied = (await this.#inTurn(() => this.#python.call<{ copied: Copied }>({ ...request, stale }))).result.copied
+  }
+
+  #takeStale(): ResidentArena[] {
+    const stale = [...this.#stale]
+    this.#stale.clear()
+    return stale
+  }
+
+  #describe(batch: Batch): object {
+    if (this.#ownData === undefined) return { ...this.#staging.batch.batch(batch), epoch: batch.epoch, ids: Array.from(batch.ids) }
+    const samples = samplesOf(batch)
+    if (samples.split === 'train') return { ...samples, upcoming: this.#upcoming?.() }
+    // An evaluation reads the test samples in order.
+    const { testCount } = this.#ownData
+    const following = (_: unknown, i: number) => samples.ids.map(id => id + (i + 1) * batch.count).filter(id => id < testCount)
+    const batches = Array.from({ length: TEST_BATCHES_AHEAD }, following).filter(ids => ids.length > 0)
+    return { ...samples, upcoming: batches.map(ids => ({ split: 'test', ids })) }
+  }
+
+  /** Returns the fields of a request that gives the module other parameters. */
+  #hold(parameters: Float32Array, unchanged: boolean): object {
+    const isHeld = unchanged && this.#evaluated?.parameters === parameters
+    this.#evaluated = { parameters, at: performance.now() }
+    return isHeld ? {} : { parameters: this.#staging.evaluated.share(parameters) }
+  }
+
+  async #releaseEvaluated(): Promise<void> {
+    if (this.#evaluated === undefined || performance.now() - this.#evaluated.at < RELEASE_DELAY_MS) return
+    this.#evaluated = undefined
+    await this.#python.call({ type: 'release' })
+    this.#staging.evaluated.close()
+  }
+}
+
+function layoutOf(tensors: Tensors): TensorLayout {
+  const total = tensors.reduce((sum, { size }) => sum + size, 0)
+  return { total, parameters: tensors.map(tensor => ({ ...tensor, lrMult: 1, decayMult: 1 })) }
+}

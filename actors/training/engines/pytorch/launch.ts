@@ -1,0 +1,41 @@
+/** Starts a Python process and has it load a model, for training or for inference. */
+import { AbortedError } from '../../../../common/index.ts'
+import { type PythonInit, PythonProcess } from './process.ts'
+import { unpackSource } from './source.ts'
+
+export interface LaunchInit extends Omit<PythonInit, 'cwd'> {
+  /** The path of the packed code. */
+  code: string
+  /** The folder to unpack the code in. @default that of the packed code */
+  scratch?: string | undefined
+  provider: string
+  signal?: AbortSignal | undefined
+}
+
+/**
+ * Returns the PyTorch device for one of a node's devices, or undefined if the module computes in the trainer's own memory. PyTorch may have
+ * CUDA even where ONNX Runtime has only WebGPU.
+ */
+export function deviceOf(provider: string): string | undefined {
+  return process.env['GRADMESH_TORCH_DEVICE'] || (provider === 'cpu' ? undefined : 'cuda')
+}
+
+/** @param settings - the fields of the `open` request that python/gradmesh_engine/runner.py and training.py read */
+export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
+  const { code, scratch, provider, threads, deterministic, signal } = init
+  const { cwd, ...source } = await unpackSource(code, scratch)
+  const python = new PythonProcess({ ...init, cwd })
+  const abort = () => void python.close()
+  signal?.addEventListener('abort', abort)
+  try {
+    signal?.throwIfAborted()
+    const device = settings.mode === 'check' ? undefined : deviceOf(provider)
+    const { result } = await python.call<Description>({ type: 'open', ...source, threads, deterministic, device, ...settings })
+    return { python, description: result, file: source.file }
+  } catch (error) {
+    await python.close()
+    throw signal?.aborted ? new AbortedError('loading the model was aborted') : error
+  } finally {
+    signal?.removeEventListener('abort', abort)
+  }
+}

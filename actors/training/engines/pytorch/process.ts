@@ -1,0 +1,199 @@
+/** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/channel.py describes the frames. */
+import { type ChildProcess, spawn } from 'node:child_process'
+import { closeSync, openSync, readSync, writeFileSync } from 'node:fs'
+import { createRequire } from 'node:module'
+import { dirname, join } from 'node:path'
+import type { Duplex } from 'node:stream'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { CrashedError, type GradmeshError, InvalidParametersError, NotFoundError } from '../../../../common/index.ts'
+import { type Log, PythonOutput } from './output.ts'
+
+const HEAD_BYTES = 8
+/** How long a failure waits for the output that was printed before it, which arrives through another pipe. */
+const OUTPUT_DELAY_MS = 50
+
+/**
+ * By default, glibc returns the memory of a step's activations to the kernel, and the next step takes a page fault for every 4 KiB of it.
+ * The node's own environment takes precedence over these settings.
+ */
+const DEFAULT_ENVIRONMENT = { MALLOC_MMAP_THRESHOLD_: String(2 ** 25), MALLOC_TRIM_THRESHOLD_: String(2 ** 31) }
+
+export interface PythonInit {
+  python: string
+  cwd: string
+  threads: number
+  deterministic?: boolean | undefined
+  /** Receives what the process prints, and tracebacks. Without it, they are appended to the message of an error. */
+  log?: Log | undefined
+}
+
+export interface Request {
+  type: string
+  [field: string]: unknown
+}
+
+interface Failure {
+  kind: 'usage' | 'unfit' | 'resource' | 'exception'
+  message: string
+  traceback?: string
+}
+
+/** A frame from the process. One with neither a result nor an error is a notice about the request in progress. */
+export interface Frame<T = unknown> {
+  message: { result?: T; error?: Failure; ready?: number; allreduce?: true }
+  payload: Buffer
+}
+
+/** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
+export class PythonProcess {
+  readonly #child: ChildProcess
+  readonly #socket: Duplex
+  readonly #output: PythonOutput
+  readonly #exited = Promise.withResolvers<void>()
+  #chunks: Buffer[] = []
+  #buffered = 0
+  #needed = HEAD_BYTES
+  #pending: (PromiseWithResolvers<Frame> & { onNotice?(frame: Frame): void }) | undefined
+  #failure: GradmeshError | undefined
+  #pipes: number[] = []
+
+  constructor({ python, cwd, threads, deterministic, log }: PythonInit) {
+    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
+    const env = {
+      ...DEFAULT_ENVIRONMENT,
+      // cuBLAS gives the same results in every run only with a fixed workspace.
+      ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }),
+      ...process.env,
+      OMP_NUM_THREADS: String(threads),
+      MKL_NUM_THREADS: String(threads),
+      // All trainers must build the same module, even from code that iterates over a set of strings.
+      PYTHONHASHSEED: '0',
+      PYTHONUNBUFFERED: '1',
+      PYTHONIOENCODING: 'utf-8:backslashreplace'
+    }
+    // The process gets its own group, which its watchdog kills and which Ctrl-C in a terminal does not reach.
+    const stdio = ['pipe', 'pipe', 'pipe', 'pipe'] as const
+    this.#child = spawn(python, [join(root, 'python/gradmesh_engine/__main__.py')], { cwd, env, detached: true, stdio: [...stdio] })
+    this.#socket = this.#child.stdio[3] as Duplex
+    this.#output = new PythonOutput([this.#child.stdout!, this.#child.stderr!], log)
+    this.#socket.on('data', chunk => this.#receive(chunk))
+    // A broken connection means that the process has exited, which is reported below with its cause.
+    for (const stream of [this.#socket, this.#child.stdin!]) stream.on('error', () => {})
+    this.#child.on('error', error => this.#ended(new NotFoundError(`${python} cannot be started: ${error.message}; check --python`)))
+    this.#child.on('exit', async (code, signal) => {
+      if (this.#failure === undefined) await sleep(OUTPUT_DELAY_MS)
+      const hint = signal === 'SIGKILL' ? ', for example because memory ran out' : ''
+      this.#ended(new CrashedError(this.#output.explain(`the Python process ended (${signal ?? `exit code ${code}`})${hint}`)))
+    })
+  }
+
+  /**
+   * @param onNotice - receives the frames that precede the reply
+   * @throws InvalidParametersError for an exception, NotFoundError if only this node is at fault, and CrashedError if a restart may help
+   */
+  async call<T>(request: Request, onNotice?: (frame: Frame) => void): Promise<{ result: T; payload: Buffer }> {
+    if (this.#failure !== undefined) throw this.#failure
+    const pending = { ...Promise.withResolvers<Frame>(), onNotice }
+    this.#pending = pending
+    this.send(request)
+    const { message, payload } = await pending.promise
+    if (message.error === undefined) return { result: message.result as T, payload }
+    await sleep(OUTPUT_DELAY_MS)
+    throw this.#errorOf(message.error)
+  }
+
+  /** Answers a notice. */
+  send(message: object, payload?: Uint8Array): void {
+    this.#socket.write(encodeFrame(message, payload))
+  }
+
+  /** Opens the channel for {@link callBlocking}, given the descriptors of its pipes in the process. */
+  connect(pid: number, [requests, replies]: number[]): void {
+    this.#pipes = [openSync(`/proc/${pid}/fd/${requests}`, 'w'), openSync(`/proc/${pid}/fd/${replies}`, 'r')]
+  }
+
+  /** Blocks this thread until another thread of the process has answered, so it may be called while a {@link call} is pending. */
+  callBlocking(request: Request): void {
+    if (this.#failure !== undefined) throw this.#failure
+    const [requests, replies] = this.#pipes as [number, number]
+    const read = (length: number): Buffer => {
+      const bytes = Buffer.alloc(length)
+      if (readFully(replies, bytes)) return bytes
+      throw new CrashedError('the Python process ended during an optimizer step')
+    }
+    try {
+      writeFileSync(requests, encodeFrame(request))
+    } catch (cause) {
+      throw new CrashedError('the Python process ended before an optimizer step', { cause })
+    }
+    const { error }: Frame['message'] = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
+    if (error !== undefined) throw this.#errorOf(error)
+  }
+
+  async close(): Promise<void> {
+    this.#failure ??= new CrashedError('the Python process has been closed')
+    this.#child.kill('SIGKILL')
+    await this.#exited.promise
+  }
+
+  #receive(chunk: Buffer): void {
+    this.#chunks.push(chunk)
+    this.#buffered += chunk.length
+    while (this.#buffered >= this.#needed) {
+      const bytes = this.#chunks.length === 1 ? this.#chunks[0]! : Buffer.concat(this.#chunks)
+      const textEnd = HEAD_BYTES + bytes.readUInt32LE(0)
+      const end = textEnd + bytes.readUInt32LE(4)
+      const isComplete = bytes.length >= end
+      const rest = isComplete ? bytes.subarray(end) : bytes
+      this.#chunks = rest.length > 0 ? [rest] : []
+      this.#buffered = rest.length
+      this.#needed = isComplete ? HEAD_BYTES : end
+      if (!isComplete) return
+      const frame: Frame = { message: JSON.parse(bytes.toString('utf8', HEAD_BYTES, textEnd)), payload: bytes.subarray(textEnd, end) }
+      if ('result' in frame.message || 'error' in frame.message) this.#pending?.resolve(frame)
+      else this.#pending?.onNotice?.(frame)
+    }
+  }
+
+  #errorOf({ kind, message, traceback }: Failure): GradmeshError {
+    if (kind === 'usage') return new InvalidParametersError(message)
+    if (kind === 'unfit') return new NotFoundError(message)
+    const explained = this.#output.explain(`Python raised ${message}`, traceback)
+    return kind === 'resource' ? new CrashedError(explained) : new InvalidParametersError(explained)
+  }
+
+  #ended(error: GradmeshError): void {
+    this.#failure ??= error
+    this.#pending?.reject(this.#failure)
+    // Closing standard input makes the watchdog end the processes that are left.
+    for (const stream of this.#child.stdio) stream?.destroy()
+    for (const pipe of this.#pipes.splice(0)) closeSync(pipe)
+    this.#output.flush()
+    this.#exited.resolve()
+  }
+}
+
+function encodeFrame(message: object, payload: Uint8Array = new Uint8Array()): Buffer {
+  const text = Buffer.from(JSON.stringify(message))
+  const head = Buffer.alloc(HEAD_BYTES)
+  head.writeUInt32LE(text.length, 0)
+  head.writeUInt32LE(payload.length, 4)
+  return Buffer.concat([head, text, payload])
+}
+
+/** Fills an array from a file or a pipe, and returns false if that ends first. */
+export function readFully(descriptor: number, into: ArrayBufferView, position?: number): boolean {
+  for (let at = 0; at < into.byteLength; ) {
+    const part = new Uint8Array(into.buffer, into.byteOffset + at, Math.min(into.byteLength - at, 2 ** 30))
+    let count: number
+    try {
+      count = readSync(descriptor, part, 0, part.length, position === undefined ? null : position + at)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === 'EINTR') continue
+      throw error
+    }
+    if (count === 0) return false
+    at += count
+  }
+  return true
+}

@@ -1,0 +1,146 @@
+/** Packs a model's Python file, with the modules and files that it needs from its folder, into one file that travels with a job. */
+import { existsSync } from 'node:fs'
+import { mkdir, mkdtemp, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { basename, dirname, join, relative, resolve } from 'node:path'
+import { z } from 'zod'
+import { checkFormatVersion, InvalidParametersError, MalformedError, TooLargeError } from '../../../../common/index.ts'
+import { parseModuleName } from './names.ts'
+
+const SOURCE_VERSION = 1
+const MAX_FILES = 10_000
+const MAX_BYTES = 64 * 2 ** 20
+
+const IMPORT = /(?:^|[;:])[ \t]*(?:from[ \t]+(\.?)([\p{L}\p{N}_.]*)[ \t]+)?import[ \t]+(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)/gmu
+const INCLUDE = /^include\s*(?::[^=\n]*)?=\s*\[([^\]]*)\]/m
+
+const relativePath = z.string().refine(path => path.split('/').every(part => !['', '.', '..'].includes(part)))
+
+const sourceSchema = z.object({
+  /** The model's file, and its function that returns the module. */
+  file: relativePath,
+  builder: z.string(),
+  /** The folder of that file on the submitting machine. */
+  origin: z.string(),
+  /** The content of each file in base64, by its path in that folder. */
+  files: z.array(z.tuple([relativePath, z.string()])).max(MAX_FILES)
+})
+
+/** A model's code in a folder. */
+export interface UnpackedSource {
+  source: string
+  file: string
+  builder: string
+  /** The working directory, which is the file's original folder if this machine has it. */
+  cwd: string
+}
+
+/**
+ * Returns the packed code of a model. Nothing is executed, because imports are found in the text.
+ *
+ * @param model - `FILE.py:FUNCTION`, or the path of code that an earlier run has packed
+ * @throws InvalidParametersError or TooLargeError that names the file
+ */
+export async function packSource(model: string): Promise<Uint8Array> {
+  const named = parseModuleName(model)
+  if (named === undefined) return await read(model)
+  const [origin, file] = [dirname(resolve(named.file)), basename(named.file)]
+  const files = new Map<string, Buffer>()
+  const visited = new Set<string>()
+  let bytes = 0
+  const add = async (path: string, everything: boolean): Promise<void> => {
+    if (visited.has(`${everything} ${path}`)) return
+    visited.add(`${everything} ${path}`)
+    const found = await stat(join(origin, path)).catch(error => unreadable(join(origin, path), error))
+    if (found.isDirectory()) {
+      for (const entry of await readdir(join(origin, path), { withFileTypes: true })) {
+        const isCode = entry.name.endsWith('.py') || (entry.isDirectory() && /^[\p{L}_][\p{L}\p{N}_]*$/u.test(entry.name))
+        const isHidden = entry.name.startsWith('.') || entry.name === '__pycache__'
+        if (!isHidden && (everything || isCode)) await add(join(path, entry.name), everything)
+      }
+      return
+    }
+    if (files.has(path)) return
+    bytes += found.size
+    if (bytes > MAX_BYTES || files.size === MAX_FILES) {
+      throw new TooLargeError(
+        `${named.file} needs more than ${MAX_FILES} files or ${MAX_BYTES / 2 ** 20} MiB from its folder, such as ${path}; ` +
+          'install large packages on the nodes, and pass weights with --weights'
+      )
+    }
+    const content = await read(join(origin, path))
+    files.set(path, content)
+    if (!path.endsWith('.py')) return
+    for (const name of importedNames(content.toString(), dirname(path) === '.')) {
+      if (existsSync(join(origin, `${name}.py`))) await add(`${name}.py`, false)
+      if ((await stat(join(origin, name)).catch(() => undefined))?.isDirectory()) await add(name, false)
+    }
+  }
+  await add(file, false)
+  for (const [, , listed] of (INCLUDE.exec(String(files.get(file)))?.[1] ?? '').replace(/#.*/g, '').matchAll(/(["'])(.+?)\1/g)) {
+    const path = relative(origin, resolve(origin, listed!))
+    if (path.split('/')[0] === '..')
+      throw new InvalidParametersError(`${named.file} includes '${listed}', which is outside its folder; move it there`)
+    await add(path, true)
+  }
+  const packed = Array.from(files, ([path, content]) => [path, content.toString('base64')])
+  return Buffer.from(JSON.stringify({ version: SOURCE_VERSION, file, builder: named.builder, origin, files: packed }))
+}
+
+/** Returns the top-level modules that code imports. A package is packed whole, so relative imports matter only outside packages. */
+function importedNames(code: string, withRelative: boolean): string[] {
+  return [...code.replace(/^\uFEFF/, '').matchAll(IMPORT)].flatMap(([, dot, from, names]) => {
+    if (dot && !withRelative) return []
+    const listed = from ? [from] : names!.replace(/#.*/g, '').split(',')
+    return listed.flatMap(name => /^[\s(\\]*([\p{L}\p{N}_]+)/u.exec(name)?.[1] ?? [])
+  })
+}
+
+/**
+ * Writes packed code into the folder `.source` next to it. Several processes may do this at the same time.
+ *
+ * @throws MalformedError if the file does not hold packed code
+ */
+export async function unpackSource(path: string, parent = dirname(path)): Promise<UnpackedSource> {
+  const { file, builder, origin, files } = parseSource(path, String(await read(path)))
+  const source = join(parent, '.source')
+  if (!existsSync(source)) {
+    const scratch = await mkdtemp(`${source}-`)
+    try {
+      for (const [name, content] of files) {
+        await mkdir(dirname(join(scratch, name)), { recursive: true })
+        await writeFile(join(scratch, name), content, { encoding: 'base64', flush: true })
+      }
+      await rename(scratch, source)
+    } catch (error) {
+      await rm(scratch, { recursive: true, force: true })
+      if (!existsSync(source)) throw error
+    }
+  }
+  return { source, file, builder, cwd: existsSync(origin) ? origin : source }
+}
+
+function parseSource(path: string, text: string): z.infer<typeof sourceSchema> {
+  const invalid = new MalformedError(`${path} is not a PyTorch model; give the model as FILE.py:FUNCTION`)
+  let json: { version?: unknown } | null
+  try {
+    json = JSON.parse(text)
+  } catch {
+    throw invalid
+  }
+  const { data } = sourceSchema.safeParse(json)
+  checkFormatVersion(path, json?.version, SOURCE_VERSION)
+  if (data === undefined) throw invalid
+  return data
+}
+
+export function read(path: string): Promise<Buffer> {
+  return readFile(path).catch(error => unreadable(path, error))
+}
+
+function unreadable(path: string, cause: NodeJS.ErrnoException): never {
+  const reasons: Record<string, string> = {
+    ENOENT: 'there is no such file; check the path',
+    ERR_FS_FILE_TOO_LARGE: 'it has 2 GiB or more; load such weights in the function that builds the module'
+  }
+  throw new InvalidParametersError(`${path} cannot be read: ${reasons[cause.code ?? ''] ?? cause.message}`, { cause })
+}

@@ -1,0 +1,40 @@
+"""The entry point of the process. It prepares the process before it imports torch, which takes seconds."""
+
+import os
+import signal
+import sys
+
+
+def end_with_parent() -> None:
+    """Starts a watchdog that kills this process group when standard input closes, which it does however the parent ends.
+
+    A thread could not do this while native code holds the interpreter's lock. The group includes the processes that the model starts.
+    """
+    if os.fork() == 0:
+        os.closerange(1, 4)
+        try:
+            while os.read(0, 1):
+                pass
+        finally:
+            os.killpg(0, signal.SIGKILL)
+    null = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(null, 0)
+    os.close(null)
+
+
+def main() -> None:
+    end_with_parent()
+    # The names of this package's modules must not hide those of the model's modules.
+    folder = os.path.dirname(os.path.realpath(__file__))
+    path = [entry for entry in sys.path if entry != folder]
+    sys.path[:] = [*path, os.path.dirname(folder)]
+    try:
+        from gradmesh_engine.channel import Channel
+        from gradmesh_engine.session import Session
+    finally:
+        sys.path[:] = path
+    channel = Channel(3, 3)
+    channel.serve(Session(channel))
+
+
+main()

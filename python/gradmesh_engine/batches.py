@@ -1,0 +1,190 @@
+"""Turns the trainer's tensors, or the samples of the file's own `Dataset`, into the arguments of a module."""
+
+import hashlib
+import inspect
+import multiprocessing
+import pickle
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ProcessPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset, default_collate
+
+from .channel import Message, shared_tensor
+from .errors import UsageError
+from .program import Program, seed_generators
+
+# The label that PyTorch's losses ignore by default.
+IGNORED = -100
+_LABEL_KEYS = ("labels", "label", "target", "targets")
+_DIGEST_SAMPLES = 8
+
+
+@dataclass
+class Batch:
+    count: int
+    args: list[Any]
+    kwargs: dict[str, Any]
+    target: Any
+    # Whether the target comes from a dictionary, as in the datasets of Hugging Face models that compute their own loss.
+    named_target: bool = False
+
+
+class Signature:
+    """Decides how a module is called with named inputs."""
+
+    def __init__(self, model: nn.Module) -> None:
+        try:
+            # torch.compile wraps a module in one that takes any arguments.
+            parameters = list(inspect.signature(getattr(model, "_orig_mod", model).forward).parameters.values())
+        except ValueError:
+            parameters = []  # TorchScript modules have no signature, and are called with positional arguments.
+        named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+        self.names = {p.name for p in named if p.kind != p.POSITIONAL_ONLY}
+        self._required = [p.name for p in named if p.default is p.empty]
+        self._takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters)
+
+    def match(self, inputs: list[str]) -> tuple[list[str], list[str]]:
+        """Returns the inputs to pass by position and those to pass by name. Any others are not used."""
+        by_name = [name for name in inputs if name in self.names]
+        others = [name for name in inputs if name not in self.names]
+        wanted = sum(name not in by_name for name in self._required)
+        if wanted == 0 and self._takes_any and (by_name or len(inputs) > 1):
+            return [], inputs
+        return others[: max(wanted, 0 if by_name else 1)], by_name
+
+    def batch(self, count: int, inputs: Mapping[str, Any], target: Any, named_target: bool = False) -> Batch:
+        by_position, by_name = self.match(list(inputs))
+        return Batch(count, [inputs[name] for name in by_position], {name: inputs[name] for name in by_name}, target, named_target)
+
+
+def shared_batch(request: Message, signature: Signature, device: torch.device, tokens: bool) -> Batch:
+    """Returns a batch that the trainer has read. With `tokens`, a single input holds token ids even if it is stored as floats."""
+
+    def tensor(entry: Message, is_index: bool = False) -> torch.Tensor:
+        values = shared_tensor(entry["place"], getattr(torch, entry["type"])).view(entry["shape"]).to(device)
+        return values.long() if is_index or not values.is_floating_point() else values
+
+    target = tensor(request["labels"]) if "labels" in request else None
+    if target is not None and not target.is_floating_point():
+        target = target.masked_fill(target < 0, IGNORED)
+    inputs = request["inputs"]
+    return signature.batch(request["count"], {name: tensor(entry, tokens and len(inputs) == 1) for name, entry in inputs.items()}, target)
+
+
+def tensors_in(value: Any) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from tensors_in(item)
+
+
+def _moved(value: Any, device: torch.device) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _moved(item, device) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(_moved(item, device) for item in value)
+    return value.to(device) if hasattr(value, "to") else value
+
+
+_Key = tuple[str, int | None, tuple[int, ...]]
+
+
+class OwnData:
+    """The datasets of the model's file. The trainer chooses the samples, so the ledger and the epochs work as with any other data."""
+
+    # The instance that forked workers inherit.
+    _forked: "OwnData"
+
+    def __init__(self, program: Program, ignore_label: int | None) -> None:
+        self._seed = program.seed
+        self._ignore_label = ignore_label
+        self._collate = program.function("collate", "def collate(samples), which returns a batch") or default_collate
+        self._splits = {split: self._open(program, f"{split}_dataset") for split in ("train", "test")}
+        if len(self._splits["train"]) == 0:
+            raise UsageError(f"--data is missing, and {program.file} has no train_dataset() with samples; give one of the two")
+        self._workers = program.value("num_workers") or 0
+        if not isinstance(self._workers, int) or self._workers < 0:
+            raise UsageError(f"num_workers in {program.file} must be a whole number of at least 0, not {self._workers!r}")
+        self._pool: ProcessPoolExecutor | None = None
+        self._capacity = 0
+        self._loading: dict[_Key, Future[bytes]] = {}
+
+    def _open(self, program: Program, name: str) -> Any:
+        dataset = program.value(name)
+        if dataset is None:
+            return []
+        if isinstance(dataset, type) or (callable(dataset) and not hasattr(dataset, "__getitem__")):
+            # Every trainer must get the same result from functions such as random_split.
+            seed_generators(self._seed)
+            dataset = dataset()
+        if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
+            raise UsageError(f"{name} gives a value of type {type(dataset).__name__}; it must be a Dataset with __len__ and __getitem__")
+        return dataset
+
+    def start_workers(self) -> None:
+        """Forks the workers. Call it before CUDA is initialized."""
+        if self._workers > 0:
+            OwnData._forked = self
+            self._pool = ProcessPoolExecutor(self._workers, multiprocessing.get_context("fork"), torch.set_num_threads, (1,))
+            self._pool.submit(int).result()
+
+    def summary(self) -> Message:
+        """Returns the sizes, and a digest of the integers in a few samples. Floats and pixels may differ slightly between machines."""
+        digest = hashlib.sha256()
+        for split, dataset in self._splits.items():
+            digest.update(f"{split} {len(dataset)}".encode())
+            for index in range(0, len(dataset), len(dataset) // _DIGEST_SAMPLES + 1):
+                for tensor in tensors_in(self._read((split, None, (index,)))):
+                    digest.update(repr(tensor.tolist() if tensor.dtype in (torch.int32, torch.int64) else tensor.dtype).encode())
+        return {"count": len(self._splits["train"]), "testCount": len(self._splits["test"]), "digest": digest.hexdigest()}
+
+    def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
+        key, *upcoming = [(part["split"], part.get("epoch"), tuple(part["ids"])) for part in (request, *request.get("upcoming", []))]
+        if self._pool is None:
+            values = self._read(key)
+        else:
+            for wanted in (key, *upcoming):
+                if wanted not in self._loading:
+                    self._loading[wanted] = self._pool.submit(OwnData._read_in_worker, wanted)
+            loading = self._loading.pop(key)
+            # Wrong guesses are dropped, the oldest first.
+            self._capacity = max(self._capacity, 3 * len(upcoming))
+            while len(self._loading) > self._capacity:
+                self._loading.pop(next(iter(self._loading))).cancel()
+            values = pickle.loads(loading.result())
+        batch = _split(len(key[2]), _moved(values, device), signature)
+        target = batch.target
+        if isinstance(target, torch.Tensor) and self._ignore_label is not None and not target.is_floating_point():
+            batch.target = target.long().masked_fill(target.long() == self._ignore_label, IGNORED)
+        return batch
+
+    def _read(self, key: _Key) -> Any:
+        split, epoch, ids = key
+        samples = []
+        for index in ids:
+            # A sample gets the same random transforms on any trainer.
+            seed_generators(self._seed, split, epoch, index)
+            samples.append(self._splits[split][index])
+        return self._collate(samples)
+
+    @staticmethod
+    def _read_in_worker(key: _Key) -> bytes:
+        # Tensors that multiprocessing pickles itself go through /dev/shm, which is small in containers.
+        return pickle.dumps(OwnData._forked._read(key))
+
+
+def _split(count: int, values: Any, signature: Signature) -> Batch:
+    """Separates a collated batch into the module's arguments and the target."""
+    if isinstance(values, Mapping):
+        key = next((key for key in _LABEL_KEYS if key in values), None)
+        return signature.batch(count, {name: x for name, x in values.items() if name != key}, values.get(key), named_target=True)
+    parts = list(values) if isinstance(values, list | tuple) else [values]
+    target = parts.pop() if len(parts) > 1 else None
+    if len(parts) == 1 and isinstance(parts[0], Mapping) and signature.names & parts[0].keys():
+        return signature.batch(count, parts[0], target)
+    return Batch(count, parts, {}, target)

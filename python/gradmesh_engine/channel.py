@@ -1,0 +1,92 @@
+"""The connection to the node's process: requests and replies on file descriptors, and tensors in shared memory.
+
+A frame consists of the lengths of its two parts as little-endian 32-bit integers, a JSON object, and raw bytes. The descriptors are not
+the standard streams, so nothing that the model prints can get into a frame.
+"""
+
+import ctypes
+import functools
+import json
+import mmap
+import os
+import struct
+from typing import Any, Protocol
+
+import torch
+
+from .errors import describe_error
+
+Message = dict[str, Any]
+
+_LENGTHS = struct.Struct("<II")
+
+
+class Service(Protocol):
+    source: str | None
+
+    def handle(self, request: Message) -> tuple[Message, bytes]: ...
+
+
+class Channel:
+    def __init__(self, reading: int, writing: int) -> None:
+        for descriptor in {reading, writing}:
+            os.set_blocking(descriptor, True)
+            os.set_inheritable(descriptor, False)
+        # The files stay open until the process ends.
+        self._reader = open(reading, "rb", closefd=False)  # noqa: SIM115
+        self._writer = open(writing, "wb", closefd=False)  # noqa: SIM115
+        self._descriptors = {reading, writing}
+        os.register_at_fork(after_in_child=self._close)
+
+    def send(self, message: Message, payload: bytes = b"") -> None:
+        text = json.dumps(message, allow_nan=False).encode()
+        self._writer.write(_LENGTHS.pack(len(text), len(payload)) + text)
+        self._writer.write(payload)
+        self._writer.flush()
+
+    def receive(self) -> tuple[Message, bytes]:
+        head = self._reader.read(_LENGTHS.size)
+        if len(head) < _LENGTHS.size:
+            os._exit(0)  # The node's process has ended.
+        text, payload = _LENGTHS.unpack(head)
+        return json.loads(self._reader.read(text)), self._reader.read(payload)
+
+    def serve(self, service: Service) -> None:
+        """Answers requests one after another, until the process ends."""
+        while True:
+            request, _ = self.receive()
+            try:
+                result, payload = service.handle(request)
+                self.send({"result": result}, payload)
+            except BaseException as error:  # The model's code may also call sys.exit().
+                self.send({"error": describe_error(error, service.source)})
+
+    def _close(self) -> None:
+        """A forked process must not hold the descriptors, because the node notices that this process has died when they close."""
+        while self._descriptors:
+            os.close(self._descriptors.pop())
+
+
+def shared_tensor(place: Message | None, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    """Returns a flat tensor over a range of one of the node's arenas, without a copy. No place stands for an empty range."""
+    if place is None or place["length"] == 0:
+        return torch.empty(0, dtype=dtype)
+    memory = _map_arena(place["id"], place["pid"], place["descriptor"], place["bytes"])
+    return torch.frombuffer(memory, dtype=dtype, count=place["length"], offset=place["byteOffset"])
+
+
+def forget_arenas() -> None:
+    """Unmaps the arenas that no tensor uses any more."""
+    _map_arena.cache_clear()
+
+
+@functools.lru_cache(maxsize=8)
+def _map_arena(_id: str, pid: int, descriptor: int, size: int) -> mmap.mmap:
+    with open(f"/proc/{pid}/fd/{descriptor}", "r+b") as file:
+        return mmap.mmap(file.fileno(), size)
+
+
+def bytes_of(tensor: torch.Tensor) -> bytes:
+    """Returns a tensor's elements in row-major order. PyTorch itself can do this quickly only through NumPy."""
+    dense = tensor.detach().cpu().contiguous()
+    return bytes((ctypes.c_char * (dense.numel() * dense.element_size())).from_address(dense.data_ptr())) if dense.numel() > 0 else b""

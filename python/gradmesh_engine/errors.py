@@ -1,0 +1,41 @@
+"""Turns exceptions into the replies that tell the node what failed and whether a retry can help."""
+
+import os
+import re
+import traceback
+from typing import Any
+
+import torch
+
+_RESOURCE_FAILURE = re.compile(r"out of memory|can't allocate memory|CUDA error: (?!device-side assert)|CUDNN_STATUS|CUBLAS_STATUS")
+
+
+class UsageError(Exception):
+    """The model's file or the job's settings are wrong. The message says how to fix them, so no traceback is shown."""
+
+
+class UnfitError(Exception):
+    """This node cannot run the job, but another one may."""
+
+
+def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
+    """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
+    if isinstance(error, UsageError | UnfitError):
+        return {"kind": "usage" if isinstance(error, UsageError) else "unfit", "message": str(error)}
+    report = traceback.TracebackException.from_exception(error)
+    # The engine's own frames lead to the model's code. They are of interest only if there is no other.
+    prefix = f"{source}{os.sep}"
+    own = [frame for frame in report.stack if frame.filename.startswith(prefix)]
+    if own:
+        del report.stack[: report.stack.index(own[0])]
+    text = "".join(report.format()).replace(prefix, "")
+    summary = " ".join(f"{type(error).__name__}: {error}".replace(prefix, "").split())[:1000]
+    calls = " > ".join(f"{frame.filename.removeprefix(prefix)}:{frame.lineno} in {frame.name}" for frame in own[-6:])
+    is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (
+        isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
+    )
+    return {"kind": "resource" if is_resource else "exception", "message": f"{summary} ({calls})" if calls else summary, "traceback": text}
+
+
+def examples(names: list[str], limit: int = 5) -> str:
+    return ", ".join(f"'{name}'" for name in names[:limit]) + (", …" if len(names) > limit else "")

@@ -1,0 +1,195 @@
+"""Optimizers on flat arrays. All their state is in a flat array too, so that checkpoints and joining trainers receive it."""
+
+import copy
+import inspect
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from .channel import Message
+from .errors import UsageError
+from .tensors import Parameters, Slot
+
+USAGE = "def optimizer(model, lr), which returns a torch.optim.Optimizer and gets --lr as lr"
+
+
+def mean_gradients(gradients: torch.Tensor, scale: float, clip_norm: float | None, out: torch.Tensor | None = None) -> torch.Tensor:
+    mean = torch.mul(gradients, scale, out=out)
+    if clip_norm is not None:
+        mean.mul_((clip_norm / torch.linalg.vector_norm(mean)).clamp(max=1))
+    return mean
+
+
+class JobOptimizer:
+    """The job's SGD, Adam or AdamW for a device. The formulas and the state are those of the host, so CPUs and GPUs can share a job."""
+
+    def __init__(self, spec: Message) -> None:
+        self._spec = spec
+
+    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float, scale: float) -> None:
+        spec = self._spec
+        gradients = mean_gradients(gradients, scale, spec.get("clipNorm"))
+        decay = spec.get("weightDecay", 0)
+        if decay and spec["name"] != "adamw":
+            gradients.add_(weights, alpha=decay)
+        if spec.get("l1"):
+            gradients.add_(weights.sign(), alpha=spec["l1"])
+        if decay and spec["name"] == "adamw":
+            weights.mul_(1 - rate * decay)
+        (self._sgd if spec["name"] == "sgd" else self._adam)(weights, gradients, state, rate)
+
+    def _sgd(self, weights: torch.Tensor, gradients: torch.Tensor, velocity: torch.Tensor, rate: float) -> None:
+        if momentum := self._spec.get("momentum", 0):
+            if self._spec.get("form") == "caffe":
+                gradients, rate = gradients.mul_(rate), 1
+            velocity.mul_(momentum).add_(gradients)
+            gradients = gradients.add_(velocity, alpha=momentum) if self._spec.get("nesterov") else velocity
+        weights.sub_(gradients, alpha=rate)
+
+    def _adam(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float) -> None:
+        beta1, beta2, epsilon = self._spec.get("beta1", 0.9), self._spec.get("beta2", 0.999), self._spec.get("epsilon", 1e-8)
+        mean, square, count = state.split([len(weights), len(weights), 1])
+        step = min(round(count.item()) + 1, 2**24)
+        count.fill_(step)
+        mean.lerp_(gradients, 1 - beta1)
+        square.mul_(beta2).addcmul_(gradients, gradients, value=1 - beta2)
+        root = (1 - beta2**step) ** 0.5
+        divisor = torch.sqrt(square, out=gradients).add_(epsilon if self._spec.get("form") == "caffe" else epsilon * root)
+        weights.addcdiv_(mean, divisor, value=-rate * root / (1 - beta1**step))
+
+
+@dataclass
+class _Entry:
+    """One value of `optimizer.state[parameter]`."""
+
+    parameter: nn.Parameter
+    slot: Slot
+    # The type of a value that is a Python number.
+    number: type | None
+    dtype: torch.dtype
+    device: torch.device
+
+
+class FileOptimizer:
+    """The optimizer that the model's file defines.
+
+    It works on stand-ins for the module's parameters, because a strategy may update the parameters while the module computes with a copy.
+    The state begins with a flag that says whether a step has been taken, because a `torch.optim` state need not start as zeros. The scalars
+    follow, and then the other tensors.
+    """
+
+    def __init__(
+        self, make: Callable[..., Any], model: nn.Module, parameters: Parameters, lr: float, clip_norm: float | None, device: torch.device
+    ) -> None:
+        try:
+            inspect.signature(make).bind(model, lr)
+        except TypeError:
+            raise UsageError(f"optimizer() must take two arguments; define it as {USAGE}") from None
+        self._optimizer = optimizer = make(model, lr)
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise UsageError(f"optimizer() returned a value of type {type(optimizer).__name__}; define it as {USAGE}")
+        self._lr, self._clip_norm = lr, clip_norm
+        self._rates = [group["lr"] for group in optimizer.param_groups]
+        self._gradients = torch.zeros(parameters.total, device=device)
+        self._stand_ins: list[tuple[nn.Parameter, Slot, torch.Tensor]] = []
+        self._initial: list[dict[str, Any]] = []
+        slots = {id(slot.tensor): slot for slot in parameters.slots}
+        for group in optimizer.param_groups:
+            trained = [parameter for parameter in group["params"] if parameter.requires_grad]
+            if any(id(parameter) not in slots for parameter in trained):
+                raise UsageError("the optimizer has a parameter that is not part of the module; make it an attribute of the module")
+            group["params"] = []
+            for parameter in trained:
+                stand_in, slot = nn.Parameter(parameter.detach().to(device, copy=True)), slots[id(parameter)]
+                group["params"].append(stand_in)
+                self._stand_ins.append((stand_in, slot, slot.view(self._gradients)))
+                self._initial.append(optimizer.state.get(parameter, {}))
+        self.unused = [slot.name for slot in slots.values() if all(slot is not other for _, other, _ in self._stand_ins)]
+        self._weights: torch.Tensor | None = None
+        self._views: tuple[int, torch.Tensor, list[torch.Tensor]] | None = None
+        # Optimizers create their state in the first step.
+        self._reset()
+        self._step()
+        self._entries = self._find_entries()
+        self._scalars = 1 + sum(len(entry.slot.shape) == 0 for entry in self._entries)
+        self.size = self._entries[-1].slot.end if self._entries else 1
+        optimizer.state.clear()
+
+    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float, scale: float) -> None:
+        if self._weights is None or self._weights.data_ptr() != weights.data_ptr():
+            self._weights = weights
+            for stand_in, slot, _ in self._stand_ins:
+                stand_in.data = slot.view(weights)
+        mean_gradients(gradients, scale, self._clip_norm, out=self._gradients)
+        scalars, views = self._views_of(state)
+        # PyTorch keeps step counts on the host, and one copy for all of them is much faster than one for each.
+        scalars.copy_(state[: self._scalars])
+        if scalars[0] > 0:
+            for entry, view in zip(self._entries, views, strict=True):
+                self._optimizer.state[entry.parameter][entry.slot.name] = _restored(entry, view)
+        else:
+            self._reset()
+        for group, base in zip(self._optimizer.param_groups, self._rates, strict=True):
+            group["lr"] = None if base is None else base * (rate / self._lr)
+        self._step()
+        if sum(value is not None for values in self._optimizer.state.values() for value in values.values()) != len(self._entries):
+            raise UsageError("the optimizer added to its state after the first step, so the state cannot be saved; use another optimizer")
+        for entry, view in zip(self._entries, views, strict=True):
+            value = self._optimizer.state[entry.parameter][entry.slot.name]
+            if value is not view:
+                view.copy_(value if entry.number is None else torch.tensor(value))
+        scalars[0] = 1
+        state[: self._scalars].copy_(scalars)
+
+    def _views_of(self, state: torch.Tensor) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        if self._views is None or self._views[0] != state.data_ptr():
+            scalars = torch.zeros(self._scalars)
+            views = [entry.slot.view(state if entry.slot.shape else scalars) for entry in self._entries]
+            self._views = (state.data_ptr(), scalars, views)
+        return self._views[1:]
+
+    def _reset(self) -> None:
+        self._optimizer.state = defaultdict(dict)
+        for (stand_in, _, _), initial in zip(self._stand_ins, self._initial, strict=True):
+            for key, value in copy.deepcopy(initial).items():
+                is_array = isinstance(value, torch.Tensor) and value.ndim > 0
+                self._optimizer.state[stand_in][key] = value.to(stand_in.device) if is_array else value
+
+    def _step(self) -> None:
+        def numbers() -> list[dict[str, float]]:
+            return [{key: x for key, x in group.items() if isinstance(x, int | float)} for group in self._optimizer.param_groups]
+
+        for stand_in, _, gradient in self._stand_ins:
+            stand_in.grad = gradient
+        before = numbers()
+        self._optimizer.step()
+        if numbers() != before:
+            raise UsageError("the optimizer keeps state in its param_groups, which cannot be saved or shared; use another optimizer")
+
+    def _find_entries(self) -> list[_Entry]:
+        entries = []
+        for stand_in, _, _ in self._stand_ins:
+            for key, value in self._optimizer.state[stand_in].items():
+                if value is None:
+                    continue
+                if not isinstance(value, torch.Tensor | int | float):
+                    raise UsageError(f"the optimizer's state '{key}' is of type {type(value).__name__}; only tensors and numbers are saved")
+                tensor = torch.as_tensor(value)
+                number = None if isinstance(value, torch.Tensor) else type(value)
+                entries.append(_Entry(stand_in, Slot(key, torch.empty(0), 0, tensor.shape), number, tensor.dtype, tensor.device))
+        entries.sort(key=lambda entry: len(entry.slot.shape) > 0)
+        offset = 1
+        for entry in entries:
+            entry.slot.offset = offset
+            offset = entry.slot.end
+        return entries
+
+
+def _restored(entry: _Entry, view: torch.Tensor) -> Any:
+    """Returns the view itself if it has the right type and device. Counts can be fractional after states have been averaged."""
+    value = view if entry.dtype.is_floating_point else view.round()
+    return value.to(entry.device, entry.dtype) if entry.number is None else entry.number(value.item())

@@ -1,0 +1,141 @@
+"""Runs a module on batches. Training and inference both build on this."""
+
+import contextlib
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import nn
+
+from .batches import Batch, OwnData, Signature, shared_batch, tensors_in
+from .channel import Message, bytes_of
+from .errors import UnfitError, UsageError, examples
+from .objective import Objective, Result, classes_last, scores_of
+from .program import Program, freeze, seed_generators
+from .state_dict import check_storable, load_weights
+
+_PRECISIONS = {"fp16": torch.float16, "bf16": torch.bfloat16}
+
+
+def encode_number(value: float) -> float | str:
+    """JSON has no NaN or infinity, so those are sent as the strings that JavaScript's Number() reads."""
+    return value if math.isfinite(value) else str(value).replace("inf", "Infinity")
+
+
+class Runner:
+    def __init__(self, settings: Message) -> None:
+        torch.set_num_threads(settings["threads"])
+        if settings.get("deterministic"):
+            torch.use_deterministic_algorithms(True)
+        self.program = program = Program(settings["source"], settings["file"], settings["seed"])
+        self.data = OwnData(program, settings.get("ignoreLabel")) if settings["ownData"] else None
+        if self.data is not None and settings["mode"] != "check":
+            self.data.start_workers()
+        self.device = torch.device(settings.get("device", "cpu"))
+        if self.device.type == "cuda" and not torch.cuda.is_available():
+            raise UnfitError(f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus")
+        self.model = model = program.build(settings["builder"])
+        check_storable(model)
+        weights = settings.get("weights")
+        self.notes = [] if weights is None else load_weights(model, weights["path"], weights["label"], weights["strict"])
+        freeze(model, settings.get("freeze", []))
+        self._signature = Signature(model)
+        by_position, by_name = self._signature.match(settings["inputs"])
+        if unused := [name for name in settings["inputs"] if name not in by_position + by_name]:
+            self.notes.append(f"the module has no argument for {', '.join(unused)} of the data, which is not used")
+        loss = program.function("loss", "def loss(output, target), which returns the mean loss of a batch")
+        if isinstance(loss, nn.Module):
+            loss.to(self.device)
+        self._objective = Objective(model, self._signature, settings.get("loss"), loss, settings.get("labelSmoothing", 0))
+        self._tokens = settings["mayBeTokens"] and any(isinstance(module, nn.Embedding) for module in model.modules())
+        self._precision = _PRECISIONS.get(settings.get("precision", ""))
+
+    def batch(self, request: Message) -> Batch:
+        if self.data is not None:
+            return self.data.batch(request, self._signature, self.device)
+        return shared_batch(request, self._signature, self.device, self._tokens)
+
+    def compute(self, batch: Batch, request: Message, training: bool) -> Result:
+        # Dropout depends only on the seed and the batch, so a resumed run repeats it.
+        seed_generators(self.program.seed, request.get("epoch"), request["ids"], cuda=self.device.type == "cuda")
+        with torch.autocast(self.device.type, self._precision) if self._precision else contextlib.nullcontext():
+            return self._objective(batch, training)
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        modes = [(module, module.training) for module in self.model.modules()]
+        self.model.eval()
+        try:
+            with torch.no_grad():
+                yield
+        finally:
+            self.model.train()
+            for module, mode in modes:
+                module.training = mode
+
+    def describe_data(self, backward: bool) -> Message:
+        """Tries the first samples of the file's datasets, and returns what the trainer needs to know about them."""
+        assert self.data is not None
+        summary = self.data.summary()
+        if summary["testCount"] > 0:
+            request = {"split": "test", "ids": list(range(min(2, summary["testCount"])))}
+            with self.evaluating():
+                self.compute(self.batch(request), request, training=False)
+        request = {"split": "train", "ids": list(range(min(4, summary["count"])))}
+        batch = self.batch(request)
+        with contextlib.nullcontext() if backward else self.evaluating():
+            result = self.compute(batch, request, training=backward)
+        if result.loss_sum.requires_grad:
+            result.loss_sum.backward()
+        inputs = {f"input{i}": x for i, x in enumerate(tensors_in(batch.args))} | batch.kwargs
+        labels = result.target if isinstance(result.target, torch.Tensor) else None
+        scores = torch.empty(1, 1) if result.scores is None else result.scores
+        return summary | {
+            "inputs": [_describe_tensor(name, x) for name, x in inputs.items() if isinstance(x, torch.Tensor)],
+            "labels": None if labels is None else _describe_tensor("labels", labels),
+            "classes": max(1, scores.shape[-1] if scores.ndim == 3 else scores.shape[1] if scores.ndim > 1 else 1),
+        }
+
+    def predict(self, request: Message) -> tuple[Message, bytes]:
+        """Returns the scores or the outputs of `layers`. The labels of the file's dataset follow as a tensor without a name."""
+        batch = self.batch(request)
+        outputs: dict[str, Any] = {}
+        reply: Message = {}
+        target = batch.target
+        with self.evaluating(), contextlib.ExitStack() as hooks:
+            for name in request.get("layers", []):
+                hooks.callback(self._capture(name, outputs).remove)
+            if request["measure"]:
+                result = self.compute(batch, request, training=False)
+                outputs["scores"], target = result.scores, result.target
+                if result.is_custom:
+                    reply["loss"] = {"sum": encode_number(result.loss_sum.item()), "denominator": result.denominator}
+            else:
+                scores = scores_of(self.model(*batch.args, **batch.kwargs))
+                if "layers" not in request:
+                    outputs["scores"] = None if scores is None else classes_last(scores, request.get("positions"))
+        for name in request.get("layers", ["scores"]):
+            if outputs.get(name) is None:
+                raise UsageError(f"the module computed no tensor with a row per sample for '{name}'")
+        tensors = [(name, outputs[name].float()) for name in request.get("layers", ["scores"])]
+        if self.data is not None and isinstance(target, torch.Tensor):
+            tensors.append(("", target.float() if target.is_floating_point() else target.int()))
+        reply["tensors"] = [_describe_tensor(name, tensor) | {"shape": list(tensor.shape)} for name, tensor in tensors]
+        return reply, b"".join(bytes_of(tensor) for _, tensor in tensors)
+
+    def _capture(self, name: str, outputs: dict[str, Any]) -> Any:
+        layers = {key: module for key, module in self.model.named_modules(remove_duplicate=False) if key}
+        if name not in layers:
+            raise UsageError(f"the module has no layer '{name}'; its layers, from the last one, are {examples(list(layers)[::-1], 100)}")
+
+        def keep(_module: nn.Module, _inputs: Any, output: Any) -> None:
+            # A later layer may overwrite the tensor in place.
+            scores = scores_of(output)
+            outputs[name] = None if scores is None else scores.clone()
+
+        return layers[name].register_forward_hook(keep)
+
+
+def _describe_tensor(name: str, tensor: torch.Tensor) -> Message:
+    return {"name": name, "type": "float32" if tensor.is_floating_point() else "int32", "shape": list(tensor.shape[1:])}

@@ -1,0 +1,97 @@
+"""Reads and writes a module's `state_dict` as a safetensors file."""
+
+import json
+import mmap
+import os
+import struct
+
+import torch
+from torch import nn
+
+from .channel import bytes_of
+from .errors import UsageError, examples
+
+_TYPES = {
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+    "I64": torch.int64,
+    "I32": torch.int32,
+    "I16": torch.int16,
+    "I8": torch.int8,
+    "U8": torch.uint8,
+    "BOOL": torch.bool,
+    "C64": torch.complex64,
+}
+_TYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
+
+
+def check_storable(model: nn.Module) -> None:
+    for name, value in model.state_dict().items():
+        if not isinstance(value, torch.Tensor) or value.dtype not in _TYPE_NAMES or value.layout != torch.strided:
+            raise UsageError(f"'{name}' of the module's state_dict cannot be stored as safetensors; keep its state in dense tensors")
+
+
+def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
+    """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
+    # With the larger types first, every tensor is aligned.
+    tensors = sorted(model.state_dict().items(), key=lambda item: -item[1].element_size())
+    header: dict[str, object] = {"__metadata__": {**metadata, "format": "pt"}}
+    offset = 0
+    for name, tensor in tensors:
+        end = offset + tensor.numel() * tensor.element_size()
+        header[name] = {"dtype": _TYPE_NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [offset, end]}
+        offset = end
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    temporary = f"{path}.{os.getpid()}.tmp"
+    with open(temporary, "wb") as file:
+        file.write(struct.pack("<Q", len(text)) + text)
+        for _, tensor in tensors:
+            file.write(bytes_of(tensor))
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(temporary, path)
+
+
+def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
+    """Loads tensors by name, and returns notes on those that have no counterpart. `label` names the file in messages."""
+    given = _read(path, label)
+    own = model.state_dict(keep_vars=True)
+    for name in given.keys() & own.keys():
+        if given[name].shape != own[name].shape:
+            raise UsageError(
+                f"{label}: '{name}' has the shape {list(given[name].shape)}, but the module's is {list(own[name].shape)}; "
+                "change the module, or remove the tensor from the file"
+            )
+    loaded = {id(own[name]) for name in given if name in own}
+    missing = [name for name, tensor in own.items() if id(tensor) not in loaded]
+    unused = [name for name in given if name not in own]
+    if not loaded or (strict and (missing or unused)):
+        raise UsageError(
+            f"{label} does not fit the module: it lacks {examples(missing) or 'nothing'}, and the module has no place for "
+            f"{examples(unused) or 'nothing'}; give the weights of this module"
+        )
+    model.load_state_dict(given, strict=False)
+    notes = [f"{len(missing)} of the module's tensors are not in {label} and keep their initial values: {examples(missing)}"]
+    return notes * bool(missing) + [f"{len(unused)} of the tensors in {label} are not used: {examples(unused)}"] * bool(unused)
+
+
+def _read(path: str, label: str) -> dict[str, torch.Tensor]:
+    try:
+        with open(path, "rb") as file:
+            memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        start = 8 + struct.unpack_from("<Q", memory)[0]
+        tensors = {}
+        for name, entry in json.loads(memory[8:start]).items():
+            if name == "__metadata__":
+                continue
+            dtype = _TYPES[entry["dtype"]]
+            begin, end = entry["data_offsets"]
+            count = (end - begin) // dtype.itemsize
+            flat = torch.frombuffer(memory, dtype=dtype, count=count, offset=start + begin) if count > 0 else torch.empty(0, dtype=dtype)
+            tensors[name] = flat.view(entry["shape"])
+        return tensors
+    except (ValueError, KeyError, TypeError, AttributeError, RuntimeError, struct.error):
+        raise UsageError(f"{label} is not a complete safetensors file; write it with safetensors.torch.save_model") from None

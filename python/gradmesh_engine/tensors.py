@@ -1,0 +1,261 @@
+"""Connects a module's parameters, gradients and buffers with the flat float32 arrays that a trainer works on."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import BinaryIO
+
+import torch
+from torch import nn
+
+from .channel import Message, bytes_of
+from .errors import UsageError
+
+# float32 holds every integer up to this value, and sums of such values cannot overflow.
+_MAX_SHARED_VALUE = 2**24
+# A larger buffer that is not persistent is a mask or a table, which each trainer computes for itself.
+_MAX_SHARED_CACHE = 2**16
+
+
+@dataclass
+class Slot:
+    """A tensor's range in a flat array."""
+
+    name: str
+    tensor: torch.Tensor
+    offset: int
+    shape: torch.Size
+
+    @property
+    def end(self) -> int:
+        return self.offset + int(self.shape.numel())
+
+    def view(self, flat: torch.Tensor) -> torch.Tensor:
+        return flat[self.offset : self.end].view(self.shape)
+
+
+def lay_out(named: list[tuple[str, torch.Tensor]]) -> list[Slot]:
+    slots: list[Slot] = []
+    for name, tensor in named:
+        slots.append(Slot(name, tensor, total_of(slots), tensor.shape))
+    return slots
+
+
+def total_of(slots: list[Slot]) -> int:
+    return slots[-1].end if slots else 0
+
+
+def describe_layout(slots: list[Slot]) -> list[Message]:
+    return [{"name": slot.name, "shape": list(slot.shape), "offset": slot.offset, "size": slot.shape.numel()} for slot in slots]
+
+
+def write_values(slots: list[Slot], file: BinaryIO) -> None:
+    for slot in slots:
+        file.write(bytes_of(slot.tensor.float()))
+
+
+class Parameters:
+    """The trainable parameters. Tied weights are one parameter, so they stay tied."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.slots = lay_out([(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad])
+        self.total = total_of(self.slots)
+        if self.total == 0:
+            raise UsageError("the module has no parameter to train; leave one with requires_grad=True that --freeze does not match")
+        owners: dict[int, str] = {}
+        for slot in self.slots:
+            if slot.tensor.dtype != torch.float32:
+                raise UsageError(
+                    f"the parameter '{slot.name}' is {slot.tensor.dtype}, but trained parameters must be float32; "
+                    "call .float() on the module, and pass --precision to compute in 16 bits"
+                )
+            owner = owners.setdefault(slot.tensor.data_ptr(), slot.name)
+            if owner != slot.name and slot.tensor.numel() > 0:
+                raise UsageError(f"'{owner}' and '{slot.name}' are two parameters with the same memory; tie them with a.weight = b.weight")
+        self._flat: torch.Tensor | None = None
+        self._views: list[torch.Tensor] = []
+
+    def bind(self, flat: torch.Tensor) -> None:
+        """Makes the parameters views of `flat`."""
+        if flat is self._flat:
+            return
+        self._flat = flat
+        self._views = [slot.view(flat) for slot in self.slots]
+        for slot, view in zip(self.slots, self._views, strict=True):
+            slot.tensor.data = view
+
+    def check_bound(self) -> None:
+        """Binds the parameters again that the module has moved, as recurrent layers do on a GPU."""
+        for slot, view in zip(self.slots, self._views, strict=True):
+            if slot.tensor.data_ptr() == view.data_ptr():
+                continue
+            if slot.tensor.device != view.device or not torch.equal(slot.tensor, view):
+                raise UsageError(f"the module replaced its parameter '{slot.name}' during a step; only the optimizer may change it")
+            slot.tensor.data = view
+
+
+class Gradients:
+    """Moves each gradient into a flat array as soon as autograd has finished it.
+
+    The `grad` attributes are not views of that array, because `zero_grad()` would detach them and the array would have to be cleared.
+    """
+
+    def __init__(self, parameters: Parameters, buckets: int) -> None:
+        self._slots = parameters.slots
+        firsts = {
+            next((i for i, slot in enumerate(self._slots) if slot.offset >= parameters.total * bucket / buckets), 0)
+            for bucket in range(buckets)
+        }
+        # The index of each bucket's first parameter, from the last bucket to the first.
+        self._firsts = sorted(firsts, reverse=True)
+        self.buckets = [self._slots[first].offset for first in self._firsts]
+        self._views: list[torch.Tensor] = []
+        self._written: set[int] = set()
+        self._arrived: set[int] = set()
+        self._final_from = self._delivered_from = len(self._slots)
+        self._factor = 1.0
+        self._on_ready: Callable[[int], None] | None = None
+
+    def bind(self, flat: torch.Tensor) -> None:
+        self._views = [slot.view(flat) for slot in self._slots]
+        for index, slot in enumerate(self._slots):
+            slot.tensor.grad = None
+            slot.tensor.register_post_accumulate_grad_hook(partial(self._collect, index))
+
+    def backward(self, loss: torch.Tensor, scale: float, first: bool, on_ready: Callable[[int], None] | None) -> None:
+        """Adds the gradients of a micro-batch to the array, or with `first` overwrites it.
+
+        The last micro-batch has `on_ready`, which is called with the offset of each bucket when that bucket is final.
+        """
+        if first:
+            self._written.clear()
+        self._arrived.clear()
+        self._final_from = self._delivered_from = len(self._slots)
+        self._factor, self._on_ready = 1 / scale, on_ready
+        if not loss.requires_grad:
+            raise UsageError("the loss does not depend on any trained parameter; check for detach(), no_grad() and --freeze")
+        (loss if scale == 1 else loss * scale).backward()
+        if on_ready is None:
+            return
+        for index, view in enumerate(self._views):
+            if index not in self._written:
+                view.zero_()
+        self._final_from = 0
+        self._deliver()
+
+    def _collect(self, index: int, parameter: torch.Tensor) -> None:
+        gradient, parameter.grad = parameter.grad, None
+        if gradient is None:
+            return
+        if index >= self._delivered_from:
+            raise UsageError(f"'{self._slots[index].name}' got a second gradient after its bucket had been sent; omit --stages")
+        view = self._views[index]
+        if index in self._written:
+            view.add_(gradient, alpha=self._factor)
+        elif gradient.is_sparse or self._factor != 1:
+            view.zero_().add_(gradient, alpha=self._factor)
+        else:
+            view.copy_(gradient)
+        self._written.add(index)
+        if self._on_ready is not None and len(self._firsts) > 1:
+            self._arrived.add(index)
+            # The first bucket is delivered only after the backward pass.
+            while self._final_from > 1 and self._final_from - 1 in self._arrived:
+                self._final_from -= 1
+            self._deliver()
+
+    def _deliver(self) -> None:
+        for first in self._firsts:
+            if self._on_ready is not None and self._final_from <= first < self._delivered_from:
+                self._delivered_from = first
+                self._on_ready(self._slots[first].offset)
+
+
+@dataclass
+class _Owner:
+    """A module's attribute that holds a buffer."""
+
+    name: str
+    module: nn.Module
+    key: str
+    persistent: bool
+
+    @property
+    def tensor(self) -> torch.Tensor | None:
+        return self.module._buffers.get(self.key)
+
+
+class Buffers:
+    """The buffers that all trainers share. They are the trainer's running statistics, so the changes of each step are averaged.
+
+    The buffers of each type are views of one flat tensor, so that a step needs only a few copies however many there are.
+    """
+
+    def __init__(self, model: nn.Module, device: torch.device) -> None:
+        owners: dict[int, list[_Owner]] = {}
+        for prefix, module in model.named_modules():
+            for key, tensor in module.named_buffers(recurse=False, remove_duplicate=False):
+                owner = _Owner(f"{prefix}.{key}".lstrip("."), module, key, key not in module._non_persistent_buffers_set)
+                owners.setdefault(id(tensor), []).append(owner)
+        shared: list[tuple[torch.Tensor, list[_Owner]]] = []
+        self._constants: list[tuple[_Owner, torch.Tensor, int]] = []
+        for group in owners.values():
+            tensor, persistent = group[0].tensor, any(owner.persistent for owner in group)
+            assert tensor is not None
+            is_shared = (persistent or tensor.numel() <= _MAX_SHARED_CACHE) and _fits_float32(tensor)
+            tensor = tensor.to(device)
+            for owner in group:
+                owner.module._buffers[owner.key] = tensor
+            if is_shared:
+                shared.append((tensor, group))
+            elif persistent:
+                self._constants.append((group[0], tensor, tensor._version))
+        shared.sort(key=lambda entry: str(entry[0].dtype))
+        self.slots = lay_out([(group[0].name, tensor) for tensor, group in shared])
+        self.total = total_of(self.slots)
+        self._runs: list[tuple[slice, torch.Tensor]] = []
+        views: list[torch.Tensor] = []
+        for dtype in dict.fromkeys(slot.tensor.dtype for slot in self.slots):
+            slots = [slot for slot in self.slots if slot.tensor.dtype == dtype]
+            flat = torch.cat([slot.tensor.detach().flatten() for slot in slots])
+            self._runs.append((slice(slots[0].offset, slots[-1].end), flat))
+            for slot, part in zip(slots, flat.split([slot.shape.numel() for slot in slots]), strict=True):
+                views.append(part.view(slot.shape))
+                slot.tensor.data = views[-1]
+        self._bound = [(owner, view) for (_, group), view in zip(shared, views, strict=True) for owner in group]
+
+    def load(self, values: torch.Tensor) -> None:
+        for part, flat in self._runs:
+            flat.copy_(values[part] if flat.is_floating_point() else values[part].round())
+
+    def read(self, into: torch.Tensor) -> torch.Tensor:
+        for part, flat in self._runs:
+            into[part].copy_(flat)
+        return into
+
+    def check_bound(self) -> None:
+        """Takes over the buffers that the module has replaced instead of changing them in place."""
+        for entry in [(owner, view) for owner, view in self._bound if (t := owner.tensor) is None or t.data_ptr() != view.data_ptr()]:
+            owner, view = entry
+            tensor = owner.tensor
+            if tensor is not None and tensor.shape == view.shape and (tensor.dtype == view.dtype or view.is_floating_point()):
+                view.copy_(tensor.detach())
+                # Unlike a view, `data` has a version counter of its own, so a change of one buffer does not invalidate the others.
+                owner.module._buffers[owner.key] = view.data
+            elif owner.persistent:
+                raise UsageError(f"the buffer '{owner.name}' changed its shape or type; if it is a cache, give it persistent=False")
+            else:
+                self._bound = [other for other in self._bound if other[0] is not owner]
+        for owner, constant, version in self._constants:
+            if owner.tensor is not constant or constant._version != version:
+                raise UsageError(
+                    f"the buffer '{owner.name}' changes, but the trainers cannot share it, because its initial values are not float32 "
+                    f"numbers of at most {_MAX_SHARED_VALUE}; start it with such values, or give it persistent=False"
+                )
+
+
+def _fits_float32(tensor: torch.Tensor) -> bool:
+    if tensor.is_complex() or tensor.layout != torch.strided or tensor.numel() == 0:
+        return False
+    values = tensor.detach().float()
+    return bool((values.abs() <= _MAX_SHARED_VALUE).all()) and torch.equal(values.to(tensor.dtype), tensor)
