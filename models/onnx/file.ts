@@ -92,8 +92,6 @@ async function embed(path: string, { bytes, model, ranges, size }: ModelFile, si
   return toBinary(ModelProtoSchema, model)
 }
 
-export { readOnnxFile as mergedParameters }
-
 /** Converts file system errors into errors that name the file. */
 async function withFileErrors<T>(path: string, signal: AbortSignal | undefined, read: () => Promise<T>): Promise<T> {
   try {

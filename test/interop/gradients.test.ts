@@ -3,9 +3,9 @@ import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { openOnnx, trainingGraph } from '../../models/index.ts'
+import { openOnnx, readOnnxFile, trainingGraph } from '../../models/index.ts'
 import { findPython, runPython } from './programs.ts'
-import { type Batch, step } from './pytorch/autograd.ts'
+import { type Batch, differences, type Recorded, step } from './pytorch/autograd.ts'
 
 interface Expected extends Batch {
   loss: number
@@ -39,5 +39,24 @@ t.test('the losses and gradients of whole models match PyTorch', { skip, timeout
       })
       t.ok(gradient.length === expected.length && worst <= 1e-4 * scale, `${name}, ${parameter}: ${worst} of ${scale}`)
     }
+  }
+})
+
+t.test('a file from gradmesh.export trains as its module does, with either exporter', { skip, timeout: 600_000 }, async t => {
+  const folder = t.testdir()
+  await runPython(python, new URL('./pytorch/recorded.py', import.meta.url), [folder])
+  for (const name of ['newer', 'older']) {
+    const recorded: Recorded & { statistics: Record<string, number[]> } = JSON.parse(await readFile(join(folder, `${name}.json`), 'utf8'))
+    const { graph, notes } = await readOnnxFile(join(folder, `${name}.onnx`))
+    const training = trainingGraph(graph)
+    t.same(await differences(training, recorded), { wrong: [], compared: 5, absent: [] }, name)
+    t.same([graph.inputs, [...graph.frozen!].sort(), notes], [['ids'], ['fixed.bias', 'fixed.weight'], []])
+    const { statistics } = await step(training, recorded)
+    t.same([...statistics.keys()].sort(), Object.keys(recorded.statistics).sort())
+    for (const [key, values] of statistics)
+      t.ok(
+        values.every((x, i) => Math.abs(x - recorded.statistics[key][i]) < 1e-5),
+        `${name}: ${key}`
+      )
   }
 })

@@ -1,6 +1,5 @@
 import { createRng, InvalidParametersError } from '../../../common/index.ts'
-import type { DataType, Graph } from '../../../models/index.ts'
-import { encodeGraph } from '../../../models/onnx/encode.ts'
+import { type DataType, encodeGraph, type Graph } from '../../../models/index.ts'
 
 /** The number of intermediate values that are compared besides the outputs. A new model's outputs may be zero for every input. */
 const MAX_PROBES = 32

@@ -5,8 +5,7 @@
  */
 import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
-import { type Graph, type GraphNode, nameMatcher } from '../../../models/index.ts'
-import { readOnnxFile } from '../../../models/onnx/file.ts'
+import { type Graph, type GraphNode, nameMatcher, readOnnxFile } from '../../../models/index.ts'
 import { readSafetensors } from '../checkpoint/safetensors.ts'
 import type { CollectOptions, ModelFile } from './source.ts'
 

@@ -2,13 +2,11 @@ import { existsSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { GradmeshError, InvalidParametersError } from '../../../common/index.ts'
 import type { TensorSpec } from '../../../datasets/index.ts'
-import { bundleOnnx, onnxSize, readOnnxFile } from '../../../models/onnx/file.ts'
-import type { ReadModel } from '../../../models/onnx/load.ts'
-import { trainingSummary, trainingWarnings } from '../../../models/onnx/report.ts'
+import { bundleOnnx, onnxSize, type ReadModel, readOnnxFile, trainingSummary, trainingWarnings } from '../../../models/index.ts'
 import { inputsOf, isJoinedRow, limitOf } from './inputs.ts'
 import { verifyOpenedBatch } from './onnx-batch.ts'
 import { needsNewerReader, READER_MARKER } from './onnx-reader.ts'
-import type { CollectOptions, ModelContext, ModelSource, OpenedModel } from './source.ts'
+import type { ModelContext, ModelSource, OpenedModel } from './source.ts'
 import { trainable } from './trainable.ts'
 
 /** A larger model is checked only when its job is submitted, in a process that gives the memory back. */
@@ -17,7 +15,7 @@ const MAX_EARLY_CHECK_BYTES = 2 ** 26
 /** An ONNX file. A job stores it as one file with its external data, or as two if it is too large for that. */
 export const onnxSource: ModelSource = {
   ending: '.onnx',
-  async collect(path, name, options: CollectOptions & { checkOnly?: boolean }) {
+  async collect(path, name, options) {
     const { signal, checkOnly } = options
     if (checkOnly && (await onnxSize(path, MAX_EARLY_CHECK_BYTES, { signal })) > MAX_EARLY_CHECK_BYTES) return []
     const marked = await needsNewerReader(path, options)

@@ -40,11 +40,17 @@ export function recordOf(model: ModelProto): ModuleRecord | undefined {
 export function applyRecord(draft: Draft, record: ModuleRecord): void {
   const { graph, nodes } = draft
   for (const name of record.buffers) keepConstant(draft, name)
-  const frozen = record.frozen.filter(name => draft.initializers.has(name))
-  if (frozen.length > 0) graph.frozen = new Set(frozen)
   const fixed = new Set(record.fixedStatistics)
-  const layers = nodes.filter(node => node.op === 'BatchNormalization' && fixed.has(node.inputs[3]))
-  fixStatistics(draft, layers)
+  const layers = nodes.filter(node => node.op === 'BatchNormalization')
+  fixStatistics(
+    draft,
+    layers.filter(node => fixed.has(node.inputs[3]))
+  )
+  // A layer with frozen weights would also keep its statistics, which it does in PyTorch only in evaluation mode.
+  const training = new Set(layers.flatMap(node => (fixed.has(node.inputs[3]) ? [] : node.inputs)))
+  for (const name of record.frozen) if (training.has(name)) keepConstant(draft, name)
+  const frozen = record.frozen.filter(name => draft.initializers.has(name) && !training.has(name))
+  if (frozen.length > 0) graph.frozen = new Set(frozen)
   const padding = new Map(Object.entries(record.padding))
   const lookups = nodes.filter(node => node.op === 'Gather' && padding.has(node.inputs[0]))
   graph.paddingRows = new Map([

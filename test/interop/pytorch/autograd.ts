@@ -15,7 +15,7 @@ export interface Recorded extends Batch {
 }
 
 /** Computes the summed loss and its gradients for one batch, at the model's initial parameters. */
-export async function step(training: TrainingGraph, given: Batch): Promise<{ loss: number; gradients: Map<string, Float32Array> }> {
+export async function step(training: TrainingGraph, given: Batch) {
   const { inputs, outputs, layout, state } = training
   const [batch] = given.shape
   const { data, labels } = inputs
@@ -38,7 +38,11 @@ export async function step(training: TrainingGraph, given: Batch): Promise<{ los
   const results = await session.run(feeds)
   await session.release()
   const values = (name: string) => results[name].data as Float32Array
-  return { loss: values(outputs.lossSum)[0], gradients: new Map(layout.parameters.map((p, i) => [p.name, values(outputs.gradients[i])])) }
+  return {
+    loss: values(outputs.lossSum)[0],
+    gradients: new Map(layout.parameters.map((p, i) => [p.name, values(outputs.gradients[i])])),
+    statistics: new Map(state.parameters.map((p, i) => [p.name, values(outputs.states[i])]))
+  }
 }
 
 /**
