@@ -17,6 +17,10 @@ export const parts = {
   core: { needs: () => undefined, flags: [] },
   cuda: { needs: () => (process.platform === 'linux' ? undefined : 'CUDA needs Linux'), flags: ['-ldl'] },
   image: { needs: () => undefined, flags: [] },
+  operators: {
+    needs: () => (process.platform === 'linux' && process.arch === 'x64' ? undefined : 'the fused operators need Linux on x86-64'),
+    flags: []
+  },
   parquet: { needs: () => undefined, flags: [] },
   shm: { needs: () => (process.platform === 'linux' ? undefined : 'shared memory between processes needs Linux'), flags: [] },
   ucx: {
@@ -52,11 +56,16 @@ const FLAGS = [
   ]
 ]
 
-/** The instruction sets that each file may use. Its code only runs on processors that have them. FMA stays off, to prevent contraction. */
+/**
+ * The instruction sets that each file may use. Its code only runs on processors that have them. FMA stays off, to prevent contraction,
+ * except in the fused operators, which have no reference implementation to match.
+ */
 const levels = {
   x64: {
     'avx2.cc': ['-mavx2', '-mf16c', '-mno-fma'],
-    'avx512.cc': ['-mavx512f', '-mavx512bw', '-mavx512vl', '-mavx512dq', '-mf16c', '-mprefer-vector-width=512']
+    'avx512.cc': ['-mavx512f', '-mavx512bw', '-mavx512vl', '-mavx512dq', '-mf16c', '-mprefer-vector-width=512'],
+    'fused-avx2.cc': ['-mavx2', '-mfma', '-ffp-contract=fast'],
+    'fused-avx512.cc': ['-mavx512f', '-mavx512vl', '-mavx512dq', '-mfma', '-ffp-contract=fast']
   }
 }
 
