@@ -61,7 +61,7 @@ export function loadNamedWeights<G extends Graph>(
       `${file} has no weights for this model: the file has ${has}, and the model needs ${someNames(missing)}; check --model and --weights`
     )
   }
-  checkUnexpected(graph, [...unexpected], file)
+  checkUnexpected(graph, [...unexpected], new Set(pairs.map(({ key }) => key)), file)
 
   // A square matrix does not show how it is stored, so it follows the other matrices of linear layers.
   const telling = loaded.filter(({ target }) => target.inputsFirst && target.shape[0] !== target.shape[1])
@@ -125,7 +125,7 @@ function matchPrefix(targets: Target[], keys: string[]): { keyOf: (name: string)
 }
 
 /** Rejects a file whose other tensors are wrong without the unexpected ones. */
-function checkUnexpected(graph: Graph, unexpected: string[], file: string): void {
+function checkUnexpected(graph: Graph, unexpected: string[], used: ReadonlySet<string>, file: string): void {
   const adapters = unexpected.filter(key => /\.lora_[AB]\./.test(key))
   if (adapters.length > 0) {
     throw new InvalidParametersError(
@@ -133,10 +133,13 @@ function checkUnexpected(graph: Graph, unexpected: string[], file: string): void
         'trained with, or use weights into which they are merged'
     )
   }
-  const statistics = unexpected.filter(key => key.endsWith('running_var'))
-  if (statistics.length > 0 && graph.states.size === 0 && !graph.nodes.some(node => node.op === 'BatchNormalization')) {
+  const hasNone = graph.states.size === 0 && !graph.nodes.some(node => node.op === 'BatchNormalization')
+  // A convolution into which a layer was folded may have the name of that layer's bias.
+  const isFolded = (key: string): boolean => hasNone || used.has(key.replace(/running_var$/, 'bias'))
+  const statistics = unexpected.filter(key => key.endsWith('running_var') && isFolded(key))
+  if (statistics.length > 0) {
     throw new InvalidParametersError(
-      `${file} has batch normalization, such as ${someNames(statistics, 1)}, and the model has none; if its export folded it into the ` +
+      `${file} has batch normalization, such as ${someNames(statistics, 1)}, that the model lacks; if its export folded it into the ` +
         'convolutions, export the model in training mode'
     )
   }

@@ -1,9 +1,11 @@
 // Recovers the `state_dict` of the PyTorch module that a trained model was exported from.
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import type { DataType, Tensor } from '../../../models/index.ts'
+import { typeNumbers } from '../../../models/onnx/constants.ts'
 import { decodeTensor } from '../../../models/onnx/decode.ts'
 import { parse } from '../../../models/onnx/load.ts'
 import type { GraphProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
+import { moduleOf } from '../../../models/onnx/recover/older-exporter.ts'
 import { moduleTensors, signatureOf } from '../../../models/onnx/torch.ts'
 import type { TypedTensor } from '../../training/checkpoint/safetensors.ts'
 
@@ -28,8 +30,14 @@ export function stateDict(trained: Uint8Array, original: Uint8Array = trained): 
   const result = parse(trained)
   const source = original === trained ? result : parse(original)
   const graph = source.graph!
-  const stored = new Map([...graph.initializer, ...result.graph!.initializer].map(tensor => [tensor.name, tensor]))
-  const entries = new Map(keysOf(graph, source.producerName === 'pytorch').map(([key, name]) => [key, decode(stored.get(name)!)]))
+  // The trained model has its buffers in Constant nodes, and --weights may have changed them.
+  const constants = result.graph!.node.flatMap(({ opType, output, attribute }) =>
+    opType === 'Constant' && attribute[0]?.t?.dataType === typeNumbers.float32 ? [[output[0]!, attribute[0].t] as const] : []
+  )
+  const byName = ({ initializer }: GraphProto) => initializer.map(tensor => [tensor.name, tensor] as const)
+  const stored = new Map([...byName(graph), ...constants, ...byName(result.graph!)])
+  const keys = keysOf(graph, result.graph!, source.producerName === 'pytorch')
+  const entries = new Map(keys.map(([key, name]) => [key, decode(stored.get(key) ?? stored.get(name)!)]))
 
   // ONNX has no counterpart of this buffer. Every step has updated the statistics once.
   const steps = BigInt(result.metadataProps.find(({ key }) => key === 'step')?.value ?? 0)
@@ -43,12 +51,17 @@ export function stateDict(trained: Uint8Array, original: Uint8Array = trained): 
   return sorted.map(([name, { type, shape, data }]) => ({ name, shape, data, dtype: DTYPES[type]! }))
 }
 
-/** Returns each key of the module's `state_dict` with the initializer that holds its values. */
-function keysOf(graph: GraphProto, fromPyTorch: boolean): [key: string, initializer: string][] {
-  const names = new Set(graph.initializer.map(({ name }) => name))
+/**
+ * Returns each key of the module's `state_dict` with the initializer that holds its values.
+ *
+ * @param trained - the trained graph, in which weights that the exporter renamed or merged may have their own names again
+ */
+function keysOf(graph: GraphProto, trained: GraphProto, fromPyTorch: boolean): [key: string, initializer: string][] {
+  const named = graph.initializer.filter(({ name }) => !fromPyTorch || !GENERATED_NAME.test(name))
+  const names = new Set([...named, ...trained.initializer].map(({ name }) => name))
   const module = moduleTensors(graph)
   if (module !== undefined) {
-    const lost = [...module.parameters].find(name => !names.has(name))
+    const lost = [...module.parameters].find(name => !names.has(name) || names.has(`${name}.folded`))
     if (lost !== undefined) {
       throw new InvalidParametersError(
         `the trained ONNX file lacks the parameter '${lost}' of its PyTorch module, because it is tied, unused or merged into another; ` +
@@ -58,14 +71,15 @@ function keysOf(graph: GraphProto, fromPyTorch: boolean): [key: string, initiali
     const buffers = Array.from(signatureOf(graph)!.matchAll(PERSISTENT_BUFFER), match => match[1]!)
     return [...module.parameters, ...buffers.filter(name => names.has(name))].map(name => [name, name])
   }
-  const folded = fromPyTorch ? [...names].find(name => GENERATED_NAME.test(name)) : undefined
+  const folded = fromPyTorch ? [...names].find(name => GENERATED_NAME.test(name) || name.endsWith('.folded')) : undefined
   if (folded !== undefined) {
     throw new InvalidParametersError(
       `PyTorch merged or renamed weights in the trained ONNX file, such as '${folded}'; ` +
         'export it with training=TrainingMode.TRAINING and do_constant_folding=False, and train again'
     )
   }
-  return [...Array.from(names, (name): [string, string] => [name, name]), ...otherNames(graph, names, fromPyTorch)]
+  const others = [graph, trained].flatMap(each => otherNames(each, names, fromPyTorch))
+  return [...Array.from(names, (name): [string, string] => [name, name]), ...others]
 }
 
 /**
@@ -75,8 +89,9 @@ function keysOf(graph: GraphProto, fromPyTorch: boolean): [key: string, initiali
 function otherNames(graph: GraphProto, names: Set<string>, fromPyTorch: boolean): [key: string, initializer: string][] {
   const modules = new Set(graph.node.map(node => moduleOf(node.name)))
   const found = new Map<string, string>()
+  const transposed = new Map(graph.node.flatMap(({ opType, input, output }) => (opType === 'Transpose' ? [[output[0], input[0]!]] : [])))
   for (const { name, opType, input, output } of graph.node) {
-    for (const weight of input.filter(value => names.has(value))) {
+    for (const weight of input.map(value => transposed.get(value) ?? value).filter(value => names.has(value))) {
       if (opType === 'Identity' && !GENERATED_NAME.test(output[0]!)) found.set(output[0]!, weight)
       // The nodes of a module's second call are in `head_1`.
       const called = moduleOf(name)
@@ -88,12 +103,6 @@ function otherNames(graph: GraphProto, names: Set<string>, fromPyTorch: boolean)
     }
   }
   return [...found]
-}
-
-/** Returns the path of a node's module. For example, the node `/body/layers/layers.1/Gemm` belongs to `body.layers.1`. */
-function moduleOf(node: string): string {
-  const scopes = node.split('/').slice(1, -1)
-  return scopes.filter((scope, i) => !scopes[i + 1]?.startsWith(`${scope}.`)).join('.')
 }
 
 function decode(tensor: TensorProto): Tensor {

@@ -42,8 +42,11 @@ export async function collectModel(
 }
 
 /** Returns the options for {@link ModelSource.collect}. */
-export function weightsOf({ weights, resume, freeze }: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
-  return { weights: isSafetensors(weights) ? undefined : weights, resume, freeze }
+export function weightsOf(spec: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
+  const { weights, resume, freeze } = spec
+  // A source looks at the checkpoint to recognize a run of release 0.1.0, which had none of these settings.
+  const isNewer = isSafetensors(weights) || (spec.replaceHead ?? spec.lora) !== undefined
+  return { weights: isSafetensors(weights) ? undefined : weights, resume: isNewer ? undefined : resume, freeze }
 }
 
 /** Returns the training settings in a model file. `model` is a local path, or the name of a zoo model, which has no settings. */
