@@ -1,7 +1,7 @@
 import type { Host } from '../../../../mesh/index.ts'
 import { offerAnswer } from '../network/ask-peers.ts'
 
-/** A trainer that accepts this protocol can send sample counts with each averaging round. No data is sent over the protocol itself. */
+/** A trainer that accepts this protocol can send sample counts with each averaging round. */
 const PROTOCOL = '/gradmesh/round-counts/1.0.0'
 
 /** Resolves to whether all of `trainers`, which must be connected, can send sample counts. It rejects if one of them does not answer. */
@@ -14,6 +14,6 @@ export type RoundCountsProbe = (trainers: readonly string[], signal: AbortSignal
  * Every rank asks every other rank and gets a definite answer, so all ranks come to the same conclusion.
  */
 export async function offerRoundCounts(host: Pick<Host, 'libp2p'>): Promise<RoundCountsProbe> {
-  const ask = await offerAnswer(host, PROTOCOL, Promise.resolve(''))
+  const ask = await offerAnswer(host, PROTOCOL, Promise.resolve('yes'))
   return async (trainers, signal) => !(await ask(trainers, signal)).includes(undefined)
 }

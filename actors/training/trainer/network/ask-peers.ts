@@ -1,7 +1,7 @@
+import { lpStream } from '@libp2p/utils'
 import { UnreachableError } from '../../../../common/index.ts'
 import type { Host } from '../../../../mesh/index.ts'
 
-/** An answer is a short string, and no more than this is read of it. */
 const MAX_ANSWER_BYTES = 1024
 
 /**
@@ -16,8 +16,7 @@ export type AskPeers = (trainers: readonly string[], signal: AbortSignal) => Pro
  */
 export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: string, answer: Promise<string>): Promise<AskPeers> {
   await libp2p.handle(protocol, async stream => {
-    const bytes = Buffer.from(await answer)
-    if (bytes.length > 0) stream.send(bytes)
+    await lpStream(stream).write(Buffer.from(await answer))
     await stream.close()
   })
   return async (trainers, signal) => {
@@ -27,16 +26,9 @@ export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: st
       if (connection === undefined) throw new UnreachableError(`the connection to trainer ${trainer} has closed`)
       try {
         const stream = await connection.newStream(protocol, { signal })
-        let bytes = Buffer.alloc(0)
-        const abort = () => stream.abort(signal.reason)
-        signal.addEventListener('abort', abort)
-        try {
-          for await (const chunk of stream) bytes = Buffer.concat([bytes, chunk.subarray()]).subarray(0, MAX_ANSWER_BYTES)
-        } finally {
-          signal.removeEventListener('abort', abort)
-        }
+        const bytes = await lpStream(stream, { maxDataLength: MAX_ANSWER_BYTES }).read({ signal })
         await stream.close({ signal })
-        return bytes.toString()
+        return Buffer.from(bytes.subarray()).toString()
       } catch (error) {
         if ((error as Error).name === 'UnsupportedProtocolError') return undefined
         throw error
