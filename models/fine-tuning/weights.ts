@@ -61,6 +61,13 @@ export function loadNamedWeights<G extends Graph>(
       `${file} has no weights for this model: the file has ${has}, and the model needs ${someNames(missing)}; check --model and --weights`
     )
   }
+  const folded = missing.filter(name => name.endsWith('.folded') && tensors.has(keyOf(name.slice(0, -'.folded'.length))))
+  if (folded.length > 0) {
+    throw new InvalidParametersError(
+      `${file} cannot be loaded into ${someNames(folded)}, which the export computed from a weight; ` +
+        'export the model with gradmesh.export(model, example, path), which keeps the weights as they are'
+    )
+  }
   checkUnexpected(graph, [...unexpected], new Set(pairs.map(({ key }) => key)), file)
 
   // A square matrix does not show how it is stored, so it follows the other matrices of linear layers.
