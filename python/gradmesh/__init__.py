@@ -20,6 +20,7 @@ from ._errors import (
     TooLargeError,
     UnreachableError,
 )
+from ._export import export
 from ._results import JobStatus, Report, Run, read_metrics
 
 __all__ = [
@@ -38,6 +39,7 @@ __all__ = [
     "TooLargeError",
     "UnreachableError",
     "connect",
+    "export",
     "read_metrics",
     "start",
 ]
