@@ -1,3 +1,4 @@
+import type { Exchange } from './graph/exchange.ts'
 import { orderOutputs } from './graph/order.ts'
 import { copyGraph, type Graph, type GraphNode, type ParameterLayout } from './graph/types.ts'
 import { encodeGraph } from './onnx/encode.ts'
@@ -11,6 +12,8 @@ export interface TrainingStage {
   graph: Uint8Array
   /** An offset in the parameter arena. After this stage has run, all gradients from this offset onwards are available. */
   from: number
+  /** Set for a stage that ends in an exchange between the ranks instead of a gradient bucket. */
+  exchange?: Exchange
 }
 
 /**

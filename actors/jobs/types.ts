@@ -78,6 +78,9 @@ export type JobEvent =
       samplesPerSecond: number
       staleness?: number
       bytesSent: number
+      /** The bytes that the trainer has copied to and from its GPU so far. They are absent on a CPU. */
+      bytesToDevice?: number
+      bytesFromDevice?: number
       /** The number of channels to other trainers that use each transport: `shm`, `rdma` or `stream`. */
       channels?: Record<string, number>
       /** The transport of the channel to each other trainer. It is present only when it has changed. */

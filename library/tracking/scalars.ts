@@ -20,7 +20,9 @@ const TRAINING_NAMES = {
   computeMs: 'speed/compute_ms',
   exchangeMs: 'speed/exchange_ms',
   updateMs: 'speed/update_ms',
-  dataWaitMs: 'speed/data_wait_ms'
+  dataWaitMs: 'speed/data_wait_ms',
+  bytesToDevice: 'device/bytes_to_device',
+  bytesFromDevice: 'device/bytes_from_device'
 }
 type Field = keyof typeof TRAINING_NAMES
 

@@ -30,6 +30,8 @@ const eventSchema = z.discriminatedUnion('type', [
     samplesPerSecond: metric,
     staleness: metric.optional(),
     bytesSent: z.number(),
+    bytesToDevice: z.number().optional(),
+    bytesFromDevice: z.number().optional(),
     channels: z.record(id, z.number()).optional(),
     computeMs: metric,
     exchangeMs: metric,

@@ -92,7 +92,7 @@ export interface EngineArenas {
  * One job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the
  * job. Any other error restarts the trainer. A call of `forward` may overlap another computation.
  */
-export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'notes'> {
+export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'notes' | 'summary'> {
   /** The trainable parameters. Every trainer of a job must arrive at the same layout. */
   readonly layout: TensorLayout
   /** The running statistics, which are updated without a gradient. Their offsets count from the end of the parameters. */
@@ -103,6 +103,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly buckets?: number[]
   /** The names of the tensors that keep their initial values. A checkpoint in which one of them was trained cannot be resumed. */
   readonly frozen?: ReadonlySet<string>
+  /** Sentences for the job's log about how this device differs from what the job asked for. */
+  readonly warnings?: string[]
   /** Set this if the model cannot fail on the job's data, to skip the trial batches when the job is submitted. */
   readonly skipTrial?: boolean
   /** Replaces the job's optimizer. With `resident`, it only describes the state, and its `apply` is not called. */
@@ -125,8 +127,6 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    * @param options.unchanged - whether this array was passed before and has not changed since, so that a copy on a device is still valid
    */
   forward(batch: Batch, parameters: Float32Array, options?: { unchanged?: boolean }): Promise<Outcome>
-  /** @deprecated Use `resident`. */
-  toHost?(arena: ResidentArena): void
   /** Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names. */
   export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
   close(): void | Promise<void>
@@ -151,6 +151,10 @@ export interface EngineContext {
   buckets?: number
   /** Whether the `parameters` arena can change during a computation. The engine must then compute with a copy. @default false */
   volatile?: boolean
+  /** Asks the engine to record where each operator ran, in JSON files whose paths start with this. They are complete after `close`. */
+  profile?: string
+  /** Adds lines to the job's log. It is absent unless a trainer opens the engine. */
+  log?(level: 'info' | 'warn' | 'error', lines: string[]): void
   signal?: AbortSignal
 }
 

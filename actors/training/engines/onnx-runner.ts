@@ -1,10 +1,12 @@
 import pLimit from 'p-limit'
 import type { Tensor } from '../../../datasets/index.ts'
 import type { DataType, TrainingGraph } from '../../../models/index.ts'
+import { sessionsAvailable } from '../../../native/index.ts'
 import * as ort from '../onnx-runtime.ts'
+import type { OptimizerSpec } from '../optimizers/index.ts'
 import { type PlacedTensor, tensorsOf } from '../trainer/arenas.ts'
-import type { Outcome } from './engine.ts'
-import { openSession, type Session, type Tensors } from './session.ts'
+import type { Engine, Outcome, StepOptions } from './engine.ts'
+import { openSession, type Session, type SessionSettings, type Tensors } from './session.ts'
 import { StagedSession } from './staged-session.ts'
 
 /** A batch with the names and shapes of the training graph's inputs. The runner converts the element types. */
@@ -14,25 +16,28 @@ export interface GraphBatch {
 }
 
 /** Runs a training graph on a pair of arenas, one batch at a time. The methods have the contracts of those of `Engine`. */
-export interface GraphRunner {
-  forwardBackward(batch: GraphBatch, options?: { onReady?(from: number): void }): Promise<Outcome>
-  forward(batch: GraphBatch, parameters: Float32Array): Promise<Outcome>
+export interface GraphRunner extends Pick<Engine, 'resident' | 'copied'> {
+  forwardBackward(batch: GraphBatch, options?: StepOptions): Promise<Outcome>
+  forward(batch: GraphBatch, parameters: Float32Array, options?: { unchanged?: boolean }): Promise<Outcome>
   close(): Promise<void>
 }
 
 /** See `EngineContext` and `EngineArenas`. */
-export interface RunnerInit<Arena = Float32Array> {
+export interface RunnerInit<Arena = Float32Array> extends SessionSettings {
   graph: TrainingGraph
-  provider: string
-  threads: number
   volatile?: boolean
   parameters: Arena
   gradients: Arena
+  /** If the runner {@link usesDevice}, this makes it resident. */
+  optimizer?: { spec: OptimizerSpec; state: Arena }
 }
 
-/** Opens the ONNX Runtime sessions of a training graph on the calling thread, which each computation blocks. */
+/** Whether the runner for a provider keeps tensors on the device. Without the addon, every run copies all its inputs and outputs. */
+export const usesDevice = (provider: string): boolean => provider !== 'cpu' && sessionsAvailable()
+
+/** Opens the sessions of a training graph, with its tensors in host memory. Each computation blocks the calling thread. */
 export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
-  const { inputs, outputs, layout, state, stages = [{ graph: init.graph.train, from: 0 }] } = init.graph
+  const { outputs, layout, state, stages = [{ graph: init.graph.train, from: 0 }] } = init.graph
   const total = init.parameters.length
   const places = tensorsOf({ layout, statistics: state })
   const tensor = (arena: Float32Array, { offset, size, shape }: PlacedTensor) =>
@@ -44,9 +49,11 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
   const gradients = init.gradients.buffer instanceof SharedArrayBuffer ? new Float32Array(total) : init.gradients
   /** A private copy of the parameters for the current step or evaluation. It is allocated on first use. */
   let copy: ReturnType<typeof over> | undefined
-  const copyOf = (values: Float32Array) => {
+  let holdsEvaluated = false
+  const copyOf = (values: Float32Array, evaluation?: { unchanged: boolean }) => {
     copy ??= over(new Float32Array(total))
-    copy.values.set(values)
+    if (!(holdsEvaluated && evaluation?.unchanged)) copy.values.set(values)
+    holdsEvaluated = evaluation !== undefined
     return copy
   }
   const scalars = [outputs.lossSum, outputs.denominator, outputs.correct].map(name => ({ name, value: new Float32Array(1) }))
@@ -57,16 +64,13 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
     const [lossSum, denominator, correct] = scalars.map(({ value }) => value[0]!) as [number, number, number]
     return { lossSum, denominator, correct, computeMs: performance.now() - start }
   }
-  const types = new Map([...inputs.named, inputs.labels].map(({ name, type }) => [name, type]))
-  const inputsOf = ({ feeds }: GraphBatch): Tensors =>
-    Object.fromEntries(Object.entries(feeds).map(([name, tensor]) => [name, inputTensor(types.get(name) ?? 'int32', tensor)]))
 
   const train = await StagedSession.create(stages, init)
   let evaluate: Session | undefined
   // Computations share the buffers above.
   const inTurn = pLimit(1)
   return {
-    forwardBackward: (batch, { onReady } = {}) =>
+    forwardBackward: (batch, options = {}) =>
       inTurn(async () => {
         const { values, feeds } = live ?? copyOf(init.parameters)
         const start = performance.now()
@@ -74,7 +78,7 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
         const shapes = Object.values(batch.feeds)
           .map(({ shape }) => shape.join('x'))
           .join()
-        await train.run({ ...feeds, ...inputsOf(batch) }, fetches, shapes, from => {
+        const onBucket = (from: number) => {
           if (end === total) {
             // The first stage also yields the loss and the new running statistics, which the arena holds as weighted changes.
             const { lossSum, denominator, correct } = outcome(start)
@@ -83,20 +87,30 @@ export async function openRunner(init: RunnerInit): Promise<GraphRunner> {
           }
           if (gradients !== init.gradients) init.gradients.set(gradients.subarray(from, end), from)
           end = from
-          if (from > 0) onReady?.(from)
-        })
+          if (from > 0) options.onReady?.(from)
+        }
+        await train.run({ ...feeds, ...inputsOf(init.graph, batch, options) }, fetches, shapes, onBucket, options.allreduce)
         return outcome(start)
       }),
-    forward: (batch, parameters) =>
+    forward: (batch, parameters, { unchanged = false } = {}) =>
       inTurn(async () => {
         evaluate ??= await openSession(init.graph.evaluate, init)
-        const feeds = { ...copyOf(parameters).feeds, ...inputsOf(batch) }
+        const weights = (parameters === init.parameters && live) || copyOf(parameters, { unchanged })
+        const feeds = { ...weights.feeds, ...inputsOf(init.graph, batch) }
         const start = performance.now()
         await evaluate.run(Object.fromEntries(evaluate.inputNames.map(name => [name, feeds[name]!])), scalarFetches)
         return outcome(start)
       }),
-    close: () => inTurn(async () => void (await Promise.all([train.release(), evaluate?.release?.()])))
+    close: () => inTurn(async () => void (await Promise.all([train.release(), evaluate?.release()])))
   }
+}
+
+/** Returns the inputs of a training graph other than its parameters. */
+export function inputsOf({ inputs }: TrainingGraph, { feeds }: GraphBatch, { lossScale = 1 }: StepOptions = {}): Tensors {
+  const types = new Map([...inputs.named, inputs.labels].map(({ name, type }) => [name, type]))
+  const tensors = Object.fromEntries(Object.entries(feeds).map(([name, tensor]) => [name, inputTensor(types.get(name) ?? 'int32', tensor)]))
+  if (inputs.lossScale !== undefined) tensors[inputs.lossScale.name] = new ort.Tensor('float32', Float32Array.of(lossScale), [1])
+  return tensors
 }
 
 const ARRAYS = { float32: Float32Array, float64: Float64Array, int32: Int32Array, uint8: Uint8Array, bool: Uint8Array }

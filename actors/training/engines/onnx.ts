@@ -1,53 +1,79 @@
 import { invariant } from '../../../common/index.ts'
 import { initialise } from '../../../models/index.ts'
+import { operatorLibrary, sessionsAvailable } from '../../../native/index.ts'
 import { writeModel } from '../checkpoint/write-model.ts'
-import { weightsOf } from '../model/check.ts'
+import { collectModel } from '../model/check.ts'
 import { openModel, sourceOf } from '../model/open.ts'
 import { channelBlockSize } from './channel-block.ts'
 import type { EngineDefinition } from './engine.ts'
 import { feedsOf } from './feeds.ts'
-import { type GraphRunner, openRunner } from './onnx-runner.ts'
+import { parkInitialWeights } from './initial-weights.ts'
+import { checkPrecision } from './numerics.ts'
+import { type GraphRunner, openRunner, usesDevice } from './onnx-runner.ts'
 import { startThread } from './onnx-thread.ts'
 
 /** The default engine. It turns a zoo model or a model file into a training graph and runs that with ONNX Runtime. */
 export const onnxEngine: EngineDefinition = {
   name: 'onnx',
-  collect: async (spec, name) => (await sourceOf(spec.model)?.collect(spec.model, name, weightsOf(spec))) ?? [],
-  async open({ spec, data, folder, mode, provider, threads, buckets: stages, volatile, signal }) {
+  collect: (spec, name) => collectModel(spec, name),
+  async open({ spec, data, folder, mode, provider, threads, buckets: stages, volatile, profile, log, signal }) {
+    // The submitting node checks a job on its CPU, whatever devices will train it.
+    const warnings = mode === 'check' ? [] : checkPrecision(spec, provider)
     const block = mode === 'train' ? await channelBlockSize(provider) : 1
-    const model = await openModel({ spec, data, block, portable: provider !== 'cpu', stages }, folder, { signal })
-    const { graph, training, snapshot, restore, notes } = model
+    const nativeOperators = () => mode === 'train' && sessionsAvailable() && operatorLibrary() !== undefined
+    const cpu = provider === 'cpu' ? { threads, nativeOperators: nativeOperators() } : undefined
+    const model = await openModel({ spec, data, block, cpu, portable: provider !== 'cpu', stages }, folder, {
+      signal,
+      verify: mode === 'check'
+    })
+    const { graph, training, snapshot, restore, notes, summary } = model
     const { layout, state: statistics } = training
+    const weights = mode === 'simulate' ? undefined : await parkInitialWeights(layout, folder)
+    const onDevice = mode !== 'simulate' && usesDevice(provider)
+    const resident = onDevice && !volatile
     let runner: GraphRunner | undefined
     const started = (): GraphRunner => {
       invariant(runner !== undefined, 'an engine is started before it computes')
       return runner
     }
     return {
-      ...{ snapshot, restore, notes },
+      ...{ snapshot, restore, notes, summary, warnings },
       layout,
       statistics,
       classifies: training.outputs.counts,
-      buckets: training.stages?.map(stage => stage.from),
+      buckets: training.stages?.filter(stage => stage.exchange === undefined).map(stage => stage.from),
       frozen: graph.frozen,
       // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
       skipTrial: sourceOf(spec.model) === undefined && !graph.nodes.some(node => node.op === 'Gather'),
-      initialize: (part, seed, into) => initialise(part === 'layout' ? layout : statistics, seed, into),
-      async start({ parameters, gradients }) {
+      accumulates: onDevice,
+      // The trainer asks for this before the engine is started.
+      resident: resident
+        ? {
+            update: update => started().resident!.update(update),
+            download: arena => started().resident!.download(arena),
+            invalidate: arena => started().resident!.invalidate(arena)
+          }
+        : undefined,
+      get copied() {
+        return runner?.copied
+      },
+      initialize(part, seed, into) {
+        if (part === 'layout' && weights !== undefined) weights.initialize(seed, into)
+        else initialise(part === 'layout' ? layout : statistics, seed, into)
+      },
+      async start({ parameters, gradients, optimizer: state }) {
         runner = await (mode === 'simulate' ? openRunner : startThread)({
-          graph: training,
-          provider,
-          threads,
-          volatile,
-          parameters,
-          gradients
+          ...{ graph: training, provider, threads, volatile, parameters, gradients, profile },
+          optimizer: resident ? { spec: spec.optimizer, state } : undefined,
+          deterministic: spec.deterministic,
+          warn: message => log?.('warn', [message])
         })
       },
       forwardBackward: async (batch, options) => await started().forwardBackward(feedsOf(model, spec.seed, batch), options),
-      forward: async (batch, parameters) => await started().forward(feedsOf(model, spec.seed, batch), parameters),
+      forward: async (batch, parameters, options) => await started().forward(feedsOf(model, spec.seed, batch), parameters, options),
       export: (into, parameters, metadata) =>
         writeModel(into, [graph, layout, parameters, metadata, { layout: statistics, values: parameters.subarray(layout.total) }]),
-      close: () => runner?.close()
+      close: async () => void (await Promise.all([runner?.close(), weights?.close()]))
     }
   }
 }

@@ -1,4 +1,4 @@
-import { adam as update } from '../../../native/index.ts'
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { optimizerOf, power } from './segments.ts'
 import type { AdamSpec } from './settings.ts'
@@ -13,12 +13,13 @@ import type { AdamSpec } from './settings.ts'
  *
  * @see Kingma & Ba 2014, 1412.6980; Loshchilov & Hutter 2017, 1711.05101; Caffe, `src/caffe/solvers/adam_solver.cpp`
  */
-export function adam(spec: AdamSpec, layout: OptimizerLayout): Optimizer {
+export function adam<T extends Floats<T>>(spec: AdamSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   const { name, beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8, form = 'pytorch', weightDecay = 0, l1 = 0 } = spec
   const decoupled = name === 'adamw'
   return optimizerOf({
     name,
     layout,
+    kernels,
     parts: ['mean', 'square'],
     counts: true,
     update({ w, g, state: [m, v], segment: { decayMult }, rate, scale, step }) {
@@ -30,7 +31,7 @@ export function adam(spec: AdamSpec, layout: OptimizerLayout): Optimizer {
         ...[beta1, 1 - beta1, beta2, 1 - beta2],
         ...[form === 'caffe' ? 1 : 1 / root, decoupled ? 1 - rate * decay : 1]
       )
-      update(w, g, m!, v!, scalars)
+      kernels.adam(w, g, m!, v!, scalars)
     }
   })
 }

@@ -1,4 +1,4 @@
-import { adadelta as adadeltaKernel, adagrad as adagradKernel, rmsprop as rmspropKernel } from '../../../native/index.ts'
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { optimizerOf } from './segments.ts'
 import type { AdadeltaSpec, AdagradSpec, RmspropSpec } from './settings.ts'
@@ -8,13 +8,18 @@ import type { AdadeltaSpec, AdagradSpec, RmspropSpec } from './settings.ts'
  *
  * @see Duchi, Hazan & Singer 2011
  */
-export function adagrad({ epsilon = 1e-10, weightDecay = 0, l1 = 0 }: AdagradSpec, layout: OptimizerLayout): Optimizer {
+export function adagrad<T extends Floats<T>>(
+  { epsilon = 1e-10, weightDecay = 0, l1 = 0 }: AdagradSpec,
+  layout: OptimizerLayout,
+  kernels: UpdateKernels<T>
+): Optimizer<T> {
   return optimizerOf({
     name: 'adagrad',
     layout,
+    kernels,
     parts: ['sum of squares'],
     update: ({ w, g, state: [h], segment: { decayMult }, rate, scale }) =>
-      adagradKernel(w, g, h!, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon))
+      kernels.adagrad(w, g, h!, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon))
   })
 }
 
@@ -23,13 +28,18 @@ export function adagrad({ epsilon = 1e-10, weightDecay = 0, l1 = 0 }: AdagradSpe
  *
  * @see Zeiler 2012, 1212.5701
  */
-export function adadelta({ rho = 0.9, epsilon = 1e-6, weightDecay = 0, l1 = 0 }: AdadeltaSpec, layout: OptimizerLayout): Optimizer {
+export function adadelta<T extends Floats<T>>(
+  { rho = 0.9, epsilon = 1e-6, weightDecay = 0, l1 = 0 }: AdadeltaSpec,
+  layout: OptimizerLayout,
+  kernels: UpdateKernels<T>
+): Optimizer<T> {
   return optimizerOf({
     name: 'adadelta',
     layout,
+    kernels,
     parts: ['square', 'step-square'],
     update: ({ w, g, state: [h, u], segment: { decayMult }, rate, scale }) =>
-      adadeltaKernel(w, g, h!, u!, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon, rho, 1 - rho))
+      kernels.adadelta(w, g, h!, u!, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon, rho, 1 - rho))
   })
 }
 
@@ -38,13 +48,14 @@ export function adadelta({ rho = 0.9, epsilon = 1e-6, weightDecay = 0, l1 = 0 }:
  *
  * @see Tieleman & Hinton 2012, lecture 6.5; the placement of ε and the momentum follow PyTorch
  */
-export function rmsprop(spec: RmspropSpec, layout: OptimizerLayout): Optimizer {
+export function rmsprop<T extends Floats<T>>(spec: RmspropSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   const { rho = 0.99, epsilon = 1e-8, momentum = 0, weightDecay = 0, l1 = 0 } = spec
   return optimizerOf({
     name: 'rmsprop',
     layout,
+    kernels,
     parts: momentum === 0 ? ['square'] : ['square', 'momentum'],
     update: ({ w, g, state: [h, b], segment: { decayMult }, rate, scale }) =>
-      rmspropKernel(w, g, h!, b, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon, rho, 1 - rho, momentum))
+      kernels.rmsprop(w, g, h!, b, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, epsilon, rho, 1 - rho, momentum))
   })
 }

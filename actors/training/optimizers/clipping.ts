@@ -1,4 +1,4 @@
-import { sumSquares } from '../../../native/index.ts'
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 
 /**
@@ -7,11 +7,16 @@ import type { Optimizer, OptimizerLayout } from './optimizer.ts'
  *
  * @see Pascanu, Mikolov & Bengio 2012; Caffe's `clip_gradients`
  */
-export function clipped(optimizer: Optimizer, layout: OptimizerLayout, limit: number): Optimizer {
+export function clipped<T extends Floats<T>>(
+  optimizer: Optimizer<T>,
+  layout: OptimizerLayout,
+  limit: number,
+  kernels: UpdateKernels<T>
+): Optimizer<T> {
   return {
     ...optimizer,
     apply(update) {
-      const norm = Math.sqrt(sumSquares(update.gradients.subarray(0, layout.total))) * update.scale
+      const norm = Math.sqrt(kernels.sumSquares(update.gradients.subarray(0, layout.total))) * update.scale
       optimizer.apply(norm > limit ? { ...update, scale: update.scale * (limit / norm) } : update)
     }
   }

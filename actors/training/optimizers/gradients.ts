@@ -1,4 +1,5 @@
 import { combine } from '../../../native/index.ts'
+import { hostKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { optimizerOf } from './segments.ts'
 import type { OptimizerSpec } from './settings.ts'
@@ -14,6 +15,7 @@ export function gradientsOnly({ weightDecay = 0, l1 = 0 }: OptimizerSpec, layout
   return optimizerOf({
     name: 'gradients',
     layout,
+    kernels: hostKernels,
     parts: [],
     update({ w, g, segment: { decayMult }, rate, scale }) {
       const keep = Math.fround(rate * scale)

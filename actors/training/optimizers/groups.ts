@@ -1,13 +1,14 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { nameMatcher } from '../../../models/index.ts'
+import type { Floats } from './kernels.ts'
 import type { Optimizer, OptimizerLayout, StatePart } from './optimizer.ts'
 import type { OptimizerGroup, OptimizerSpec } from './settings.ts'
 
 /** Adjacent parameters of one group, with their own optimizer and state. */
-interface Run {
+interface Run<T> {
   start: number
   end: number
-  optimizer: Optimizer
+  optimizer: Optimizer<T>
   /** The offset of the run's state in the state arena. */
   state: number
 }
@@ -18,12 +19,12 @@ interface Run {
  *
  * @throws InvalidParametersError if a pattern matches no parameter, or only parameters that earlier patterns matched
  */
-export function grouped(
+export function grouped<T extends Floats<T>>(
   rest: OptimizerSpec,
   groups: readonly OptimizerGroup[],
   layout: OptimizerLayout,
-  make: (spec: OptimizerSpec, layout: OptimizerLayout) => Optimizer
-): Optimizer {
+  make: (spec: OptimizerSpec, layout: OptimizerLayout) => Optimizer<T>
+): Optimizer<T> {
   const patterns = groups.map(g => nameMatcher(g.parameters))
   const used = new Set<number>()
   const runs: { group: number; parameters: OptimizerLayout['parameters'] }[] = []
@@ -40,7 +41,7 @@ export function grouped(
     throw new InvalidParametersError(`'${groups[unused]!.parameters}' matches no parameter that has no updater of its own yet`)
   let stateFloats = 0
   const stateParts: StatePart[] = []
-  const made = runs.map(({ group, parameters }): Run => {
+  const made = runs.map(({ group, parameters }): Run<T> => {
     const { optimizer: spec, rate = 1 } = groups[group] ?? { optimizer: rest }
     const start = parameters[0]!.offset
     const end = parameters.at(-1)!.offset + parameters.at(-1)!.size

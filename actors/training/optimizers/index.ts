@@ -18,11 +18,13 @@ import { adadelta, adagrad, rmsprop } from './adaptive.ts'
 import { clipped } from './clipping.ts'
 import { gradientsOnly } from './gradients.ts'
 import { grouped } from './groups.ts'
+import { type Floats, hostKernels, type UpdateKernels } from './kernels.ts'
 import { lamb, lars } from './layerwise.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { type OptimizerSpec, parseOptimizer } from './settings.ts'
 import { sgd } from './sgd.ts'
 
+export type { Floats, UpdateKernels } from './kernels.ts'
 export * from './optimizer.ts'
 export * from './schedules.ts'
 export * from './settings.ts'
@@ -33,7 +35,16 @@ export * from './settings.ts'
  * @throws InvalidParametersError for an unknown optimizer, an unknown setting or an invalid value
  */
 export function createOptimizer(spec: OptimizerSpec, layout: OptimizerLayout): Optimizer {
-  return composed(spec, layout, rule)
+  return createOptimizerWith(hostKernels, spec, layout)
+}
+
+/** Like {@link createOptimizer}, for arenas that other kernels update, such as those on a GPU. The state has the same layout. */
+export function createOptimizerWith<T extends Floats<T>>(
+  kernels: UpdateKernels<T>,
+  spec: OptimizerSpec,
+  layout: OptimizerLayout
+): Optimizer<T> {
+  return composed(spec, layout, kernels, (spec, layout) => rule(spec, layout, kernels))
 }
 
 /**
@@ -42,35 +53,40 @@ export function createOptimizer(spec: OptimizerSpec, layout: OptimizerLayout): O
  * g ← lr_mult·(clip·g + n·decay_mult·(weight-decay·w + l1·sign(w))).
  */
 export function createGradientRule(spec: OptimizerSpec, layout: OptimizerLayout) {
-  const optimizer = composed(spec, layout, gradientsOnly)
+  const optimizer = composed(spec, layout, hostKernels, gradientsOnly)
   const state = new Float32Array(0)
   return (parameters: Float32Array, gradients: Float32Array, denominator: number): void => {
     if (denominator > 0) optimizer.apply({ parameters, gradients, state, rate: denominator, scale: 1 / denominator })
   }
 }
 
-function composed(spec: OptimizerSpec, layout: OptimizerLayout, make: typeof rule): Optimizer {
+function composed<T extends Floats<T>>(
+  spec: OptimizerSpec,
+  layout: OptimizerLayout,
+  kernels: UpdateKernels<T>,
+  make: (spec: OptimizerSpec, layout: OptimizerLayout) => Optimizer<T>
+): Optimizer<T> {
   const { clipNorm, groups } = parseOptimizer(spec)
   const optimizer = groups === undefined ? make(spec, layout) : grouped(spec, groups, layout, make)
-  return clipNorm === undefined ? optimizer : clipped(optimizer, layout, clipNorm)
+  return clipNorm === undefined ? optimizer : clipped(optimizer, layout, clipNorm, kernels)
 }
 
-function rule(spec: OptimizerSpec, layout: OptimizerLayout): Optimizer {
+function rule<T extends Floats<T>>(spec: OptimizerSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   switch (spec.name) {
     case 'sgd':
-      return sgd(spec, layout)
+      return sgd(spec, layout, kernels)
     case 'adagrad':
-      return adagrad(spec, layout)
+      return adagrad(spec, layout, kernels)
     case 'adadelta':
-      return adadelta(spec, layout)
+      return adadelta(spec, layout, kernels)
     case 'rmsprop':
-      return rmsprop(spec, layout)
+      return rmsprop(spec, layout, kernels)
     case 'adam':
     case 'adamw':
-      return adam(spec, layout)
+      return adam(spec, layout, kernels)
     case 'lars':
-      return lars(spec, layout)
+      return lars(spec, layout, kernels)
     case 'lamb':
-      return lamb(spec, layout)
+      return lamb(spec, layout, kernels)
   }
 }

@@ -1,4 +1,5 @@
-import { lambApply, lambMoments, SGD_FORMS, sgd, sumSquares } from '../../../native/index.ts'
+import { SGD_FORMS } from '../../../native/index.ts'
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { optimizerOf, power } from './segments.ts'
 import type { LambSpec, LarsSpec } from './settings.ts'
@@ -9,21 +10,22 @@ import type { LambSpec, LarsSpec } from './settings.ts'
  *
  * @see You, Gitman & Ginsburg 2017, 1708.03888
  */
-export function lars(spec: LarsSpec, layout: OptimizerLayout): Optimizer {
+export function lars<T extends Floats<T>>(spec: LarsSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   const { trust = 0.001, momentum = 0.9, nesterov = false, epsilon = 0, weightDecay = 0, l1 = 0 } = spec
   const form = momentum === 0 ? 0 : SGD_FORMS.indexOf(nesterov ? 'caffe-nesterov' : 'caffe')
   return optimizerOf({
     name: 'lars',
     layout,
+    kernels,
     parts: momentum === 0 ? [] : ['momentum with rate'],
     layerwise: true,
     update({ w, g, state: [v], segment: { decayMult }, rate, scale }) {
       const decay = weightDecay * decayMult
-      const weights = Math.sqrt(sumSquares(w))
-      const gradients = Math.sqrt(sumSquares(g)) * scale
+      const weights = Math.sqrt(kernels.sumSquares(w))
+      const gradients = Math.sqrt(kernels.sumSquares(g)) * scale
       const adapts = decayMult !== 0 && weights > 0 && gradients > 0
       const ratio = adapts ? (trust * weights) / (gradients + decay * weights + epsilon) : 1
-      sgd(form, w, g, v, Float32Array.of(scale, decay, l1 * decayMult, rate * ratio, momentum, 1 + momentum))
+      kernels.sgd(form, w, g, v, Float32Array.of(scale, decay, l1 * decayMult, rate * ratio, momentum, 1 + momentum))
     }
   })
 }
@@ -34,11 +36,12 @@ export function lars(spec: LarsSpec, layout: OptimizerLayout): Optimizer {
  *
  * @see You et al. 2019, 1904.00962
  */
-export function lamb(spec: LambSpec, layout: OptimizerLayout): Optimizer {
+export function lamb<T extends Floats<T>>(spec: LambSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   const { beta1 = 0.9, beta2 = 0.999, epsilon = 1e-6, weightDecay = 0, l1 = 0 } = spec
   return optimizerOf({
     name: 'lamb',
     layout,
+    kernels,
     parts: ['mean', 'square'],
     counts: true,
     layerwise: true,
@@ -47,9 +50,9 @@ export function lamb(spec: LambSpec, layout: OptimizerLayout): Optimizer {
         ...[scale, 0, l1 * decayMult, rate, epsilon, beta1, 1 - beta1, beta2, 1 - beta2],
         ...[1 / Math.sqrt(1 - power(beta2, step)), 1 / (1 - power(beta1, step)), weightDecay * decayMult]
       )
-      const [weights, directions] = lambMoments(w, g, m!, v!, scalars)
+      const [weights, directions] = kernels.lambMoments(w, g, m!, v!, scalars)
       if (decayMult !== 0 && weights > 0 && directions > 0) scalars[3] = rate * Math.sqrt(weights / directions)
-      lambApply(w, m!, v!, scalars)
+      kernels.lambApply(w, m!, v!, scalars)
     }
   })
 }

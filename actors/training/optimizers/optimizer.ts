@@ -6,13 +6,13 @@ export interface OptimizerLayout {
 }
 
 /** The arguments of one in-place update. */
-export interface Update {
+export interface Update<T = Float32Array> {
   /** At least `layout.total` floats, like `gradients`. Any further floats are ignored. */
-  parameters: Float32Array
+  parameters: T
   /** The gradients of the summed loss. */
-  gradients: Float32Array
+  gradients: T
   /** `stateFloats` floats, which are zero before the first update. */
-  state: Float32Array
+  state: T
   /** The learning rate of this step. */
   rate: number
   /** The factor that turns the gradients into a mean: 1 / Σ denominators, or 0 if that sum is 0. */
@@ -35,11 +35,11 @@ export interface StatePart {
  * An optimizer on flat arenas. The kernels in native/ use only float32 +, −, ×, ÷ and √ in a documented order, with scalars that are
  * computed once in float64. The results are therefore bit-identical on every machine, with or without the native addon.
  */
-export interface Optimizer {
+export interface Optimizer<T = Float32Array> {
   readonly name: string
   /** The total size of the state, in floats. */
   readonly stateFloats: number
   /** The buffers of the state, in storage order. */
   readonly stateParts: readonly StatePart[]
-  apply(update: Update): void
+  apply(update: Update<T>): void
 }

@@ -1,3 +1,4 @@
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout, StatePart, Update } from './optimizer.ts'
 
 /** Adjacent parameters with the same multipliers, which one kernel call updates. */
@@ -9,11 +10,11 @@ export interface Segment {
 }
 
 /** The arguments for updating one segment. The arrays are views of that segment. */
-export interface SegmentUpdate {
-  w: Float32Array
-  g: Float32Array
+export interface SegmentUpdate<T> {
+  w: T
+  g: T
   /** The parts of the state, in order. */
-  state: Float32Array[]
+  state: T[]
   segment: Segment
   /** The learning rate of this step, multiplied by the segment's `lrMult`. */
   rate: number
@@ -26,19 +27,21 @@ export interface SegmentUpdate {
 const MAX_STEP_COUNT = 2 ** 24
 
 /** The definition of an optimizer: its state and its update rule for one segment. */
-export interface OptimizerDefinition {
+export interface OptimizerDefinition<T> {
   name: string
   layout: OptimizerLayout
+  kernels: UpdateKernels<T>
   /** The names of the state buffers. Each buffer has one float per parameter value. */
   parts: string[]
   /** Whether the rule needs the update count. The count is stored in the state, so that it is checkpointed and transferred with it. */
   counts?: boolean
   /** Whether each parameter tensor is a separate segment, because the rule needs its norm. */
   layerwise?: boolean
-  update(update: SegmentUpdate): void
+  update(update: SegmentUpdate<T>): void
 }
 
-export function optimizerOf({ name, layout, parts, counts = false, layerwise = false, update }: OptimizerDefinition): Optimizer {
+export function optimizerOf<T extends Floats<T>>(definition: OptimizerDefinition<T>): Optimizer<T> {
+  const { name, layout, kernels, parts, counts = false, layerwise = false, update } = definition
   const { total } = layout
   const segments = segmentsOf(layout, layerwise)
   const stateFloats = parts.length * total + (counts ? 1 : 0)
@@ -48,7 +51,7 @@ export function optimizerOf({ name, layout, parts, counts = false, layerwise = f
     name,
     stateFloats,
     stateParts,
-    apply({ parameters, gradients, state, rate, scale }: Update) {
+    apply({ parameters, gradients, state, rate, scale }: Update<T>) {
       if (parameters.length < total || gradients.length < total || state.length < stateFloats) {
         throw new RangeError(
           `an update of ${total} parameters got arrays that are too short: ${parameters.length} parameters, ${gradients.length} gradients, ${state.length} floats of state`
@@ -59,9 +62,10 @@ export function optimizerOf({ name, layout, parts, counts = false, layerwise = f
       }
       let step = 0
       if (counts) {
+        const count = kernels.onHost(state.subarray(stateFloats - 1, stateFloats))
         // The count can be fractional after the states of several trainers were averaged.
-        step = Math.min(Math.round(state[stateFloats - 1]!) + 1, MAX_STEP_COUNT)
-        state[stateFloats - 1] = step
+        step = Math.min(Math.round(count[0]!) + 1, MAX_STEP_COUNT)
+        count[0] = step
       }
       for (const segment of segments) {
         const { start, end, lrMult } = segment

@@ -1,4 +1,5 @@
-import { SGD_FORMS, sgd as update } from '../../../native/index.ts'
+import { SGD_FORMS } from '../../../native/index.ts'
+import type { Floats, UpdateKernels } from './kernels.ts'
 import type { Optimizer, OptimizerLayout } from './optimizer.ts'
 import { optimizerOf } from './segments.ts'
 import type { SgdSpec } from './settings.ts'
@@ -8,16 +9,17 @@ import type { SgdSpec } from './settings.ts'
  *
  * @see Caffe, `src/caffe/solvers/sgd_solver.cpp` and `nesterov_solver.cpp`; Sutskever et al. 2013 for the PyTorch form
  */
-export function sgd(spec: SgdSpec, layout: OptimizerLayout): Optimizer {
+export function sgd<T extends Floats<T>>(spec: SgdSpec, layout: OptimizerLayout, kernels: UpdateKernels<T>): Optimizer<T> {
   const { momentum = 0, weightDecay = 0, l1 = 0 } = spec
   const form = sgdForm(spec)
   const part = spec.form === 'caffe' ? 'momentum with rate' : 'momentum'
   return optimizerOf({
     name: 'sgd',
     layout,
+    kernels,
     parts: momentum === 0 ? [] : [part],
     update: ({ w, g, state: [v], segment: { decayMult }, rate, scale }) =>
-      update(form, w, g, v, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, momentum, 1 + momentum))
+      kernels.sgd(form, w, g, v, Float32Array.of(scale, weightDecay * decayMult, l1 * decayMult, rate, momentum, 1 + momentum))
   })
 }
 

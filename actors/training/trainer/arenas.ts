@@ -50,16 +50,6 @@ export function initializeParameters(engine: Engine, seed: number | string, into
   engine.initialize('statistics', seed, into.subarray(engine.layout.total))
 }
 
-/** Returns arenas that call {@link Engine.toHost} whenever the parameters or the optimizer state are accessed. */
-export function copiedOnDemand(host: TrainerArenas, toHost: NonNullable<Engine['toHost']>): TrainerArenas {
-  return new Proxy(host, {
-    get(_, name: keyof TrainerArenas) {
-      if (name === 'parameters' || name === 'optimizer') toHost(name)
-      return host[name]
-    }
-  })
-}
-
 export function createArenas(sizes: { parameters: number; statistics: number; optimizer: number }): TrainerArenas {
   if (sizes.parameters > MAX_PARAMETERS) {
     throw new InvalidParametersError(`the model has ${sizes.parameters} parameters, which exceeds the limit of ${MAX_PARAMETERS}`)

@@ -15,6 +15,8 @@ const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const
 export class DeviceSync {
   /** Whether no other rank needs this trainer's gradients. The training loop sets it for each generation. */
   localGradients = false
+  /** Whether to use the host's optimizer even if the engine has one on its device. The training loop sets it for each generation. */
+  updateOnHost = false
   readonly #resident: ResidentState | undefined
   readonly #canKeepGradients: boolean
   readonly #half: boolean
@@ -33,12 +35,12 @@ export class DeviceSync {
 
   /** Whether the optimizer runs on the device, through {@link update}. */
   get resident(): boolean {
-    return this.#resident !== undefined
+    return this.#resident !== undefined && !this.updateOnHost
   }
 
   /** The options that tell the engine where the gradients of the next step have to go. */
   get stepOptions(): Pick<StepOptions, 'keepGradients' | 'half'> {
-    return { keepGradients: this.#canKeepGradients && this.localGradients, half: this.#half }
+    return { keepGradients: this.#canKeepGradients && this.localGradients && !this.updateOnHost, half: this.#half }
   }
 
   /** Returns arenas that throw instead of handing out values that are out of date. */

@@ -6,7 +6,7 @@ import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
 import type { JobEvent } from '../service-types.ts'
 import { writeCheckpoint } from './checkpoints.ts'
 import type { Evaluation } from './definition.ts'
-import { type EvaluatorCalls, evaluatorOn } from './evaluator.ts'
+import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from './evaluator.ts'
 import type { Peers } from './network/peers.ts'
 import type { NodeClient } from './node-client.ts'
 import type { TrainingRun } from './run.ts'
@@ -74,14 +74,18 @@ export class Reporter {
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
     run.batches.onWarning = message => this.warn(message)
+    for (const message of run.engine.warnings ?? []) this.warn(message)
   }
 
   /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */
   async evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation | undefined> {
-    return this.#run.dataset.test.count === 0 ? undefined : await this.#evaluator.call('evaluate', parameters, { signal })
+    if (this.#run.dataset.test.count === 0) return undefined
+    return await this.#evaluator.call('evaluate', evaluatorArgument(this.#run, parameters), { signal })
   }
 
-  applied(step: AppliedStep): void {
+  applied(applied: AppliedStep): void {
+    const { loss = applied.loss, ...scaling } = this.#run.scaler?.metrics() ?? {}
+    const step = { ...applied, loss }
     if (step.trained > 0 && Number.isFinite(step.loss)) {
       if (step.epoch > this.#epochLoss.epoch) this.#epochLoss = { epoch: step.epoch, sum: 0, samples: 0 }
       this.#epochLoss.sum += step.loss * step.trained
@@ -98,6 +102,7 @@ export class Reporter {
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
+    const { copied } = this.#run.engine
     const links = this.#peers.transports()
     const linksJson = JSON.stringify(links)
     this.event({
@@ -111,7 +116,9 @@ export class Reporter {
       ...work,
       ...(this.#run.lastRate === undefined ? {} : { lr: this.#run.lastRate }),
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
+      ...scaling,
       bytesSent: step.bytesSent,
+      ...(copied === undefined ? {} : { bytesToDevice: copied.toDevice, bytesFromDevice: copied.fromDevice }),
       channels: this.#peers.transportCounts(),
       ...(linksJson === this.#reportedLinks ? {} : { links }),
       computeMs: w.computeMs / w.steps,
@@ -165,6 +172,7 @@ export class Reporter {
   /** Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. */
   checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
     return this.#writing(async () => {
+      if (!this.#run.device.current) await this.#run.device.toHost()
       const { name, step, files } = await writeCheckpoint(this.#run, extra)
       await this.#node.notify({ type: 'files', names: files })
       this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
@@ -174,9 +182,10 @@ export class Reporter {
 
   /** Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss. */
   async finish(parameters: Float32Array, tested: Evaluation | undefined, samples = this.#run.samples): Promise<void> {
+    this.#run.scaler?.checkTrained(this.#run.progress.step)
     const { sum, samples: trained } = this.#epochLoss
     const evaluation = tested ?? { loss: trained > 0 ? sum / trained : (this.latest.work?.loss ?? 0) }
-    const names = await this.#evaluator.call('exportModel', { parameters, evaluation })
+    const names = await this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation })
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { step } = this.#run.progress

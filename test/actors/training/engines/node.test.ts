@@ -28,18 +28,20 @@ export default {
       ...engine,
       start: arenas => engine.start({ ...(host = arenas), parameters: device }),
       forwardBackward: batch => (upload(), engine.forwardBackward(batch)),
-      optimizer: {
-        name: 'sgd', stateFloats: 0, stateParts: [],
-        apply({ gradients, rate, scale }) {
-          upload()
-          for (let i = 0; i < device.length; i++) device[i] -= rate * scale * gradients[i]
+      resident: {
+        async update({ rate, denominator }) {
+          for (let i = 0; i < device.length; i++) device[i] -= (rate * host.gradients[i]) / denominator
+        },
+        async download(arena) {
+          if (arena !== 'parameters') return
+          const values = device.slice()
+          await new Promise(resolve => setTimeout(resolve, 5))
+          host.parameters.set(values)
+          copies++
+        },
+        invalidate(arena) {
+          hostIsNewer ||= arena === 'parameters'
         }
-      },
-      toHost(arena) {
-        if (arena !== 'parameters' || hostIsNewer) return
-        host.parameters.set(device)
-        hostIsNewer = true
-        copies++
       },
       export: (folder, parameters) => engine.export(folder, parameters, { copies })
     }
