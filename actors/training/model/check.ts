@@ -37,12 +37,12 @@ export async function collectModel(
   name: string,
   options: Pick<CollectOptions, 'signal' | 'checkOnly'> = {}
 ): Promise<ModelFile[]> {
-  const files = await sourceOf(spec.model)?.collect(spec.model, name, { ...options, ...weightsOf(spec) })
+  const files = await sourceOf(spec.model)?.collect(spec.model, name, { ...options, ...collectOptions(spec) })
   return [...(files ?? []), ...(await collectWeights(spec.weights, options))]
 }
 
 /** Returns the options for {@link ModelSource.collect}. */
-export function weightsOf(spec: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
+function collectOptions(spec: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
   const { weights, resume, freeze } = spec
   // A source looks at the checkpoint to recognize a run of release 0.1.0, which had none of these settings.
   const isNewer = isSafetensors(weights) || (spec.replaceHead ?? spec.lora) !== undefined

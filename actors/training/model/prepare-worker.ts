@@ -30,7 +30,7 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
     })
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
-    await send({ names: files.map(file => file.name), notes: opened.notes ?? [] })
+    await send({ names: files.map(file => file.name), notes: opened.notes ?? [], summary: opened.summary })
     return opened
   } catch (error) {
     // The user knows the file by the path that was given.
