@@ -81,6 +81,7 @@ if (folder !== null && !existsSync(folder)) {
       minifyWhitespace: true,
       lineLimit: 140,
       external,
+      define: named.length > 0 ? {} : { RUNNING_BUNDLE: 'import.meta.url' },
       plugins: [sourceUrls, lazyHttp],
       banner: { js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);" },
       logLevel: 'warning'

@@ -10,7 +10,9 @@ const modules = join(dirname(fileURLToPath(import.meta.url)), '..', '..', '..')
 const built = basename(modules) === 'dist'
 const root = built ? dirname(modules) : modules
 const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'experiments', 'library', 'mesh', 'models', 'native', 'web']
-let folder
+// bundle.mjs defines RUNNING_BUNDLE. A process that runs from a bundle starts its children from the same folder, and so from the same code
+// even if the sources have changed since. It also need not look at a thousand files.
+let folder = typeof RUNNING_BUNDLE === 'undefined' ? undefined : dirname(fileURLToPath(RUNNING_BUNDLE))
 
 /**
  * Returns the folder for the bundles of the current modules and packages, or null if no lock file lists the installed packages. The

@@ -1,8 +1,13 @@
-import { mkdir, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { randomUUID } from 'node:crypto'
+import { mkdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { basename, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Plugin } from 'esbuild'
 import { moduleUrl } from '../definition.ts'
+import { programFolder } from '../program/program.mjs'
+
+/** The text of each file, by its name. */
+type Assets = Record<string, string>
 
 /** Marks relative imports as free of side effects, which holds for this package, so that esbuild drops the modules that are unused. */
 const pure: Plugin = {
@@ -16,19 +21,48 @@ const pure: Plugin = {
 }
 
 /**
- * Builds the code that every sandbox process runs into `node_modules/gradmesh` below `folder`. A process then needs read access to no
+ * Writes the code that every sandbox process runs into `node_modules/gradmesh` below `folder`. A process then needs read access to no
  * other part of the package, and bundles stored below `folder` resolve `gradmesh` to this copy.
  *
  * @returns the module to start, and the folder that the process must be allowed to read
  */
 export async function writeAssets(folder: string): Promise<{ entry: string; read: string }> {
-  const { build } = await import('esbuild')
   const read = join(folder, 'node_modules', 'gradmesh')
   await mkdir(read, { recursive: true })
+  for (const [name, text] of Object.entries(await cachedAssets())) await writeFile(join(read, name), text)
+  await writeFile(join(read, 'package.json'), JSON.stringify({ name: 'gradmesh', type: 'module', exports: './index.mjs' }))
+  return { entry: join(read, 'entry.mjs'), read }
+}
+
+/** Building takes about two seconds of CPU time, so the result is kept with the other bundles of this version of the code. */
+async function cachedAssets(): Promise<Assets> {
+  const bundles = programFolder()
+  if (bundles === null) return await buildAssets()
+  const path = join(bundles, 'sandbox.json')
+  try {
+    return JSON.parse(await readFile(path, 'utf8'))
+  } catch {
+    // No node has built them yet.
+  }
+  const assets = await buildAssets()
+  const scratch = `${path}.${randomUUID()}`
+  try {
+    await writeFile(scratch, JSON.stringify(assets), { mode: 0o644 })
+    await rename(scratch, path)
+  } catch {
+    // The folder may be missing or read-only. Each node then builds the assets, and a leftover file does no harm.
+    await rm(scratch, { force: true }).catch(() => {})
+  }
+  return assets
+}
+
+async function buildAssets(): Promise<Assets> {
+  const { build } = await import('esbuild')
   const source = (path: string) => fileURLToPath(moduleUrl(import.meta.url, path))
-  await build({
+  const { outputFiles } = await build({
     entryPoints: { entry: source('./entry'), index: source('./face') },
-    outdir: read,
+    outdir: 'assets',
+    write: false,
     outExtension: { '.js': '.mjs' },
     bundle: true,
     // Both entry points share one copy of their common code, so that `instanceof` works for errors across them.
@@ -39,6 +73,5 @@ export async function writeAssets(folder: string): Promise<{ entry: string; read
     plugins: [pure],
     logLevel: 'silent'
   })
-  await writeFile(join(read, 'package.json'), JSON.stringify({ name: 'gradmesh', type: 'module', exports: './index.mjs' }))
-  return { entry: join(read, 'entry.mjs'), read }
+  return Object.fromEntries(outputFiles.map(file => [basename(file.path), file.text]))
 }
