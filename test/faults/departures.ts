@@ -3,7 +3,7 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Test } from 'tap'
 import type { JobSpec, JobStatus } from '../../actors/training/index.ts'
-import { Cluster, type ClusterNode, ended, spec, until } from '../processes/cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until } from '../processes/cluster.ts'
 import { type Host, Network } from './network.ts'
 
 const COUNTER = `
@@ -14,7 +14,7 @@ export const Counter = actor('counter', { state, calls: { add: ({ state }) => ++
 
 /** A job that is cheap to train and outlasts any test. */
 export function longJob(overrides: Partial<JobSpec> = {}): JobSpec {
-  return spec({ data: 'digits?train=4000&test=20', epochs: 1_000_000, logEvery: 10, ...overrides })
+  return spec({ data: 'digits?train=1000&test=8', epochs: 1_000_000, ...overrides })
 }
 
 export class Hosts {
@@ -28,7 +28,7 @@ export class Hosts {
   }
 
   static async create(t: Test): Promise<Hosts> {
-    return new Hosts(await Cluster.create(t), new Network(t))
+    return new Hosts(await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS }), new Network(t))
   }
 
   host(name: string): Host {

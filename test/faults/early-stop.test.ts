@@ -20,7 +20,7 @@ const evaluationsOf = (events: JobEvent[]) => events.filter(event => event.type 
 
 for (const strategy of ['allreduce', 'gossip']) {
   t.test(`${strategy}: a job keeps its best model when the evaluator dies and when it is resumed`, { timeout: 240_000 }, async t => {
-    const cluster = await Cluster.create(t)
+    const cluster = await Cluster.create(t, { batchMs: 40 })
     for (const name of ['a', 'b', 'c']) await cluster.join(name)
     await cluster.members(3)
     const settings = { data: writeData(cluster.folder), strategy, trainers: { min: 1, max: 2 }, batch: 4, epochs: 1000, lr: 0.001 }

@@ -2,7 +2,7 @@
 import t from 'tap'
 import type { JobEvent } from '../../actors/training/index.ts'
 import { createView, observe } from '../../cli/terminal/job-view.ts'
-import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
 import { Network, networkUnavailable } from './network.ts'
 
 /** Returns the state that `mesh train` shows after these events. */
@@ -16,13 +16,13 @@ t.setTimeout(400_000)
 
 t.test('after a partition heals, every node shows the job as running', { skip: networkUnavailable() ?? false }, async t => {
   const network = new Network(t)
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const hosts = ['a', 'b', 'c'].map(name => network.addHost(name))
   await cluster.join('a', [], hosts[0])
   await Promise.all(hosts.slice(1).map(host => cluster.join(host.name, [], host)))
   await cluster.members(3)
   const [a, , c] = cluster.nodes
-  const { job } = await a!.client.submit(spec({ model: 'mlp?hidden=8', data: 'digits?train=600&test=20', epochs: 100_000 }))
+  const { job } = await a!.client.submit(spec({ model: 'mlp?hidden=8', data: 'digits?train=400&test=8', epochs: 100_000 }))
   const [majority, minority] = [new Watch(a!.client, job), new Watch(c!.client, job)]
   await minority.event('steps', e => e.type === 'metrics' && e.step >= 10)
 
@@ -33,7 +33,7 @@ t.test('after a partition heals, every node shows the job as running', { skip: n
 
   await majority.event('the pause to reach the larger side', e => e.type === 'paused')
   await until('all three to train again', () => majority.generations().at(-1) === 3)
-  const step = majority.step() + 200
+  const step = majority.step() + 40
   for (const [name, watch] of Object.entries({ majority, minority })) {
     await until(`later steps on the ${name} side`, () => watch.step() >= step)
     t.equal(shownState(watch.events), 'running', `on the ${name} side`)

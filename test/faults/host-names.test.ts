@@ -2,14 +2,14 @@
 // What the commands print when a host dies during a job.
 import { once } from 'node:events'
 import t from 'tap'
-import { Cluster, jsonLines, spec, until, Watch } from '../processes/cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, jsonLines, spec, until, Watch } from '../processes/cluster.ts'
 import { Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(240_000)
 
 t.test('a dead host is named by hostname and address, and can be revoked by that name', { skip: networkUnavailable() }, async t => {
   const network = new Network(t)
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const a = await cluster.join('a', [], network.addHost('alpha'))
   const b = await cluster.join('b', [], network.addHost('beta'))
   await cluster.members(2)
@@ -19,7 +19,7 @@ t.test('a dead host is named by hostname and address, and can be revoked by that
     t.equal(child.exitCode, 0, `mesh ${args[0]} succeeds`)
     return output()
   }
-  const { job } = await a.client.submit(spec({ trainers: 2, epochs: 1000 }))
+  const { job } = await a.client.submit(spec({ data: 'digits?train=400&test=8', trainers: 2, epochs: 1000 }))
   const watch = new Watch(a.client, job)
   await until('the job to train', () => watch.step() > 0)
   await b.kill()

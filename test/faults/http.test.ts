@@ -2,7 +2,7 @@
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
 import { call } from '../web/client.ts'
 
 const small = { model: 'mlp?hidden=16', data: 'digits?train=200&test=50', batch: 8, lr: 0.002 }
@@ -36,6 +36,7 @@ t.test('mesh ui runs commands, and keeps a job in view when its node is killed',
   await call(ui, `/v1/folders/${folder.id}`, { method: 'DELETE' })
   t.match(await call(direct, '/v1/commands/train', { body: { options: { ...small, epochs: 0 } } }), { status: 400, text: /--epochs/ })
 
+  cluster.setBatchTime(BACKGROUND_BATCH_TIME_MS)
   const { job } = await command('train', { options: { ...small, epochs: 10_000, on_split: 'continue', log_every: 2, detach: true } })
   const [from, to] = [a.peer, b.peer].sort()
   t.match(await until('a link', async () => (await get('links'))[0]), { job, from, to, transport: /shm|stream/, channels: 1 })

@@ -38,12 +38,11 @@ async function firstIsKilled(t: Test, cluster: Cluster, strategy: string, flags:
   // By then, trained parameters can be distinguished from a fresh start.
   const learnt = () => mean(losses(() => true).slice(-30)) < 1.2
   await until('all to have trained for a while', () => trainers(30).size === 3 && learnt())
-  await a.kill()
   const before = trainers(0)
   const started = performance.now()
-  const d = await cluster.join('d', flags)
+  const d = await cluster.replace(a, 'd', watch, flags)
   const first = await watch.event('the new node to train', e => e.type === 'metrics' && !before.has(e.trainer))
-  t.comment(`${strategy}: ${((performance.now() - started) / 1000).toFixed(1)} s from the start of its process to its first step`)
+  t.comment(`${strategy}: ${((performance.now() - started) / 1000).toFixed(1)} s from the kill to the new node's first step`)
   if (first.type !== 'metrics') return
   t.ok(first.step > 30, `it counts on from the others' steps, and its rate with it: ${first.step}`)
   const own = await until('ten steps of it', () => {

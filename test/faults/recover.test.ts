@@ -40,10 +40,10 @@ t.test('the command in the paused message continues a job that lost one of two n
 t.test('a job whose only voter is lost continues from the checkpoint on another node', { skip }, async t => {
   const hosts = await Hosts.create(t)
   const a = await hosts.start('a')
-  const { job } = await a.client.submit(longJob({ trainers: 1, checkpointEvery: 50 }))
+  const { job } = await a.client.submit(longJob({ trainers: 1, checkpointEvery: 10 }))
   await trainsOn([a], job)
   const b = await hosts.start('b')
-  await jobReaches(b, job, 'the job to be known', status => status.step > 100)
+  await jobReaches(b, job, 'the job to be known', status => status.step > 20)
   await until('a copy of a checkpoint', async () => {
     const names = await readdir(join(hosts.cluster.folder, 'b', 'jobs', job, 'checkpoints'), { recursive: true }).catch(() => [])
     return names.filter(name => name.endsWith('manifest.json')).length >= 2
@@ -53,7 +53,7 @@ t.test('a job whose only voter is lost continues from the checkpoint on another 
   t.match(await b.client.recoverJob(job, { force: true }), { job, generation: Number, missing: [{ peer: a.peer, host: 'a (10.77.0.1)' }] })
   const { step } = await trainsOn([b], job)
   const { events } = new Watch(b.client, job)
-  t.ok((await until('a step', () => events.find(e => e.type === 'metrics'))).step > 50, 'it does not start from scratch')
+  t.ok((await until('a step', () => events.find(e => e.type === 'metrics'))).step > 10, 'it does not start from scratch')
   const back = await hosts.start('a')
   await jobReaches(back, job, 'the returning node to follow the recovered run', status => status.step > step)
   t.notMatch(back.output() + b.output(), /decided twice/)

@@ -3,7 +3,7 @@ import { execFileSync } from 'node:child_process'
 import t, { type Test } from 'tap'
 import { placementOrder } from '../../actors/runtime/placement/placement.ts'
 import type { JobStatus } from '../../actors/training/index.ts'
-import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
 import { Network, networkUnavailable } from './network.ts'
 
 const options = { skip: networkUnavailable(), timeout: 400_000 }
@@ -14,12 +14,12 @@ t.setTimeout(1_200_000)
 /** Starts a job on three hosts. The victim is the host that runs its coordinator, and the job is watched from another one. */
 async function train(t: Test, strategy: string, model = 'mlp?hidden=16') {
   const network = new Network(t)
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const hosts = ['alpha', 'beta', 'gamma'].map(name => network.addHost(name))
   for (const host of hosts) await cluster.join(host.name, ['--fabric', 'stream'], host)
   await cluster.members(3)
   const { nodes } = cluster
-  const { job } = await nodes[0]!.client.submit(spec({ model, strategy, epochs: 1000, lr: 0.001 }))
+  const { job } = await nodes[0]!.client.submit(spec({ model, data: 'digits?train=1000&test=8', strategy, epochs: 1000, lr: 0.001 }))
   const candidates = nodes.map(({ peer }) => ({ peer, capabilities: undefined }))
   const [coordinator] = placementOrder({ actor: 'job', key: job }, undefined, candidates)
   const index = nodes.findIndex(node => node.peer === coordinator)
@@ -36,7 +36,7 @@ async function train(t: Test, strategy: string, model = 'mlp?hidden=16') {
     }
   }
   /** Waits until exactly these nodes train, and until they have made some steps. */
-  async function trainsOn(peers: string[], steps = 20): Promise<JobStatus> {
+  async function trainsOn(peers: string[], steps = 5): Promise<JobStatus> {
     const matches = (job: JobStatus) => `${job.members.map(m => m.peer).sort()}` === `${peers.toSorted()}` && job.state === 'running'
     const { step } = await status(`a group of ${peers.length}`, matches)
     return await status(`${steps} steps`, job => matches(job) && job.step >= step + steps && job.samplesPerSecond! > 0)
@@ -63,7 +63,7 @@ for (const strategy of ['allreduce', 'gossip']) {
     t.match(await until('the eviction', () => evictions()[0]), `${named}it cannot exchange gradients with the other hosts`)
     await trainsOn(healthy)
     const generations = watch.generations().length
-    await trainsOn(healthy, 300)
+    await trainsOn(healthy, 70)
     t.equal(watch.generations().length, generations, 'the broken host is not taken back')
     network.heal(victim)
     await trainsOn(all)

@@ -2,8 +2,8 @@ import type { Test } from 'tap'
 import type { JobSpec } from '../../actors/training/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
-/** counts.test.ts kills a node under these strategies, and checks the weights sample by sample. */
-export const COUNTED = ['allreduce', 'local-sgd', 'diloco', 'softsync', 'gossip', 'd-psgd', 'ad-psgd']
+/** The counts-*.test.ts files kill a node under these strategies, and check the weights sample by sample. */
+export const COUNTED = { synchronous: ['allreduce', 'local-sgd', 'diloco'], asynchronous: ['softsync', 'gossip', 'd-psgd', 'ad-psgd'] }
 
 const SAMPLES = 2000
 /** Guessing scores 0.1, and this small model ends near 0.7. */
@@ -40,8 +40,7 @@ export async function testKillAndJoin(t: Test, strategies: string[]): Promise<vo
       const trainers = () => new Set(watch.events.flatMap(e => (e.type === 'metrics' ? [e.trainer] : [])))
       await until('three trainers to train', () => trainers().size >= 3)
       const before = trainers()
-      await others.shift()?.kill()
-      others.push(await cluster.join(`after-${strategy}`))
+      others.push(await cluster.replace(others.shift()!, `after-${strategy}`, watch))
       const first = await watch.event('the new trainer to train', e => e.type === 'metrics' && !before.has(e.trainer))
       t.ok(first.type === 'metrics' && Number.isFinite(first.loss), 'the new trainer has a finite loss')
 

@@ -1,4 +1,5 @@
 import { type ChildProcess, spawn } from 'node:child_process'
+import { renameSync, writeFileSync } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -12,6 +13,11 @@ const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname
 const PATIENCE = 90_000
 /** The value of NODE_OPTIONS with which every batch takes at least 20 ms. slow-device.mjs explains why tests want that. */
 export const SLOW_DEVICE = `--import=${new URL('./slow-device.mjs', import.meta.url)}`
+const BATCH_TIME_MS = 20
+/** The batch time of a job that only has to be running. Each step costs CPU time in every trainer and node, however small the model is. */
+export const BACKGROUND_BATCH_TIME_MS = 100
+const MIN_POLL_INTERVAL_MS = 25
+const MAX_POLL_INTERVAL_MS = 250
 
 /** The line that a node prints with `--json` once it has started. */
 interface Joined {
@@ -51,17 +57,41 @@ export class Cluster {
   readonly nodes: ClusterNode[] = []
   readonly #running = new Set<ChildProcess>()
   readonly #fullSpeed: boolean
+  readonly #batchTimeFile: string
 
   private constructor(folder: string, fullSpeed: boolean) {
     this.folder = folder
     this.#fullSpeed = fullSpeed
+    this.#batchTimeFile = join(folder, '.batch-time')
   }
 
-  /** Each batch takes at least 20 ms, unless `fullSpeed` is set. Set it if the test only waits for jobs of many steps to finish. */
-  static async create(t: Test, { fullSpeed = false } = {}): Promise<Cluster> {
+  /** Each batch takes at least `batchMs`, unless `fullSpeed` is set. Set it if the test only waits for jobs of many steps to finish. */
+  static async create(t: Test, { fullSpeed = false, batchMs = BATCH_TIME_MS } = {}): Promise<Cluster> {
     const cluster = new Cluster(await mkdtemp(join(tmpdir(), 'gradmesh-cluster-')), fullSpeed)
     t.teardown(() => cluster.close())
+    cluster.setBatchTime(batchMs)
     return cluster
+  }
+
+  /** Sets the least time that a batch takes, also for the jobs that are running. */
+  setBatchTime(ms = BATCH_TIME_MS): void {
+    writeFileSync(`${this.#batchTimeFile}.new`, String(ms))
+    renameSync(`${this.#batchTimeFile}.new`, this.#batchTimeFile)
+  }
+
+  /** Kills a node and starts a new one. The watched job runs slowly until a new trainer has joined it, and then at the default speed. */
+  async replace(victim: ClusterNode, name: string, watch: Watch, flags: string[] = []): Promise<ClusterNode> {
+    const trainers = () => watch.events.flatMap(e => (e.type === 'generation' ? e.members : e.type === 'metrics' ? [e.trainer] : []))
+    const before = new Set(trainers())
+    await victim.kill()
+    this.setBatchTime(BACKGROUND_BATCH_TIME_MS)
+    try {
+      const node = await this.join(name, flags)
+      await until(`the trainer of ${name} to join the job`, () => trainers().some(trainer => !before.has(trainer)))
+      return node
+    } finally {
+      this.setBatchTime()
+    }
   }
 
   /**
@@ -121,7 +151,11 @@ export class Cluster {
     const [program, ...rest] = [...through, process.execPath, mesh, ...args]
     const inherited = this.#fullSpeed
       ? process.env
-      : { ...process.env, NODE_OPTIONS: `${process.env['NODE_OPTIONS'] ?? ''} ${SLOW_DEVICE}` }
+      : {
+          ...process.env,
+          NODE_OPTIONS: `${process.env['NODE_OPTIONS'] ?? ''} ${SLOW_DEVICE}`,
+          GRADMESH_TEST_BATCH_TIME_FILE: this.#batchTimeFile
+        }
     const child = spawn(program!, rest, {
       stdio: ['ignore', 'pipe', 'pipe'],
       env: { ...inherited, NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }
@@ -190,12 +224,16 @@ export function trainersOf(status: NodeStatus, job: string): string[] {
 
 /** Waits for a condition, with a timeout that only a hang reaches. */
 export async function until<T>(what: string, condition: () => T | undefined | Promise<T | undefined>, patience = PATIENCE): Promise<T> {
-  const deadline = performance.now() + patience
+  const started = performance.now()
   for (;;) {
-    const value = await condition()
+    const result = condition()
+    const value = await result
     if (value !== undefined && value !== false) return value as T
-    if (performance.now() > deadline) throw new Error(`waited ${patience / 1000} s in vain for ${what}`)
-    await new Promise(resolve => setTimeout(resolve, 25))
+    const waited = performance.now() - started
+    if (waited > patience) throw new Error(`waited ${patience / 1000} s in vain for ${what}`)
+    // An asynchronous condition usually asks a node, which costs both processes milliseconds, so a long wait asks less often.
+    const interval = result instanceof Promise ? Math.min(MAX_POLL_INTERVAL_MS, waited / 4) : 0
+    await new Promise(resolve => setTimeout(resolve, Math.max(MIN_POLL_INTERVAL_MS, interval)))
   }
 }
 

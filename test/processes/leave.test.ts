@@ -2,17 +2,20 @@
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import { Cluster, ended, spec, until, Watch } from './cluster.ts'
+import { BACKGROUND_BATCH_TIME_MS, Cluster, ended, spec, until, Watch } from './cluster.ts'
+
+const SAMPLES = 480
+const data = `digits?train=${SAMPLES}&test=8`
 
 t.test('when a node leaves, the job continues without a pause and the mesh forgets the node', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   await cluster.join('a')
   await cluster.join('b')
   await cluster.join('c')
   const [a, b, c] = cluster.nodes
   await cluster.members(3)
   // The job outlasts the test, so the command may be slow.
-  const { job } = await a!.client.submit(spec({ epochs: 1000, lr: 0.002 }))
+  const { job } = await a!.client.submit(spec({ data, epochs: 1000 }))
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
   const leave = cluster.command(['leave', '--node', `${cluster.folder}/c`])
@@ -32,18 +35,18 @@ t.test('when a node leaves, the job continues without a pause and the mesh forge
   const told = [...watch.epochs()].slice(0, epochs)
   t.same(
     told,
-    Array.from({ length: epochs }, (_, epoch) => [epoch, { committed: 2000, duplicated: 0 }])
+    Array.from({ length: epochs }, (_, epoch) => [epoch, { committed: SAMPLES, duplicated: 0 }])
   )
   const { members } = await a!.client.status()
   t.equal(members.find(m => m.peer === c!.peer)?.state ?? 'left', 'left')
 })
 
 t.test("a node that leaves a gossip job hands over its trainer's weight", async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const a = await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
-  const { job } = await a.client.submit(spec({ strategy: 'gossip', epochs: 1000, lr: 0.002 }))
+  const { job } = await a.client.submit(spec({ strategy: 'gossip', data, epochs: 1000 }))
   const watch = new Watch(a.client, job)
   watch.over.catch(() => {})
   await until('both to train', async () => (await a.client.job(job)).members.length === 2 && watch.step() >= 10)
@@ -59,7 +62,7 @@ t.test("a node that leaves a gossip job hands over its trainer's weight", async 
 })
 
 t.test('a revoked node exits with the reason, and cannot rejoin', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
@@ -72,9 +75,9 @@ t.test('a revoked node exits with the reason, and cannot rejoin', async t => {
 })
 
 t.test('a single node saves its job before it stops, and resumes it after a restart', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const a = await cluster.join('a')
-  const { job } = await a.client.submit(spec({ epochs: 1000, lr: 0.002, logEvery: 1 }))
+  const { job } = await a.client.submit(spec({ data, epochs: 1000, logEvery: 1 }))
   const watch = new Watch(a.client, job)
   watch.over.catch(() => {})
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
@@ -95,10 +98,10 @@ t.test('a single node saves its job before it stops, and resumes it after a rest
 })
 
 t.test('nodes that stop simultaneously save their job, and resume it after a restart', async t => {
-  const cluster = await Cluster.create(t)
+  const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   for (const name of ['a', 'b', 'c']) await cluster.join(name)
   await cluster.members(3)
-  const { job } = await cluster.nodes[0]!.client.submit(spec({ epochs: 1000, lr: 0.002, logEvery: 1 }))
+  const { job } = await cluster.nodes[0]!.client.submit(spec({ data, epochs: 1000, logEvery: 1 }))
   const watch = new Watch(cluster.nodes[0]!.client, job)
   watch.over.catch(() => {})
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
