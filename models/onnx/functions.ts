@@ -161,7 +161,8 @@ function renamed(graph: GraphProto, prefix: string, rename: (value: string) => s
 function renamedNode(node: NodeProto, prefix: string, rename: (value: string) => string): NodeProto {
   return {
     ...node,
-    name: prefix + node.name,
+    // ONNX Runtime rejects two nodes with the same name, unless it is empty.
+    name: node.name === '' ? '' : prefix + node.name,
     input: node.input.map(rename),
     output: node.output.map(rename),
     attribute: node.attribute.map(a => (a.g === undefined ? a : { ...a, g: renamed(a.g, prefix, rename) }))

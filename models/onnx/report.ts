@@ -1,5 +1,6 @@
 /** Describes what training a loaded model will change, and what looks wrong about that. */
 
+import { intAttribute } from '../graph/attributes.ts'
 import { sizeOf } from '../graph/tensors.ts'
 import type { Graph } from '../graph/types.ts'
 import { isTransposeOf, listed } from './draft.ts'
@@ -61,6 +62,20 @@ export function trainingWarnings(graph: Graph, result: string, likelyBuffers: re
     )
   }
   return warnings
+}
+
+/** Warns of each table that the tokens of `input` are looked up in, and that has fewer rows than the data's vocabulary. */
+export function tableWarnings({ nodes, types }: Graph, input: string, vocabulary = 0): string[] {
+  const tokens = new Set([input])
+  return nodes.flatMap(node => {
+    if (['Cast', 'Reshape', 'Identity'].includes(node.op) && tokens.has(node.inputs[0])) tokens.add(node.outputs[0])
+    const rows =
+      node.op === 'Gather' && tokens.has(node.inputs[1]) ? types.get(node.inputs[0])!.shape.at(intAttribute(node, 'axis', 0)) : undefined
+    if (typeof rows !== 'number' || rows >= vocabulary) return []
+    return [
+      `the data has ${vocabulary} tokens, but the table '${node.inputs[0]}' has only ${rows} rows, so the job fails at the first token from ${rows} on`
+    ]
+  })
 }
 
 /** Returns the values that a gradient can reach from `results`. */

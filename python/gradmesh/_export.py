@@ -112,10 +112,14 @@ def _modules(model: Any) -> list[tuple[str, Any]]:
 def _describe(torch: Any, model: Any) -> dict[str, Any]:
     """Lists what ONNX cannot express. A tied tensor is listed under all its names, because the exporter keeps any one of them."""
     parameters = list(model.named_parameters(remove_duplicate=False))
+    names: dict[int, list[str]] = {}
+    for name, parameter in parameters:
+        names.setdefault(id(parameter), []).append(name)
     embeddings = [module for module in model.modules() if isinstance(module, torch.nn.Embedding) and module.padding_idx is not None]
     return {
         "version": 1,
         "frozen": [name for name, parameter in parameters if not parameter.requires_grad],
+        "tied": [group for group in names.values() if len(group) > 1],
         "buffers": [name for name, _ in model.named_buffers(remove_duplicate=False)],
         "padding": {name: module.padding_idx for module in embeddings for name, parameter in parameters if parameter is module.weight},
         "fixedStatistics": [f"{prefix}running_mean" for prefix, layer in _batch_norms(torch, model) if not layer.training],

@@ -3,6 +3,7 @@ import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
+import { stateDict } from '../../actors/inference/export/state-dict.ts'
 import { openOnnx, readOnnxFile, trainingGraph } from '../../models/index.ts'
 import { findPython, runPython } from './programs.ts'
 import { type Batch, differences, type Recorded, step } from './pytorch/autograd.ts'
@@ -51,6 +52,8 @@ t.test('a file from gradmesh.export trains as its module does, with either expor
     const training = trainingGraph(graph)
     t.same(await differences(training, recorded), { wrong: [], compared: 5, absent: [] }, name)
     t.same([graph.inputs, [...graph.frozen!].sort(), notes], [['ids'], ['fixed.bias', 'fixed.weight'], []])
+    const keys = stateDict(await readFile(join(folder, `${name}.onnx`))).map(tensor => tensor.name)
+    t.ok(keys.includes('words.weight') && keys.includes('head.weight'), 'the state_dict has both names of the tied weight')
     const { statistics } = await step(training, recorded)
     t.same([...statistics.keys()].sort(), Object.keys(recorded.statistics).sort())
     for (const [key, values] of statistics)

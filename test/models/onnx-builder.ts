@@ -80,6 +80,7 @@ export class FileBuilder {
   /** Gives the node of a value a body. */
   body(value: string, body: FileBuilder, outputs: string[]): string {
     const g = fromBinary(ModelProtoSchema, body.bytes(...outputs)).graph!
+    for (const node of g.node) node.name = ''
     const attribute = create(AttributeProtoSchema, { name: 'body', type: 5, g })
     this.#changes.push(model => model.graph!.node.find(node => node.name === value)!.attribute.push(attribute))
     return value

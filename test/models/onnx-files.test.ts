@@ -9,7 +9,7 @@ import { InferenceSession, Tensor as OrtTensor } from '../../actors/training/onn
 import { float } from '../../models/graph/attributes.ts'
 import { floats, int64s } from '../../models/graph/tensors.ts'
 import type { Graph, Tensor } from '../../models/graph/types.ts'
-import { bundleOnnx, encodeGraph, loadOnnx, openOnnx, trainingSummary, trainingWarnings } from '../../models/index.ts'
+import { bundleOnnx, encodeGraph, loadOnnx, openOnnx, tableWarnings, trainingSummary, trainingWarnings } from '../../models/index.ts'
 import { transposed } from '../../models/onnx/draft.ts'
 import { readOnnx } from '../../models/onnx/load.ts'
 import { trainingParts } from '../../models/training.ts'
@@ -239,6 +239,7 @@ t.test('the padding row of an embedding and a detached value get no gradient', a
   const found = await gradients(graph, TOKENS)
   t.same([...found.get('gradient/w')!.data, ...found.get('gradient/v')!.data].map(Boolean), [true, true, true, false, false])
   t.match(trainingWarnings(graph, 'y', []), [/^no gradient reaches 'v'/])
+  t.match([tableWarnings(graph, 'x', 4).length, ...tableWarnings(graph, 'x', 5)], [0, /5 tokens, but the table 'w' has only 4 rows/])
 })
 
 t.test("the parameters that PyTorch's older exporter merged or transposed are restored, and what it lost is reported", async t => {

@@ -4,8 +4,9 @@ import type { DataType, Tensor } from '../../../models/index.ts'
 import { typeNumbers } from '../../../models/onnx/constants.ts'
 import { decodeTensor } from '../../../models/onnx/decode.ts'
 import { parse } from '../../../models/onnx/load.ts'
-import type { GraphProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
+import type { GraphProto, ModelProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
 import { moduleOf } from '../../../models/onnx/recover/older-exporter.ts'
+import { recordOf } from '../../../models/onnx/recover/record.ts'
 import { moduleTensors, signatureOf } from '../../../models/onnx/torch.ts'
 import type { TypedTensor } from '../../training/checkpoint/safetensors.ts'
 
@@ -36,7 +37,7 @@ export function stateDict(trained: Uint8Array, original: Uint8Array = trained): 
   )
   const byName = ({ initializer }: GraphProto) => initializer.map(tensor => [tensor.name, tensor] as const)
   const stored = new Map([...byName(graph), ...constants, ...byName(result.graph!)])
-  const keys = keysOf(graph, result.graph!, source.producerName === 'pytorch')
+  const keys = keysOf(source, result.graph!)
   const entries = new Map(keys.map(([key, name]) => [key, decode(stored.get(key) ?? stored.get(name)!)]))
 
   // ONNX has no counterpart of this buffer. Every step has updated the statistics once.
@@ -56,26 +57,31 @@ export function stateDict(trained: Uint8Array, original: Uint8Array = trained): 
  *
  * @param trained - the trained graph, in which weights that the exporter renamed or merged may have their own names again
  */
-function keysOf(graph: GraphProto, trained: GraphProto, fromPyTorch: boolean): [key: string, initializer: string][] {
+function keysOf(source: ModelProto, trained: GraphProto): [key: string, initializer: string][] {
+  const graph = source.graph!
+  const fromPyTorch = source.producerName === 'pytorch'
   const named = graph.initializer.filter(({ name }) => !fromPyTorch || !GENERATED_NAME.test(name))
   const names = new Set([...named, ...trained.initializer].map(({ name }) => name))
   const module = moduleTensors(graph)
   if (module !== undefined) {
-    const lost = [...module.parameters].find(name => !names.has(name) || names.has(`${name}.folded`))
+    // gradmesh.export records the ties, and the exporter stores a tied weight under one of its names.
+    const tied = recordOf(source)?.tied ?? []
+    const storedAs = (name: string) => tied.find(group => group.includes(name))?.find(other => names.has(other)) ?? name
+    const lost = [...module.parameters].find(name => !names.has(storedAs(name)) || names.has(`${name}.folded`))
     if (lost !== undefined) {
       throw new InvalidParametersError(
         `the trained ONNX file lacks the parameter '${lost}' of its PyTorch module, because it is tied, unused or merged into another; ` +
-          'export it with optimize=False, or with dynamo=False if it has tied weights, and train again'
+          'export it with gradmesh.export(model, example, path), and train again'
       )
     }
     const buffers = Array.from(signatureOf(graph)!.matchAll(PERSISTENT_BUFFER), match => match[1]!)
-    return [...module.parameters, ...buffers.filter(name => names.has(name))].map(name => [name, name])
+    return [...module.parameters, ...buffers.filter(name => names.has(name))].map(name => [name, storedAs(name)])
   }
   const folded = fromPyTorch ? [...names].find(name => GENERATED_NAME.test(name) || name.endsWith('.folded')) : undefined
   if (folded !== undefined) {
     throw new InvalidParametersError(
       `PyTorch merged or renamed weights in the trained ONNX file, such as '${folded}'; ` +
-        'export it with training=TrainingMode.TRAINING and do_constant_folding=False, and train again'
+        'export it with gradmesh.export(model, example, path), and train again'
     )
   }
   const others = [graph, trained].flatMap(each => otherNames(each, names, fromPyTorch))

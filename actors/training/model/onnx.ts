@@ -2,7 +2,15 @@ import { existsSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { GradmeshError, InvalidParametersError } from '../../../common/index.ts'
 import type { TensorSpec } from '../../../datasets/index.ts'
-import { bundleOnnx, onnxSize, type ReadModel, readOnnxFile, trainingSummary, trainingWarnings } from '../../../models/index.ts'
+import {
+  bundleOnnx,
+  onnxSize,
+  type ReadModel,
+  readOnnxFile,
+  tableWarnings,
+  trainingSummary,
+  trainingWarnings
+} from '../../../models/index.ts'
 import { inputsOf, isJoinedRow, limitOf } from './inputs.ts'
 import { verifyOpenedBatch } from './onnx-batch.ts'
 import { needsNewerReader, READER_MARKER } from './onnx-reader.ts'
@@ -64,10 +72,12 @@ function trainableFile({ graph, obstacle }: ReadModel, context: ModelContext, na
 
 /** Adds what the user should know about the file to the model's summary and notes. */
 function described(opened: OpenedModel, read: ReadModel, { spec }: ModelContext, name: string): OpenedModel {
-  const { graph } = opened
+  const { graph, sources } = opened
   const exported = read.fixed?.types.get(graph.inputs[0]!)?.shape[0]
   const result = spec.loss?.startsWith('output:') ? spec.loss.slice('output:'.length) : graph.outputs[0]!
   const warnings = [...read.notes, ...trainingWarnings(graph, result, read.likelyBuffers)]
+  for (const [i, { name: input }] of opened.training.inputs.named.entries())
+    warnings.push(...tableWarnings(graph, input, sources[i]!.vocabulary))
   const notes = [...(opened.notes ?? []), ...warnings.map(warning => `${name}: ${warning}`)]
   const summary = [
     ...(exported === undefined ? [] : [`${name} was exported for a batch of ${exported}, and now takes any batch size`]),

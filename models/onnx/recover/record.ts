@@ -12,6 +12,8 @@ const names = z.array(z.string())
 const recordSchema = z.object({
   /** The parameters with `requires_grad=False`. */
   frozen: names,
+  /** The names of each parameter that has several. */
+  tied: z.array(names),
   buffers: names,
   /** The `padding_idx` of each embedding table that has one. */
   padding: z.record(z.string(), z.int().nonnegative()),
