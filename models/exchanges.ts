@@ -1,5 +1,7 @@
 import { invariant } from '../common/index.ts'
+import { Emitter } from './graph/emitter.ts'
 import { type Exchange, exchangeOf } from './graph/exchange.ts'
+import { rename } from './graph/prune.ts'
 import { copyGraph, type Graph, type ParameterLayout } from './graph/types.ts'
 import { encodeGraph } from './onnx/encode.ts'
 import { bucketsOf, cutGraph, type TrainingStage } from './stages.ts'
@@ -41,9 +43,21 @@ export function stagesWithExchanges(
   const open = copyGraph(train)
   open.nodes = open.nodes.filter(node => exchangeOf(node) === undefined)
   open.inputs.push(...exchanges.map(({ global }) => global))
+  copyOutputsThatAreRead(open)
   const graphs = cutGraph(
     open,
     stages.map(({ outputs }) => outputs)
   )
   return stages.map(({ outputs: _, ...stage }, i) => ({ ...stage, graph: encodeGraph(graphs[i]) }))
+}
+
+/** An exchange may compute an output, such as the gradient of a bias, before the stage that has to deliver it. That stage then copies it. */
+function copyOutputsThatAreRead(graph: Graph): void {
+  const { outputs, nodes } = graph
+  const read = new Set(nodes.flatMap(node => node.inputs))
+  const renamed = new Map(outputs.filter(name => read.has(name)).map(name => [name, `early/${name}`]))
+  rename(graph, renamed)
+  graph.outputs = outputs
+  const e = new Emitter(graph)
+  for (const [name, early] of renamed) e.op('Identity', [early], {}, name)
 }

@@ -120,7 +120,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await run.device.toHost()
     await this.#connect(others)
     const counts = this.#rounds && (await this.#agreeOnCounts(others))
-    await this.#drift?.begin()
+    run.device.updateOnHost = (await this.#drift?.begin()) === false
     await this.#statistics?.begin()
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, counts }
     await this.#chooseBackend(group)
@@ -190,6 +190,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const before = run.progress
     const { exchangeMs, aheadMs } = this.#times.exchangeFinished()
     run.apply(this.#lrScale() * scale, gradients)
+    if (run.device.updateOnHost) run.device.changed(['parameters'])
     const { lossSum, denominator, samples } = run.tail(gradients)
     run.progress = this.#counter.step(before, { step: run.progress.step, ...this.#slices.after(before, ranks) })
     // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applied.
