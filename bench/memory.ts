@@ -1,84 +1,135 @@
 /**
- * Measures a trainer's memory, excluding its engine. Two processes hold parameters, gradients and momentum of the given size each. They
- * exchange and apply a few steps with the trainers' own strategy, executor and channels.
+ * Measures the peak memory of training GPT-2 small with AdamW, next to PyTorch. Both take a few steps, write a checkpoint, evaluate one
+ * batch and save the model. gradmesh runs as `mesh train` on an ONNX export of the same module.
  *
- *   npm run bench -- memory [--megabytes 500] [--steps 3] [--over shm,stream]
+ *   npm run bench -- memory [--layers 12] [--length 128] [--batch 2] [--steps 2] [--no-pytorch] [--timeline] [--keep FOLDER]
  *
- * The result is the growth of the proportional set size (private memory plus a share of shared memory) since the arenas were allocated.
+ * The memory of all of a command's processes is sampled every 20 ms: their private memory, each shared arena once, and the mapped program
+ * files once. `--timeline` prints it per process as it changes, and `--keep` reuses the ONNX file in a folder. It needs Linux, 5 GB of disk
+ * space, and PyTorch with the onnx package in `python3` or in the interpreter that GRADMESH_PYTHON names.
  */
-import { type ChildProcess, fork } from 'node:child_process'
+import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { readFileSync } from 'node:fs'
-import { setImmediate } from 'node:timers/promises'
+import { existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, readlinkSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { createArenas } from '../actors/training/trainer/arenas.ts'
-import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
-import { joinRank } from '../test/actors/training/collectives/rank.ts'
-import { createTestHost } from '../test/mesh/bulk/hosts.ts'
+import { createRng } from '../common/index.ts'
+import { findPython } from '../test/interop/programs.ts'
 
 const { values } = parseArgs({
+  allowNegative: true,
   options: {
-    megabytes: { type: 'string', default: '500' },
-    steps: { type: 'string', default: '3' },
-    over: { type: 'string', default: 'shm,stream' },
-    rank: { type: 'boolean', default: false }
+    layers: { type: 'string', default: '12' },
+    length: { type: 'string', default: '128' },
+    batch: { type: 'string', default: '2' },
+    steps: { type: 'string', default: '2' },
+    pytorch: { type: 'boolean', default: true },
+    timeline: { type: 'boolean', default: false },
+    keep: { type: 'string' }
   }
 })
+const VOCABULARY = 50257
+const SAMPLE_INTERVAL_MS = 20
+/** The timeline gets a line when the memory has changed by this much. */
+const TIMELINE_STEP_BYTES = 150e6
 
-/** Returns this process's proportional set size in bytes. */
-function memory(): number {
-  return Number(/^Pss:\s+(\d+) kB/m.exec(readFileSync('/proc/self/smaps_rollup', 'utf8'))?.[1]) * 1024
+interface Usage {
+  total: number
+  /** The private memory of each process. */
+  processes: number[]
+  shared: number
 }
 
-interface Figures {
-  arenas: number
-  memory: number
-}
-
-async function serve(): Promise<void> {
-  const host = await createTestHost()
-  const over = values.over!
-  const endpoint = createBulkEndpoint(host, { ways: over === 'stream' ? [] : await availableTransports([over as FabricChoice]) })
-  endpoint.allow(() => true)
-  const self = host.peerId.toString()
-  process.on('disconnect', () => process.exit(0))
-  process.send!({ peer: self, endpoints: endpoint.endpoints() })
-  const [peers] = (await once(process, 'message')) as [{ peer: string; endpoints: string[] }[]]
-  const members = peers.map(({ peer }) => ({ trainer: peer, node: peer }))
-  for (const { peer, endpoints } of peers) if (peer !== self) await endpoint.connect(peer, endpoints)
-
-  const before = memory()
-  const size = Math.floor((Number(values.megabytes) * 1e6) / 4)
-  const layout = { total: size, parameters: [{ offset: 0, size, lrMult: 1, decayMult: 1 }] }
-  const optimizer = createOptimizer({ name: 'sgd', momentum: 0.9 }, layout)
-  const arenas = createArenas({ parameters: size, statistics: 0, optimizer: optimizer.stateFloats })
-  const rank = members.findIndex(m => m.trainer === self)
-  const { run } = await joinRank({ generation: 1, members, rank, endpoint, arenas, allowed: over === 'shm' })
-  const { parameters, gradients } = arenas
-  await run(Number(values.steps), {
-    compute: () => setImmediate(),
-    apply: () => optimizer.apply({ parameters, gradients, state: arenas.optimizer, rate: 1e-3, scale: 0.5 })
-  })
-  const bytes = Object.values(arenas).reduce((sum: number, arena: Float32Array) => sum + arena.byteLength, 0)
-  process.send!({ arenas: bytes, memory: memory() - before } satisfies Figures)
-}
-
-async function measure(over: string): Promise<void> {
-  const args = ['--rank', '--over', over, '--megabytes', values.megabytes!, '--steps', values.steps!]
-  const children = [0, 1].map(() => fork(import.meta.filename, args))
-  const nextMessage = (child: ChildProcess) => once(child, 'message').then(([message]) => message)
-  const peers = await Promise.all(children.map(nextMessage))
-  peers.sort((a, b) => (a.peer < b.peer ? -1 : 1))
-  const figures = children.map(nextMessage)
-  for (const child of children) child.send(peers)
-  for (const { arenas, memory } of (await Promise.all(figures)) as Figures[]) {
-    console.log(
-      `${over.padEnd(7)} arenas ${(arenas / 1e6).toFixed(0)} MB, memory ${(memory / 1e6).toFixed(0)} MB: ${(memory / arenas).toFixed(2)}×`
-    )
+/** Returns the memory of a process and its descendants, in bytes. */
+function usageOf(root: number): Usage {
+  const processes: number[] = []
+  const arenas = new Map<number, number>()
+  let files = 0
+  const pids = [String(root)]
+  for (const pid of pids) {
+    try {
+      const status = readFileSync(`/proc/${pid}/status`, 'utf8')
+      const bytes = (key: string) => 1024 * Number(new RegExp(`^${key}:\\s+(\\d+)`, 'm').exec(status)?.[1] ?? 0)
+      processes.push(bytes('RssAnon'))
+      files = Math.max(files, bytes('RssFile'))
+      pids.push(...(readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').match(/\d+/g) ?? []))
+      for (const descriptor of readdirSync(`/proc/${pid}/fd`).map(name => `/proc/${pid}/fd/${name}`)) {
+        if (!readlinkSync(descriptor).startsWith('/memfd:')) continue
+        const { ino, blocks } = statSync(descriptor)
+        arenas.set(ino, blocks * 512)
+      }
+    } catch {
+      // The process has ended or closed a file meanwhile. The next sample sees its new state.
+    }
   }
-  for (const child of children) child.disconnect()
+  const sum = (numbers: Iterable<number>) => [...numbers].reduce((a, b) => a + b, 0)
+  const shared = sum(arenas.values())
+  return { total: sum(processes) + shared + files, processes, shared }
 }
 
-if (values.rank) await serve()
-else for (const over of values.over!.split(',')) await measure(over)
+const gigabytes = (bytes: number): string => (bytes / 1e9).toFixed(2)
+
+/** Runs a command with one compute thread, and returns the highest total of its memory. */
+async function peakOf(command: string, args: string[], env: Record<string, string> = {}): Promise<number> {
+  const child = spawn(command, args, { env: { ...process.env, OMP_NUM_THREADS: '1', ...env }, stdio: ['ignore', 'pipe', 'pipe'] })
+  const start = performance.now()
+  const log = (line: string) => values.timeline && console.log(`${((performance.now() - start) / 1000).toFixed(1).padStart(6)} s  ${line}`)
+  let [output, peak, shown] = ['', 0, 0]
+  for (const stream of [child.stdout, child.stderr]) {
+    stream.on('data', text => {
+      output += text
+      log(String(text).trim())
+    })
+  }
+  const timer = setInterval(() => {
+    const { total, processes, shared } = usageOf(child.pid!)
+    peak = Math.max(peak, total)
+    if (Math.abs(total - shown) < TIMELINE_STEP_BYTES) return
+    shown = total
+    log(`${gigabytes(total)} GB: ${gigabytes(shared)} shared, ${processes.map(gigabytes).join(' + ')} private`)
+  }, SAMPLE_INTERVAL_MS)
+  const [code, signal] = await once(child, 'close').finally(() => clearInterval(timer))
+  if (code !== 0) throw new Error(`${command} ended with ${code ?? signal}: ${output.slice(-1000)}`)
+  return peak
+}
+
+function writeTokens(path: string, samples: number): void {
+  const rng = createRng(path.length)
+  writeFileSync(
+    path,
+    Uint16Array.from({ length: samples * Number(values.length) + 1 }, () => rng.int(VOCABULARY))
+  )
+}
+
+const python = findPython('torch', 'onnx')
+if (python.skip) {
+  console.error(python.skip)
+  process.exit(1)
+}
+const folder = mkdtempSync(join(tmpdir(), 'gradmesh-memory-'))
+try {
+  const { layers, length, batch, steps, keep = folder } = values
+  const script = (mode: string, into: string) => ['-W', 'ignore', join(import.meta.dirname, 'gpt2.py'), mode, into, layers, length, batch, steps]
+  const model = join(keep, 'gpt2.onnx')
+  const data = join(folder, 'data')
+  for (const path of [keep, data]) mkdirSync(path, { recursive: true })
+  if (!existsSync(model)) await peakOf(python.path, script('export', keep))
+  writeTokens(join(data, 'train.bin'), Number(batch) * Number(steps))
+  writeTokens(join(data, 'val.bin'), Number(batch))
+  const ours = await peakOf(
+    process.execPath,
+    [
+      ...[join(import.meta.dirname, '../cli/launcher.mjs'), 'train', '--model', model, '--out', join(folder, 'run')],
+      ...['--data', `tokens:${data}?length=${length}&dtype=uint16&vocabulary=${VOCABULARY}`],
+      ...['--trainers', '1', '--where', 'device=cpu', '--batch', batch, '--epochs', '1', '--optimizer', 'adamw', '--lr', '0.0001']
+    ],
+    { XDG_STATE_HOME: join(folder, 'state') }
+  )
+  const theirs = values.pytorch ? await peakOf(python.path, script('train', folder)) : undefined
+  console.log(`GPT-2 with ${layers} layers and AdamW, batches of ${batch} × ${length} tokens`)
+  console.log('| gradmesh, GB | PyTorch, GB | ratio |\n| --- | --- | --- |')
+  console.log(`| ${gigabytes(ours)} | ${theirs ? gigabytes(theirs) : '-'} | ${theirs ? (ours / theirs).toFixed(2) : '-'} |`)
+} finally {
+  rmSync(folder, { recursive: true })
+}

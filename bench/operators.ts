@@ -2,6 +2,7 @@
  * Breaks down the time of a model's training step by operator, using ONNX Runtime's own profiler.
  *
  *   npm run bench -- operators [--model cifar10-quick] [--threads 1] [--batch 64] [--steps 20] [--top 25] [--by operator|shape|node]
+ *     [--no-fused]
  *
  * Each node's time is its minimum over the steps, which is the value least affected by other load on the machine.
  */
@@ -10,12 +11,17 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
-import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
+import { openSession } from '../actors/training/engines/session.ts'
+import { Tensor } from '../actors/training/onnx-runtime.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
+import { operatorLibrary } from '../native/index.ts'
 
 const { values } = parseArgs({
+  allowNegative: true,
   options: {
+    /** Whether to use the addon's fused operators, as a trainer does. */
+    fused: { type: 'boolean', default: true },
     model: { type: 'string', default: 'cifar10-quick' },
     threads: { type: 'string', default: '1' },
     batch: { type: 'string', default: '64' },
@@ -27,19 +33,11 @@ const { values } = parseArgs({
 const batch = Number(values.batch)
 const input = modelInput(values.model)
 const block = await channelBlockSize('cpu')
-const { train, inputs, layout, state } = trainingGraph(buildModel(values.model, input), { block })
+const cpu = { threads: Number(values.threads), nativeOperators: values.fused && operatorLibrary() !== undefined }
+const { train, inputs, layout, state } = trainingGraph(buildModel(values.model, input), { block, cpu })
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-profile-'))
 try {
-  const session = await InferenceSession.create(train, {
-    intraOpNumThreads: Number(values.threads),
-    interOpNumThreads: 1,
-    executionMode: 'sequential',
-    graphOptimizationLevel: 'all',
-    enableMemPattern: false,
-    enableProfiling: true,
-    profileFilePrefix: join(folder, 'profile'),
-    extra: { session: { force_spinning_stop: '1' } }
-  })
+  const session = await openSession(train, { provider: 'cpu', threads: cpu.threads, profile: join(folder, 'profile') })
   const rng = createRng(1)
   const sized = (shape: number[]) => shape.reduce((a, b) => a * b, batch)
   const text = inputs.labels.shape.length > 0
@@ -67,8 +65,8 @@ try {
     )
   for (const p of layout.parameters) feeds[p.name] = new Tensor('float32', arena.subarray(p.offset, p.offset + p.size), p.shape)
   for (const p of state.parameters) feeds[p.name] = new Tensor('float32', statistics.subarray(p.offset, p.offset + p.size), p.shape)
-  for (let i = 0; i < Number(values.steps); i++) await session.run(feeds)
-  session.endProfiling()
+  const fetches = Object.fromEntries(session.outputNames.map(name => [name, null]))
+  for (let i = 0; i < Number(values.steps); i++) await session.run(feeds, fetches)
   await session.release()
   report(JSON.parse(readFileSync(join(folder, readdirSync(folder)[0]!), 'utf8')))
 } finally {

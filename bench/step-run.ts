@@ -9,13 +9,14 @@ import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
+import { operatorLibrary } from '../native/index.ts'
 
 const [name = 'lenet', ...numbers] = process.argv.slice(2)
 const [threads = 1, count = 64, steps = 40, warmUp = 10, rate = 0.001] = numbers.map(Number)
 const block = await channelBlockSize('cpu')
 const began = performance.now()
 const input = modelInput(name)
-const graph = trainingGraph(buildModel(name, input), { block })
+const graph = trainingGraph(buildModel(name, input), { block, cpu: { threads, nativeOperators: operatorLibrary() !== undefined } })
 const build = performance.now() - began
 const optimizer = createOptimizer({ name: 'sgd', form: 'pytorch', momentum: 0.9 }, graph.layout)
 const arenas = createArenas({ parameters: graph.layout.total, statistics: graph.state.total, optimizer: optimizer.stateFloats })
@@ -37,12 +38,13 @@ const feeds: GraphBatch['feeds'] = {
   ...(samples && { [samples.name]: { data: Int32Array.from({ length: count }, (_, i) => i), shape: [count] } })
 }
 
-const times = { step: [] as number[], run: [] as number[], update: [] as number[] }
+const times = { step: [] as number[], run: [] as number[], update: [] as number[], cpu: [] as number[] }
 const losses: number[] = []
 for (let i = 0; i < warmUp + steps; i++) {
   // The engine takes over the buffers, so each step gets a copy, as it would from the loader.
   const batch = { count, feeds: structuredClone(feeds) }
   const start = performance.now()
+  const usage = process.cpuUsage()
   const outcome = await engine.forwardBackward(batch)
   const end = graph.layout.total + graph.state.total
   const [lossSum, denominator] = arenas.gradients.subarray(end, end + TAIL)
@@ -56,9 +58,11 @@ for (let i = 0; i < warmUp + steps; i++) {
   })
   for (let k = graph.layout.total; k < end; k++) arenas.parameters[k]! += arenas.gradients[k]! / denominator!
   const now = performance.now()
+  const { user, system } = process.cpuUsage(usage)
   losses.push(lossSum! / denominator!)
   if (i < warmUp) continue
   times.step.push(now - start)
+  times.cpu.push((user + system) / 1000)
   times.run.push(outcome.computeMs)
   times.update.push(now - applied)
 }
@@ -68,6 +72,7 @@ console.log(
   JSON.stringify({
     step: median(times.step),
     least: Math.min(...times.step),
+    leastCpu: Math.min(...times.cpu),
     run: median(times.run),
     update: median(times.update),
     build,

@@ -27,9 +27,9 @@ def main():
         data = torch.rand(batch, *shape)
         labels = torch.randint(0, 10, (batch,))
     criterion = nn.CrossEntropyLoss()
-    times, losses = [], []
+    times, cpu_times, losses = [], [], []
     for step in range(warm_up + steps):
-        start = time.perf_counter()
+        start, cpu_start = time.perf_counter(), time.process_time()
         optimizer.zero_grad()
         loss = criterion(model(data), labels)
         loss.backward()
@@ -37,9 +37,11 @@ def main():
         losses.append(loss.item())
         if step >= warm_up:
             times.append((time.perf_counter() - start) * 1000)
+            cpu_times.append((time.process_time() - cpu_start) * 1000)
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     step = sorted(times)[len(times) // 2]
-    print(json.dumps({"step": step, "least": min(times), "memory": memory, "first": losses[0], "last": losses[-1]}))
+    least = {"least": min(times), "leastCpu": min(cpu_times)}
+    print(json.dumps({"step": step, **least, "memory": memory, "first": losses[0], "last": losses[-1]}))
 
 
 if __name__ == "__main__":

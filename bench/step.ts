@@ -1,12 +1,13 @@
 /**
  * Measures the time and memory of a full step (forward, backward, update), next to PyTorch on the same machine.
  *
- *   npm run bench -- step [--models mlp,lenet,cifar10-quick,resnet20,gpt-nano] [--threads 1,2] [--batch 64] [--steps 40] [--repeats 5] [--json]
+ *   npm run bench -- step [--models mlp,lenet,cifar10-quick,resnet20,gpt-nano] [--threads 1,2] [--batch 64] [--steps 12] [--repeats 2]
+ *     [--cpu-time] [--json]
  *
  * The two sides alternate, each run in its own process, and medians are shown. gradmesh uses a trainer's own engine and optimizer (SGD with
  * momentum) without any exchange. `run` is the part of a step inside ONNX Runtime. `JS` is the fraction spent on everything else: messages
- * between the two threads, feeds and the update. On a busy machine, the minimum step times are more reliable than the medians. Memory is
- * the peak resident set size.
+ * between the two threads, feeds and the update. On a busy machine, the minimum step times are more reliable than the medians, and
+ * `--cpu-time` makes them CPU times, which suits one thread. Memory is the peak resident set size.
  *
  * Without PyTorch, only gradmesh is measured. On Debian, install python3-torch and libopenblas0-pthread; the reference BLAS is many times
  * slower. GRADMESH_PYTHON selects another interpreter.
@@ -27,11 +28,12 @@ const { values } = parseArgs({
     models: { type: 'string', default: 'mlp,lenet,cifar10-quick,resnet20,gpt-nano' },
     threads: { type: 'string', default: '1,2' },
     batch: { type: 'string', default: '64' },
-    steps: { type: 'string', default: '40' },
-    'warm-up': { type: 'string', default: '10' },
-    repeats: { type: 'string', default: '5' },
+    steps: { type: 'string', default: '12' },
+    'warm-up': { type: 'string', default: '3' },
+    repeats: { type: 'string', default: '2' },
     lr: { type: 'string', default: '0.001' },
     pytorch: { type: 'boolean', default: true },
+    'cpu-time': { type: 'boolean', default: false },
     json: { type: 'boolean', default: false }
   }
 })
@@ -40,6 +42,7 @@ const { values } = parseArgs({
 interface Measured {
   step: number
   least: number
+  leastCpu: number
   run?: number
   update?: number
   build?: number
@@ -64,11 +67,12 @@ function measure(command: string, script: string, model: string, threads: string
 }
 
 function median(numbers: number[]): number {
-  return numbers.toSorted((a, b) => a - b)[Math.floor(numbers.length / 2)]!
+  const sorted = numbers.toSorted((a, b) => a - b)
+  return (sorted[(sorted.length - 1) >> 1]! + sorted[sorted.length >> 1]!) / 2
 }
 
 function least(runs: Measured[]): number | undefined {
-  return runs.length === 0 ? undefined : Math.min(...runs.map(r => r.least))
+  return runs.length === 0 ? undefined : Math.min(...runs.map(r => (values['cpu-time'] ? r.leastCpu : r.least)))
 }
 
 const megabytes = (bytes: number) => (bytes / 1e6).toFixed(0)
