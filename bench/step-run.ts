@@ -1,7 +1,8 @@
 /**
- * One run of step.ts. `step-run.ts MODEL THREADS BATCH STEPS WARM_UP LR` trains a zoo model on one fixed batch and prints a JSON line.
+ * gradmesh's side of step.ts. `step-run.ts MODEL THREADS BATCH LR` trains a zoo model on one fixed batch. For each line of its input, it
+ * takes one step and prints a line of JSON.
  */
-
+import { createInterface } from 'node:readline'
 import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
 import type { GraphBatch } from '../actors/training/engines/onnx-runner.ts'
 import { startThread } from '../actors/training/engines/onnx-thread.ts'
@@ -12,12 +13,10 @@ import { buildModel, initialise, modelInput, trainingGraph } from '../models/ind
 import { operatorLibrary } from '../native/index.ts'
 
 const [name = 'lenet', ...numbers] = process.argv.slice(2)
-const [threads = 1, count = 64, steps = 40, warmUp = 10, rate = 0.001] = numbers.map(Number)
+const [threads = 1, count = 64, rate = 0.001] = numbers.map(Number)
 const block = await channelBlockSize('cpu')
-const began = performance.now()
 const input = modelInput(name)
 const graph = trainingGraph(buildModel(name, input), { block, cpu: { threads, nativeOperators: operatorLibrary() !== undefined } })
-const build = performance.now() - began
 const optimizer = createOptimizer({ name: 'sgd', form: 'pytorch', momentum: 0.9 }, graph.layout)
 const arenas = createArenas({ parameters: graph.layout.total, statistics: graph.state.total, optimizer: optimizer.stateFloats })
 initialise(graph.layout, 1, arenas.parameters)
@@ -38,9 +37,7 @@ const feeds: GraphBatch['feeds'] = {
   ...(samples && { [samples.name]: { data: Int32Array.from({ length: count }, (_, i) => i), shape: [count] } })
 }
 
-const times = { step: [] as number[], run: [] as number[], update: [] as number[], cpu: [] as number[] }
-const losses: number[] = []
-for (let i = 0; i < warmUp + steps; i++) {
+for await (const _ of createInterface(process.stdin)) {
   // The engine takes over the buffers, so each step gets a copy, as it would from the loader.
   const batch = { count, feeds: structuredClone(feeds) }
   const start = performance.now()
@@ -48,7 +45,6 @@ for (let i = 0; i < warmUp + steps; i++) {
   const outcome = await engine.forwardBackward(batch)
   const end = graph.layout.total + graph.state.total
   const [lossSum, denominator] = arenas.gradients.subarray(end, end + TAIL)
-  const applied = performance.now()
   optimizer.apply({
     parameters: arenas.parameters,
     gradients: arenas.gradients,
@@ -57,27 +53,9 @@ for (let i = 0; i < warmUp + steps; i++) {
     scale: 1 / denominator!
   })
   for (let k = graph.layout.total; k < end; k++) arenas.parameters[k]! += arenas.gradients[k]! / denominator!
-  const now = performance.now()
+  const step = performance.now() - start
   const { user, system } = process.cpuUsage(usage)
-  losses.push(lossSum! / denominator!)
-  if (i < warmUp) continue
-  times.step.push(now - start)
-  times.cpu.push((user + system) / 1000)
-  times.run.push(outcome.computeMs)
-  times.update.push(now - applied)
+  const memory = process.resourceUsage().maxRSS * 1024
+  console.log(JSON.stringify({ step, cpu: (user + system) / 1000, run: outcome.computeMs, memory, loss: lossSum! / denominator! }))
 }
 await engine.close()
-const median = (all: number[]) => all.toSorted((a, b) => a - b)[Math.floor(all.length / 2)]
-console.log(
-  JSON.stringify({
-    step: median(times.step),
-    least: Math.min(...times.step),
-    leastCpu: Math.min(...times.cpu),
-    run: median(times.run),
-    update: median(times.update),
-    build,
-    memory: process.resourceUsage().maxRSS * 1024,
-    first: losses[0],
-    last: losses.at(-1)
-  })
-)
