@@ -110,7 +110,17 @@ if (python.skip) {
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-memory-'))
 try {
   const { layers, length, batch, steps, keep = folder } = values
-  const script = (mode: string, into: string) => ['-W', 'ignore', join(import.meta.dirname, 'gpt2.py'), mode, into, layers, length, batch, steps]
+  const script = (mode: string, into: string) => [
+    '-W',
+    'ignore',
+    join(import.meta.dirname, 'gpt2.py'),
+    mode,
+    into,
+    layers,
+    length,
+    batch,
+    steps
+  ]
   const model = join(keep, 'gpt2.onnx')
   const data = join(folder, 'data')
   for (const path of [keep, data]) mkdirSync(path, { recursive: true })

@@ -87,7 +87,20 @@ function summarize(all: Step[]) {
   return { step: median(times), least: Math.min(...times), outside, memory, first: all[0]!.loss, last }
 }
 
-const columns = ['model', 'threads', 'ms', 'PyTorch ms', 'ratio', 'min ms', 'PyTorch min ms', 'min ratio', 'JS', 'MB', 'PyTorch MB', 'losses']
+const columns = [
+  'model',
+  'threads',
+  'ms',
+  'PyTorch ms',
+  'ratio',
+  'min ms',
+  'PyTorch min ms',
+  'min ratio',
+  'JS',
+  'MB',
+  'PyTorch MB',
+  'losses'
+]
 if (!values.json) {
   console.log(`${cpus()[0]?.model}, ${cpus().length} cores; batch ${values.batch}, ${values.repeats} turns of ${values.steps} steps`)
   console.log(`| ${columns.join(' | ')} |\n|${' --- |'.repeat(columns.length)}`)
@@ -105,7 +118,11 @@ for (const model of values.models.split(',')) {
       console.log(JSON.stringify({ model, threads: Number(threads), batch: Number(values.batch), gradmesh: ours, pytorch: theirs }))
       continue
     }
-    const times = (key: 'step' | 'least') => [ours[key].toFixed(1), theirs?.[key].toFixed(1), theirs && (theirs[key] / ours[key]).toFixed(2)]
+    const times = (key: 'step' | 'least') => [
+      ours[key].toFixed(1),
+      theirs?.[key].toFixed(1),
+      theirs && (theirs[key] / ours[key]).toFixed(2)
+    ]
     const cells = [
       ...[model, threads, ...times('step'), ...times('least'), `${(100 * ours.outside).toFixed(1)} %`],
       ...[ours, theirs].map(side => side && (side.memory / 1e6).toFixed(0)),

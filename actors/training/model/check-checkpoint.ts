@@ -1,6 +1,6 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { readSafetensors } from '../checkpoint/safetensors.ts'
+import { type SafetensorsFile, streamSafetensors } from '../checkpoint/safetensors.ts'
 import { readSavedRun } from '../checkpoint/saved-run.ts'
 import type { Engine } from '../engines/engine.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
@@ -48,13 +48,15 @@ function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Eng
 }
 
 /** Release 0.1.0 kept writing checkpoints after a run had diverged. */
-function checkFinite(path: string, tensors: ReadonlyMap<string, { data: Float32Array }>): void {
-  for (const [name, { data }] of tensors) {
-    const at = firstNonFinite(data)
-    if (at < 0) continue
-    throw new InvalidParametersError(
-      `${path} was written after its run had diverged: tensor '${name}' holds ${data[at]}; give --resume an earlier folder under checkpoints/`
-    )
+async function checkFinite(path: string, file: SafetensorsFile): Promise<void> {
+  for (const name of file.tensors.keys()) {
+    for await (const { values } of file.chunks(name)) {
+      const at = firstNonFinite(values)
+      if (at < 0) continue
+      throw new InvalidParametersError(
+        `${path} was written after its run had diverged: tensor '${name}' holds ${values[at]}; give --resume an earlier folder under checkpoints/`
+      )
+    }
   }
 }
 
@@ -69,8 +71,10 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
  */
 export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointRequest, engine: Engine): Promise<void> {
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
-  const { tensors } = await readSafetensors(saved.state)
-  checkFinite(folder, tensors)
+  const tensors = await streamSafetensors(saved.state, async file => {
+    await checkFinite(folder, file)
+    return file.tensors
+  })
   checkFrozen(folder, tensors, engine)
   checkParameters(folder, tensors, engine)
   const optimizer = engine.optimizer ?? createOptimizer(spec, engine.layout)

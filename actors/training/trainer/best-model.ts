@@ -1,8 +1,8 @@
 import { z } from 'zod'
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
-import { type NamedTensor, readSafetensors } from '../checkpoint/safetensors.ts'
+import { type NamedTensor, streamSafetensors } from '../checkpoint/safetensors.ts'
 import type { JobRecord } from '../job/records.ts'
-import { sharedCopy } from './arenas.ts'
+import { sharedFloats } from './arenas.ts'
 import type { Evaluation } from './definition.ts'
 
 /** The names under which a checkpoint's safetensors file holds the best parameters and their history. */
@@ -99,10 +99,14 @@ export class BestModel {
    * @param size - the number of parameters and running statistics
    */
   async load(path: string, size: number): Promise<void> {
-    const { tensors, metadata } = await readSafetensors(path)
-    const [text, parameters] = [metadata[METADATA_KEY], tensors.get(TENSOR)?.data]
+    const { text, parameters } = await streamSafetensors(path, async file => {
+      const fits = file.tensors.get(TENSOR)?.shape.join() === String(size)
+      const parameters = fits ? sharedFloats(size) : undefined
+      if (parameters !== undefined) for await (const { offset, values } of file.chunks(TENSOR)) parameters.set(values, offset)
+      return { text: file.metadata[METADATA_KEY], parameters }
+    })
     this.#state = undefined
-    if (text === undefined || parameters?.length !== size) return
+    if (text === undefined || parameters === undefined) return
     let history: History
     try {
       history = historySchema.parse(JSON.parse(text))
@@ -110,6 +114,6 @@ export class BestModel {
       throw new MalformedError(`${path}: the record of its best model is damaged, or was written by a newer release`, { cause })
     }
     if (history.metric !== this.#metric || history.data !== this.#job.fingerprint.digest) return
-    this.#state = { history, parameters: sharedCopy(parameters) }
+    this.#state = { history, parameters }
   }
 }

@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
 import { preprocessingDigests } from '../../../datasets/index.ts'
 import type { Progress } from '../../jobs/records.ts'
-import { readSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
+import { streamSafetensors, writeSafetensors } from '../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../checkpoint/saved-run.ts'
 import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
@@ -97,14 +97,25 @@ async function probeLoss({ probe, initialLoss, engine, dataset, divergence }: Tr
  */
 export async function restoreCheckpoint(run: TrainingRun, path: string, progress: Progress, sameStrategy: boolean, signal?: AbortSignal) {
   const { engine, arenas } = run
-  const { tensors } = await readSafetensors(path)
+  await streamSafetensors(path, async file => {
+    const load = async (name: string, into: Float32Array): Promise<void> => {
+      // Reading straight into the arena would still write to it after the signal has been aborted.
+      for await (const { offset, values } of file.chunks(name)) {
+        signal?.throwIfAborted()
+        into.set(values, offset)
+      }
+    }
+    signal?.throwIfAborted()
+    checkShapes(path, file.tensors, engine, run.step.optimizer)
+    // A partial state must never be reported in a vote.
+    run.initialised = false
+    for (const { name, offset } of tensorsOf(engine)) await load(name, arenas.parameters.subarray(offset))
+    if (arenas.optimizer.length > 0) await load('@optimizer', arenas.optimizer)
+    signal?.throwIfAborted()
+    if (sameStrategy && file.tensors.get('@strategy')?.shape.join() === String(arenas.state.length)) await load('@strategy', arenas.state)
+    else arenas.state.fill(0)
+  })
   signal?.throwIfAborted()
-  checkShapes(path, tensors, engine, run.step.optimizer)
-  for (const { name, offset } of tensorsOf(engine)) arenas.parameters.set(tensors.get(name)!.data, offset)
-  arenas.optimizer.set(tensors.get('@optimizer')!.data)
-  const state = sameStrategy ? tensors.get('@strategy')?.data : undefined
-  if (state?.length === arenas.state.length) arenas.state.set(state)
-  else arenas.state.fill(0)
   run.progress = { ...progress }
   run.initialised = true
 }
