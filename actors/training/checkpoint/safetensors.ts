@@ -63,13 +63,43 @@ async function readAll(file: FileHandle, bytes: Uint8Array, position: number): P
  * @throws MalformedError if the file is invalid; sizes in the header are checked before any memory is allocated for them
  */
 export async function readSafetensors(path: string): Promise<{ tensors: Map<string, NamedTensor>; metadata: Record<string, string> }> {
-  return await withFile(path, async (file, { entries, metadata }) => {
+  return await streamSafetensors(path, async file => {
     const tensors = new Map<string, NamedTensor>()
-    for (const [name, entry] of entries) {
-      if (entry.dtype !== 'F32') throw invalidTensor(path, name, `has type ${JSON.stringify(entry.dtype)}; only F32 is supported`)
-      tensors.set(name, { name, shape: entry.shape, data: await readFloats(file, path, name, entry) })
+    for (const [name, { shape }] of file.tensors) tensors.set(name, { name, shape, data: await file.read(name) })
+    return { tensors, metadata: file.metadata }
+  })
+}
+
+/** An open safetensors file of float32 tensors. */
+export interface SafetensorsFile {
+  tensors: ReadonlyMap<string, { shape: number[] }>
+  metadata: Record<string, string>
+  read(name: string): Promise<Float32Array>
+  /** Reads a tensor in chunks, each with its offset in floats. The next chunk overwrites the previous one. */
+  chunks(name: string): AsyncIterable<{ offset: number; values: Float32Array }>
+}
+
+/** Like {@link readSafetensors}, but holds in memory only what `use` reads. The file is closed when `use` has finished. */
+export async function streamSafetensors<T>(path: string, use: (file: SafetensorsFile) => Promise<T>): Promise<T> {
+  return await withFile(path, async (file, { entries, metadata }) => {
+    for (const [name, { dtype }] of entries) {
+      if (dtype !== 'F32') throw invalidTensor(path, name, `has type ${JSON.stringify(dtype)}; only F32 is supported`)
     }
-    return { tensors, metadata: typeof metadata === 'object' && metadata !== null ? (metadata as Record<string, string>) : {} }
+    let buffer: Uint8Array | undefined
+    return await use({
+      tensors: entries,
+      metadata: typeof metadata === 'object' && metadata !== null ? (metadata as Record<string, string>) : {},
+      read: name => readFloats(file, path, name, entries.get(name)!),
+      async *chunks(name) {
+        const { start, end } = entries.get(name)!
+        buffer ??= new Uint8Array(READ_CHUNK_BYTES)
+        for (let at = start; at < end; at += READ_CHUNK_BYTES) {
+          const bytes = buffer.subarray(0, end - at)
+          if (!(await readAll(file, bytes, at))) throw new MalformedError(`${path}: the file is truncated inside tensor ${name}`)
+          yield { offset: (at - start) / 4, values: new Float32Array(bytes.buffer, 0, bytes.length / 4) }
+        }
+      }
+    })
   })
 }
 

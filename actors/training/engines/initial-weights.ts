@@ -65,7 +65,7 @@ export async function parkInitialWeights(layout: ParameterLayout, folder: string
 }
 
 /** Frees the buffers that a model was loaded through. V8 does not see the arenas that are allocated next, so it would keep them for long. */
-export function collectGarbage(): void {
+function collectGarbage(): void {
   setFlagsFromString('--expose-gc')
   const collect: () => void = runInNewContext('gc')
   // A collection frees buffers in the background, and the next one waits for that.

@@ -11,7 +11,7 @@ import type { StartEmbeddedOptions } from '../service-types.ts'
  * @param find - behaves like `findDevices`, which throws if it finds fewer GPUs than requested
  */
 export async function embeddedDevices(
-  { trainers, device, threads = 1 }: Pick<StartEmbeddedOptions, 'trainers' | 'device'> & { threads?: number },
+  { trainers, device, threads = 1 }: Pick<StartEmbeddedOptions, 'trainers' | 'device' | 'threads'>,
   find: (offered: { gpus?: number; cpus: number }) => Promise<Device[]>
 ): Promise<Device[]> {
   const { min, max } = trainersOf({ trainers })

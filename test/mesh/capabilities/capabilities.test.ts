@@ -3,14 +3,17 @@ import { join } from 'node:path'
 import fc from 'fast-check'
 import t from 'tap'
 import {
+  type Capabilities,
   decodeCapabilities,
   encodeCapabilities,
   findDevices,
   findFabrics,
   findGpus,
   parseNvidiaSmi,
+  threadsOf,
   usable
 } from '../../../mesh/capabilities/index.ts'
+import { availableCores } from '../../../native/index.ts'
 import { folder, recorder } from '../fixtures.ts'
 
 // The stand-in cards are numbered as nvidia-smi lists them. nvidia.test.ts covers CUDA's own order.
@@ -230,4 +233,30 @@ t.test('capabilities survive encoding and decoding, and damaged ones are refused
   for (const bytes of [new Uint8Array(0), new Uint8Array([0xff]), new Uint8Array([0xa0]), new Uint8Array(50_000).fill(0x81)]) {
     t.throws(() => decodeCapabilities('p', bytes), { name: 'MalformedError', message: 'the capabilities of p are malformed' })
   }
+})
+
+t.test('a node without a GPU uses all its cores, unless it is given a number of CPU slots', async t => {
+  const cores = availableCores()
+  const threads = async (options: { cpus?: number; threads?: number }) =>
+    (await findDevices({ ...options, gpus: 0, probe: async () => ['cpu'] })).map(device => device.threads ?? 1)
+  t.same(await threads({}), [cores])
+  t.same(await threads({ cpus: 2 }), [1, 1])
+  t.same(await threads({ threads: 1 }), new Array(cores).fill(1))
+  t.same(await threads({ cpus: 2, threads: cores }), [cores, cores])
+  for (const wrong of [0, 1.5, cores + 1]) {
+    await t.rejects(threads({ threads: wrong }), { exitCode: 2, message: `--threads ${wrong}: give a whole number from 1 to ${cores}` })
+  }
+})
+
+t.test('the nodes of one machine divide its cores', async t => {
+  const node = (hostname: string, threads: number) => {
+    const devices = [{ id: 'cpu:0', kind: 'cpu' as const, name: 'cpu', providers: ['cpu'], threads }]
+    return decodeCapabilities('peer', encodeCapabilities({ peer: 'peer', hostname, devices, fabrics: [], labels: {}, free: [] }))
+  }
+  const share = (threads: number, ...others: Capabilities[]) => threadsOf(node('a', threads).devices[0]!, node('a', threads), others, 16)
+  t.equal(share(16), 16)
+  t.equal(share(16, node('b', 16)), 16, 'another machine takes nothing')
+  t.equal(share(16, node('a', 16), node('a', 16)), 5)
+  t.equal(share(8, node('a', 8)), 8, 'nodes that are confined to their own cores keep them')
+  t.equal(share(1, node('a', 16), node('a', 16)), 1)
 })

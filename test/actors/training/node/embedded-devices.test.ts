@@ -25,6 +25,7 @@ t.test('an embedded mesh uses GPUs only if every required trainer gets a working
   t.equal((await ids('all', 'cpu')).length, cores, 'one a core')
   t.equal((await ids({ min: 1, max: 4096 }, 'cpu')).length, cores)
   t.equal((await ids({ min: cores + 1, max: 4096 }, 'cpu')).length, cores + 1)
+  t.equal((await embeddedDevices({ trainers: 'all', device: 'cpu', threads: cores }, find)).length, 1, 'threads take the place of slots')
   t.same(await ids(1, 'cpu'), ['cpu:0'], 'no GPU is used if the CPU is requested')
   t.same(await ids(1, 'gpu'), ['gpu:0'])
   t.same(await ids(2, 'gpu'), ['gpu:0', 'gpu:1'])

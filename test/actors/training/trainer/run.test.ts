@@ -1,5 +1,5 @@
 // starts processes
-import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
@@ -10,11 +10,15 @@ import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import * as ort from '../../../../actors/training/onnx-runtime.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/trainer/checkpoints.ts'
-import { evaluateRun, exportRun } from '../../../../actors/training/trainer/evaluator.ts'
+import { evaluateRun, evaluatorArgument, exportRun } from '../../../../actors/training/trainer/evaluator.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { realWorkload } from '../../../../experiments/simulator/index.ts'
-import { loadOnnx } from '../../../../models/index.ts'
+import { initialise, loadOnnx, parameterLayout } from '../../../../models/index.ts'
+import { createGraph, type Filler } from '../../../../models/graph/types.ts'
+import { parkInitialWeights } from '../../../../actors/training/engines/initial-weights.ts'
+import { bytesOf } from '../../../../actors/training/trainer/arenas.ts'
+import { claimArenas } from '../../../../actors/training/trainer/state-readers.ts'
 import { npy } from '../../../datasets/fixtures.ts'
 import { network } from '../model/network.ts'
 
@@ -228,4 +232,70 @@ t.test('abandoned gradients do not affect later ones', async t => {
   await t.rejects(old, { name: 'AbortError' })
   await following
   t.same(run.arenas.gradients, expected)
+})
+
+/** With 2.2 million parameters, this model is large enough to be read in place. */
+const LARGE = { model: 'mlp?hidden=2800' }
+
+t.test('a large state is saved, evaluated and exported in place, and the next generation waits for that', async t => {
+  const run = await open(t, new Uint8Array(0), LARGE)
+  await step([run], 0, 16)
+  t.equal(evaluatorArgument(run, run.arenas.parameters), null)
+  t.same(await evaluateRun(run), await evaluateRun(run, run.arenas.parameters.slice()))
+  const [progress, hash] = [run.progress, await run.hash()]
+  const writing = writeCheckpoint(run, { generation: 1 })
+  await claimArenas(run, 2)
+  run.arenas.parameters.fill(7)
+  run.arenas.optimizer.fill(7)
+  const path = join(run.folder, (await writing).files[0]!)
+  await t.rejects(writeCheckpoint(run, { generation: 1 }), { name: 'AbortedError' }, 'an ended generation can no longer save')
+
+  const generation = new AbortController()
+  const { parameters } = run.arenas
+  const abortOnceStarted = () => (parameters[0] === 7 ? setImmediate(abortOnceStarted) : generation.abort())
+  abortOnceStarted()
+  await t.rejects(restoreCheckpoint(run, path, progress, true, generation.signal))
+  t.notOk(run.initialised, 'a partly restored state does not count')
+  await restoreCheckpoint(run, path, progress, true)
+  t.equal(await run.hash(), hash)
+
+  await exportRun(run, parameters)
+  const exported = parameterLayout(loadOnnx(await readFile(join(run.folder, 'model.onnx'))))
+  const values = new Float32Array(exported.total)
+  initialise(exported, 0, values)
+  t.ok(Buffer.from(values.buffer).equals(bytesOf(parameters)))
+})
+
+t.test('a large state is copied if steps can be applied while it is saved', async t => {
+  const run = await open(t, new Uint8Array(0), { ...LARGE, strategy: 'gossip' })
+  const hash = await run.hash()
+  const writing = writeCheckpoint(run, {})
+  run.arenas.parameters.fill(7)
+  await restoreCheckpoint(run, join(run.folder, (await writing).files[0]!), run.progress, true)
+  t.equal(await run.hash(), hash)
+})
+
+t.test('large loaded weights leave the memory, and can still initialize a run any number of times', async t => {
+  const sizes = [2 ** 23, 3, 5]
+  const fillers: Filler[] = [
+    { type: 'given', values: new Float32Array(sizes[0]!).fill(1, 1) },
+    { type: 'gaussian', std: 1 },
+    { type: 'given', values: Float32Array.of(1, 2, 3, 4, 5) }
+  ]
+  const graph = createGraph('large')
+  for (const [i, filler] of fillers.entries()) {
+    graph.parameters.set(`p${i}`, { name: `p${i}`, shape: [sizes[i]!], lrMult: 1, decayMult: 1, filler })
+  }
+  const layout = parameterLayout(graph)
+  const [expected, actual] = [new Float32Array(layout.total), new Float32Array(layout.total)]
+  initialise(layout, 4, expected)
+  const folder = t.testdir()
+  const weights = await parkInitialWeights(layout, folder)
+  t.teardown(() => weights.close())
+  t.match(fillers[0], { values: { length: 0 } })
+  t.same(await readdir(folder), [])
+  for (let i = 0; i < 2; i++) {
+    weights.initialize(4, actual.fill(9))
+    t.ok(Buffer.from(actual.buffer).equals(bytesOf(expected)))
+  }
 })
