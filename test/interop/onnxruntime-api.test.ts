@@ -41,3 +41,16 @@ t.test("the addon's constants and element types have the values of the header", 
   t.ok(constants.length >= 4 && types.length >= 12, 'the constants were found')
   t.equal(compileErrors([...constants, ...types]), '')
 })
+
+t.test("the fused operators' indices, constants and description of an operator follow the header", { skip }, async t => {
+  const module = readFileSync(new URL('../../native/src/operators/module.cc', import.meta.url), 'utf8')
+  const functions = Array.from(module.matchAll(/^ {2}([A-Z]\w+) = (\d+),?$/gm), ([, name, index]) => isAt(name!, Number(index)))
+  const constants = Array.from(module.matchAll(/^constexpr int (\w+) = (\d+);/gm), ([, name, value]) => `${name} == ${value}`)
+  // Each member takes the space of one pointer.
+  const members = Array.from(
+    /struct CustomOp \{([^}]*)\}/.exec(module)![1]!.matchAll(/(\w+)(?:\)\(.*)?;$/gm),
+    ([, name], i) => `offsetof(OrtCustomOp, ${name}) == ${i} * sizeof(void*)`
+  )
+  t.ok(functions.length >= 18 && constants.length >= 7 && members.length >= 19, 'the definitions were found')
+  t.equal(compileErrors([...functions, ...constants, ...members]), '')
+})
