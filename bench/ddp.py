@@ -1,4 +1,4 @@
-"""PyTorch DistributedDataParallel over Gloo on synthetic batches: the baseline for bench/training.ts.
+"""PyTorch DistributedDataParallel over Gloo on synthetic batches: the baseline for training.ts and pytorch-engine.ts.
 
 usage: ddp.py MODEL WORLD BATCH STEPS
 Each rank has one thread. Prints the samples per second of all ranks together, excluding the warm-up.
@@ -53,4 +53,4 @@ if __name__ == "__main__":
         with socket.socket() as s:
             s.bind(("127.0.0.1", 0))
             port = s.getsockname()[1]
-        mp.spawn(run, args=(name, world, batch, steps, port), nprocs=world)
+        mp.start_processes(run, args=(name, world, batch, steps, port), nprocs=world, start_method="fork")

@@ -62,7 +62,10 @@ t.test('ruff and mypy --strict pass', { skip }, async t => {
   const source = join(root, 'python')
   t.match(await run(['-m', 'ruff', 'check', '--no-cache', '.'], {}, source), 'All checks passed')
   t.match(await run(['-m', 'ruff', 'format', '--no-cache', '--check', '.'], {}, source), 'already formatted')
-  t.match(await run(['-m', 'mypy', '--strict', '--cache-dir', join(folder, 'mypy'), 'gradmesh'], { PYTHONPATH: '' }, source), 'Success')
+  t.match(
+    await run(['-m', 'mypy', '--strict', '--cache-dir', join(folder, 'mypy'), 'gradmesh', 'gradmesh_engine'], { PYTHONPATH: '' }, source),
+    'Success'
+  )
 })
 
 t.test('the client works against a private node', { skip }, async t => {

@@ -5,9 +5,8 @@ import { type DataFolders, type Dataset, type Loader, openLoader } from '../../.
 import { type Progress, samplesOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { accumulate } from '../engines/accumulate.ts'
-import type { Batch, Engine, EngineArenas, Outcome, StepOptions } from '../engines/engine.ts'
+import type { Batch, Engine, EngineArenas, EngineContext, Outcome, StepOptions } from '../engines/engine.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
-import type { Log } from '../engines/pytorch/output.ts'
 import { OwnDataLoader } from '../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../engines/pytorch/signature.ts'
 import { engineNamed } from '../engines/registry.ts'
@@ -33,7 +32,7 @@ export interface RunInit extends DataFolders {
   /** The job's folder, which holds the model's files and receives the checkpoints and the trained model. */
   folder: string
   /** Adds the engine's output to the job's log. */
-  log?: Log
+  log?: EngineContext['log']
   signal?: AbortSignal
 }
 

@@ -11,7 +11,6 @@ import type { EngineContext, EngineDefinition } from '../engine.ts'
 import { type ModuleDescription, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
-import type { Log } from './output.ts'
 import { checkSignature, SIGNATURE_FILE, writeSignature } from './signature.ts'
 import { packSource, read } from './source.ts'
 
@@ -30,7 +29,7 @@ export function pytorchEngine(python: string): EngineDefinition {
   }
 }
 
-async function open(interpreter: string, context: EngineContext & { log?: Log }): Promise<PytorchEngine> {
+async function open(interpreter: string, context: EngineContext): Promise<PytorchEngine> {
   const { data, folder, mode, provider, threads, volatile = false, buckets = 1, log, signal } = context
   // Nodes pass the whole specification, of which the interface promises only the part that simulations have too.
   const spec = context.spec as JobSpec

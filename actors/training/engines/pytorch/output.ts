@@ -1,6 +1,7 @@
 import type { Readable } from 'node:stream'
+import type { EngineContext } from '../engine.ts'
 
-export type Log = (level: 'info' | 'warn' | 'error', lines: string[]) => void
+export type Log = NonNullable<EngineContext['log']>
 
 /** The log takes this many lines at once, and then this many per second, so that a `print` in a loop cannot fill every node's disk. */
 const BURST_LINES = 1000

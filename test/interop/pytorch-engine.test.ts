@@ -1,0 +1,71 @@
+// Starting Python with torch takes seconds, so each job here checks several things, and most cases share one process (cases.py).
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import t from 'tap'
+import { type JobEvent, startEmbedded } from '../../actors/training/index.ts'
+import { createOptimizer, type OptimizerSpec } from '../../actors/training/optimizers/index.ts'
+import { sampleOrder } from '../../datasets/index.ts'
+import { test, train } from '../../library/index.ts'
+import { findPython, runPython } from './programs.ts'
+
+const { path: python, skip } = findPython('torch', 'safetensors')
+const fixture = (name: string) => new URL(`pytorch-engine/${name}`, import.meta.url)
+
+/** Takes three steps with one of the trainer's own optimizers. */
+function updatesOf(spec: OptimizerSpec) {
+  const initial = [0.5, -1, 2]
+  const steps = [0.1, 0.05, 0.2].map((rate, i) => [rate, [1 + i, -8, 0.25 - i]] as const)
+  const optimizer = createOptimizer(spec, { total: 3, parameters: [{ offset: 0, size: 3, lrMult: 1, decayMult: 1 }] })
+  const [parameters, state] = [Float32Array.from(initial), new Float32Array(optimizer.stateFloats)]
+  for (const [rate, gradients] of steps) optimizer.apply({ parameters, gradients: Float32Array.from(gradients), state, rate, scale: 0.25 })
+  return { spec, initial, steps, parameters: [...parameters], state: [...state] }
+}
+
+t.test('modules, losses, optimizers and datasets behave as in PyTorch', { skip }, async t => {
+  const specs = (['pytorch', 'caffe'] as const).flatMap((form): OptimizerSpec[] => [
+    { name: 'sgd', form, l1: 0.1, clipNorm: 1 },
+    { name: 'sgd', form, momentum: 0.9, weightDecay: 0.1 },
+    { name: 'sgd', form, momentum: 0.9, nesterov: true },
+    { name: 'adam', form, weightDecay: 0.1, epsilon: 0.01 },
+    { name: 'adamw', form, weightDecay: 0.1, l1: 0.1, beta1: 0.8, beta2: 0.9 }
+  ])
+  const updates = join(t.testdir(), 'updates.json')
+  await writeFile(updates, JSON.stringify(specs.map(updatesOf)))
+  const report = await runPython(python, fixture('cases.py'), [updates]).catch(error => `${error.stdout}${error.stderr}`)
+  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
+})
+
+t.test('two trainers match DistributedDataParallel, also after resuming, until an exception fails the job', { skip }, async t => {
+  const folder = t.testdir()
+  const node = await startEmbedded({ trainers: 2, device: 'cpu', python })
+  t.teardown(() => node.close())
+  const losses: number[] = []
+  const log: string[] = []
+  const onProgress = (event: JobEvent): void => {
+    if (event.type === 'metrics') losses[event.step - 1] = event.loss
+    if (event.type === 'log') log.push(event.message)
+  }
+  const model = `${fileURLToPath(fixture('net.py'))}:build`
+  const settings = { trainers: 2, batch: 8, lr: 0.1, weightDecay: 0.01, stages: 2, logEvery: 1 }
+  const run = await train({ node, model, ...settings, steps: 10, out: join(folder, 'run'), onProgress })
+  const report = await test(run.job, { node, trainers: 1, batch: 16 })
+  await t.rejects(
+    train({ node, resume: run.out, steps: 20, onProgress }),
+    /failed: Python raised ValueError: the thirteenth step \(layers\.py:10 in forward\)/
+  )
+  t.match(log.join('\n'), /^\{"result": "the last words"\}$/m, 'printed lines reach the log')
+  t.match(log.join('\n'), /^Traceback.*\n {2}File "layers\.py", line 10, in forward\n +raise ValueError/m)
+
+  const order = JSON.stringify([...sampleOrder(256, 1, 0)])
+  // Gloo prints lines of its own.
+  const printed = await runPython(python, fixture('ddp.py'), [order, run.model, join(folder, 'rendezvous')])
+  const expected = JSON.parse(/\{.*\}/.exec(printed)![0])
+  t.equal(losses.length, 12)
+  for (const [i, loss] of losses.entries())
+    t.ok(Math.abs(loss - expected.losses[i]) < 1e-5, `step ${i + 1}: ${loss} and ${expected.losses[i]}`)
+  for (const [name, { loss, accuracy }] of Object.entries({ run, report })) {
+    t.ok(Math.abs(loss! - expected.loss) < 1e-5, `the ${name} has the loss of the exported weights`)
+    t.equal(accuracy, expected.accuracy)
+  }
+})

@@ -1,0 +1,354 @@
+"""Compares the engine's Python side with plain PyTorch. All cases share one process, because importing torch takes seconds.
+
+usage: cases.py UPDATES.json, which holds the results of the trainer's own optimizers
+"""
+
+import copy
+import json
+import os
+import sys
+import tempfile
+import textwrap
+import unittest
+import uuid
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import nn
+from torch.nn import functional as F
+
+sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
+from gradmesh_engine.channel import shared_tensor
+from gradmesh_engine.errors import UsageError, describe_error
+from gradmesh_engine.optimizers import JobOptimizer
+from gradmesh_engine.session import Session
+from gradmesh_engine.sync_batch_norm import SyncBatchNorm
+
+UPDATES = json.loads(Path(sys.argv.pop()).read_text())
+FOLDER = tempfile.TemporaryDirectory()
+HEADER = "import torch\nfrom torch import nn\nfrom torch.nn import functional as F\n"
+LINEAR = "def build(): return nn.Linear(4, 3)\n"
+
+# Has tied, frozen, unused and sparse parameters, and buffers of every kind.
+MIXED = """
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(3, 4, sparse=True)
+        self.first, self.second, self.unused, self.head = nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(2, 2), nn.Linear(4, 3)
+        self.second.weight = self.first.weight
+        self.first.bias.requires_grad = False
+        self.norm, self.fixed = nn.BatchNorm1d(4), nn.BatchNorm1d(4).eval()
+        self.register_buffer("mask", torch.tensor([0, 0, -torch.inf]).flip(0))
+        self.register_buffer("seen", torch.tensor(False))
+        self.register_buffer("average", torch.zeros(4))
+        self.register_buffer("calls", torch.tensor(0), persistent=False)
+        self.register_buffer("cache", torch.zeros(1), persistent=False)
+
+    def forward(self, x):
+        if self.training:
+            self.calls += 1
+            self.seen.fill_(True)
+            self.average = 0.5 * self.average + x.mean(0)
+        self.cache = torch.ones(len(x), 1)
+        x = self.first(x - self.average) + self.table((x[:, 0] > 0).long()) * self.cache / (self.calls + 1)
+        return self.head(self.fixed(self.norm(self.second(x.tanh())))) + self.mask.exp()
+
+def build(): return Net()
+"""
+
+
+def arena(length):
+    descriptor = tempfile.mkstemp(dir=FOLDER.name)[0]
+    os.ftruncate(descriptor, 4 * length + 4)
+    return {"id": uuid.uuid4().hex, "pid": os.getpid(), "descriptor": descriptor, "bytes": 4 * length + 4, "byteOffset": 0, "length": length}
+
+
+def entry(tensor):
+    place, name = arena(tensor.numel()), "float32" if tensor.is_floating_point() else "int32"
+    shared_tensor(place, getattr(torch, name)).copy_(tensor.flatten())
+    return {"type": name, "shape": list(tensor.shape), "place": place}
+
+
+def samples(seed, count=6):
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randn(count, 4, generator=generator), torch.randint(3, (count,), generator=generator)
+
+
+class Trainer:
+    """Plays the trainer's part for a model's code."""
+
+    def __init__(self, code, **settings):
+        self.source = tempfile.mkdtemp(dir=FOLDER.name)
+        name = f"net_{uuid.uuid4().hex}"
+        Path(self.source, f"{name}.py").write_text(HEADER + textwrap.dedent(code))
+        self.notices = []
+        self.session = Session(self)
+        defaults = dict(source=self.source, file=f"{name}.py", builder="build", mode="train", seed=1, threads=1, lr=0.1, buckets=1)
+        defaults |= dict(optimizer={"name": "sgd"}, deviceRule=True, ownData=False, volatile=False, inputs=["data"], mayBeTokens=False)
+        self.description = self.call("open", **defaults | settings)
+        self.file = sys.modules[name]
+        self.total, shared = (sum(tensor["size"] for tensor in self.description[part]) for part in ("parameters", "statistics"))
+        sizes = {"parameters": self.total + shared, "gradients": self.total + shared + 4, "optimizer": self.description["optimizerSize"] or 0}
+        self.places = {name: arena(size) for name, size in sizes.items()}
+        self.parameters, self.gradients, self.state = map(shared_tensor, self.places.values())
+        initial = os.pread(self.description["initial"], 4 * len(self.parameters), 0)
+        self.parameters.copy_(torch.frombuffer(bytearray(initial), dtype=torch.float32))
+        self.stale = ["parameters", "optimizer"]
+        self.call("start", **self.places)
+
+    def send(self, message):
+        self.notices.append((message["ready"], self.gradients.clone()))
+
+    def call(self, type, **fields):
+        return self.session.handle({"type": type, **fields})[0]
+
+    def reference(self):
+        torch.manual_seed(1)
+        return self.file.build()
+
+    def batch(self, x, y, epoch=0):
+        inputs = x if isinstance(x, dict) else {"data": x}
+        return {"count": len(y), "ids": list(range(len(y))), "epoch": epoch, "labels": entry(y), "inputs": {k: entry(v) for k, v in inputs.items()}}
+
+    def step(self, batch, **options):
+        stale, self.stale = self.stale, []
+        return self.call("step", **dict(batch=batch, index=0, pieces=1, keepGradients=False, allreduce=False, stale=stale) | options)
+
+    def update(self, rate=0.1, gradients="host"):
+        denominator, total = self.gradients[-3].item(), self.total
+        if self.description["resident"]:
+            self.call("update", rate=rate, denominator=denominator, gradients=gradients, stale=[])
+            for name in ("parameters", "optimizer"):
+                self.call("download", arena=name, stale=[])
+            return
+        if self.description["optimizerSize"] is None:
+            self.parameters[:total] -= rate * self.gradients[:total] / denominator
+        else:
+            arrays = {name: self.places[name] | {"length": total} for name in ("parameters", "gradients")}
+            self.call("apply", **arrays, state=self.places["optimizer"], rate=rate, scale=1 / denominator)
+        self.parameters[total:] += self.gradients[total:-4] / denominator
+
+    def exported(self):
+        path = os.path.join(self.source, "model.safetensors")
+        self.call("export", path=path, metadata={}, parameters=self.places["parameters"])
+        return load_file(path)
+
+
+def close(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
+
+
+def flat_gradients(model):
+    return torch.cat([p.grad.flatten() for p in model.parameters() if p.requires_grad])
+
+
+class Engine(unittest.TestCase):
+    def test_a_module_trains_as_in_pytorch_wherever_its_state_is(self):
+        device = {"device": "cpu"}
+        for settings in ({}, {"volatile": True}, device, device | {"volatile": True}, device | {"deviceRule": False}):
+            with self.subTest(**settings):
+                trainer = Trainer(MIXED, buckets=3, **settings)
+                self.assertEqual(trainer.description["resident"], settings == device)
+                self.assertEqual(trainer.description["frozen"], ["first.bias"])
+                model = trainer.reference()
+                optimizer = torch.optim.SGD(model.parameters(), 0.1)
+                for step in range(3):
+                    optimizer.zero_grad()
+                    for index in range(2):
+                        x, y = samples(2 * step + index)
+                        outcome = trainer.step(trainer.batch(x, y), index=index, pieces=2, keepGradients=True, lossScale=2**step)
+                        loss = F.cross_entropy(model(x), y)
+                        close(outcome["lossSum"] / 6, loss.item())
+                        (loss / 2).backward()
+                        # An evaluation of other parameters between two micro-batches changes nothing.
+                        other = entry(trainer.parameters.abs() + 1)["place"]
+                        trainer.call("evaluate", batch=trainer.batch(x, y), parameters=other)
+                    trainer.update(gradients="device")
+                    optimizer.step()
+                close(trainer.exported(), dict(model.state_dict()))
+                trainer.reference().load_state_dict(trainer.exported(), strict=True)
+                outcome = trainer.call("evaluate", batch=trainer.batch(x, y), parameters=trainer.places["parameters"])
+                close(outcome["lossSum"], F.cross_entropy(model.eval()(x), y, reduction="sum").item())
+                self.assertEqual(outcome["correct"], (model(x).argmax(1) == y).sum())
+
+    def test_a_cpu_module_uses_the_arena_itself_and_a_resident_step_copies_only_the_batch(self):
+        code = "def build():\n    global model\n    model = nn.Linear(4, 3)\n    return model"
+        trainer = Trainer(code)
+        trainer.parameters.fill_(7)
+        self.assertEqual(trainer.file.model.bias.tolist(), [7, 7, 7])
+        trainer = Trainer(code, device="cpu")
+        before = dict(trainer.step(trainer.batch(*samples(0)), keepGradients=True)["copied"])
+        trainer.call("update", rate=0.1, denominator=6, gradients="device", stale=[])
+        after = trainer.step(trainer.batch(*samples(1)), keepGradients=True)["copied"]
+        self.assertEqual(after, {"toDevice": before["toDevice"] + 6 * 4 * 4 + 6 * 8, "fromDevice": 0})
+
+    def test_a_bucket_is_final_when_it_is_announced(self):
+        for settings in ({}, {"device": "cpu"}):
+            trainer = Trainer("def build(): return nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))", buckets=3, **settings)
+            trainer.step(trainer.batch(*samples(0)))
+            self.assertEqual([start for start, _ in trainer.notices], [40, 20])
+            for start, gradients in trainer.notices:
+                self.assertTrue(torch.equal(gradients[start:], trainer.gradients[start:]))
+                self.assertEqual(gradients[:20].count_nonzero(), 0, "the backward pass was still running")
+
+    def test_the_files_optimizer_continues_from_the_arenas_in_another_process(self):
+        makers = [
+            "torch.optim.AdamW([{'params': [model.weight]}, {'params': [model.bias], 'lr': lr / 2, 'weight_decay': 0}], lr)",
+            "torch.optim.SGD(model.parameters(), lr, momentum=0.9, dampening=0.5)",
+            "torch.optim.Adagrad(model.parameters(), lr, initial_accumulator_value=2)",
+            "torch.optim.NAdam(model.parameters(), lr)",
+            "torch.optim.Adafactor(model.parameters(), lr)",
+        ]
+        for make in makers:
+            with self.subTest(make):
+                code = f"{LINEAR}def optimizer(model, lr): return {make}"
+                trainers = [Trainer(code, optimizer={"clipNorm": 0.5}, **where) for where in ({}, {"device": "cpu"}, {"volatile": True})]
+                model = trainers[0].reference()
+                optimizer = trainers[0].file.optimizer(model, 0.1)
+                schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+                for step in range(5):
+                    trainer, previous = trainers[step % 3], trainers[max(step - 1, 0) % 3]
+                    trainer.parameters.copy_(previous.parameters)
+                    trainer.state.copy_(previous.state)
+                    trainer.stale = ["parameters", "optimizer"]
+                    x, y = samples(step)
+                    trainer.step(trainer.batch(x, y))
+                    trainer.update(0.1 * 0.5**step)
+                    optimizer.zero_grad()
+                    F.cross_entropy(model(x), y).backward()
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                    optimizer.step()
+                    schedule.step()
+                close(trainer.exported(), dict(model.state_dict()))
+
+    def test_the_devices_optimizers_give_the_results_of_the_hosts(self):
+        for case in UPDATES:
+            with self.subTest(case["spec"]):
+                weights, state = torch.tensor(case["initial"]), torch.zeros(len(case["state"]))
+                for rate, gradients in case["steps"]:
+                    JobOptimizer(case["spec"]).apply(weights, torch.tensor(gradients, dtype=torch.float32), state, rate, 0.25)
+                close((weights, state), (torch.tensor(case["parameters"]), torch.tensor(case["state"], dtype=torch.float32)))
+
+    def test_losses(self):
+        x, y = samples(0)
+        soft, ignored = x[:, :3].softmax(1), y.masked_fill(torch.arange(6) < 2, -1)
+        own = "def loss(output, target): return F.multi_margin_loss(output, target, reduction='{}')"
+        cases = [
+            ("", {"labelSmoothing": 0.2}, ignored, lambda out: F.cross_entropy(out, ignored, ignore_index=-1, label_smoothing=0.2)),
+            ("", {"loss": "soft-ce"}, soft, lambda out: F.cross_entropy(out, soft)),
+            ("", {}, soft, lambda out: F.mse_loss(out, soft)),
+            ("", {"loss": "huber"}, soft, lambda out: F.huber_loss(out, soft)),
+            ("", {"loss": "bce"}, ignored, lambda out: F.binary_cross_entropy_with_logits(out[2:], F.one_hot(y[2:], 3).float())),
+            (own.format("mean"), {}, y, lambda out: F.multi_margin_loss(out, y)),
+            (own.format("none"), {}, y, lambda out: F.multi_margin_loss(out, y)),
+            (own.format("mean"), {"loss": "l1"}, soft, lambda out: F.l1_loss(out, soft)),
+            ("loss = nn.CrossEntropyLoss()", {}, ignored, lambda out: F.cross_entropy(out[2:], y[2:])),
+        ]
+        for code, settings, labels, expected in cases:
+            with self.subTest(code=code, **settings):
+                trainer = Trainer(LINEAR + code, **settings)
+                outcome, model = trainer.step(trainer.batch(x, labels)), trainer.reference()
+                loss = expected(model(x))
+                loss.backward()
+                close(outcome["lossSum"] / outcome["denominator"], loss.item())
+                close(trainer.gradients[:-4] / outcome["denominator"], flat_gradients(model))
+        trainer.step(trainer.batch(x, torch.full((6,), -1)))
+        self.assertEqual(trainer.gradients.tolist(), [0] * 18 + [6], "a batch without labels has no gradient")
+
+    def test_dropout_depends_on_the_batch_and_autocast_on_the_precision(self):
+        code = "def build(): return nn.Sequential(nn.Linear(4, 64), nn.Dropout(), nn.Linear(64, 3)).eval()"
+        trainer, half = Trainer(code), Trainer(code, precision="bf16")
+        losses = [trainer.step(trainer.batch(*samples(0), epoch))["lossSum"] for epoch in (0, 1, 0)]
+        self.assertEqual(losses[0], losses[2])
+        self.assertNotEqual(losses[0], losses[1])
+        self.assertTrue(0 < abs(half.step(half.batch(*samples(0)))["lossSum"] - losses[0]) < 0.1)
+
+    def test_a_module_that_shifts_its_labels_is_weighted_by_tokens(self):
+        code = """
+        class Net(nn.Embedding):
+            def forward(self, input_ids, attention_mask=None, labels=None):
+                logits = super().forward(input_ids) * attention_mask[..., None]
+                return {"loss": F.cross_entropy(logits[:, :-1].transpose(1, 2), labels[:, 1:]), "logits": logits}
+        def build(): return Net(5, 5)
+        def train_dataset():
+            tokens = torch.randint(1, 5, (8, 4))
+            tokens[0, -1] = 0
+            return [{"input_ids": row, "attention_mask": row > 0, "labels": row} for row in tokens]
+        """
+        trainer = Trainer(code, ownData=True, ignoreLabel=0, inputs=[])
+        self.assertEqual(trainer.step({"split": "train", "ids": [0, 1]})["denominator"], 2 * 3 - 1)
+        trainer = Trainer(code, loss="output:loss", inputs=["input_ids", "attention_mask", "token_type_ids"])
+        self.assertEqual(trainer.description["notes"], ["the module has no argument for token_type_ids of the data, which is not used"])
+        tokens = torch.arange(8).view(2, 4) % 5
+        with self.assertRaisesRegex(UsageError, "shifts the labels"):
+            trainer.step(trainer.batch({"input_ids": tokens, "attention_mask": tokens >= 0}, tokens))
+
+    def test_workers_give_a_sample_the_same_random_transforms(self):
+        code = f"""
+        {LINEAR}
+        class train_dataset:
+            def __len__(self): return 100
+            def __getitem__(self, index): return torch.randn(4), index % 3
+        """
+        alone, workers = Trainer(code, ownData=True), Trainer(f"{code}num_workers = 1", ownData=True)
+        batches = [{"split": "train", "epoch": epoch, "ids": ids} for epoch, ids in ((0, [1, 2]), (1, [1, 2]), (0, [2, 1]))]
+        losses = [alone.step(batch)["lossSum"] for batch in batches]
+        self.assertEqual([workers.step(batch | {"upcoming": batches[i + 1 :]})["lossSum"] for i, batch in enumerate(batches)], losses)
+        close(losses[0], losses[2])
+        self.assertNotEqual(losses[0], losses[1])
+
+    def test_weights_are_loaded_by_name_and_parameters_are_frozen_by_pattern(self):
+        weights = {"path": os.path.join(FOLDER.name, "weights"), "label": "w.safetensors", "strict": False}
+        save_file({"weight": torch.ones(3, 4, dtype=torch.bfloat16), "extra": torch.ones(1)}, weights["path"])
+        trainer = Trainer(LINEAR, weights=weights, freeze=["w*"])
+        self.assertRegex("\n".join(trainer.description["notes"]), "initial values: 'bias'\n.*not used: 'extra'")
+        self.assertEqual(trainer.total, 3)
+        close(trainer.exported()["weight"], torch.ones(3, 4))
+        with self.assertRaisesRegex(UsageError, r"'weight' has the shape \[3, 4\], but the module's is \[2, 4\]"):
+            Trainer("def build(): return nn.Linear(4, 2)", weights=weights)
+        os.truncate(weights["path"], os.path.getsize(weights["path"]) - 1)
+        with self.assertRaisesRegex(UsageError, "not a complete safetensors file"):
+            Trainer(LINEAR, weights=weights)
+
+    def test_synchronized_batch_normalization_equals_one_large_batch(self):
+        torch.manual_seed(0)
+        whole = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
+        rank = copy.deepcopy(whole)
+        # The other rank has the same samples.
+        SyncBatchNorm(rank).allreduce = lambda values: 2 * values
+        x, y = samples(0)
+        F.cross_entropy(rank(x), y, reduction="sum").backward()
+        F.cross_entropy(whole(x.repeat(2, 1)), y.repeat(2), reduction="sum").backward()
+        close(2 * flat_gradients(rank), flat_gradients(whole))
+        close(rank.state_dict(), whole.state_dict())
+
+    def test_mistakes_are_explained(self):
+        changing = "class Net(nn.Linear):\n def forward(self, x):\n  {}\n  return super().forward(x)\ndef build():\n net = Net(4, 3)\n {}\n return net"
+        cases = [
+            ("", {}, "has no function 'build'"),
+            ("def build(): return 3", {}, "returned a value of type int"),
+            ("def build(): return nn.LazyLinear(3)", {}, "lazy module"),
+            ("def build(): return nn.Linear(4, 3).half()", {}, "must be float32"),
+            ("def build(): return nn.Linear(4, 2)", {}, "has the class 2, but the module predicts 2 classes"),
+            (LINEAR, {"freeze": ["*"]}, "no parameter to train"),
+            (LINEAR, {"freeze": ["head.*"]}, "matches no parameter"),
+            (LINEAR, {"ownData": True}, "--data is missing"),
+            (LINEAR, {"loss": "mse", "labelSmoothing": 0.1}, "--label-smoothing applies to"),
+            (f"{LINEAR}train_dataset = iter([])", {"ownData": True}, "__len__ and __getitem__"),
+            (f"{LINEAR}loss = 0.5", {}, "'loss' in .* is of type float"),
+            (f"{LINEAR}def loss(output, target): return output", {}, r"the loss has the shape \[6, 3\]"),
+            (f"{LINEAR}def optimizer(model): pass", {}, "must take two arguments"),
+            (changing.format("self.bias.data = self.bias + 1", "pass"), {}, "replaced its parameter 'bias'"),
+            (changing.format("self.best.fill_(1)", "net.register_buffer('best', torch.tensor(torch.inf))"), {}, "cannot share it"),
+        ]
+        for code, settings, message in cases:
+            with self.subTest(message), self.assertRaisesRegex(UsageError, message):
+                trainer = Trainer(code, **settings)
+                trainer.step(trainer.batch(samples(0)[0], torch.arange(6) % 3))
+        kinds = [describe_error(error, None)["kind"] for error in (MemoryError(), torch.cuda.OutOfMemoryError(), ValueError())]
+        self.assertEqual(kinds, ["resource", "resource", "exception"])
+
+
+unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))
