@@ -18,7 +18,7 @@
 export { version } from '../jobs/version.ts'
 export { readSafetensors, writeSafetensors } from './checkpoint/safetensors.ts'
 export type * from './engines/engine.ts'
-export { tryProvider } from './engines/probe.ts'
+export { type ProbeReply, pinnedTo, type Trial, type TrialResult, tryProvider, tryTraining } from './engines/probe.ts'
 export { checkSpec } from './job/records.ts'
 export { checkModel, modelData, modelFileName, modelNotes, modelSettings, sourceOf } from './model/index.ts'
 export { startEmbedded, startNode } from './node/start.ts'

@@ -8,7 +8,7 @@ const MIN_DRIVER = 580
 const MIN_COMPUTE_CAPABILITY = 7.5
 
 /** How to make each execution provider work. */
-const fixes: Record<string, string> = {
+export const fixes: Record<string, string> = {
   cpu: 'ONNXRUNTIME_NODE_INSTALL=skip npm install onnxruntime-node',
   cuda:
     'ONNXRUNTIME_NODE_INSTALL=cuda12 node node_modules/onnxruntime-node/script/install.js; despite that name it needs CUDA 13, cuDNN 9, ' +
@@ -23,12 +23,12 @@ export async function checkEngine(machine: Machine): Promise<Finding[]> {
   // WebGPU is tried without an NVIDIA GPU too, because it runs on GPUs of other makers.
   for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await checkProvider(machine, name))
   if (gpus.devices.length > 0) {
-    const message = "with CUDA's defaults, two runs with the same seed do not repeat bit for bit"
+    const message = "by default, two runs on a GPU with the same seed do not repeat bit for bit"
     findings.push({
       check: 'gpu repeatability',
       standing: 'lacks',
       message,
-      mend: 'train on CPUs (mesh train --where device=cpu) if you need identical bits'
+      mend: 'add --deterministic to mesh train if you need identical bits; mesh doctor --gpu checks that the GPUs train correctly'
     })
   }
   return findings

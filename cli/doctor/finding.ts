@@ -1,3 +1,4 @@
+import type { ProbeReply, Trial } from '../../actors/training/index.ts'
 import type { Fabric, GpuQuery } from '../../mesh/index.ts'
 import type { NativeReport } from '../../native/index.ts'
 
@@ -10,8 +11,12 @@ export interface Finding {
   check: string
   standing: CheckStatus
   message: string
+  /** Further lines, which are printed below the message. */
+  details?: string[]
   /** The command or step that fixes the problem. */
   mend?: string
+  /** The measurements behind a training check of `mesh doctor --gpu`. */
+  training?: Record<string, unknown>
 }
 
 /** The checks' view of the machine. Tests provide their own. */
@@ -26,6 +31,7 @@ export interface Machine {
   /** Returns why RDMA cannot be used on a port (`device:port`), or undefined if it can. */
   rdmaProblem(port: string): Promise<string | undefined>
   native(): Promise<NativeReport>
-  /** Runs a session on an execution provider. @returns why it fails; undefined when it runs */
-  tryProvider(name: string): Promise<string | undefined>
+  /** Runs a session on an execution provider, on the GPU with this UUID if one is given. @returns why it fails; undefined when it runs */
+  tryProvider(name: string, gpu?: string): Promise<string | undefined>
+  tryTraining(trial: Trial, gpu?: string): Promise<ProbeReply>
 }

@@ -8,6 +8,7 @@
  * const machine = await thisMachine('/var/lib/gradmesh')
  * for (const check of checks) for (const { message, mend } of await check(machine)) console.log(message, mend)
  */
+import type { ProbeReply, Trial } from '../../actors/training/index.ts'
 import type { NativeReport } from '../../native/index.ts'
 import { checkAddon } from './addon.ts'
 import { checkData } from './data.ts'
@@ -20,6 +21,7 @@ import { checkPorts } from './ports.ts'
 import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
+export { checkGpuTraining } from './gpu-training.ts'
 
 /** The checks, in the order in which they are printed. */
 export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
@@ -37,13 +39,19 @@ export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
 export async function thisMachine(stateBase: string): Promise<Machine> {
   const { findFabrics, findGpus, rdmaProblem } = await import('../../mesh/index.ts')
   const gpus = () => findGpus({ versions: true })
-  return { nodeVersion: process.versions.node, stateBase, gpus, fabrics: findFabrics, rdmaProblem, native, tryProvider }
+  return { nodeVersion: process.versions.node, stateBase, gpus, fabrics: findFabrics, rdmaProblem, native, tryProvider, tryTraining }
 }
 
 async function native(): Promise<NativeReport> {
   return (await import('../../native/index.ts')).nativeReport()
 }
 
-async function tryProvider(name: string): Promise<string | undefined> {
-  return await (await import('../../actors/training/index.ts')).tryProvider(name)
+async function tryProvider(name: string, uuid?: string): Promise<string | undefined> {
+  const training = await import('../../actors/training/index.ts')
+  return await training.tryProvider(name, training.pinnedTo({ kind: 'gpu', uuid }))
+}
+
+async function tryTraining(trial: Trial, uuid?: string): Promise<ProbeReply> {
+  const training = await import('../../actors/training/index.ts')
+  return await training.tryTraining(trial, training.pinnedTo({ kind: 'gpu', uuid }))
 }

@@ -21,7 +21,8 @@ const good: Machine = {
   ],
   rdmaProblem: async () => undefined,
   native: async () => ({ level: 'avx2', arenas: true }),
-  tryProvider: async () => undefined
+  tryProvider: async () => undefined,
+  tryTraining: async () => ({ problem: 'this machine does not train' })
 }
 
 t.test('an outdated Node.js is reported as unable to train', async t => {

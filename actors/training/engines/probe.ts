@@ -6,9 +6,39 @@ import type { Device } from '../../../mesh/index.ts'
 import { exportModel, layers, parameterLayout } from '../../../models/index.ts'
 import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
 import * as ort from '../onnx-runtime.ts'
+import type { JobSpec } from '../service-types.ts'
+import type { Placement } from './profile.ts'
 
 /** The time limit for the first session on a GPU. It is long because some providers compile kernels on first use. */
 const PROBE_TIMEOUT_MS = 60_000
+const TRIAL_TIMEOUT_MS = 300_000
+const MAX_PROBLEM_LENGTH = 500
+
+/** A short training run of a zoo model on synthetic data. */
+export type Trial = Pick<JobSpec, 'model' | 'data' | 'precision' | 'deterministic'> & { provider: string }
+
+export interface TrialResult {
+  /** The losses of the first steps, which all train on the same batch. */
+  losses: number[]
+  /** The change of the parameters in the first step. */
+  update: Float32Array
+  /** The batch size of the step that was timed, its duration, and the bytes that it copied. */
+  batch: number
+  stepMs: number
+  bytesToDevice: number
+  bytesFromDevice: number
+  /** The final loss scale and the steps that overflowed, in float16. */
+  lossScale?: number
+  skippedSteps?: number
+  /** It is absent on a CPU. */
+  placement?: Placement
+}
+
+/** The outcome of the probe process: a one-line `problem` if it failed, and otherwise the `result` if it ran a trial. */
+export interface ProbeReply {
+  result?: TrialResult
+  problem?: string
+}
 
 /**
  * Returns the execution providers that can run a session on `device`. Each one is tried, because ONNX Runtime also lists providers whose
@@ -45,17 +75,36 @@ export function pinnedTo({ kind, uuid }: Pick<Device, 'kind' | 'uuid'>): Record<
  * @returns a one-line reason for the failure, or undefined on success
  */
 export async function tryProvider(name: string, env: Record<string, string> = {}): Promise<string | undefined> {
+  return (await inProbeProcess([name], env, PROBE_TIMEOUT_MS)).problem
+}
+
+/** Trains a model for a few steps in a child process. A crash or a hang of the provider is returned as a problem. */
+export async function tryTraining({ provider, ...trial }: Trial, env: Record<string, string> = {}): Promise<ProbeReply> {
+  return await inProbeProcess([provider, JSON.stringify(trial)], env, TRIAL_TIMEOUT_MS)
+}
+
+async function inProbeProcess(args: string[], env: Record<string, string>, timeoutMs: number): Promise<ProbeReply> {
   const probe = startOf(moduleUrl(import.meta.url, './probe-process'))
   const execArgv = childArgs()
-  const child = fork(probe, [name], {
+  const child = fork(probe, args, {
     ...(execArgv && { execArgv }),
-    timeout: PROBE_TIMEOUT_MS,
+    timeout: timeoutMs,
+    killSignal: 'SIGKILL',
+    serialization: 'advanced',
     stdio: ['ignore', 'ignore', 'pipe', 'ipc'],
     env: { ...process.env, ...env }
   })
-  const [stderr, [code, signal]] = await Promise.all([text(child.stderr!), once(child, 'exit')])
-  if (code === 0) return undefined
-  return (stderr.trim().split('\n').at(-1) || `the probe process exited with ${signal ?? code}`).slice(0, 500)
+  let reply: ProbeReply | undefined
+  child.on('message', (message: ProbeReply) => {
+    reply = message
+  })
+  const [stderr, [code, signal]] = await Promise.all([text(child.stderr!), once(child, 'close')])
+  if (reply !== undefined) return reply.problem === undefined ? reply : { problem: reply.problem.slice(0, MAX_PROBLEM_LENGTH) }
+  if (child.killed) return { problem: `the probe process did not finish within ${timeoutMs / 1000} s` }
+  // Drivers print harmless warnings when they start, which would be mistaken for the cause.
+  const lastWords = stderr.split('\n').findLast(line => line.trim() !== '' && !line.startsWith('Warning: '))
+  const ending = `the probe process ${signal === null ? `exited with code ${code}` : `crashed with ${signal}`}`
+  return { problem: (lastWords === undefined ? ending : `${ending}: ${lastWords.trim()}`).slice(0, MAX_PROBLEM_LENGTH) }
 }
 
 /** Runs one small session in this process. The graph includes a convolution, because the CUDA provider loads cuDNN only for those. */

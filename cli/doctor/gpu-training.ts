@@ -1,0 +1,134 @@
+import type { Trial, TrialResult } from '../../actors/training/index.ts'
+import { bytes, count } from '../../common/text/index.ts'
+import { fixes } from './engine.ts'
+import type { Finding, Machine } from './finding.ts'
+
+type Workload = Pick<Trial, 'model' | 'data'>
+
+/** A convolutional network with batch normalization, and a transformer. */
+const WORKLOADS: Workload[] = [
+  { model: 'resnet20', data: 'shapes32?train=64&test=0' },
+  { model: 'gpt-nano', data: 'fables?train=64&test=0' }
+]
+
+/**
+ * The largest relative differences from the CPU's losses and from its first update. They allow for 16-bit products, and for the TF32
+ * products that CUDA uses in place of float32. A wrong kernel changes the update by its whole size.
+ */
+const TOLERANCES = {
+  fp32: { loss: 0.01, update: 0.15 },
+  fp16: { loss: 0.03, update: 0.3 },
+  bf16: { loss: 0.1, update: 0.5 }
+}
+/** Ampere is the first architecture that computes in bfloat16. */
+const MIN_BF16_COMPUTE_CAPABILITY = 8
+const REPORT = 'train on the CPU with --cpus N for now, and report the output of mesh doctor --gpu --json'
+
+interface Gpu {
+  id: string
+  uuid?: string
+  provider: string
+  precisions: (keyof typeof TOLERANCES)[]
+}
+
+/** Trains each workload on the CPU and on each GPU, in each precision, and yields the findings as they arrive. */
+export async function* checkGpuTraining(machine: Machine, workloads = WORKLOADS): AsyncGenerator<Finding> {
+  const gpus = yield* usableGpus(machine)
+  if (gpus.length === 0) return
+  for (const workload of workloads) {
+    const { model } = workload
+    const { result: cpu, problem } = await machine.tryTraining({ ...workload, provider: 'cpu' })
+    const check = `train cpu ${model} fp32`
+    if (cpu === undefined) {
+      yield { check, standing: 'broken', message: `training failed: ${problem}`, mend: 'run mesh doctor without --gpu' }
+      continue
+    }
+    const { update: _, bytesToDevice: _to, bytesFromDevice: _from, ...measured } = cpu
+    const training = { device: 'cpu', provider: 'cpu', model, precision: 'fp32', ...measured, samplesPerSecond: throughput(cpu) }
+    yield { check, standing: 'ok', message: `${speed(cpu)} on one core`, training }
+    for (const gpu of gpus) for (const precision of gpu.precisions) yield await checkTrial(machine, gpu, workload, precision, cpu)
+  }
+}
+
+/** Finds the GPUs as a node does: each one that runs CUDA, or else the one that WebGPU picks. */
+async function* usableGpus(machine: Machine): AsyncGenerator<Finding, Gpu[]> {
+  const { devices, computeCapabilities, problem } = await machine.gpus()
+  const gpus: Gpu[] = []
+  for (const { id, uuid, name } of devices) {
+    const why = await machine.tryProvider('cuda', uuid)
+    const check = `device ${id}`
+    if (why !== undefined) {
+      yield { check, standing: 'lacks', message: `${name}: CUDA does not run on it: ${why}`, mend: fixes['cuda'] }
+      continue
+    }
+    yield { check, standing: 'ok', message: `${name}, with CUDA` }
+    const bf16 = (computeCapabilities?.[uuid ?? ''] ?? 0) >= MIN_BF16_COMPUTE_CAPABILITY
+    gpus.push({ id, uuid, provider: 'cuda', precisions: bf16 ? ['fp32', 'fp16', 'bf16'] : ['fp32', 'fp16'] })
+  }
+  if (gpus.length > 0) return gpus
+  const why = await machine.tryProvider('webgpu')
+  if (why === undefined) {
+    yield { check: 'device webgpu', standing: 'ok', message: "no GPU runs CUDA, so this checks WebGPU's default adapter" }
+    return [{ id: 'webgpu', provider: 'webgpu', precisions: ['fp32', 'fp16'] }]
+  }
+  const cuda = devices.length > 0 ? 'no NVIDIA GPU runs CUDA' : (problem ?? 'nvidia-smi is not installed')
+  const mend = `for an NVIDIA GPU, install its driver (in Docker, add --gpus all); for another, ${fixes['webgpu']}`
+  yield { check: 'device gpu', standing: 'broken', message: `there is no GPU to train on: ${cuda}, and WebGPU failed: ${why}`, mend }
+  return []
+}
+
+async function checkTrial(
+  machine: Machine,
+  { id, uuid, provider }: Gpu,
+  workload: Workload,
+  precision: keyof typeof TOLERANCES,
+  cpu: TrialResult
+): Promise<Finding> {
+  const { model } = workload
+  const check = `train ${id} ${model} ${precision}`
+  const half = precision !== 'fp32'
+  const avoid = `do not use --precision ${precision} on this GPU`
+  const { result, problem } = await machine.tryTraining({ ...workload, provider, ...(half && { precision }) }, uuid)
+  // A GPU without working 16-bit kernels can still train.
+  const failure = half ? ({ standing: 'lacks', mend: avoid } as const) : ({ standing: 'broken', mend: REPORT } as const)
+  if (result === undefined) return { check, ...failure, message: `training failed: ${problem}` }
+
+  const { update, placement, ...measured } = result
+  const { fallbacks = {}, products = 0, halfProducts = 0 } = placement ?? {}
+  const lossError = Math.max(...cpu.losses.map((loss, i) => Math.abs((result.losses[i] ?? Number.NaN) / loss - 1)))
+  const updateError = norm(update.map((value, i) => value - cpu.update[i]!)) / norm(cpu.update)
+  const differences = `losses differ by ${lossError.toExponential(1)} and the first update by ${updateError.toExponential(1)}`
+  const onCpu = Object.entries(fallbacks).map(([op, nodes]) => `${op} (${nodes})`)
+  const details = [
+    `${speed(result)}; per step, ${bytes(result.bytesToDevice)} copied to the GPU and ${bytes(result.bytesFromDevice)} back`,
+    ...(half ? [`${halfProducts} of ${products} products and convolutions ran in 16 bits${scaling(result)}`] : []),
+    onCpu.length === 0 ? 'no operator fell back to the CPU' : `fell back to the CPU: ${onCpu.join(', ')}`
+  ]
+  const figures = { ...measured, samplesPerSecond: throughput(result), lossError, updateError, ...placement }
+  const finding = { check, details, training: { device: id, provider, model, precision, ...figures } }
+  const tolerance = TOLERANCES[precision]
+  // A NaN fails these comparisons too.
+  if (!(lossError <= tolerance.loss && updateError <= tolerance.update)) {
+    const limits = `at most ${tolerance.loss} and ${tolerance.update} are expected`
+    return { ...finding, standing: 'broken', mend: failure.mend, message: `does not match the CPU: ${differences}, but ${limits}` }
+  }
+  if (half && halfProducts === 0) return { ...finding, ...failure, message: 'nothing ran in 16 bits' }
+  return { ...finding, standing: 'ok', message: `matches the CPU: ${differences}` }
+}
+
+function norm(values: Float32Array): number {
+  return Math.sqrt(values.reduce((sum, value) => sum + value * value, 0))
+}
+
+function throughput({ batch, stepMs }: TrialResult): number {
+  return (1000 * batch) / stepMs
+}
+
+function speed(result: TrialResult): string {
+  const rate = throughput(result)
+  return `${rate < 10 ? rate.toPrecision(2) : count(rate)} samples/s at batch ${result.batch}`
+}
+
+function scaling({ lossScale, skippedSteps }: TrialResult): string {
+  return lossScale === undefined ? '' : `; loss scale ${lossScale}, skipped steps: ${skippedSteps}`
+}
