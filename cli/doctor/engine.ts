@@ -23,7 +23,7 @@ export async function checkEngine(machine: Machine): Promise<Finding[]> {
   // WebGPU is tried without an NVIDIA GPU too, because it runs on GPUs of other makers.
   for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await checkProvider(machine, name))
   if (gpus.devices.length > 0) {
-    const message = "by default, two runs on a GPU with the same seed do not repeat bit for bit"
+    const message = 'by default, two runs on a GPU with the same seed do not repeat bit for bit'
     findings.push({
       check: 'gpu repeatability',
       standing: 'lacks',

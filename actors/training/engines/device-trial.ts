@@ -81,7 +81,15 @@ async function train(run: TrainingRun): Promise<TrialResult> {
 
 /** Runs one more pass on an engine of its own, because profiling would have distorted the timing. */
 async function profile({ job: { spec }, dataset }: TrainingRun, provider: string, folder: string): Promise<Placement> {
-  const engine = await onnxEngine.open({ spec, data: dataset, folder, mode: 'train', provider, threads: 1, profile: join(folder, 'profile') })
+  const engine = await onnxEngine.open({
+    spec,
+    data: dataset,
+    folder,
+    mode: 'train',
+    provider,
+    threads: 1,
+    profile: join(folder, 'profile')
+  })
   try {
     const arenas = createArenas({
       parameters: engine.layout.total,

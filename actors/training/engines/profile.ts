@@ -34,7 +34,8 @@ export function placementOf(events: ProfileEvent[]): Placement {
     const holdsData = ([type, shape]: [string, number[]]) =>
       shape.reduce((a, b) => a * b, 1) > (FLOAT_TYPES.includes(type) ? 1 : MAX_SHAPE_ELEMENTS)
     const tensors = op === 'Shape' || op === 'Size' ? [] : [...inputs, ...outputs]
-    if (onCpu && tensors.flatMap(tensor => Object.entries(tensor)).some(holdsData)) placement.fallbacks[op] = (placement.fallbacks[op] ?? 0) + 1
+    if (onCpu && tensors.flatMap(tensor => Object.entries(tensor)).some(holdsData))
+      placement.fallbacks[op] = (placement.fallbacks[op] ?? 0) + 1
   }
   return placement
 }

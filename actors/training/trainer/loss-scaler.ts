@@ -87,10 +87,18 @@ export class LossScaler {
     }
     const lossScale = this.state[SCALE]! / 2 ** Math.round(Math.log2(labels))
     const outcome = await pass({ ...options, lossScale, onReady: onReady && onBucket })
+    return this.screen(outcome, gradients, count, bucketed)
+  }
+
+  /**
+   * Checks the result of a pass over `count` samples. If it overflowed, it is replaced with an empty result that carries the mark.
+   *
+   * @param bucketed - whether parts of `gradients` are being exchanged already, so that they can be neither checked nor replaced
+   */
+  screen(outcome: Outcome, gradients: Float32Array, count: number, bucketed = false): Outcome {
     const finiteLoss = Number.isFinite(outcome.lossSum) && Number.isFinite(outcome.denominator)
     if (!finiteLoss) this.#warnOfLoss(outcome.lossSum)
     else if (outcome.denominator > 0) this.#lastFiniteLoss = outcome.lossSum / outcome.denominator
-    // Buckets that were handed out already hold partial sums from other ranks.
     const overflowed = !finiteLoss || (outcome.overflow ?? (!bucketed && firstNonFinite(gradients) >= 0))
     this.#pass = { overflowed, bucketed, onDevice: outcome.overflow !== undefined }
     if (!overflowed || bucketed) return outcome
