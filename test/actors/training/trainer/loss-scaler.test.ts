@@ -151,7 +151,8 @@ t.test('a loss that is not finite gives one warning, and a run that skipped all 
 })
 
 t.test('settings that a device or a strategy cannot honour are refused or reported', async t => {
-  for (const provider of ['cpu', 'webgpu']) t.throws(() => checkPrecision({ precision: 'bf16' }, provider), { exitCode: 2, message: /CUDA/ })
+  for (const provider of ['cpu', 'webgpu'])
+    t.throws(() => checkPrecision({ precision: 'bf16' }, provider), { exitCode: 2, message: /CUDA/ })
   t.same([checkPrecision({ precision: 'bf16' }, 'cuda'), checkPrecision({ precision: 'fp16' }, 'webgpu')], [[], []])
   t.match(checkPrecision({ precision: 'fp16' }, 'cpu'), [/computes in float32/])
   t.doesNotThrow(() => checkDeterministic({ deterministic: true, strategy: 'diloco' }))
