@@ -2,10 +2,13 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
+import type { ProbeReply, Trial, TrialResult } from '../../actors/training/index.ts'
+import { placementOf } from '../../actors/training/engines/profile.ts'
 import { checkAddon } from '../../cli/doctor/addon.ts'
 import { checkEngine } from '../../cli/doctor/engine.ts'
 import { checkFabrics } from '../../cli/doctor/fabrics.ts'
 import type { Machine } from '../../cli/doctor/finding.ts'
+import { checkGpuTraining } from '../../cli/doctor/gpu-training.ts'
 import { checkNode } from '../../cli/doctor/node.ts'
 import { checkState } from '../../cli/doctor/state.ts'
 
@@ -81,6 +84,58 @@ t.test('a missing GPU is a warning, and a missing engine is a failure', async t 
     { check: 'device gpu', standing: 'lacks', message: /nvidia-smi lists no GPU/ },
     { check: 'provider cpu', standing: 'broken', message: /not installed/, mend: /npm install onnxruntime-node/ }
   ])
+})
+
+const trained: TrialResult = {
+  ...{ losses: [2, 1], update: Float32Array.of(3, 4), batch: 64, stepMs: 2, bytesToDevice: 2000, bytesFromDevice: 12 },
+  placement: { fallbacks: { Or: 2 }, products: 9, halfProducts: 9 }
+}
+
+/** Runs the training checks on one model. The CPU always trains, and `onGpu` decides the rest. */
+function trainOn(machine: Partial<Machine>, onGpu: (trial: Trial, uuid?: string) => ProbeReply) {
+  const tryTraining = async (trial: Trial, uuid?: string) => (trial.provider === 'cpu' ? { result: trained } : onGpu(trial, uuid))
+  return Array.fromAsync(checkGpuTraining({ ...good, ...machine, tryTraining }, [{ model: 'net', data: 'digits' }]))
+}
+
+t.test('each GPU trains in each precision that it has, and a crash of one does not hide the others', async t => {
+  const devices = [0, 1].map(i => ({ id: `gpu:${i}`, uuid: `GPU-${i}`, kind: 'gpu', name: 'Accelerator', providers: [] }))
+  const gpus = async () => ({ devices, computeCapabilities: { 'GPU-0': 7.5, 'GPU-1': 9 } })
+  const findings = await trainOn({ gpus }, (_, uuid) => (uuid === 'GPU-0' ? { problem: 'it crashed' } : { result: trained }))
+  t.match(findings.slice(3), [
+    { check: 'train gpu:0 net fp32', standing: 'broken', message: 'training failed: it crashed' },
+    { check: 'train gpu:0 net fp16', standing: 'lacks', mend: /do not use --precision fp16/ },
+    { check: 'train gpu:1 net fp32', standing: 'ok', details: [/^32,000 samples\/s at batch 64; .* 12 B back/, /CPU: Or \(2\)/] },
+    { check: 'train gpu:1 net fp16', standing: 'ok', training: { provider: 'cuda', halfProducts: 9, lossError: 0 } },
+    { check: 'train gpu:1 net bf16', standing: 'ok' }
+  ])
+})
+
+t.test('a GPU whose losses or gradients differ from those of the CPU is broken', async t => {
+  for (const wrong of [{ losses: [2, 1.2] }, { losses: [2, Number.NaN] }, { update: Float32Array.of(3, 0) }]) {
+    const findings = await trainOn({}, () => ({ result: { ...trained, ...wrong } }))
+    t.match(findings.slice(2), [0, 1].map(() => ({ standing: 'broken', message: /^does not match the CPU/ })))
+  }
+})
+
+t.test('without CUDA the training check uses WebGPU, and without either it fails', async t => {
+  const check = (works: string) =>
+    trainOn({ tryProvider: async name => (name === works ? undefined : `no ${name}`) }, () => ({ result: trained }))
+  t.match((await check('webgpu')).at(-1), { check: 'train webgpu net fp16', standing: 'ok' })
+  t.match(await check('cpu'), [{ standing: 'lacks', message: /no cuda/ }, { standing: 'broken', message: /no GPU to train on.*no webgpu/ }])
+})
+
+t.test('operators on the CPU count as fallbacks unless they only compute shapes', async t => {
+  const node = (op_name: string, provider: string, input: Record<string, number[]>) => ({
+    args: { op_name, provider: `${provider}ExecutionProvider`, input_type_shape: [input] }
+  })
+  const events = [
+    node('Conv', 'CUDA', { float16: [4, 8] }),
+    node('FusedMatMul', 'CPU', { float: [4, 8] }),
+    node('Concat', 'CPU', { int64: [4] }),
+    node('Or', 'CPU', { bool: [4, 8] }),
+    {}
+  ]
+  t.same(placementOf(events), { fallbacks: { FusedMatMul: 1, Or: 1 }, products: 2, halfProducts: 1 })
 })
 
 t.test('the available transports are reported', async t => {

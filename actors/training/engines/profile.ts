@@ -13,7 +13,6 @@ export interface Placement {
 
 /** An event in a profile of ONNX Runtime. Each tensor is an object such as `{ float: [2, 3] }`. */
 export interface ProfileEvent {
-  name: string
   args?: { op_name?: string; provider?: string } & Partial<Record<'input_type_shape' | 'output_type_shape', Record<string, number[]>[]>>
 }
 
