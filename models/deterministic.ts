@@ -1,4 +1,5 @@
 import { InvalidParametersError } from '../common/index.ts'
+import { offsets } from './gradients/windows.ts'
 import { describe, intAttribute, intsAttribute, stringAttribute } from './graph/attributes.ts'
 import { isStatic } from './graph/dims.ts'
 import { Emitter } from './graph/emitter.ts'
@@ -7,6 +8,9 @@ import type { Graph, GraphNode } from './graph/types.ts'
 import { typeNumbers } from './onnx/constants.ts'
 import { InferContext } from './shapes/context.ts'
 import { transposedOutput } from './shapes/convolution.ts'
+
+/** The end of a slice that reaches to the end of its axis. */
+const END = 2 ** 31 - 1
 
 /**
  * Rewrites a graph in place so that a GPU gives the same bits in every run. Some GPU kernels add with atomic operations, in whatever order
@@ -18,12 +22,21 @@ export function avoidAtomics(graph: Graph): void {
   const nodes = graph.nodes
   graph.nodes = []
   const e = new Emitter(graph, 'd/')
+  const producers = new Map(nodes.flatMap(node => node.outputs.map(output => [output, node] as const)))
+  /** Returns the max pooling whose flattened indices a ScatterElements node reads, if there is one. */
+  const poolingOf = ({ op, inputs: [, indices] }: GraphNode): GraphNode | undefined => {
+    const flatten = op === 'ScatterElements' && e.shape(indices).length === 1 ? producers.get(indices) : undefined
+    const source = flatten?.op === 'Reshape' ? producers.get(flatten.inputs[0]) : undefined
+    return source?.op === 'MaxPool' ? source : undefined
+  }
   for (const node of nodes) {
     const reduction = node.op.startsWith('Scatter') ? stringAttribute(node, 'reduction', 'none') : 'none'
+    const pooling = reduction === 'add' ? poolingOf(node) : undefined
     if (node.domain === '' && node.op === 'ConvTranspose') emitAsConvolution(e, node)
+    else if (pooling !== undefined) emitByDisjointWindows(e, node, pooling)
     else if (reduction === 'add' && node.op === 'ScatterND' && e.shape(node.inputs[1]).at(-1) === 1) emitAsProduct(e, node)
     else if (reduction === 'add' || reduction === 'mul') {
-      refuse(node, 'adds in no fixed order (the gradients of overlapping max pooling and of most gathers use it)')
+      refuse(node, 'adds in no fixed order (the gradient of a gather uses it)')
     } else graph.nodes.push(node)
   }
   prune(graph)
@@ -33,6 +46,29 @@ function refuse(node: GraphNode, why: string): never {
   throw new InvalidParametersError(
     `--deterministic cannot train this model on a GPU: operator ${describe(node)} ${why}; remove the flag, or add --where device=cpu`
   )
+}
+
+/**
+ * Emits the gradient of max pooling with overlapping windows as a sum of scatters that need no additions. Each one covers windows that are
+ * far enough apart to share no element.
+ */
+function emitByDisjointWindows(e: Emitter, node: GraphNode, pooling: GraphNode): void {
+  const [data, , updates] = node.inputs
+  const indices = pooling.outputs[1]
+  const kernel = intsAttribute(pooling, 'kernel_shape', [])
+  const ones = kernel.map(() => 1)
+  const [strides, dilations] = [intsAttribute(pooling, 'strides', ones), intsAttribute(pooling, 'dilations', ones)]
+  const distances = kernel.map((size, i) => Math.ceil(((size - 1) * dilations[i] + 1) / strides[i]))
+  const counts = e.shape(indices).slice(2)
+  const starts = offsets(distances.map((distance, i) => (typeof counts[i] === 'number' ? Math.min(distance, counts[i]) : distance)))
+  const zeros = e.zeros(e.op('Shape', [data]), data)
+  const gradient = e.op('Reshape', [updates, e.op('Shape', [indices])])
+  const parts = starts.map(start => {
+    const bounds = [start, kernel.map(() => END), kernel.map((_, i) => i + 2), distances].map(values => e.ints(values))
+    const picked = [indices, gradient].map(name => e.op('Reshape', [e.op('Slice', [name, ...bounds]), e.ints([-1])]))
+    return e.op('ScatterElements', [zeros, ...picked], { axis: 0 })
+  })
+  e.op('Add', [data, parts.reduce((sum, part) => e.op('Add', [sum, part]))], {}, node.outputs[0])
 }
 
 /** Emits a ScatterND that adds rows, such as the gradient of an embedding, as the product of a one-hot matrix and those rows. */
@@ -87,7 +123,7 @@ function emitAsConvolution(e: Emitter, node: GraphNode): void {
     x = e.op('Pad', [x, e.ints([0, 0, ...begin, 0, 0, ...end].map(amount => Math.max(0, amount)))])
   }
   if ([...begin, ...end].some(amount => amount < 0)) {
-    const bounds = [begin.map(amount => Math.max(0, -amount)), end.map(amount => (amount < 0 ? amount : 2 ** 31 - 1))]
+    const bounds = [begin.map(amount => Math.max(0, -amount)), end.map(amount => (amount < 0 ? amount : END))]
     x = e.op('Slice', [x, ...[...bounds, kernel.map((_, i) => i + 2)].map(values => e.ints(values))])
   }
 

@@ -2,8 +2,8 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import type { ProbeReply, Trial, TrialResult } from '../../actors/training/index.ts'
 import { placementOf } from '../../actors/training/engines/profile.ts'
+import type { ProbeReply, Trial, TrialResult } from '../../actors/training/index.ts'
 import { checkAddon } from '../../cli/doctor/addon.ts'
 import { checkEngine } from '../../cli/doctor/engine.ts'
 import { checkFabrics } from '../../cli/doctor/fabrics.ts'
@@ -113,7 +113,10 @@ t.test('each GPU trains in each precision that it has, and a crash of one does n
 t.test('a GPU whose losses or gradients differ from those of the CPU is broken', async t => {
   for (const wrong of [{ losses: [2, 1.2] }, { losses: [2, Number.NaN] }, { update: Float32Array.of(3, 0) }]) {
     const findings = await trainOn({}, () => ({ result: { ...trained, ...wrong } }))
-    t.match(findings.slice(2), [0, 1].map(() => ({ standing: 'broken', message: /^does not match the CPU/ })))
+    t.match(
+      findings.slice(2),
+      [0, 1].map(() => ({ standing: 'broken', message: /^does not match the CPU/ }))
+    )
   }
 })
 
@@ -121,7 +124,10 @@ t.test('without CUDA the training check uses WebGPU, and without either it fails
   const check = (works: string) =>
     trainOn({ tryProvider: async name => (name === works ? undefined : `no ${name}`) }, () => ({ result: trained }))
   t.match((await check('webgpu')).at(-1), { check: 'train webgpu net fp16', standing: 'ok' })
-  t.match(await check('cpu'), [{ standing: 'lacks', message: /no cuda/ }, { standing: 'broken', message: /no GPU to train on.*no webgpu/ }])
+  t.match(await check('cpu'), [
+    { standing: 'lacks', message: /no cuda/ },
+    { standing: 'broken', message: /no GPU to train on.*no webgpu/ }
+  ])
 })
 
 t.test('operators on the CPU count as fallbacks unless they only compute shapes', async t => {

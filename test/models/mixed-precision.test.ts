@@ -85,6 +85,18 @@ t.test('a deterministic graph sums the gradient of an embedding with a product',
   t.notOk(changed.nodes.some(node => node.op.startsWith('Scatter')))
 })
 
+t.test('a deterministic graph scatters the gradient of overlapping max pooling without additions', async t => {
+  for (const attributes of [
+    { strides: [2, 2], pads: [1, 1, 1, 1] },
+    { strides: [1, 3], dilations: [2, 1] }
+  ] as Record<string, Attribute>[]) {
+    const { graph, e } = start([2, 7, 8], { w: normal(rng, [2, 7, 8]) })
+    graph.outputs = [e.op('MaxPool', [e.op('Mul', ['data', 'w'])], { kernel_shape: [3, 3], ...attributes })]
+    const changed = await compare(graph, { deterministic: true }, 1e-5)
+    t.notOk(changed.nodes.some(node => 'reduction' in node.attributes))
+  }
+})
+
 t.test('a model that needs atomic additions on a GPU is refused there, but not on a CPU', async t => {
   const { graph, e } = start([4], { w: normal(rng, [4]) })
   graph.outputs = [e.op('Gather', [e.op('Mul', ['data', 'w']), e.ints([0, 0, 3])], { axis: 1 })]
