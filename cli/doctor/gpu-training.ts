@@ -7,8 +7,8 @@ type Workload = Pick<Trial, 'model' | 'data'>
 
 /** A convolutional network with batch normalization, and a transformer. */
 const WORKLOADS: Workload[] = [
-  { model: 'resnet20', data: 'shapes32?train=64&test=0' },
-  { model: 'gpt-nano', data: 'fables?train=64&test=0' }
+  { model: 'resnet20', data: 'shapes32?train=64&test=1' },
+  { model: 'gpt-nano', data: 'fables?train=64&test=1' }
 ]
 
 /**

@@ -7,7 +7,7 @@ import { findSoftwareGpu } from './software-gpu.ts'
 t.setTimeout(600_000)
 
 const gpu = findSoftwareGpu()
-const LENET = { model: 'lenet', data: 'digits?train=64&test=0' }
+const LENET = { model: 'lenet', data: 'digits?train=64&test=1' }
 
 t.test('on a software GPU, float32 and float16 training match the CPU, and all products run in 16 bits', { skip: gpu.skip }, async t => {
   const machine = {
