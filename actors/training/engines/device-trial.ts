@@ -61,7 +61,8 @@ async function train(run: TrainingRun): Promise<TrialResult> {
     return run.arenas.parameters.slice(0, run.engine.layout.total)
   }
 
-  await run.fromSeed()
+  run.device.localGradients = true
+  run.fromSeed()
   const initial = await weights()
   const steps = [await step(SMALL_BATCH)]
   const update = (await weights()).map((value, i) => value - initial[i]!)
