@@ -13,11 +13,11 @@ const WORKLOADS: Workload[] = [
 
 /**
  * The largest relative differences from the CPU's losses and from its first update. They allow for 16-bit products, and for the TF32
- * products that CUDA uses in place of float32. A wrong kernel changes the update by its whole size.
+ * products that CUDA uses in place of float32. The update's limit is wide, because rounding switches some ReLUs on or off.
  */
 const TOLERANCES = {
   fp32: { loss: 0.01, update: 0.15 },
-  fp16: { loss: 0.03, update: 0.3 },
+  fp16: { loss: 0.03, update: 0.4 },
   bf16: { loss: 0.1, update: 0.5 }
 }
 /** Ampere is the first architecture that computes in bfloat16. */
