@@ -68,7 +68,9 @@ async function* usableGpus(machine: Machine): AsyncGenerator<Finding, Gpu[]> {
   if (gpus.length > 0) return gpus
   const why = await machine.tryProvider('webgpu')
   if (why === undefined) {
-    yield { check: 'device webgpu', standing: 'ok', message: "no GPU runs CUDA, so this checks WebGPU's default adapter" }
+    const message = "no GPU runs CUDA, so this checks WebGPU's default adapter"
+    if (devices.length > 0) yield { check: 'device webgpu', standing: 'ok', message }
+    else yield { check: 'device webgpu', standing: 'lacks', message: `${message}; nodes use it only if nvidia-smi lists a GPU` }
     return [{ id: 'webgpu', provider: 'webgpu', precisions: ['fp32', 'fp16'] }]
   }
   const cuda = devices.length > 0 ? 'no NVIDIA GPU runs CUDA' : (problem ?? 'nvidia-smi is not installed')
