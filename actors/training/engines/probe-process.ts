@@ -10,6 +10,6 @@ try {
   else reply = { result: await (await import('./device-trial.ts')).runTrial({ ...JSON.parse(trial), provider }) }
 } catch (error) {
   const message = error instanceof Error ? error.message : String(error)
-  reply = { problem: trial === undefined ? message.split('\n')[0] : withoutInternals(message) }
+  reply = { problem: withoutInternals(trial === undefined ? message.split('\n')[0] : message) }
 }
 process.send?.(reply, () => process.exit(0))
