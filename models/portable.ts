@@ -1,5 +1,6 @@
 import { intAttribute, intsAttribute } from './graph/attributes.ts'
 import { Emitter } from './graph/emitter.ts'
+import { prune } from './graph/prune.ts'
 import type { Graph, GraphNode } from './graph/types.ts'
 import { windowOf } from './graph/window.ts'
 import { InferContext } from './shapes/context.ts'
@@ -9,17 +10,44 @@ import { transposedOutput } from './shapes/convolution.ts'
 export const GPU_OPSET = 21
 
 /**
- * Rewrites a graph into equivalent forms that ONNX Runtime's CUDA provider has kernels for. A node without a kernel would run on the CPU,
- * and its tensors would be copied to the host and back in every step.
+ * Rewrites a graph into equivalent forms that ONNX Runtime's CUDA and WebGPU providers have kernels for. A node without a kernel would run
+ * on the CPU, and its tensors would be copied to the host and back in every step.
  */
 export function keepOnGpu(graph: Graph): void {
   const nodes = graph.nodes
   graph.nodes = []
   const e = new Emitter(graph, 'p/')
-  for (const node of nodes) if (!emitSymmetricPads(e, node)) graph.nodes.push(node)
+  const producers = new Map(nodes.map(node => [node.outputs[0], node]))
+  for (const node of nodes) if (!emitSymmetricPads(e, node) && !emitForWebGpu(e, node, producers)) graph.nodes.push(node)
+  prune(graph)
   // These are the only features that need opset 22.
   const needsNewest = nodes.some(node => dropsWindow(e, node)) || [...graph.types.values()].some(({ type }) => type === 'bfloat16')
   if (!needsNewest) graph.opset = GPU_OPSET
+}
+
+/** Expands the operators that WebGPU lacks. @returns whether the node was rewritten */
+function emitForWebGpu(e: Emitter, node: GraphNode, producers: ReadonlyMap<string, GraphNode>): boolean {
+  const [[a, b], [output]] = [node.inputs, node.outputs]
+  if (node.op === 'FusedMatMul' && Object.keys(node.attributes).every(name => name === 'transA' || name === 'transB')) {
+    // The CUDA provider fuses these nodes again.
+    const transposed = (x: string) => {
+      const axes = e.shape(x).map((_, axis) => axis)
+      return e.op('Transpose', [x], { perm: [...axes.slice(0, -2), ...axes.slice(-2).reverse()] })
+    }
+    const operand = (x: string, flag: string) => (intAttribute(node, flag, 0) === 0 ? x : transposed(x))
+    e.op('MatMul', [operand(a, 'transA'), operand(b, 'transB')], {}, output)
+  } else if (node.op === 'LogSoftmax' && node.domain === '') {
+    const axes = e.ints([intAttribute(node, 'axis', -1)])
+    const shifted = e.op('Sub', [a, e.op('ReduceMax', [a, axes])])
+    e.op('Sub', [shifted, e.op('Log', [e.op('ReduceSum', [e.op('Exp', [shifted]), axes])])], {}, output)
+  } else if (node.op === 'Or' && node.domain === '') {
+    e.op('Not', [e.op('And', [e.op('Not', [a]), e.op('Not', [b])])], {}, output)
+  } else if (node.op === 'Unsqueeze' && e.type(a).type === 'int64' && producers.get(a)?.op === 'Cast') {
+    // WebGPU can cast indices to int64, but cannot reshape them afterwards.
+    const cast = producers.get(a)!
+    e.op('Cast', [e.op('Unsqueeze', [cast.inputs[0], b])], cast.attributes, output)
+  } else return false
+  return true
 }
 
 /**

@@ -21,6 +21,19 @@ t.test('graphs for a GPU use only the operator forms that have CUDA kernels', t 
   t.end()
 })
 
+t.test('graphs for a GPU have none of the operators that WebGPU would leave to the CPU', t => {
+  for (const name of ['lenet', 'gpt-nano']) {
+    const lacking = (portable: boolean) => {
+      const { nodes, types } = trainingParts(buildModel(name, modelInput(name)), { portable }).train
+      const reshapesIndices = ({ op, inputs: [x] }: (typeof nodes)[number]) =>
+        op === 'Unsqueeze' && types.get(x!)!.type === 'int64' && types.get(x!)!.content === undefined
+      return nodes.filter(node => ['FusedMatMul', 'LogSoftmax', 'Or'].includes(node.op) || reshapesIndices(node)).length
+    }
+    t.same([lacking(false) > 0, lacking(true)], [true, 0], name)
+  }
+  t.end()
+})
+
 t.test('a pooling that drops its last window keeps the operator set that supports that', t => {
   const opset = (size: number) => {
     const { graph, e } = start([1, size], { w: normal(createRng(1), [1, 1, 1]) })
