@@ -77,8 +77,9 @@ export class Device {
     return results
   }
 
-  free(output: NativeTensor): void {
-    if (!isOnHost(output)) freeDeviceMemory(output.data as DeviceMemory)
+  /** Frees a tensor whose size may never be needed again. */
+  free(tensor: NativeTensor): void {
+    if (!isOnHost(tensor)) freeDeviceMemory(tensor.data as DeviceMemory)
   }
 
   /**
@@ -116,7 +117,12 @@ export class Device {
   }
 
   upload(values: Float32Array): NativeTensor {
-    return this.compute(copy, { x: vector(values) })['y']!
+    return this.uploadTensor(vector(values))
+  }
+
+  /** Copies a tensor of any shape and type to the device. */
+  uploadTensor({ type, dims, data }: NativeTensor): NativeTensor {
+    return { ...this.compute(copy, { x: { type, dims: [dims.reduce((a, b) => a * b, 1)], data } })['y']!, dims }
   }
 
   download(tensor: NativeTensor, into: Float32Array): void {

@@ -85,6 +85,10 @@ export class DeviceRunner implements GraphRunner {
       const { length } = this.#parameters.host
       let end = length
       try {
+        for (const [name, input] of Object.entries(values)) {
+          // Each session would upload an input again.
+          if (this.#stages.filter(({ onDevice }) => onDevice.has(name)).length > 1) values[name] = this.#device.uploadTensor(input)
+        }
         for (const [i, stage] of this.#stages.entries()) {
           const results = this.#runStage(stage, values, fetches)
           if (stage.exchange !== undefined) {
