@@ -1,5 +1,5 @@
 import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
-import { count, percent, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
+import { bytes, count, percent, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -19,6 +19,8 @@ export interface JobView {
   step: number
   /** Latest metrics of each trainer of the current generation. */
   trainers: Map<string, Metrics>
+  /** The bytes that each trainer on a GPU, also of an earlier generation, has copied to and from it. */
+  copied: Map<string, { to: number; from: number }>
   /** The number of trainers in the current generation, or 0 before the first one. */
   size: number
   accuracy?: number
@@ -32,7 +34,16 @@ export interface JobView {
 }
 
 export function createView(init: { job: string; epochs: number; steps?: number; epochSize: number; state?: JobState }): JobView {
-  return { ...init, state: init.state ?? 'starting', epoch: 0, step: 0, trainers: new Map(), size: 0, printedAt: Number.NEGATIVE_INFINITY }
+  return {
+    ...init,
+    state: init.state ?? 'starting',
+    epoch: 0,
+    step: 0,
+    trainers: new Map(),
+    copied: new Map(),
+    size: 0,
+    printedAt: Number.NEGATIVE_INFINITY
+  }
 }
 
 /** Applies an event to the view. @returns the lines to print; if a live line is shown, only those marked `live` are printed */
@@ -81,6 +92,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
 
 function observeMetrics(view: JobView, event: Metrics): { text: string; live: boolean }[] {
   view.trainers.set(event.trainer, event)
+  if (event.bytesToDevice !== undefined) view.copied.set(event.trainer, { to: event.bytesToDevice, from: event.bytesFromDevice ?? 0 })
   const starting = view.state === 'starting' || view.state === 'waiting'
   if (starting || (view.state === 'running' && event.step > view.step)) view.message = undefined
   if (starting) view.state = 'running'
@@ -131,6 +143,12 @@ function lossScaling(metrics: Metrics[]): string[] {
   const scales = metrics.flatMap(m => m.lossScale ?? [])
   if (scales.length === 0) return []
   return [`loss scale ${Math.min(...scales)}`, `${Math.max(...metrics.map(m => m.skippedSteps ?? 0))} skipped`]
+}
+
+/** Describes the copies of the job's GPUs up to its last step. It returns no line if the job has used none. */
+export function copyLines({ copied }: JobView): string[] {
+  const all = [...copied.values()]
+  return all.length === 0 ? [] : [`${bytes(sum(all, c => c.to))} copied to GPUs and ${bytes(sum(all, c => c.from))} from them`]
 }
 
 /** Returns the mean over trainers, each of which reports the mean loss of its own batch. */
