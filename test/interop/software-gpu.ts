@@ -5,7 +5,8 @@
 //
 // GRADMESH_VULKAN names a prefix with conda-forge's mesa-lavapipe and libvulkan-loader. The dynamic linker reads LD_LIBRARY_PATH only when
 // a process starts, so the provider works only in child processes that get `env`.
-import { existsSync, readdirSync } from 'node:fs'
+import { randomUUID } from 'node:crypto'
+import { existsSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 
 export interface SoftwareGpu {
@@ -24,4 +25,17 @@ export function findSoftwareGpu(): SoftwareGpu {
   if (driver === undefined) throw new Error(`GRADMESH_VULKAN=${prefix} has no lavapipe driver in ${folder}`)
   const libraries = [join(prefix, 'lib'), process.env['LD_LIBRARY_PATH']].filter(Boolean).join(delimiter)
   return { env: { LD_LIBRARY_PATH: libraries, VK_ICD_FILENAMES: join(folder, driver) }, skip: false }
+}
+
+/**
+ * Writes a stand-in for nvidia-smi into a new folder, because a node offers only the GPUs that nvidia-smi lists. Each call invents another
+ * GPU, so that several nodes can use the software driver at once.
+ *
+ * @returns the environment variable that makes a node find it
+ */
+export function standInGpu(folder: string): { PATH: string } {
+  mkdirSync(folder, { recursive: true })
+  const script = `#!/bin/sh\ncase "$1" in *memory.total) echo '0, GPU-${randomUUID()}, Software GPU, 8192';; esac\n`
+  writeFileSync(join(folder, 'nvidia-smi'), script, { mode: 0o755 })
+  return { PATH: [folder, process.env['PATH']].join(delimiter) }
 }

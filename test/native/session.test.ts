@@ -1,8 +1,13 @@
+// starts processes
+import { execFileSync } from 'node:child_process'
+import { join } from 'node:path'
 import t from 'tap'
 import * as ort from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
-import { createSession, type NativeTensor } from '../../native/index.ts'
+import { artifactOf } from '../../native/artifact.mjs'
+import { findCompiler } from '../../native/build.mjs'
+import { createSession, freeDeviceMemory, type NativeTensor } from '../../native/index.ts'
 
 const training = trainingGraph(buildModel('mlp', { shape: [6], classes: 3 }))
 const skip = createSession(training.train, 1) === undefined && 'there is no addon here, or it is not for this system'
@@ -72,5 +77,47 @@ t.test('invalid models and unknown tensors are refused by name', { skip }, t => 
   refused({ type: 'float32', dims: [2, 5], data: new Float32Array(10) }, /dimension/i)
   t.throws(() => session.run(feeds, { ...fetches, [session.outputNames[0]!]: new ort.Tensor('float32', new Float32Array(99), [99]) }))
   t.equal(Object.keys(session.run(feeds, fetches)).length, session.outputNames.length, 'it still runs')
+  t.end()
+})
+
+t.test('device memory is checked before a session uses it', { skip }, t => {
+  const session = createSession(training.train, 1)!
+  const fetches = Object.fromEntries(session.outputNames.map(output => [output, null]))
+  const run = (data: unknown) =>
+    session.run({ ...feedsOf(2), [training.inputs.data.name]: { type: 'float32', dims: [2, 6], data } }, fetches)
+  const memory = session.allocate(4 * 11)
+  t.throws(() => run(memory), /does not match its shape/)
+  freeDeviceMemory(memory)
+  t.throws(() => run(memory), /has been freed/)
+  t.throws(() => freeDeviceMemory({} as never), /only device memory/)
+  t.throws(() => session.allocate(-1), /number of bytes/)
+  t.end()
+})
+
+/** A stand-in for libcuda.so.1. Like the driver, it registers memory only while a context is current. It refuses more than 1,000 bytes. */
+const DRIVER = `
+#include <stdio.h>
+static void* current;
+int cuInit(unsigned flags) { return 0; }
+int cuDeviceGet(int* device, int ordinal) { *device = 7; return 0; }
+int cuDevicePrimaryCtxRetain(void** context, int device) { *context = &current; return device == 7 ? 0 : 101; }
+int cuCtxSetCurrent(void* context) { current = context; return 0; }
+int cuMemHostRegister_v2(float* memory, size_t bytes, unsigned flags) {
+  if (current != &current) return 201;
+  return bytes > 1000 ? 2 : printf("registered %zu bytes from %g\\n", bytes, *memory) < 0;
+}
+int cuMemHostUnregister(void* memory) { return puts("unregistered") < 0; }`
+const PIN = `
+const { Session } = require(process.argv[1])
+globalThis.pinned = [Float32Array.of(1, 2, 3).subarray(1)].map(array => [array, Session.pin(array)])
+try { Session.pin(new Float32Array(1000)) } catch (error) { console.log(error.message) }`
+const compiler = findCompiler()
+
+t.test("an array is pinned through CUDA's driver until its handle is gone", { skip: skip || (!compiler && 'there is no compiler') }, t => {
+  const folder = t.testdir()
+  execFileSync(compiler!.command, ['-shared', '-fPIC', '-x', 'c', '-', '-o', join(folder, 'libcuda.so.1')], { input: DRIVER })
+  const args = ['--input-type=commonjs', '--eval', PIN, artifactOf('core')]
+  const output = execFileSync(process.execPath, args, { encoding: 'utf8', env: { ...process.env, LD_LIBRARY_PATH: folder } })
+  t.same(output.trim().split('\n').sort(), ['cuMemHostRegister_v2 returned CUDA error 2', 'registered 8 bytes from 2', 'unregistered'])
   t.end()
 })

@@ -1,0 +1,79 @@
+// `npm run test:gpu` runs the tests on the software GPU that take too long for CI.
+import { execFile } from 'node:child_process'
+import { readFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import { promisify } from 'node:util'
+import t from 'tap'
+import type { JobEvent } from '../actors/training/index.ts'
+import { checkCopies, closeTo, lossesOf, RESULT_BYTES, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
+import { findSoftwareGpu, standInGpu } from '../test/interop/software-gpu.ts'
+import { defaults } from '../test/processes/defaults.ts'
+
+const LAUNCHER = fileURLToPath(new URL('../cli/launcher.mjs', import.meta.url))
+const [STEPS, BATCH] = [4, 2]
+/** Rounding errors grow over the steps of a deep network, so this is wider than the tolerance of the small one. */
+const TOLERANCE = 1e-3
+
+const CASES = [
+  { model: 'resnet20', data: 'digits?train=32&test=2', sampleBytes: 4 * (28 * 28 + 1), flags: ['--lr', '0.001'] },
+  { model: 'gpt-nano', data: 'fables?train=32&test=2&length=16', sampleBytes: 4 * 2 * 16, flags: ['--optimizer', 'adamw', '--lr', '0.001'] }
+]
+
+const gpu = findSoftwareGpu()
+t.setTimeout(1_800_000)
+for (const { model, data, sampleBytes, flags } of CASES) {
+  await t.test(`${model} trains with only its batches crossing the bus`, { skip: gpu.skip, timeout: 900_000 }, async t => {
+    const folder = t.testdir()
+    const env = { ...process.env, ...gpu.env, ...standInGpu(join(folder, 'bin')), XDG_STATE_HOME: join(folder, 'state') }
+    /** `job` starts with the flag that names the run's folder. */
+    const train = async (device: string, ...job: string[]): Promise<JobEvent[]> => {
+      const args = [LAUNCHER, 'train', '--embedded', '--where', `device=${device}`, ...job]
+      const { stdout } = await promisify(execFile)(process.execPath, args, { env })
+      t.comment(stdout)
+      t.equal(stdout.includes('copied to GPUs'), device === 'gpu', 'the summary gives the copies of a GPU')
+      const lines = (await readFile(join(job[1]!, 'metrics.jsonl'), 'utf8')).trim().split('\n')
+      return lines.map(line => JSON.parse(line))
+    }
+    const job = ['--model', model, '--data', data, '--batch', `${BATCH}`, '--log-every', '1', ...flags]
+    const events = await train('gpu', '--out', join(folder, 'gpu'), ...job, '--steps', `${STEPS}`)
+    const resumed = await train('cpu', '--resume', join(folder, 'gpu'), '--steps', `${2 * STEPS}`)
+    const expected = await train('cpu', '--out', join(folder, 'cpu'), ...job, '--steps', `${2 * STEPS}`)
+    const steps = (events: JobEvent[], first: number) =>
+      lossesOf(events.filter(e => e.type === 'metrics' && e.step >= first && e.step < first + STEPS))
+    closeTo(t, steps(events, 1), steps(expected, 1), TOLERANCE, 'the losses')
+    closeTo(t, steps(resumed, STEPS + 1), steps(expected, STEPS + 1), TOLERANCE, "the losses after resuming the GPU's run on a CPU")
+    checkCopies(t, events, 1, () => ({ up: BATCH * sampleBytes, down: RESULT_BYTES }))
+  })
+}
+
+t.test('local SGD continues when a GPU joins and leaves in the middle of a round', { skip: gpu.skip, timeout: 900_000 }, async t => {
+  const folder = t.testdir()
+  const first = await startGpuNode(t, folder, 'first')
+  const { job } = await first.submit({
+    ...{ ...defaults, model: writeSmallModel(folder), batch: 8, epochs: 100_000, trainers: { min: 1, max: 2 }, onSplit: 'continue' },
+    ...{ strategy: 'local-sgd', strategyOptions: { h: 7 }, where: { device: 'gpu' } }
+  })
+  const events = first.follow(job)[Symbol.asyncIterator]()
+  /** Waits for a generation of `size` trainers, and returns the mean of the next losses that they report. */
+  const meanLoss = async (size: number, skipped = 0) => {
+    const losses: number[] = []
+    for (let started = false; losses.length < skipped + 20; ) {
+      const { value: event, done } = await events.next()
+      if (done) throw new Error(`the job has ended: ${(await first.job(job)).message}`)
+      if (event.type === 'generation') started = event.members.length === size
+      if (event.type === 'metrics' && started) losses.push(event.loss)
+    }
+    return losses.slice(skipped).reduce((a, b) => a + b) / 20
+  }
+  const alone = await meanLoss(1, 100)
+  const second = await startGpuNode(t, folder, 'second', first)
+  const joined = await meanLoss(2)
+  await second.close()
+  const left = await meanLoss(1)
+  t.ok(alone < 1.6, `the first trainer has lowered the loss from 2.3 to ${alone}`)
+  t.ok(joined < 1.2 * alone, `both start from its parameters, with a loss of ${joined}`)
+  t.ok(left < 1.2 * alone, `it continues from the last round, with a loss of ${left}`)
+  await first.stop(job)
+  await events.return?.()
+})
