@@ -28,7 +28,7 @@ import { after, duration, integer, number, oneOf, option, trainers, where } from
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { dataLines } from '../terminal/data-summary.ts'
-import type { JobView } from '../terminal/job-view.ts'
+import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface TrainFlags extends RunFlags {
@@ -369,6 +369,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     if (context.exitCode !== INTERRUPTED) context.exitCode = 1
     return
   }
+  for (const line of copyLines(view)) output.line(line)
   if (view.accuracy !== undefined) output.line(`test accuracy ${percent(view.accuracy)}`)
   else if (view.trainingLoss !== undefined) output.line(`training loss ${significant(view.trainingLoss)}`)
   output.line(`model ${model}`)
