@@ -30,8 +30,8 @@ export interface ReplacedHead {
 }
 
 /**
- * Replaces the last layer of a model, and of its auxiliary classifiers, with a new layer that has `outputs` outputs. The new parameters take
- * the names of the old ones unless other layers share those. The weights are initialized as PyTorch initializes a Linear layer.
+ * Replaces the last layer of a model, and of its auxiliary classifiers, with a new layer that has `outputs` outputs. The new parameters
+ * take the names of the old ones unless other layers share those. The weights are initialized as PyTorch initializes a Linear layer.
  *
  * @param loss - the name of the loss that the model will be trained with
  * @throws InvalidParametersError if the model does not end in a linear layer or a convolution

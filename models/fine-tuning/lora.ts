@@ -1,6 +1,6 @@
 /**
- * Low-rank adaptation. A layer with the frozen weight W computes W·x + s·B·(A·x), where only the small matrices A and B are trained. The
- * product B·A is formed only on export, so a step never computes a gradient of the size of W.
+ * Low-rank adaptation. A layer with the frozen weight W computes W·x + s·B·(A·x), where only the small matrices A and B are trained.
+ * The product B·A is formed only on export, so a step never computes a gradient of the size of W.
  *
  * @see Hu et al. 2021, LoRA: Low-Rank Adaptation of Large Language Models
  */

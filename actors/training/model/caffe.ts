@@ -152,7 +152,8 @@ function checkOptions({ train, test }: CaffeModel, spec: ModelContext['spec']): 
     const type = layer.string('type')
     if (!/Loss$|^Accuracy$/.test(type) || layer.message(type === 'Accuracy' ? 'accuracy_param' : 'loss_param').has('ignore_label')) continue
     throw new InvalidParametersError(
-      `layer '${layer.string('name')}' would count the samples of --ignore-label; give it ignore_label: ${spec.ignoreLabel}, or pass --loss softmax-ce`
+      `layer '${layer.string('name')}' would count the samples of --ignore-label; ` +
+        `give it ignore_label: ${spec.ignoreLabel}, or pass --loss softmax-ce`
     )
   }
 }

@@ -371,7 +371,7 @@ t.test('values are named after their blobs, and in-place results also after thei
 t.test('an autoencoder without labels is trained on its reconstruction, and a loss of weight 0 adds nothing', async t => {
   const text = `layer { name: "data" type: "Data" top: "data" }
     layer { name: "flat" type: "Flatten" bottom: "data" top: "flat" }
-    layer { name: "decode" type: "InnerProduct" bottom: "data" top: "decode" inner_product_param { num_output: 4 weight_filler { value: 0 } } }
+    layer { name: "decode" type: "InnerProduct" bottom: "data" top: "decode" inner_product_param { num_output: 4 } }
     layer { name: "loss" type: "SigmoidCrossEntropyLoss" bottom: "decode" bottom: "flat" top: "entropy" }
     layer { name: "loss" type: "EuclideanLoss" bottom: "decode" bottom: "flat" top: "error" loss_weight: 0 }`
   const { train, training } = caffeModel(parseNet(text, 'net.prototxt'), { shape: [1, 2, 2] })
