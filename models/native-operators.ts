@@ -78,9 +78,20 @@ class Fusion {
 
   /** Returns the node that computes `name` if it is one of `ops` and can be absorbed by the only node that reads `name`. */
   absorbable(name: string, ...ops: string[]): GraphNode | undefined {
+    return this.absorbableBy(1, name, ...ops)
+  }
+
+  /** The same for a value that is read `readers` times within the pattern that absorbs it. */
+  absorbableBy(readers: number, name: string, ...ops: string[]): GraphNode | undefined {
     const node = this.#producers.get(name)
-    const alone = this.#readers.get(name) === 1 && !this.e.shortcuts.has(name)
-    return alone && node?.domain === '' && ops.includes(node.op) ? node : undefined
+    const unshared = this.#readers.get(name) === readers && !this.e.shortcuts.has(name)
+    return unshared && node?.domain === '' && ops.includes(node.op) ? node : undefined
+  }
+
+  /** Returns the value of a constant with one element. */
+  number(name: string): number | undefined {
+    const values = this.e.graph.constants.get(name)?.data ?? this.e.type(name).values
+    return values?.length === 1 && !this.wants(name) ? Number(values[0]) : undefined
   }
 
   /** Turns a node into a fused operator. `gradients` returns the gradients of its first inputs, given that of its first output. */
@@ -199,22 +210,80 @@ function fuseRelu(f: Fusion, { inputs, outputs: [y] }: GraphNode): void {
   f.e.shortcuts.set(y, { inputs, rule: g => f.emit('ReluGradient', [g, y], {}, f.e.shape(y)) })
 }
 
-function fuseGelu(f: Fusion, node: GraphNode): void {
-  const [x] = node.inputs
-  const attributes = { tanh: Number(stringAttribute(node, 'approximate', 'none') === 'tanh') }
+function replaceByGelu(f: Fusion, node: GraphNode, x: string, tanh: boolean): void {
+  const attributes = { tanh: Number(tanh) }
   f.replace(node, 'Gelu', [x], attributes, g => f.emit('GeluGradient', [g, x], attributes, f.e.shape(x)))
 }
 
-/** Looks through a multiplication or division by a constant number. */
-function unscaled(f: Fusion, name: string): { name: string; scale: number } {
-  const node = f.absorbable(name, 'Mul', 'Div')
-  for (const at of node?.op === 'Mul' ? [1, 0] : node?.op === 'Div' ? [1] : []) {
-    const [factor, other] = [f.e.graph.constants.get(node!.inputs[at]), node!.inputs[1 - at]]
-    if (factor?.data.length !== 1 || !sameShape(f.e.shape(other), f.e.shape(name))) continue
-    const value = Number(factor.data[0])
-    return { name: other, scale: node!.op === 'Mul' ? value : 1 / value }
+function fuseGelu(f: Fusion, node: GraphNode): void {
+  replaceByGelu(f, node, node.inputs[0], stringAttribute(node, 'approximate', 'none') === 'tanh')
+}
+
+/** A product of values and a number. */
+interface Product {
+  terms: string[]
+  scale: number
+}
+
+/** Multiplies values, looking through the nodes that multiply, cube or divide by a number. */
+function productOf(f: Fusion, ...names: string[]): Product {
+  const factors = names.map((name): Product => {
+    const number = f.number(name)
+    if (number !== undefined) return { terms: [], scale: number }
+    const { op, inputs: [a, b] = [] } = f.absorbable(name, 'Mul', 'Div', 'Pow') ?? {}
+    if (op === 'Mul') return productOf(f, a, b)
+    if (op === 'Pow' && f.number(b) === 3) return { terms: [a, a, a], scale: 1 }
+    const divisor = op === 'Div' ? f.number(b) : undefined
+    if (divisor === undefined) return { terms: [name], scale: 1 }
+    const { terms, scale } = productOf(f, a)
+    return { terms, scale: scale / divisor }
+  })
+  return { terms: factors.flatMap(({ terms }) => terms), scale: factors.reduce((all, { scale }) => all * scale, 1) }
+}
+
+/** Whether a product has `count` terms, and `scale` up to the rounding of float32 constants. */
+function hasForm(product: Product, count: number, scale: number): boolean {
+  return product.terms.length === count && Math.abs(product.scale / scale - 1) < 1e-6
+}
+
+/** Returns the other operand if `name` is a sum of which one operand passes `test`. */
+function addedTo(f: Fusion, name: string, test: (operand: string) => boolean): string | undefined {
+  const operands = f.absorbable(name, 'Add')?.inputs ?? []
+  const at = operands.findIndex(test)
+  return at < 0 ? undefined : operands[1 - at]
+}
+
+/**
+ * Fuses the arithmetic that older operator sets and Hugging Face's GPT-2 have for GELU: x/2·(1 + erf(x/√2)), or
+ * x/2·(1 + tanh(√(2/π)·(x + 0.044715·x³))).
+ */
+function fuseWrittenGelu(f: Fusion, node: GraphNode): void {
+  const outer = productOf(f, ...node.inputs)
+  if (!hasForm(outer, 2, 0.5)) return
+  for (const [x, gate] of [outer.terms, outer.terms.toReversed()]) {
+    const curve = f.absorbable(addedTo(f, gate, name => f.number(name) === 1) ?? '', 'Erf', 'Tanh')
+    if (curve === undefined || !sameShape(f.e.shape(x), f.e.shape(node.outputs[0]))) continue
+    const inner = productOf(f, curve.inputs[0])
+    const tanh = curve.op === 'Tanh'
+    if (!hasForm(inner, 1, tanh ? Math.sqrt(2 / Math.PI) : Math.SQRT1_2)) continue
+    const cubic = tanh ? addedTo(f, inner.terms[0], name => name === x) : undefined
+    const power = cubic === undefined ? inner : productOf(f, cubic)
+    const fits = power.terms.every(name => name === x) && (!tanh || hasForm(power, 3, 0.044715))
+    if (fits) replaceByGelu(f, node, x, tanh)
   }
-  return { name, scale: 1 }
+}
+
+/** Looks through multiplications and divisions by numbers. */
+function unscaled(f: Fusion, name: string): { name: string; scale: number } {
+  const { terms, scale } = productOf(f, name)
+  return terms.length === 1 && sameShape(f.e.shape(terms[0]), f.e.shape(name)) ? { name: terms[0], scale } : { name, scale: 1 }
+}
+
+/** Returns the softmax behind attention weights. PyTorch's exports guard it with nodes that replace NaN by 0. */
+function softmaxOf(f: Fusion, weights: string): { softmax: GraphNode | undefined; guarded: boolean } {
+  const [condition, fill, value] = f.absorbable(weights, 'Where')?.inputs ?? []
+  const guarded = value !== undefined && f.absorbable(condition, 'IsNaN')?.inputs[0] === value && f.number(fill) === 0
+  return { softmax: guarded ? f.absorbableBy(2, value, 'Softmax') : f.absorbable(weights, 'Softmax'), guarded }
 }
 
 /** Looks through the addition of a mask that is not trained, has one value per key, and broadcasts to the scores. */
@@ -231,7 +300,7 @@ function unmasked(f: Fusion, name: string): { name: string; mask: string[] } {
 function fuseAttention(f: Fusion, node: GraphNode): void {
   const { e } = f
   const [weights, v] = node.inputs
-  const softmax = f.absorbable(weights, 'Softmax')
+  const { softmax, guarded } = softmaxOf(f, weights)
   if (softmax === undefined || !isLastAxis(softmax, e.shape(weights))) return
   const { name: scores, mask } = unmasked(f, softmax.inputs[0])
   const product = unscaled(f, scores)
@@ -244,7 +313,7 @@ function fuseAttention(f: Fusion, node: GraphNode): void {
   const swapsLast =
     transpose !== undefined && intsAttribute(transpose, 'perm', []).join() === [...heads.keys(), heads.length + 1, heads.length].join()
   const inputs = [q.name, swapsLast ? transpose.inputs[0] : keys.name, v]
-  const attributes = { scale: float(product.scale * q.scale * keys.scale), transposed: Number(!swapsLast) }
+  const attributes = { scale: float(product.scale * q.scale * keys.scale), transposed: Number(!swapsLast), guarded: Number(guarded) }
   f.replace(node, 'Attention', [...inputs, ...mask], attributes, g =>
     f.emit('AttentionGradient', [g, ...inputs, ...mask], attributes, ...inputs.map(name => e.shape(name)))
   )
@@ -258,6 +327,7 @@ const fusions = new Map<string, (f: Fusion, node: GraphNode) => void>([
   ['Gather', fuseGather],
   ['Relu', fuseRelu],
   ['Gelu', fuseGelu],
+  ['Mul', fuseWrittenGelu],
   ['MatMul', fuseAttention]
 ])
 

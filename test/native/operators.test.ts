@@ -106,6 +106,22 @@ for (const approximate of ['none', 'tanh']) {
   compare(['Gelu', 'GeluGradient'], 1, gelu, `Gelu with the approximation ${approximate}`)
 }
 
+/** GELU as arithmetic, with the given factor in place of 1/2. */
+function writtenGelu(tanh: boolean, half: number): Build {
+  return (e, input) => {
+    const x = input(4, 50)
+    const times = (name: string, factor: number) => e.op('Mul', [name, e.scalar(factor)])
+    const cubic = () => times(e.op('Add', [x, times(e.op('Pow', [x, e.scalar(3)]), 0.044715)]), Math.sqrt(2 / Math.PI))
+    const curve = tanh ? e.op('Tanh', [cubic()]) : e.op('Erf', [e.op('Div', [x, e.scalar(Math.SQRT2)])])
+    const gate = e.op('Add', [curve, e.scalar(1)])
+    return tanh ? e.op('Mul', [times(x, half), gate]) : times(e.op('Mul', [x, gate]), half)
+  }
+}
+for (const tanh of [false, true]) {
+  compare(['Gelu', 'GeluGradient'], 1, writtenGelu(tanh, 0.5), `GELU written with ${tanh ? 'Tanh' : 'Erf'}`)
+  compare([], 1, writtenGelu(tanh, 0.501), 'arithmetic that only resembles GELU stays unfused')
+}
+
 const embedding: Build = (e, input, rng) => {
   const indices = Array.from({ length: 60 }, () => between(rng, -7, 6) * 100)
   return e.op('Gather', [input(700, 5, 9), e.constant(int64s(indices, [4, 15]))])
@@ -127,6 +143,22 @@ function attention(trainedMask: boolean): Build {
 }
 compare(['Attention', 'AttentionGradient'], 10, attention(false))
 compare([], 1, attention(true), 'attention with a trained bias stays unfused')
+
+t.test('a query whose keys are all masked gives zeros if the model guards against NaN', { skip }, async t => {
+  const build: Build = (e, input) => {
+    const mask = e.constant({ type: 'float32', shape: [2, 3], data: Float32Array.of(0, 0, 0, -Infinity, -Infinity, -Infinity) })
+    const weights = e.op('Softmax', [e.op('Add', [e.op('MatMul', [input(1, 2, 4), input(1, 4, 3)]), mask])])
+    return e.op('MatMul', [e.op('Where', [e.op('IsNaN', [weights]), e.scalar(0), weights]), input(1, 3, 2)])
+  }
+  const { graph, feeds } = differentiated(1, build, true)
+  const results = run(graph, feeds).map(({ data }) => [...(data as Float32Array)])
+  t.same(fusedOperators(graph), ['Attention', 'AttentionGradient'])
+  t.same(
+    results[0]!.map(value => value === 0),
+    [false, false, true, true]
+  )
+  t.ok(results.flat().every(Number.isFinite))
+})
 
 t.test('a fused operator reports inputs that do not fit instead of reading past them', { skip }, async t => {
   const { graph, feeds } = differentiated(1, (e, input) => e.op('LayerNormalization', [input(2, 8), input(8)]), true)

@@ -75,7 +75,8 @@ void attentionWeights(const Head& head, size_t first, const Matrix& keysTranspos
   for (int r = 0; r < weights.rows; r++) {
     float* const row = weights.data + r * stride;
     const float inverse = rowValues[r];
-    for (size_t i = 0; i < stride; i += LANES) store(row + i, load(row + i) * inverse);
+    const bool zero = head.guarded && inverse != inverse;
+    for (size_t i = 0; i < stride; i += LANES) store(row + i, zero ? Vector{} : load(row + i) * inverse);
   }
 }
 

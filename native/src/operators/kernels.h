@@ -29,6 +29,8 @@ struct Head {
   int queries, keys, size, valueSize;
   /** Whether `k` is [size, keys] instead of [keys, size]. */
   bool transposed;
+  /** Whether a query whose weights are NaN, because all its keys are masked, gets weights of zero instead. */
+  bool guarded;
   float scale;
   const float *q, *k, *v;
   /** It is added to the scaled scores, and may be null. Its rows are `maskStride` floats apart. */

@@ -129,6 +129,7 @@ Attributes attributesOf(const void* info) {
   readAttribute(KernelInfoGetAttribute_int64, info, "flipped", &a.flipped);
   readAttribute(KernelInfoGetAttribute_int64, info, "tanh", &a.tanh);
   readAttribute(KernelInfoGetAttribute_int64, info, "transposed", &a.transposed);
+  readAttribute(KernelInfoGetAttribute_int64, info, "guarded", &a.guarded);
   readAttribute(KernelInfoGetAttribute_float, info, "epsilon", &a.epsilon);
   readAttribute(KernelInfoGetAttribute_float, info, "scale", &a.scale);
   return a;

@@ -321,7 +321,8 @@ class Heads {
     const bool transposed = call.attributes.transposed != 0;
     require(k.shape == (transposed ? shapeOf(size, keys) : shapeOf(keys, size)) && v.shape == shapeOf(keys, valueSize),
             "the keys and the values do not match the queries");
-    first_ = {int(queries), int(keys), int(size), int(valueSize), transposed, call.attributes.scale, q.floats(), k.floats(), v.floats(), nullptr, 0};
+    first_ = {int(queries), int(keys), int(size), int(valueSize), transposed, call.attributes.guarded != 0, call.attributes.scale,
+              q.floats(), k.floats(), v.floats(), nullptr, 0};
     if (call.inputs.size() <= first + 3) return;
     const Input& mask = call.inputs[first + 3];
     require(!mask.shape.empty() && mask.shape.size() <= rank && mask.shape.back() == keys, "the mask does not match the keys");

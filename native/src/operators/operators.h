@@ -19,7 +19,7 @@ struct Input {
 struct Attributes {
   /** Two values each, for the height and the width. `pads` is the padding before the image, and `image` is the size of the input. */
   Shape kernel, strides, pads, output, image;
-  int64_t flipped = 0, tanh = 0, transposed = 0;
+  int64_t flipped = 0, tanh = 0, transposed = 0, guarded = 0;
   float epsilon = 0, scale = 1;
 };
 
