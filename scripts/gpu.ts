@@ -5,10 +5,11 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
-import type { JobEvent } from '../actors/training/index.ts'
-import { checkCopies, closeTo, lossesOf, RESULT_BYTES, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
+import type { JobEvent, JobSpec } from '../actors/training/index.ts'
+import { checkCopies, closeTo, lossesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
 import { findSoftwareGpu, standInGpu } from '../test/interop/software-gpu.ts'
 import { defaults } from '../test/processes/defaults.ts'
+import { train } from '../test/processes/embedded.ts'
 
 const LAUNCHER = fileURLToPath(new URL('../cli/launcher.mjs', import.meta.url))
 const [STEPS, BATCH] = [4, 2]
@@ -27,7 +28,7 @@ for (const { model, data, sampleBytes, flags } of CASES) {
     const folder = t.testdir()
     const env = { ...process.env, ...gpu.env, ...standInGpu(join(folder, 'bin')), XDG_STATE_HOME: join(folder, 'state') }
     /** `job` starts with the flag that names the run's folder. */
-    const train = async (device: string, ...job: string[]): Promise<JobEvent[]> => {
+    const meshTrain = async (device: string, ...job: string[]): Promise<JobEvent[]> => {
       const args = [LAUNCHER, 'train', '--embedded', '--where', `device=${device}`, ...job]
       const { stdout } = await promisify(execFile)(process.execPath, args, { env })
       t.comment(stdout)
@@ -35,10 +36,10 @@ for (const { model, data, sampleBytes, flags } of CASES) {
       const lines = (await readFile(join(job[1]!, 'metrics.jsonl'), 'utf8')).trim().split('\n')
       return lines.map(line => JSON.parse(line))
     }
-    const job = ['--model', model, '--data', data, '--batch', `${BATCH}`, '--log-every', '1', ...flags]
-    const events = await train('gpu', '--out', join(folder, 'gpu'), ...job, '--steps', `${STEPS}`)
-    const resumed = await train('cpu', '--resume', join(folder, 'gpu'), '--steps', `${2 * STEPS}`)
-    const expected = await train('cpu', '--out', join(folder, 'cpu'), ...job, '--steps', `${2 * STEPS}`)
+    const job = ['--model', model, '--data', data, '--trainers', '1', '--batch', `${BATCH}`, '--log-every', '1', ...flags]
+    const events = await meshTrain('gpu', '--out', join(folder, 'gpu'), ...job, '--steps', `${STEPS}`)
+    const resumed = await meshTrain('cpu', '--resume', join(folder, 'gpu'), '--steps', `${2 * STEPS}`)
+    const expected = await meshTrain('cpu', '--out', join(folder, 'cpu'), ...job, '--steps', `${2 * STEPS}`)
     const steps = (events: JobEvent[], first: number) =>
       lossesOf(events.filter(e => e.type === 'metrics' && e.step >= first && e.step < first + STEPS))
     closeTo(t, steps(events, 1), steps(expected, 1), TOLERANCE, 'the losses')
@@ -46,6 +47,23 @@ for (const { model, data, sampleBytes, flags } of CASES) {
     checkCopies(t, events, 1, () => ({ up: BATCH * sampleBytes, down: RESULT_BYTES }))
   })
 }
+
+await t.test('gossip and synchronized batch normalization give the losses of the CPU', { skip: gpu.skip, timeout: 900_000 }, async t => {
+  const folder = t.testdir()
+  const node = await startGpuNode(t, folder, 'first')
+  await startGpuNode(t, folder, 'second', node)
+  const base = { model: writeSmallModel(folder), data: 'digits?train=24&test=8', batch: 4, wait: true }
+  const compare = async (name: string, spec: Partial<JobSpec>) => {
+    const on = async (device: string) => (await train(node, { ...base, ...spec, where: { device } })).events
+    const events = await on('gpu')
+    closeTo(t, lossesOf(events), lossesOf(await on('cpu')), 1e-4, `the losses of ${name}`)
+    return events
+  }
+  const modelBytes = 4 * (SMALL.parameters + SMALL.statistics)
+  const perStep = { up: 4 * base.batch * (28 * 28 + 1) + modelBytes, down: RESULT_BYTES + modelBytes }
+  checkCopies(t, await compare('gossip', { strategy: 'gossip' }), 1, () => perStep)
+  await compare('synchronized batch normalization', { trainers: 2, syncBatchNorm: true })
+})
 
 t.test('local SGD continues when a GPU joins and leaves in the middle of a round', { skip: gpu.skip, timeout: 900_000 }, async t => {
   const folder = t.testdir()

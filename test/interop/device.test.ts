@@ -60,11 +60,4 @@ t.test('trainers keep their state on the GPU', { skip: gpu.skip, timeout: 600_00
     const bytes = 2 * SMALL.parameters + 4 * SMALL.statistics
     checkCopies(t, half.events, 1, () => ({ up: BATCH_BYTES + bytes, down: RESULT_BYTES + bytes + 4 * SMALL.tensors }))
   })
-
-  await t.test('an asynchronous strategy keeps the parameters on the host', async t => {
-    const spec = { strategy: 'gossip', steps: undefined, data: `digits?train=${STEPS * BATCH}&test=8` }
-    const run = await on('gpu', spec)
-    closeTo(t, lossesOf(run.events), lossesOf((await on('cpu', spec)).events), TOLERANCE, 'the losses')
-    checkCopies(t, run.events, 1, () => ({ up: BATCH_BYTES + MODEL_BYTES, down: RESULT_BYTES + MODEL_BYTES }))
-  })
 })
