@@ -8,14 +8,13 @@ t.setTimeout(300_000)
 
 const ENGINE = ['--engine-module', fileURLToPath(new URL('./overflowing-engine.ts', import.meta.url))]
 const DATA = 'digits?train=400&test=8'
-/** With batches of 8, the engine gets an eighth of the scale. */
-const overflowsAbove = (scale: number) => ({ OVERFLOW_ABOVE: String(scale / 8) })
+const overflowsAbove = (scale: number) => ({ OVERFLOW_ABOVE: String(scale) })
 
 t.test('a joining rank takes over the loss scale, and its overflows make every rank skip', async t => {
   const cluster = await Cluster.create(t)
   const start = (name: string, scale: number) => cluster.join(name, ENGINE, { address: '127.0.0.1', enter: [], env: overflowsAbove(scale) })
   const a = await start('a', 2 ** 11)
-  const settings = { engine: 'overflowing', model: 'linear', data: DATA, epochs: 1000, logEvery: 1 }
+  const settings = { engine: 'overflowing', model: 'linear', data: DATA, epochs: 1000, lr: 1e-6, logEvery: 1 }
   const { job } = await a.client.submit(spec({ ...settings, precision: 'fp16', strategyOptions: { codec: 'top-k:0.1' } }))
   const watch = new Watch(a.client, job)
   const reports = (node: string) => watch.events.flatMap(event => (event.type === 'metrics' && event.node === node ? [event] : []))

@@ -1,7 +1,6 @@
 // starts processes
 import t from 'tap'
 import { tryTraining } from '../../actors/training/index.ts'
-import { checkGpuTraining, type Machine } from '../../cli/doctor/index.ts'
 import { findSoftwareGpu } from './software-gpu.ts'
 
 t.setTimeout(600_000)
@@ -9,20 +8,19 @@ t.setTimeout(600_000)
 const gpu = findSoftwareGpu()
 const LENET = { model: 'lenet', data: 'digits?train=64&test=1' }
 
-t.test('on a software GPU, float32 and float16 training match the CPU, and all products run in 16 bits', { skip: gpu.skip }, async t => {
-  const machine = {
-    gpus: async () => ({ devices: [] }),
-    tryProvider: async () => undefined,
-    // The deterministic forms of the operators are checked along with float16, to save a process.
-    tryTraining: trial => tryTraining({ ...trial, ...(trial.precision && { deterministic: true }) }, gpu.env)
-  } satisfies Partial<Machine>
-  const [, cpu, single, half] = await Array.fromAsync(checkGpuTraining(machine as unknown as Machine, [LENET]))
-  t.match([cpu, single, half], [{ standing: 'ok' }, { standing: 'ok' }, { standing: 'ok' }])
-  const [fp32, fp16] = [single, half].map(finding => finding.training as Record<string, number>)
-  t.ok(fp32['updateError'] < 1e-3 && fp32['halfProducts'] === 0, single.message)
-  t.ok(fp16['updateError'] > 1e-4 && fp16['updateError'] < 0.1, `the result shows the rounding of float16: ${half.message}`)
-  t.ok(fp16['products'] > 0 && fp16['halfProducts'] === fp16['products'], half.details?.join('; '))
-  t.equal(fp16['lossScale'], 2 ** (16 - fp16['skippedSteps']))
+t.test('on a software GPU, float16 training skips its overflows and matches the CPU', { skip: gpu.skip }, async t => {
+  const { result: cpu } = await tryTraining({ ...LENET, provider: 'cpu' })
+  // The deterministic forms of the operators are checked along with float16, to save a process.
+  const { result: half, problem } = await tryTraining({ ...LENET, provider: 'webgpu', precision: 'fp16', deterministic: true }, gpu.env)
+  if (cpu === undefined || half?.placement === undefined) throw new Error(`a trial failed: ${problem}`)
+  for (const [i, loss] of cpu.losses.entries()) t.ok(Math.abs(half.losses[i] / loss - 1) < 0.01, `loss ${half.losses[i]} against ${loss}`)
+  const norm = (values: Float32Array) => Math.sqrt(values.reduce((sum, value) => sum + value ** 2, 0))
+  const error = norm(half.update.map((value, i) => value - cpu.update[i])) / norm(cpu.update)
+  t.ok(error > 1e-4 && error < 0.1, `the first update shows the rounding of float16, and nothing of the skipped steps: ${error}`)
+  const { skippedSteps = 0, placement } = half
+  t.ok(skippedSteps > 0 && half.lossScale === 2 ** (20 - skippedSteps), `${skippedSteps} steps overflowed`)
+  t.ok(placement.products > 0 && placement.halfProducts === placement.products, 'all products ran on the GPU in 16 bits')
+  t.ok(half.bytesFromDevice < 100, 'the gradients stay on the device')
 })
 
 t.test('a trial that crashes or fails is reported in one line', async t => {

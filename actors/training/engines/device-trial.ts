@@ -17,6 +17,8 @@ const SMALL_BATCH = 4
 const FAST_STEP_MS = 100
 const LARGE_BATCH = 64
 const TIMING_MS = 500
+/** Float16 starts with a loss scale that is too large, to check that the device reports overflows instead of clamping them. */
+const OVERFLOWING_SCALE = 2 ** 20
 
 export async function runTrial({ provider, ...settings }: Trial): Promise<TrialResult> {
   const spec: JobSpec = {
@@ -63,6 +65,7 @@ async function train(run: TrainingRun): Promise<TrialResult> {
 
   run.device.localGradients = true
   run.fromSeed()
+  run.scaler?.restore({ scale: OVERFLOWING_SCALE, goodSteps: 0, skippedSteps: 0 })
   const initial = await weights()
   const steps = [await step(SMALL_BATCH)]
   const update = (await weights()).map((value, i) => value - initial[i]!)
