@@ -17,13 +17,14 @@ class _Sum(torch.autograd.Function):  # type: ignore[misc]
     """Sums over all ranks. The job's loss is the sum of their losses, so the gradient is a sum over all ranks too."""
 
     @staticmethod
-    def forward(context: Any, values: torch.Tensor, allreduce: Allreduce) -> torch.Tensor:
-        context.allreduce = allreduce
+    def forward(context: Any, values: torch.Tensor, allreduce: Allreduce, loss_scale: float) -> torch.Tensor:
+        context.allreduce, context.loss_scale = allreduce, loss_scale
         return allreduce(values)
 
     @staticmethod
-    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return context.allreduce(gradient), None
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        # The ranks may have different loss scales.
+        return context.allreduce(gradient / context.loss_scale) * context.loss_scale, None, None
 
 
 class SyncBatchNorm:
@@ -31,6 +32,7 @@ class SyncBatchNorm:
 
     def __init__(self, model: nn.Module) -> None:
         self.allreduce: Allreduce | None = None
+        self.loss_scale = 1.0
         self.layers = [module for module in model.modules() if isinstance(module, _BatchNorm)]
         for layer in self.layers:
             if type(layer).forward not in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
@@ -43,7 +45,7 @@ class SyncBatchNorm:
         channels = x.shape[1]
         variance, mean = (moment.double() for moment in torch.var_mean(x.float(), [0, *range(2, x.ndim)], correction=0))
         own = torch.cat([mean, variance + mean * mean, mean.new_ones(1)]) * (x.numel() // channels)
-        sums, squares, count = _Sum.apply(own, self.allreduce).split([channels, channels, 1])
+        sums, squares, count = _Sum.apply(own, self.allreduce, self.loss_scale).split([channels, channels, 1])
         mean = sums / count
         variance = (squares / count - mean * mean).clamp(min=0)
         if layer.track_running_stats:

@@ -247,7 +247,7 @@ class Buffers:
             else:
                 self._bound = [other for other in self._bound if other[0] is not owner]
         for owner, constant, version in self._constants:
-            if owner.tensor is not constant or constant._version != version:
+            if constant._version != version or owner.tensor is not constant:
                 raise UsageError(
                     f"the buffer '{owner.name}' changes, but the trainers cannot share it, because its initial values are not float32 "
                     f"numbers of at most {_MAX_SHARED_VALUE}; start it with such values, or give it persistent=False"

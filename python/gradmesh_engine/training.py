@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from . import optimizers
 from .batches import tensors_in
@@ -60,6 +61,7 @@ class Training:
         self._initial.flush()
         self._evaluated: torch.Tensor | None = None
         self._sums = [0.0] * 4
+        self._single_samples = 0
         self._copied = {"toDevice": 0, "fromDevice": 0}
 
     def describe(self, trial: bool) -> Message:
@@ -107,7 +109,9 @@ class Training:
             self._buffers.read(self._statistics_before)
         if self._sync_batch_norm is not None:
             self._sync_batch_norm.allreduce = self._allreduce if request["allreduce"] else None
-        result = runner.compute(batch, request["batch"], training=True)
+            self._sync_batch_norm.loss_scale = request.get("lossScale", 1)
+        with self._allowing_one_sample() if batch.count == 1 and not request["allreduce"] else contextlib.nullcontext():
+            result = runner.compute(batch, request["batch"], training=True)
         self._buffers.check_bound()
         loss_sum = result.loss_sum.item()
         self._sums = [a + b for a, b in zip(self._sums, (loss_sum, result.denominator, result.correct or 0, batch.count), strict=True)]
@@ -191,6 +195,27 @@ class Training:
             self._buffers.check_bound()
         finally:
             self._buffers.load(training)
+
+    @contextlib.contextmanager
+    def _allowing_one_sample(self) -> Iterator[None]:
+        """The end of an epoch can leave a trainer with one sample, for which batch normalization raises an error. No sample is dropped."""
+
+        def use_running_statistics(layer: _BatchNorm, inputs: tuple[torch.Tensor, ...]) -> None:
+            if layer.training and inputs and inputs[0].numel() == inputs[0].shape[1]:
+                layer.training = False
+                undo.callback(setattr, layer, "training", True)
+                self._single_samples += not used
+                used.append(layer)
+
+        used: list[_BatchNorm] = []
+        with contextlib.ExitStack() as undo:
+            for layer in self._runner.model.modules():
+                if isinstance(layer, _BatchNorm):
+                    undo.callback(layer.register_forward_pre_hook(use_running_statistics).remove)
+            yield
+        # After the first time, a line follows each time the count doubles.
+        if used and self._single_samples.bit_count() == 1:
+            print(f"batch normalization used its running statistics for a batch of one sample ({self._single_samples} so far)")
 
     def _upload(self, arenas: list[str]) -> None:
         for name in arenas:

@@ -184,6 +184,13 @@ class Engine(unittest.TestCase):
         after = trainer.step(trainer.batch(*samples(1)), keepGradients=True)["copied"]
         self.assertEqual(after, {"toDevice": before["toDevice"] + 6 * 4 * 4 + 6 * 8, "fromDevice": 0})
 
+    def test_batch_normalization_takes_the_single_sample_at_the_end_of_an_epoch(self):
+        trainer = Trainer("def build(): return nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))")
+        for count in (1, 6):
+            x, y = samples(0, count)
+            expected = F.cross_entropy(trainer.reference().train(count > 1)(x), y, reduction="sum")
+            close(trainer.step(trainer.batch(x, y))["lossSum"], expected.item())
+
     def test_a_bucket_is_final_when_it_is_announced(self):
         for settings in ({}, {"device": "cpu"}):
             trainer = Trainer("def build(): return nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))", buckets=3, **settings)
