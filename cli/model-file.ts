@@ -1,8 +1,6 @@
 import { existsSync } from 'node:fs'
 import { readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
-import { isSafetensors } from '../actors/training/model/file-name.ts'
-import { readNamedWeights } from '../actors/training/model/weights.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import {
   buildModel,
@@ -83,9 +81,12 @@ function endingOf(path: string): Ending | undefined {
  * @throws InvalidParametersError or MalformedError, naming the file and the position in it
  */
 export async function readModel(from: string, path: string, settings: ReadOptions): Promise<SourceModel> {
-  const { weights } = settings
-  const model = await readFormat(from, path, isSafetensors(weights) ? { ...settings, weights: undefined } : settings)
-  if (isSafetensors(weights)) Object.assign(model, loadNamedWeights(model.graph, await readNamedWeights(weights)))
+  const named = extname(settings.weights ?? '').toLowerCase() === '.safetensors' ? settings.weights : undefined
+  const model = await readFormat(from, path, named === undefined ? settings : { ...settings, weights: undefined })
+  if (named !== undefined) {
+    const { readNamedWeights } = await import('../actors/training/index.ts')
+    Object.assign(model, loadNamedWeights(model.graph, await readNamedWeights(named)))
+  }
   if (endingOf(from) === '.prototxt') convertRunningSums(model.graph)
   return model
 }
