@@ -47,7 +47,6 @@ t.test('a model of more than 2 GiB travels with its job, trains and is exported'
   await ended(run.child)
   t.comment(run.output())
   t.equal(run.child.exitCode, 0)
-  await cluster.close()
   for (const file of ['model.onnx.data', 'model/large.onnx.data']) t.ok((await stat(join(out, file))).size > 2 ** 31, file)
   const { parameters } = await openOnnx(join(out, 'model.onnx'))
   t.equal(parameters.size, SIZES.length - 1)
