@@ -12,7 +12,7 @@ import { verifyOpenedBatch } from '../actors/training/model/onnx-batch.ts'
 import { trainingGraph } from '../models/index.ts'
 import { readOnnxFile } from '../models/onnx/file.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
-import { differences, type Recorded } from '../test/interop/pytorch/autograd.ts'
+import { differences, FUSED, type Recorded } from '../test/interop/pytorch/autograd.ts'
 
 const [kept] = process.argv.slice(2)
 const folder = kept ?? (await mkdtemp(join(tmpdir(), 'gradmesh-architectures-')))
@@ -27,7 +27,7 @@ for (const file of (await readdir(folder)).filter(name => name.endsWith('.onnx')
     const recorded = JSON.parse(await readFile(join(folder, `${file.split('-')[0]}.json`), 'utf8')) as Recorded
     const { graph, fixed, notes } = await readOnnxFile(join(folder, file))
     if (fixed !== undefined) await verifyOpenedBatch(graph, fixed, file)
-    const { compared, absent, ...result } = await differences(trainingGraph(graph), recorded)
+    const { compared, absent, ...result } = await differences(trainingGraph(graph, FUSED), recorded)
     // The older exporter loses padding_idx, and gradmesh warns of that.
     const wrong = result.wrong.filter(
       line => !notes.some(note => note.includes('padding_idx') && note.includes(line.split("'")[1] ?? line))

@@ -3,7 +3,7 @@
  *
  * usage: npm run test:large-model
  *
- * It needs about 12 GB of memory and 15 GB in the folder for temporary files.
+ * It needs about 8 GB of memory and 25 GB in the folder for temporary files.
  */
 import { stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'

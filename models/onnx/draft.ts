@@ -31,9 +31,13 @@ export function addConstant(draft: Draft, name: string, tensor: Tensor): string 
   return name
 }
 
+export function removeInitializer({ initializers, graph }: Draft, name: string): void {
+  for (const tensors of [initializers, graph.constants, graph.types]) tensors.delete(name)
+}
+
 /** Replaces an initializer with nodes that compute it from other initializers. The last of them must have its name as the output. */
 export function computeInitializer(draft: Draft, name: string, ...nodes: GraphNode[]): void {
-  for (const tensors of [draft.initializers, draft.graph.constants, draft.graph.types]) tensors.delete(name)
+  removeInitializer(draft, name)
   const firstReader = draft.nodes.findIndex(node => node.inputs.includes(name))
   draft.nodes.splice(Math.max(0, firstReader), 0, ...nodes)
   draft.changed = true

@@ -121,7 +121,7 @@ t.test('unknown operators, operator sets and control flow are refused', async t 
     changed(model => {
       model.opsetImport[0]!.version = 7n
     }),
-    /operator set 7 is not supported; convert the model to a version from 13 to 22/
+    /operator set 7 is not supported; convert the model to a version from 9 to 26/
   )
   await refused(
     t,

@@ -6,7 +6,7 @@ import t from 'tap'
 import { stateDict } from '../../actors/inference/export/state-dict.ts'
 import { openOnnx, readOnnxFile, trainingGraph } from '../../models/index.ts'
 import { findPython, runPython } from './programs.ts'
-import { type Batch, differences, type Recorded, step } from './pytorch/autograd.ts'
+import { type Batch, differences, FUSED, type Recorded, step } from './pytorch/autograd.ts'
 
 interface Expected extends Batch {
   loss: number
@@ -21,11 +21,11 @@ t.test('the losses and gradients of whole models match PyTorch', { skip, timeout
   await runPython(python, new URL('./pytorch/models.py', import.meta.url), [folder])
   const files = (await readdir(folder)).filter(f => f.endsWith('.onnx'))
   t.ok(files.includes('resnet.onnx') && files.includes('resnet-newer.onnx'), 'both of PyTorch’s exporters were used')
-  for (const file of files) {
+  for (const [file, form] of files.flatMap(file => [{}, FUSED].map(form => [file, form] as const))) {
     const name = file.slice(0, -'.onnx'.length)
     const given = JSON.parse(await readFile(join(folder, `${name.replace('-newer', '')}.json`), 'utf8')) as Expected
     const graph = await openOnnx(join(folder, file), { sample: given.shape.slice(1) })
-    const { loss, gradients } = await step(trainingGraph(graph, name === 'ending' ? { loss: 'output:loss' } : {}), given)
+    const { loss, gradients } = await step(trainingGraph(graph, name === 'ending' ? { ...form, loss: 'output:loss' } : form), given)
     t.ok(Math.abs(loss - given.loss) <= 1e-5 * Math.abs(given.loss), `${name}: loss ${loss} is ${given.loss}`)
     for (const [parameter, expected] of Object.entries(given.gradients)) {
       const gradient = gradients.get(parameter)

@@ -227,6 +227,7 @@ t.test("the parameters that PyTorch's newer exporter merged, folded or dropped a
     ...{ 'words.weight': [4, 2], 'types.weight.folded': [1, 1, 2], 'places.folded': [3], 'fc.weight': [5, 12], 'fc.bias': [5] },
     ...{ 'a.weight': [2], 'a.bias': [2], 'b.weight': [2], 'b.bias': [2] }
   })
+  t.notOk(graph.constants.has('val_1'), 'the transposed copy is gone')
   t.same([readOnnx(bytes).notes, [...graph.paddingRows!.values()]], [[], [0]])
 })
 

@@ -16,6 +16,7 @@ import {
   nodeOf,
   producersOf,
   readersOf,
+  removeInitializer,
   transposed
 } from '../draft.ts'
 import type { Call, ModuleTensors } from '../torch.ts'
@@ -169,7 +170,12 @@ function restoreFolded(draft: Draft, { module, batch }: Export, accounted: Set<s
   const parted = new Set<string>()
   let unexplained = 0
   for (const [name, tensor] of [...draft.initializers]) {
-    if (module.parameters.has(name) || module.others.has(name) || tensor.type !== 'float32' || !readers.has(name)) continue
+    if (module.parameters.has(name) || module.others.has(name) || tensor.type !== 'float32') continue
+    if (!readers.has(name)) {
+      // A transposed copy that has been replaced would otherwise be exported with the trained model.
+      if (!draft.graph.outputs.includes(name)) removeInitializer(draft, name)
+      continue
+    }
     const origins = [...(module.origins.get(name) ?? [])]
     if (!module.origins.has(name) && readers.get(name)!.some(node => isLayerWeight(node, node.inputs.indexOf(name)))) unexplained++
     for (const origin of origins) {

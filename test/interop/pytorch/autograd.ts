@@ -1,6 +1,11 @@
 // Compares the gradients of a training graph with those that PyTorch has recorded.
-import { InferenceSession, Tensor } from '../../../actors/training/onnx-runtime.ts'
+import { openSession } from '../../../actors/training/engines/session.ts'
+import { Tensor } from '../../../actors/training/onnx-runtime.ts'
 import { initialise, type TrainingGraph } from '../../../models/index.ts'
+import { operatorLibrary } from '../../../native/index.ts'
+
+/** The options for a graph like that of a trainer on this machine's CPU. */
+export const FUSED = { cpu: { threads: 1, nativeOperators: operatorLibrary() !== undefined } }
 
 export interface Batch {
   shape: number[]
@@ -34,8 +39,8 @@ export async function step(training: TrainingGraph, given: Batch) {
     initialise(part, 0, arena)
     for (const p of part.parameters) feeds[p.name] = new Tensor('float32', arena.subarray(p.offset, p.offset + p.size), p.shape)
   }
-  const session = await InferenceSession.create(training.train, { intraOpNumThreads: 1, logSeverityLevel: 3 })
-  const results = await session.run(feeds)
+  const session = await openSession(training.train, { provider: 'cpu', threads: 1 })
+  const results = await session.run(feeds, Object.fromEntries(session.outputNames.map(name => [name, null])))
   await session.release()
   const values = (name: string) => results[name].data as Float32Array
   return {
