@@ -4,6 +4,7 @@ import { product } from '../graph/dims.ts'
 import type { Emitter } from '../graph/emitter.ts'
 import { emitExchange } from '../graph/exchange.ts'
 import type { GraphNode } from '../graph/types.ts'
+import { LOSS_SCALE } from '../mixed-precision.ts'
 import type { Lowered, Lowering } from './types.ts'
 
 /**
@@ -158,11 +159,17 @@ function batchNormGradients(e: Emitter, g: string, { x, scale, batchMean, batchV
   const [meanProduct, meanGradient] =
     globalCount === undefined
       ? terms.map(name => e.op('ReduceMean', [name, axes], { keepdims: 0 }))
-      : halves(e, e.op('Div', [emitExchange(e, 'sum', e.op('Concat', sums, { axis: 0 })), globalCount]))
+      : halves(e, e.op('Div', [sumGradientsOverRanks(e, e.op('Concat', sums, { axis: 0 })), globalCount]))
   const slope = e.op('Neg', [e.op('Mul', [e.op('Mul', [gain, meanProduct]), e.op('Mul', [inverse, inverse])])])
   const offset = e.op('Neg', [e.op('Mul', [gain, meanGradient])])
   const zeros = e.op('Mul', [batchMean, e.scalar(0)])
   const ones = e.op('Add', [zeros, e.scalar(1)])
   const line = e.op('BatchNormalization', [centred, slope, offset, zeros, ones], { epsilon: float(0) })
   return [e.op('Add', [e.op('Mul', [g, broadcast(gain)]), line]), e.op('Mul', [sums[0], inverse]), sums[1]]
+}
+
+/** The ranks exchange gradients without their loss scale, because it can differ between them. A CPU trainer has none. */
+function sumGradientsOverRanks(e: Emitter, local: string): string {
+  if (!e.graph.inputs.includes(LOSS_SCALE)) return emitExchange(e, 'sum', local)
+  return e.op('Mul', [emitExchange(e, 'sum', e.op('Div', [local, LOSS_SCALE])), LOSS_SCALE])
 }

@@ -1,5 +1,6 @@
 // starts processes
 // Synchronized batch normalization and the drift check, with several trainers in this process that are connected over loopback.
+import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
 import t, { type Test } from 'tap'
@@ -17,7 +18,13 @@ import type { Reporter } from '../../../../actors/training/trainer/reporter.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
+import { exchangeOf } from '../../../../models/graph/exchange.ts'
+import { LOSS_SCALE } from '../../../../models/mixed-precision.ts'
+import { loadOnnx } from '../../../../models/onnx/load.ts'
+import { trainingParts } from '../../../../models/training.ts'
 import { createTrainer } from '../../../mesh/bulk/hosts.ts'
+import { assertClose, normal, runOrt } from '../../../models/reference/check.ts'
+import { ref } from '../../../models/reference/tensor.ts'
 import { defaults } from '../../../processes/defaults.ts'
 import { writeNormalizedModel } from './normalized-model.ts'
 
@@ -154,6 +161,18 @@ t.test('with accumulation, the statistics cover the matching micro-batches of al
   one.run.batches.read = async slice => reordered(await read(slice), slice.start === 0 ? [0, 1, 4, 5, 2, 3, 6, 7] : [1, 0, 2])
   await Promise.all([train(t, [one]), train(t, two)])
   t.ok(distance(two[0], one) < 2e-5, `they differ by ${distance(two[0], one)}`)
+})
+
+t.test('the values that a float16 trainer exchanges do not depend on its loss scale', async t => {
+  const model = loadOnnx(readFileSync(join(folder, 'model', 'model.onnx')))
+  const { train, layout, state } = trainingParts(model, { syncBatchNorm: true, portable: true, precision: 'fp16' })
+  train.outputs = train.nodes.flatMap(node => exchangeOf(node)?.local ?? [])
+  const rng = createRng(1)
+  const feeds = new Map([...layout.parameters, ...state.parameters].map(({ name, shape }) => [name, normal(rng, shape, 0.2)]))
+  feeds.set('data', normal(rng, [4, 1, 28, 28])).set('labels', ref([4], [0, 1, 2, 3]))
+  const [plain, scaled] = await Promise.all([1, 16].map(scale => runOrt(train, new Map(feeds).set(LOSS_SCALE, ref([1], [scale])))))
+  t.equal(train.outputs.length, 4)
+  for (const name of train.outputs) assertClose(name, scaled.get(name)!, plain.get(name)!, 1e-2)
 })
 
 const linear: Spec = { engine: 'rounding', model: 'linear', data: 'digits?train=30&test=10', globalBatch: 6 }
