@@ -64,6 +64,10 @@ export type {
   EngineDefinition,
   Optimizer,
   Outcome,
+  ResidentArena,
+  ResidentState,
+  ResidentUpdate,
+  StepOptions,
   TensorLayout
 } from './actors/training/index.ts'
 export {

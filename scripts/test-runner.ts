@@ -25,8 +25,11 @@ interface Result {
   output: string
 }
 
-/** These files start first, so that a run does not end with one long file on an idle machine. */
-const LONGEST = /\/(counts|strategies|handover|stalls|mixed-releases|failed-runs|kill|leave|embedded-command|counter)\.test\.ts$/
+/** These files start first, in this order, so that a run does not end with one long file on an idle machine. */
+const LONGEST = [
+  ...['strategies', 'counts-asynchronous', 'counts-synchronous', 'failed-runs', 'stalls', 'handover', 'kill', 'mixed-releases'],
+  ...['embedded-command', 'counter', 'leave', 'early-stop', 'discovery', 'equivalence', 'model-file', 'fashion-mnist', 'python']
+]
 /** tap ends a test that hangs. This limit is for a process whose event loop is blocked. */
 const PROCESS_TIMEOUT_MS = 25 * 60_000
 /** A process that a test left behind can keep the output pipe open forever. */
@@ -53,10 +56,11 @@ export async function runTests(files: string[], { jobs, retry, allowSkips }: Run
 
   const separate = files.filter(startsProcesses)
   const shared = files.filter(file => !separate.includes(file))
+  const longest = LONGEST.flatMap(name => separate.filter(file => file.endsWith(`/${name}.test.ts`)))
   const groups = [
-    ...separate.filter(file => LONGEST.test(file)).map(file => [file]),
+    ...longest.map(file => [file]),
     ...Array.from({ length: Math.min(jobs, shared.length) }, (_, group) => shared.filter((_, i) => i % jobs === group)),
-    ...separate.filter(file => !LONGEST.test(file)).map(file => [file])
+    ...separate.filter(file => !longest.includes(file)).map(file => [file])
   ]
   await pLimit(jobs).map(groups, group => (group.length === 1 ? runAlone(group[0], record) : runTogether(group, record)))
 

@@ -23,8 +23,8 @@ const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|spli
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
   default: { jobs: 5, includes: file => !FAULTS.test(file) && !file.startsWith('test/interop/') },
   unit: { jobs: 3, includes: isUnitTest },
-  faults: { jobs: 3, includes: file => FAULTS.test(file) },
-  interop: { jobs: 2, includes: file => file.startsWith('test/interop/') }
+  faults: { jobs: 4, includes: file => FAULTS.test(file) },
+  interop: { jobs: 3, includes: file => file.startsWith('test/interop/') }
 }
 
 dieWithRelauncher()

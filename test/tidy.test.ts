@@ -18,7 +18,7 @@ const modules: Record<string, string[]> = {
   mesh: ['common', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
-  'actors/jobs': ['common', 'mesh', 'actors/runtime'],
+  'actors/jobs': ['common', 'native', 'mesh', 'actors/runtime'],
   'actors/training': ['actors/inference', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
   'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
   experiments: [
