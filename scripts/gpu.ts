@@ -13,8 +13,8 @@ import { train } from '../test/processes/embedded.ts'
 
 const LAUNCHER = fileURLToPath(new URL('../cli/launcher.mjs', import.meta.url))
 const [STEPS, BATCH] = [4, 2]
-/** Rounding errors grow over the steps of a deep network, so this is wider than the tolerance of the small one. */
-const TOLERANCE = 1e-3
+/** The largest difference from the CPU's loss, as a fraction of it. */
+const TOLERANCE = 1e-4
 
 const CASES = [
   { model: 'resnet20', data: 'digits?train=32&test=2', sampleBytes: 4 * (28 * 28 + 1), flags: ['--lr', '0.001'] },
@@ -56,7 +56,7 @@ await t.test('gossip and synchronized batch normalization give the losses of the
   const compare = async (name: string, spec: Partial<JobSpec>) => {
     const on = async (device: string) => (await train(node, { ...base, ...spec, where: { device } })).events
     const events = await on('gpu')
-    closeTo(t, lossesOf(events), lossesOf(await on('cpu')), 1e-4, `the losses of ${name}`)
+    closeTo(t, lossesOf(events), lossesOf(await on('cpu')), TOLERANCE, `the losses of ${name}`)
     return events
   }
   const modelBytes = 4 * (SMALL.parameters + SMALL.statistics)

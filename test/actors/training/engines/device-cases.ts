@@ -10,7 +10,7 @@ export function smallNetwork(options: TrainingOptions = {}): TrainingGraph {
     .batchNorm('norm', { activation: 'relu' })
     .innerProduct('hidden', { outputs: 7, weight: { lrMult: 2, decayMult: 0.5 } })
     .innerProduct('scores', { outputs: 5, bias: { decayMult: 0 } })
-    .build()
+    .build('logits')
   return trainingGraph(graph, { portable: true, ...options })
 }
 
