@@ -257,6 +257,11 @@ t.test("the parameters that PyTorch's older exporter merged or transposed are re
   t.same(trained(await loaded(bytes, TOKENS)), ['first.bias', 'first.weight', 'second.bias', 'words.weight'])
   t.match(readOnnx(bytes).notes, [/tied weight 'words.weight'.*trained as one/, /row 0 of 'words.weight'.*padding_idx/])
   t.match(trainingWarnings(loadOnnx(tied('other')), 'y', []), [/'onnx::MatMul_8' is a transposed copy of 'words.weight'/])
+
+  const path = join(t.testdir({ 'net.onnx': Buffer.from(bytes) }), 'net.onnx')
+  const hasMarker = async (pattern: string) => (await onnxSource.collect(path, 'net.onnx', { patterns: [pattern] })).length === 2
+  t.notOk(await hasMarker('onnx::MatMul_7'), 'a name of release 0.1.0 still selects its parameter')
+  t.ok(await hasMarker('first.weight'))
 })
 
 /** An export for training with input normalization, a layer in evaluation mode, and a FrozenBatchNorm2d. */

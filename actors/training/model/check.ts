@@ -42,11 +42,12 @@ export async function collectModel(
 }
 
 /** Returns the options for {@link ModelSource.collect}. */
-function collectOptions(spec: ModelContext['spec'] & Pick<JobSpec, 'resume'>): CollectOptions {
+function collectOptions(spec: ModelContext['spec'] & Partial<Pick<JobSpec, 'resume' | 'optimizer'>>): CollectOptions {
   const { weights, resume, freeze } = spec
-  // A source looks at the checkpoint to recognize a run of release 0.1.0, which had none of these settings.
+  // A source looks at the checkpoint and the patterns to recognize a run of release 0.1.0, which had none of these settings.
   const isNewer = isSafetensors(weights) || (spec.replaceHead ?? spec.lora) !== undefined
-  return { weights: isSafetensors(weights) ? undefined : weights, resume: isNewer ? undefined : resume, freeze }
+  const patterns = [...(freeze ?? []), ...(spec.optimizer?.groups ?? []).map(group => group.parameters)]
+  return { weights: isSafetensors(weights) ? undefined : weights, freeze, ...(!isNewer && { resume, patterns }) }
 }
 
 /** Returns the training settings in a model file. `model` is a local path, or the name of a zoo model, which has no settings. */

@@ -1,7 +1,7 @@
 /**
  * Keeps jobs with ONNX files compatible with release 0.1.0, which trains every float initializer as it is stored. A job that reads its
  * model differently carries a marker file, and only nodes with the newer reader take part in it. A job or a checkpoint from the release has
- * no marker, and keeps the parameters that it began with.
+ * no marker, and keeps the parameters that it began with. So does a job that selects a parameter by a name that only the release gives it.
  */
 import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
@@ -34,13 +34,19 @@ function isReleased({ op, inputs, attributes }: GraphNode): boolean {
 }
 
 /** Reads a model, and returns whether its job needs {@link READER_MARKER}. */
-export async function needsNewerReader(path: string, { resume, freeze = [], signal }: CollectOptions): Promise<boolean> {
+export async function needsNewerReader(path: string, options: CollectOptions): Promise<boolean> {
+  const { resume, freeze = [], patterns = [], signal } = options
   const { graph, differs } = await readOnnxFile(path, { signal })
   if (!differs) return !graph.nodes.every(isReleased)
   const saved = resume === undefined ? undefined : await savedNames(resume)
-  if (saved === undefined) return true
   const namesOf = ({ parameters, states }: Graph) => new Set([...parameters.keys(), ...states.keys()])
-  const [now, before] = [graph, (await readOnnxFile(path, { signal, verbatim: true })).graph].map(namesOf) as [Set<string>, Set<string>]
+  const now = namesOf(graph)
+  const selectable = [...graph.parameters.keys(), ...(graph.frozen ?? [])]
+  const unmatched = patterns.map(nameMatcher).filter(pattern => !selectable.some(name => pattern.test(name)))
+  if (saved === undefined && unmatched.length === 0) return true
+  const before = namesOf((await readOnnxFile(path, { signal, verbatim: true })).graph)
+  if (unmatched.some(pattern => [...before].some(name => pattern.test(name)))) return false
+  if (saved === undefined) return true
   const frozen = freeze.map(nameMatcher)
   const missing = [...now].some(name => !saved.includes(name) && !frozen.some(pattern => pattern.test(name)))
   const fromRelease = saved.every(name => before.has(name)) && (missing || saved.some(name => !now.has(name)))

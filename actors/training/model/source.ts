@@ -89,6 +89,8 @@ export interface ModelFile {
 
 /** The job's settings that decide which model files it needs. `weights` is the path of a file in the source's own format. */
 export interface CollectOptions extends Pick<JobSpec, 'weights' | 'resume' | 'freeze'> {
+  /** The patterns with which the job selects parameters by name. */
+  patterns?: string[]
   /** Only checks the files, which a source may put off until the job is submitted if they are large. */
   checkOnly?: boolean
   signal?: AbortSignal
