@@ -1,5 +1,7 @@
-import type { Exchange } from '../../../models/graph/exchange.ts'
+import type { TrainingStage } from '../../../models/index.ts'
 import type { StepOptions } from './engine.ts'
+
+type Exchange = NonNullable<TrainingStage['exchange']>
 
 /** Replaces this rank's vector with that of all ranks, in place. Without `allreduce` there is one rank, and the vector stays as it is. */
 export async function exchange(kind: Exchange['kind'], values: Float32Array, allreduce: StepOptions['allreduce']): Promise<void> {

@@ -1,3 +1,4 @@
+import type { Stream } from '@libp2p/interface'
 import { lpStream } from '@libp2p/utils'
 import { UnreachableError } from '../../../../common/index.ts'
 import type { Host } from '../../../../mesh/index.ts'
@@ -19,21 +20,25 @@ export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: st
     await lpStream(stream).write(Buffer.from(await answer))
     await stream.close()
   })
-  return async (trainers, signal) => {
-    const connections = new Map(libp2p.getConnections().map(connection => [connection.remotePeer.toString(), connection]))
-    const ask = async (trainer: string): Promise<string | undefined> => {
-      const connection = connections.get(trainer)
-      if (connection === undefined) throw new UnreachableError(`the connection to trainer ${trainer} has closed`)
+  const ask = async (trainer: string, signal: AbortSignal): Promise<string | undefined> => {
+    let cause: unknown
+    // If both trainers dialed at once, there are two connections, and either of them may be about to close.
+    for (const connection of libp2p.getConnections().filter(({ remotePeer }) => remotePeer.toString() === trainer)) {
       try {
-        const stream = await connection.newStream(protocol, { signal })
-        const bytes = await lpStream(stream, { maxDataLength: MAX_ANSWER_BYTES }).read({ signal })
-        await stream.close({ signal })
-        return Buffer.from(bytes.subarray()).toString()
+        return await readAnswer(await connection.newStream(protocol, { signal }), signal)
       } catch (error) {
         if ((error as Error).name === 'UnsupportedProtocolError') return undefined
-        throw error
+        signal.throwIfAborted()
+        cause = error
       }
     }
-    return await Promise.all(trainers.map(ask))
+    throw new UnreachableError(`the connection to trainer ${trainer} has closed`, { cause })
   }
+  return (trainers, signal) => Promise.all(trainers.map(trainer => ask(trainer, signal)))
+}
+
+async function readAnswer(stream: Stream, signal: AbortSignal): Promise<string> {
+  const bytes = await lpStream(stream, { maxDataLength: MAX_ANSWER_BYTES }).read({ signal })
+  await stream.close({ signal })
+  return Buffer.from(bytes.subarray()).toString()
 }
