@@ -49,6 +49,8 @@ export interface DeviceStatus {
   memory?: number
   /** The ONNX Runtime execution providers that have passed a test on this device: `cpu`, `cuda` or `webgpu`. */
   providers: string[]
+  /** The number of CPU threads of a trainer on this device, if it is more than one. */
+  threads?: number
   /** Whether the device is not leased. For another node's device this may be out of date. */
   free?: boolean
 }

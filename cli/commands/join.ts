@@ -222,8 +222,8 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   else output.line(`node ${plain(status.node)} ${founded ? 'has created' : 'has joined'} mesh ${status.mesh}`)
   output.line(`peer ${status.peer}`)
   for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
-  for (const { kind, name } of status.devices.filter(d => d.providers.length > 0)) {
-    output.line(`trains on ${kind} ${plain(name)}`)
+  for (const { kind, name, threads } of status.devices.filter(d => d.providers.length > 0)) {
+    output.line(`trains on ${kind} ${plain(name)}${threads === undefined ? '' : ` with ${threads} threads`}`)
   }
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${context.mesh} join --invite ${invite}`)
   else output.line(`${context.mesh} invite prints an invite for others`)

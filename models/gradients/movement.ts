@@ -137,8 +137,8 @@ const slice: Rule = c => {
 }
 
 /**
- * Sums the gradients of elements that were read from the same index. ONNX Runtime's CPU ScatterND does this correctly with one thread,
- * which is how trainers run it. With several threads, the additions race. ScatterElements has no such race, but is 10 to 100 times slower.
+ * Sums the gradients of elements that were read from the same index. ONNX Runtime's CPU ScatterND does this correctly with one thread.
+ * With several, the additions race, so `avoidRacingScatters` replaces it with ScatterElements, which is 10 to 100 times slower.
  */
 const gather: Rule = c => {
   const { e } = c

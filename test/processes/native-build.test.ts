@@ -61,14 +61,15 @@ t.test('GRADMESH_NATIVE selects the implementation', async t => {
   t.equal((await run([join(bare, 'native/build.mjs')], { ...noCompiler, GRADMESH_NATIVE: 'off' })).stderr, '', 'nothing is built either')
 })
 
-t.test('training with GRADMESH_NATIVE=off gives bit-identical losses to the addon', async t => {
+t.test('training with GRADMESH_NATIVE=off gives bit-identical losses to the addon without its fused operators', async t => {
   const before = process.env['GRADMESH_NATIVE']
   t.teardown(() => {
     if (before === undefined) delete process.env['GRADMESH_NATIVE']
     else process.env['GRADMESH_NATIVE'] = before
   })
   const runs = []
-  for (const native of ['on', 'off']) {
+  // The fused operators round differently from ONNX Runtime's, and the portable level has none.
+  for (const native of ['portable', 'off']) {
     // Trainers are child processes, and inherit the variable.
     process.env['GRADMESH_NATIVE'] = native
     const node = await embedded(t, 2)

@@ -232,7 +232,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   })
 }
 
-/** Returns a warning if the native addon is unavailable. Training then gives the same results, but is slower. */
+/** Returns a warning if the native addon is unavailable. Training then gives the same results up to rounding, but is slower. */
 function nativeWarnings(): string[] {
   const { problem } = nativeReport()
   return problem === undefined ? [] : [`training is slower without the native layer: ${problem}`]
