@@ -27,6 +27,7 @@ export type {
   WorkerNotice
 } from './actors/jobs/index.ts'
 export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './actors/jobs/index.ts'
+export { startEmbedded as embed, startNode as join } from './actors/node/index.ts'
 export {
   type ActorContext,
   type ActorType,
@@ -81,8 +82,6 @@ export {
   type RunningNode,
   type StartEmbeddedOptions,
   type StartNodeOptions,
-  startEmbedded as embed,
-  startNode as join,
   strategies,
   version
 } from './actors/training/index.ts'

@@ -5,7 +5,8 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { type NodeStatus, startNode } from '../actors/training/index.ts'
+import { startNode } from '../actors/node/index.ts'
+import type { NodeStatus } from '../actors/training/index.ts'
 import { defaults } from '../test/processes/embedded.ts'
 
 const NODES = 5

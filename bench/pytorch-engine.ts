@@ -9,7 +9,7 @@
 import { cpus } from 'node:os'
 import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
-import { startEmbedded } from '../actors/training/index.ts'
+import { startEmbedded } from '../actors/node/index.ts'
 import { jobSpec } from '../library/job-spec.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
 

@@ -10,7 +10,8 @@
 import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
-import { type JobSpec, startEmbedded } from '../actors/training/index.ts'
+import { startEmbedded } from '../actors/node/index.ts'
+import type { JobSpec } from '../actors/training/index.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
 
 const { values } = parseArgs({

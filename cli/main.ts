@@ -39,8 +39,8 @@ function world(): World {
     date: () => new Date(),
     onInterrupt,
     // Commands that only talk to a node start without loading the network and the engine.
-    startNode: async options => (await import('../actors/training/index.ts')).startNode(options),
-    startEmbedded: async options => (await import('../actors/training/index.ts')).startEmbedded(options)
+    startNode: async options => (await import('../actors/node/index.ts')).startNode(options),
+    startEmbedded: async options => (await import('../actors/node/index.ts')).startEmbedded(options)
   }
 }
 

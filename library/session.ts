@@ -1,7 +1,8 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { type EmbeddedNode, type JobSpec, type NodeService, startEmbedded } from '../actors/training/index.ts'
+import { startEmbedded } from '../actors/node/index.ts'
+import type { EmbeddedNode, JobSpec, NodeService } from '../actors/training/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 

@@ -19,9 +19,11 @@ const modules: Record<string, string[]> = {
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'native', 'mesh'],
   'actors/jobs': ['common', 'native', 'mesh', 'actors/runtime'],
-  'actors/training': ['actors/inference', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
   'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
+  'actors/node': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference'],
   experiments: [
+    'actors/node',
     'common',
     'common/text',
     'native',
@@ -33,9 +35,21 @@ const modules: Record<string, string[]> = {
     'models',
     'datasets'
   ],
-  library: ['common', 'common/text', 'native', 'mesh', 'actors/jobs', 'actors/training', 'actors/inference', 'models', 'datasets'],
+  library: [
+    'actors/node',
+    'common',
+    'common/text',
+    'native',
+    'mesh',
+    'actors/jobs',
+    'actors/training',
+    'actors/inference',
+    'models',
+    'datasets'
+  ],
   web: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
   cli: [
+    'actors/node',
     'library',
     'actors/inference',
     'web',
@@ -51,6 +65,7 @@ const modules: Record<string, string[]> = {
     'datasets'
   ],
   '.': [
+    'actors/node',
     'library',
     'actors/inference',
     'web',
@@ -89,13 +104,17 @@ const deepImports: { from: string; to: string; reason: string }[] = [
   { from: 'actors/inference/', to: 'actors/', reason: 'workers start without loading the code of a node' },
   { from: 'actors/inference/', to: 'models/onnx/', reason: 'inference reads any ONNX file, not only a trainable one' },
   { from: 'actors/inference/', to: 'datasets/', reason: 'it reads URIs and opens data' },
-  { from: 'actors/training/', to: 'actors/inference/', reason: 'a node runs inference jobs too' },
+  { from: 'actors/node/', to: 'actors/', reason: 'it assembles parts that are not in the public API of their modules' },
   { from: 'cli/', to: 'actors/inference/', reason: 'commands start without loading ONNX Runtime' },
   { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
   { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
   { from: 'cli/', to: 'datasets/uri.ts', reason: 'commands start without loading the file formats' },
   { from: 'cli/', to: 'datasets/storage/', reason: 'the same; they also transfer run folders' },
-  { from: 'actors/training/node/', to: 'datasets/storage/', reason: 'a node serves shared data, which is not part of the public API' },
+  {
+    from: 'actors/training/shared-data/',
+    to: 'datasets/storage/',
+    reason: 'a node serves shared data, which is not part of the public API'
+  },
   { from: 'actors/training/', to: 'datasets/uri.ts', reason: 'it lists the built-in datasets' },
   { from: 'cli/', to: 'experiments/', reason: 'each command loads only the part that it needs' },
   { from: 'experiments/', to: 'actors/training/', reason: 'simulated runs start without loading libp2p' },

@@ -57,5 +57,5 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
 
 /** The node is loaded on demand, because simulated runs do not need libp2p. */
 async function defaultEmbed(options: StartEmbeddedOptions): Promise<NodeService> {
-  return await (await import('../../actors/training/index.ts')).startEmbedded(options)
+  return await (await import('../../actors/node/index.ts')).startEmbedded(options)
 }

@@ -2,7 +2,8 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Test } from 'tap'
-import { type JobEvent, type RunningNode, startNode } from '../../actors/training/index.ts'
+import { startNode } from '../../actors/node/index.ts'
+import type { JobEvent, RunningNode } from '../../actors/training/index.ts'
 import { layers, printYaml } from '../../models/index.ts'
 import { findSoftwareGpu, standInGpu } from './software-gpu.ts'
 

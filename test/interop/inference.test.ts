@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import t from 'tap'
 import { runFeatures, runPredict, runTest, writeResults } from '../../actors/inference/index.ts'
-import { startEmbedded } from '../../actors/training/index.ts'
+import { startEmbedded } from '../../actors/node/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('sklearn', 'pandas', 'pyarrow', 'onnx')

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import { startEmbedded } from '../../actors/training/index.ts'
+import { startEmbedded } from '../../actors/node/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
 import { shmAllreduceAvailable } from '../../native/index.ts'
 import { checkpointOf, embedded, type Run, train } from './embedded.ts'

@@ -4,7 +4,8 @@ import { join } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import t from 'tap'
-import { type JobEvent, type RunningNode, startEmbedded, startNode } from '../../../actors/training/index.ts'
+import { startEmbedded, startNode } from '../../../actors/node/index.ts'
+import type { JobEvent, RunningNode } from '../../../actors/training/index.ts'
 import { wordCount } from './word-count.ts'
 
 const folder = t.testdir({ 'poem.txt': 'one two three\nfour five' })

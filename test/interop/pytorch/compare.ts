@@ -1,7 +1,8 @@
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { type JobEvent, type JobSpec, startEmbedded } from '../../../actors/training/index.ts'
+import { startEmbedded } from '../../../actors/node/index.ts'
+import type { JobEvent, JobSpec } from '../../../actors/training/index.ts'
 import { openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
 import { runPython } from '../programs.ts'
 

@@ -1,7 +1,7 @@
 // How users name jobs and members.
 import t from 'tap'
 import { jobNamed, type LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
-import { memberNamed } from '../../../../actors/training/node/member-named.ts'
+import { memberNamed } from '../../../../actors/node/member-named.ts'
 import { shortPeerId } from '../../../../common/text/index.ts'
 import { createIdentity } from '../../../../mesh/index.ts'
 

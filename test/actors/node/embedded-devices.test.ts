@@ -1,8 +1,8 @@
 import t from 'tap'
-import { embeddedDevices } from '../../../../actors/training/node/embedded-devices.ts'
-import type { JobSpec } from '../../../../actors/training/service-types.ts'
-import type { Device } from '../../../../mesh/index.ts'
-import { availableCores } from '../../../../native/index.ts'
+import { embeddedDevices } from '../../../actors/node/embedded-devices.ts'
+import type { JobSpec } from '../../../actors/training/service-types.ts'
+import type { Device } from '../../../mesh/index.ts'
+import { availableCores } from '../../../native/index.ts'
 
 const device = (id: string, ...providers: string[]): Device => ({ id, kind: id.slice(0, 3) as 'gpu' | 'cpu', name: id, providers })
 

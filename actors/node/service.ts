@@ -1,8 +1,8 @@
-import { InvalidParametersError } from '../../../common/index.ts'
-import { JobService, type NodeAgent, releaseOf, version } from '../../jobs/index.ts'
-import { type ActorService, parseAddress, type RecoverOptions, type Recovery } from '../../runtime/index.ts'
-import type { RecentDelay } from '../recent-delay.ts'
-import type { CallOptions, JobStatus, MemberStatus, NodeService, NodeStatus } from '../service-types.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import { type ActorService, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
+import type { RecentDelay } from '../training/recent-delay.ts'
+import type { CallOptions, JobStatus, MemberStatus, NodeService, NodeStatus } from '../training/service-types.ts'
 import { memberNamed } from './member-named.ts'
 
 export type ServiceInit = NodeAgent['components'] & { actors: ActorService; node: string; delay: RecentDelay }

@@ -2,7 +2,7 @@ import { accessSync, constants, renameSync } from 'node:fs'
 import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
-import { invariant, type Logger, silentLogger, systemClock } from '../../../common/index.ts'
+import { invariant, type Logger, silentLogger, systemClock } from '../../common/index.ts'
 import {
   allowedFabrics,
   type Device,
@@ -18,11 +18,11 @@ import {
   startMesh,
   stateBase,
   usable
-} from '../../../mesh/index.ts'
-import { nativeReport } from '../../../native/index.ts'
-import { inferenceKind } from '../../inference/job/kind.ts'
-import { servingKind } from '../../inference/serving/kind.ts'
-import { featuresOf, type JobKind, NodeAgent, version } from '../../jobs/index.ts'
+} from '../../mesh/index.ts'
+import { nativeReport } from '../../native/index.ts'
+import { inferenceKind } from '../inference/job/kind.ts'
+import { servingKind } from '../inference/serving/kind.ts'
+import { featuresOf, type JobKind, NodeAgent, version } from '../jobs/index.ts'
 import {
   Actors,
   type ActorType,
@@ -34,17 +34,17 @@ import {
   gaps,
   Runtime,
   type SpawnOptions
-} from '../../runtime/index.ts'
-import { workingProviders } from '../engines/probe.ts'
-import { checkEngineModules } from '../engines/registry.ts'
-import { trainingKind } from '../job/kind.ts'
-import { RecentDelay } from '../recent-delay.ts'
-import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../service-types.ts'
-import { holdDeviceNow } from '../trainer/device-hold.ts'
-import { dividePorts, portWarnings } from '../trainer/network/bulk-ports.ts'
+} from '../runtime/index.ts'
+import { workingProviders } from '../training/engines/probe.ts'
+import { checkEngineModules } from '../training/engines/registry.ts'
+import { trainingKind } from '../training/job/kind.ts'
+import { RecentDelay } from '../training/recent-delay.ts'
+import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
+import { SharedData } from '../training/shared-data/shared-data.ts'
+import { holdDeviceNow } from '../training/trainer/device-hold.ts'
+import { dividePorts, portWarnings } from '../training/trainer/network/bulk-ports.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
-import { SharedData } from './shared-data.ts'
 
 /** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */
 const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`

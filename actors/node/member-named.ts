@@ -1,5 +1,5 @@
-import { GradmeshError, InvalidParametersError, NotFoundError } from '../../../common/index.ts'
-import { peerFromKey, publicKeyOf } from '../../../mesh/index.ts'
+import { GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { peerFromKey, publicKeyOf } from '../../mesh/index.ts'
 
 /** The fewest characters of an id that name a node. A shorter string may be a typing error, and a revocation cannot be undone. */
 const MIN_ID_LENGTH = 4
