@@ -6,7 +6,7 @@ import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
 import type { JobEvent, JobSpec } from '../actors/training/index.ts'
-import { checkCopies, closeTo, lossesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
+import { checkCopies, checkLosses, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
 import { findSoftwareGpu, standInGpu } from '../test/interop/software-gpu.ts'
 import { defaults } from '../test/processes/defaults.ts'
 import { train } from '../test/processes/embedded.ts'
@@ -40,10 +40,9 @@ for (const { model, data, sampleBytes, flags } of CASES) {
     const events = await meshTrain('gpu', '--out', join(folder, 'gpu'), ...job, '--steps', `${STEPS}`)
     const resumed = await meshTrain('cpu', '--resume', join(folder, 'gpu'), '--steps', `${2 * STEPS}`)
     const expected = await meshTrain('cpu', '--out', join(folder, 'cpu'), ...job, '--steps', `${2 * STEPS}`)
-    const steps = (events: JobEvent[], first: number) =>
-      lossesOf(events.filter(e => e.type === 'metrics' && e.step >= first && e.step < first + STEPS))
-    closeTo(t, steps(events, 1), steps(expected, 1), TOLERANCE, 'the losses')
-    closeTo(t, steps(resumed, STEPS + 1), steps(expected, STEPS + 1), TOLERANCE, "the losses after resuming the GPU's run on a CPU")
+    const training = (events: JobEvent[]) => events.filter(e => e.type === 'metrics')
+    checkLosses(t, training(events), expected, TOLERANCE)
+    checkLosses(t, training(resumed), expected, TOLERANCE, "the losses after resuming the GPU's run on a CPU")
     checkCopies(t, events, 1, () => ({ up: BATCH * sampleBytes, down: RESULT_BYTES }))
   })
 }
@@ -56,7 +55,7 @@ await t.test('gossip and synchronized batch normalization give the losses of the
   const compare = async (name: string, spec: Partial<JobSpec>) => {
     const on = async (device: string) => (await train(node, { ...base, ...spec, where: { device } })).events
     const events = await on('gpu')
-    closeTo(t, lossesOf(events), lossesOf(await on('cpu')), TOLERANCE, `the losses of ${name}`)
+    checkLosses(t, events, await on('cpu'), TOLERANCE, `the losses of ${name}`)
     return events
   }
   const modelBytes = 4 * (SMALL.parameters + SMALL.statistics)

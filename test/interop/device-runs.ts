@@ -24,10 +24,30 @@ export function copiesOf(events: JobEvent[]): { step: number; up: number; down: 
   )
 }
 
-/** Returns the losses by step and rank, followed by the test loss. Ranks are ordered by random names, but get the same samples. */
-export function lossesOf(events: JobEvent[]): number[] {
-  const reports = events.filter(e => e.type === 'metrics').sort((a, b) => a.step - b.step || a.rank - b.rank)
-  return [...reports, ...events.filter(e => e.type === 'evaluation')].map(e => e.loss)
+/** Returns the training and test losses by step and rank. Ranks are ordered by random names, but get the same samples in every run. */
+function lossesOf(events: JobEvent[]): Map<string, number> {
+  const losses = new Map<string, number>()
+  for (const e of events) {
+    if (e.type === 'metrics') losses.set(`${e.step} rank ${e.rank}`, e.loss)
+    if (e.type === 'evaluation') losses.set(`${e.step} test`, e.loss)
+  }
+  return losses
+}
+
+/**
+ * Compares the losses that both runs have reported. A job can end before the last reports of another node have arrived, so it is enough
+ * that each step of `actual` is compared on one rank.
+ */
+export function checkLosses(t: Test, actual: JobEvent[], expected: JobEvent[], tolerance: number, what = 'the losses'): void {
+  const [own, reference] = [lossesOf(actual), lossesOf(expected)]
+  const common = [...own.keys()].filter(key => reference.has(key))
+  const steps = (keys: string[]) => new Set(keys.map(key => Number.parseInt(key, 10))).size
+  t.ok(
+    common.length > 0 && steps(common) === steps([...own.keys()]),
+    `${common.length} of ${own.size} and ${reference.size} reports match up`
+  )
+  const [values, references] = [own, reference].map(losses => common.map(key => losses.get(key)!))
+  closeTo(t, values!, references!, tolerance, what)
 }
 
 export function closeTo(t: Test, actual: ArrayLike<number>, expected: ArrayLike<number>, tolerance: number, what: string): void {

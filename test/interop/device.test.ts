@@ -3,7 +3,7 @@
 import t from 'tap'
 import type { JobSpec } from '../../actors/training/index.ts'
 import { checkpointOf, train } from '../processes/embedded.ts'
-import { checkCopies, closeTo, copiesOf, lossesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from './device-runs.ts'
+import { checkCopies, checkLosses, closeTo, copiesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from './device-runs.ts'
 import { findSoftwareGpu } from './software-gpu.ts'
 
 /** The largest difference from the CPU's loss, as a fraction of it. docs/gpus.md states these. */
@@ -30,7 +30,7 @@ t.test('trainers keep their state on the GPU', { skip: gpu.skip, timeout: 600_00
   await t.test('one trainer copies only its batches and some scalars, also with accumulation and clipping', async t => {
     const spec = { batch: BATCH / 2, accumulate: 2, optimizer: { ...base.optimizer!, clipNorm: 0.5 } }
     const [expected, run] = [await on('cpu', spec), await on('gpu', spec)]
-    closeTo(t, lossesOf(run.events), lossesOf(expected.events), TOLERANCE, 'the losses')
+    checkLosses(t, run.events, expected.events, TOLERANCE)
     t.same(copiesOf(expected.events), [], 'a trainer on a CPU reports no copies')
     checkCopies(t, run.events, 1, () => ({ up: BATCH_BYTES, down: 2 * RESULT_BYTES + 4 }))
     const [saved, reference] = [await checkpointOf(node, run, STEPS), await checkpointOf(node, expected, STEPS)]
@@ -42,21 +42,21 @@ t.test('trainers keep their state on the GPU', { skip: gpu.skip, timeout: 600_00
   await t.test('local SGD copies the state once per round', async t => {
     const spec = { trainers: 2, strategy: 'local-sgd', strategyOptions: { h: 3 } }
     const run = await on('gpu', spec)
-    closeTo(t, lossesOf(run.events), lossesOf((await on('cpu', spec)).events), TOLERANCE, 'the losses')
+    checkLosses(t, run.events, (await on('cpu', spec)).events, TOLERANCE)
     // The round that ends with step 3 saves Adam's two moments, so that the next round can be undone.
     const round = { up: BATCH_BYTES + MODEL_BYTES, down: RESULT_BYTES + MODEL_BYTES + 2 * 4 * SMALL.parameters }
     checkCopies(t, run.events, 2, step => (step === 4 ? round : { up: BATCH_BYTES, down: RESULT_BYTES }))
   })
 
   await t.test('allreduce copies the gradient down once and the sum up once, in 16 bits with a 16-bit codec', async t => {
-    const expected = lossesOf((await on('cpu', { trainers: 2 })).events)
+    const expected = (await on('cpu', { trainers: 2 })).events
     const staged = await on('gpu', { trainers: 2, strategyOptions: { stages: 2 } })
-    closeTo(t, lossesOf(staged.events), expected, TOLERANCE, 'the losses')
+    checkLosses(t, staged.events, expected, TOLERANCE)
     checkCopies(t, staged.events, 2, () => ({ up: BATCH_BYTES + MODEL_BYTES, down: RESULT_BYTES + MODEL_BYTES }))
 
     // One node has only one GPU, so the other rank is on its CPU.
     const half = await train(node, { ...base, trainers: 2, strategyOptions: { codec: 'fp16' }, where: { name: 'first' } })
-    closeTo(t, lossesOf(half.events), expected, HALF_TOLERANCE, 'the losses')
+    checkLosses(t, half.events, expected, HALF_TOLERANCE)
     const bytes = 2 * SMALL.parameters + 4 * SMALL.statistics
     checkCopies(t, half.events, 1, () => ({ up: BATCH_BYTES + bytes, down: RESULT_BYTES + bytes + 4 * SMALL.tensors }))
   })

@@ -54,7 +54,7 @@ export interface ResidentState {
   update(update: ResidentUpdate): Promise<void>
   /** Copies an arena from the device to the host. */
   download(arena: ResidentArena): Promise<void>
-  /** Reports that the host's arena has changed. The engine copies it to the device before it next uses it, and also before the first use. */
+  /** Reports that the host's arena has changed. The engine uploads it before it next uses it, as it does before the first use. */
   invalidate(arena: ResidentArena): void
 }
 

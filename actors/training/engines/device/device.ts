@@ -10,7 +10,7 @@ import {
 } from '../../../../native/index.ts'
 import { nativeOptions, type SessionSettings } from '../session.ts'
 
-/** Computes outputs from vectors of one length and from scalars. `inputs` has the names of those that were given, so some can be optional. */
+/** Computes outputs from vectors of one length and from scalars. `inputs` names only those that were given. */
 export type Formula = (apply: Apply, inputs: Record<string, string>) => Record<string, string>
 
 /** The arguments of a formula by name. A number is a float32 scalar. */

@@ -119,7 +119,7 @@ export function sumSquaresOn(device: Device, tensors: NativeTensor[]): number {
   return sum === undefined ? 0 : device.take(sum)
 }
 
-/** Names a kernel's scalars, which start with the same four for all. Those that have no effect are left out, with their passes over memory. */
+/** Names a kernel's scalars, which start with the same four for all. Omitting one that has no effect saves a pass over memory. */
 function named(scalars: Float32Array, ...more: string[]): Operands {
   const all: Operands = Object.fromEntries(['scale', 'decay', 'l1', 'rate', ...more].map((name, i) => [name, scalars[i]]))
   for (const [name, neutral] of Object.entries({ decay: 0, l1: 0, keep: 1 })) if (all[name] === neutral) all[name] = undefined
