@@ -34,10 +34,7 @@ function lossesOf(events: JobEvent[]): Map<string, number> {
   return losses
 }
 
-/**
- * Compares the losses that both runs have reported. A job can end before the last reports of another node have arrived, so it is enough
- * that each step of `actual` is compared on one rank.
- */
+/** Compares the losses that both runs have reported. Every step of `actual` must be among them, on at least one rank. */
 export function checkLosses(t: Test, actual: JobEvent[], expected: JobEvent[], tolerance: number, what = 'the losses'): void {
   const [own, reference] = [lossesOf(actual), lossesOf(expected)]
   const common = [...own.keys()].filter(key => reference.has(key))
