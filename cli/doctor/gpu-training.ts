@@ -1,5 +1,5 @@
 import type { Trial, TrialResult } from '../../actors/training/index.ts'
-import { bytes, count } from '../../common/text/index.ts'
+import { bytes, count, percent } from '../../common/text/index.ts'
 import { fixes } from './engine.ts'
 import type { Finding, Machine } from './finding.ts'
 
@@ -99,7 +99,10 @@ async function checkTrial(
   const { fallbacks = {}, products = 0, halfProducts = 0 } = placement ?? {}
   const lossError = Math.max(...cpu.losses.map((loss, i) => Math.abs((result.losses[i] ?? Number.NaN) / loss - 1)))
   const updateError = norm(update.map((value, i) => value - cpu.update[i]!)) / norm(cpu.update)
-  const differences = `losses differ by ${lossError.toExponential(1)} and the first update by ${updateError.toExponential(1)}`
+  const tolerance = TOLERANCES[precision]
+  const compared = (error: number, limit: number) => `${percent(error)} (limit ${percent(limit, 0)})`
+  const differences =
+    `losses differ by ${compared(lossError, tolerance.loss)} ` + `and the first update by ${compared(updateError, tolerance.update)}`
   const onCpu = Object.entries(fallbacks).map(([op, nodes]) => `${op} (${nodes})`)
   const details = [
     `${speed(result)}; per step, ${bytes(result.bytesToDevice)} copied to the GPU and ${bytes(result.bytesFromDevice)} back`,
@@ -108,11 +111,9 @@ async function checkTrial(
   ]
   const figures = { ...measured, samplesPerSecond: throughput(result), lossError, updateError, ...placement }
   const finding = { check, details, training: { device: id, provider, model, precision, ...figures } }
-  const tolerance = TOLERANCES[precision]
   // A NaN fails these comparisons too.
   if (!(lossError <= tolerance.loss && updateError <= tolerance.update)) {
-    const limits = `at most ${tolerance.loss} and ${tolerance.update} are expected`
-    return { ...finding, standing: 'broken', mend: failure.mend, message: `does not match the CPU: ${differences}, but ${limits}` }
+    return { ...finding, standing: 'broken', mend: failure.mend, message: `does not match the CPU: ${differences}` }
   }
   if (half && halfProducts === 0) return { ...finding, ...failure, message: 'nothing ran in 16 bits' }
   return { ...finding, standing: 'ok', message: `matches the CPU: ${differences}` }

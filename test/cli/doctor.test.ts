@@ -118,6 +118,8 @@ t.test('a GPU whose losses or gradients differ from those of the CPU is broken',
       [0, 1].map(() => ({ standing: 'broken', message: /^does not match the CPU/ }))
     )
   }
+  const [, , close] = await trainOn({}, () => ({ result: { ...trained, losses: [2, 1.0024], update: Float32Array.of(3, 4.5) } }))
+  t.equal(close!.message, 'matches the CPU: losses differ by 0.24 % (limit 1 %) and the first update by 10.00 % (limit 15 %)')
 })
 
 t.test('without CUDA the training check uses WebGPU, and without either it fails', async t => {
