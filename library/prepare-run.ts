@@ -1,7 +1,7 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
-import { withPytorchDefaults } from '../actors/training/engines/pytorch/names.ts'
-import { weightsFileName } from '../actors/training/model/file-name.ts'
+import { codeFileName, PYTORCH_ENGINE, withPytorchDefaults } from '../actors/training/engines/pytorch/names.ts'
+import { modelFileName, weightsFileName } from '../actors/training/model/file-name.ts'
 import type { JobSpec } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { parseUri } from '../datasets/uri.ts'
@@ -59,7 +59,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
       throw new InvalidParametersError(`the run's adapters were trained with --lora-alpha ${loraAlpha}; omit the flag, or start a new run`)
     }
     // Prefer the run's own copy of the model to the original file.
-    const model = flags.solver === undefined ? (flags.model ?? (await copyOf(config.spec.model, path))) : undefined
+    const model = flags.solver === undefined ? (flags.model ?? copyOf(config.spec, path)) : undefined
     // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
     const earlier = { ...config.spec, ...(await settingsFromFile(context, flags.solver, flags.data ?? config.spec.data)) }
     const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path, earlier.weights))
@@ -124,9 +124,8 @@ async function checked(context: RunContext, spec: JobSpec): Promise<JobSpec> {
 }
 
 /** Returns the path of the run folder's copy of the model file, if it has one. */
-async function copyOf(model: string, run: string): Promise<string | undefined> {
-  const { modelFileName } = await import('../actors/training/index.ts')
-  const copy = join(run, 'model', modelFileName(model))
+function copyOf({ model, engine }: JobSpec, run: string): string | undefined {
+  const copy = join(run, 'model', engine === PYTORCH_ENGINE ? codeFileName(model) : modelFileName(model))
   return existsSync(copy) ? copy : undefined
 }
 

@@ -13,11 +13,10 @@ import {
 } from '../../datasets/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/interpreter.ts'
 import { type LaunchInit, launch } from '../training/engines/pytorch/launch.ts'
-import { isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { codeFileName, isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
 import { type OwnDataInfo, ownDataset, samplesOf } from '../training/engines/pytorch/own-data.ts'
 import type { PythonProcess } from '../training/engines/pytorch/process.ts'
 import { Staging } from '../training/engines/pytorch/shared-memory.ts'
-import { modelFileName } from '../training/model/file-name.ts'
 import type { JobSpec } from '../training/service-types.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 
@@ -57,7 +56,7 @@ export async function findPytorchRun(path: string, options: { weights?: string |
   const spec: JobSpec | undefined = config?.spec
   if (spec?.engine !== PYTORCH_ENGINE) return undefined
   if (options.weights !== undefined) throw new InvalidParametersError(`${path} has weights of its own; remove --weights`)
-  const [code, weights, described] = [join('model', modelFileName(spec.model)), RESULT_FILE, DESCRIPTION_FILE].map(name => {
+  const [code, weights, described] = [join('model', codeFileName(spec.model)), RESULT_FILE, DESCRIPTION_FILE].map(name => {
     if (existsSync(join(folder, name))) return join(folder, name)
     throw new NotFoundError(`${folder} has no ${name}; give the folder of a run that is done, or finish this one with mesh train --resume`)
   }) as [string, string, string]

@@ -23,7 +23,8 @@ _ELEMENT_LOSSES: dict[str, Callable[..., torch.Tensor]] = {
 @dataclass
 class Result:
     loss_sum: torch.Tensor
-    denominator: int
+    # The number of labels or samples that count.
+    count: int
     # None if the loss has no notion of a correct prediction.
     correct: int | None
     scores: torch.Tensor | None
@@ -31,6 +32,12 @@ class Result:
     target: Any
     # Whether the file or the module has computed the loss.
     is_custom: bool = False
+    # The sum of the labels' weights, if the loss divides by that instead of their number.
+    weight: float | None = None
+
+    @property
+    def denominator(self) -> float:
+        return self.count if self.weight is None else self.weight
 
 
 def scores_of(output: Any) -> torch.Tensor | None:
@@ -57,6 +64,8 @@ class Objective:
         self._shift: int | None = None
         if isinstance(self._own, nn.Module) and any(parameter.requires_grad for parameter in self._own.parameters()):
             raise UsageError("the loss has parameters of its own, which would not be trained; move them into the module")
+        if isinstance(self._own, nn.Module) and getattr(self._own, "reduction", None) == "sum":
+            raise UsageError('the loss has reduction="sum", but the trainers combine means; use reduction="mean"')
 
     def __call__(self, batch: Batch, training: bool) -> Result:
         target = batch.target
@@ -97,20 +106,29 @@ class Objective:
         return self._custom(loss, batch, None if scores is loss else scores, target)
 
     def _custom(self, loss: Any, batch: Batch, scores: torch.Tensor | None, target: Any) -> Result:
-        """Weights a mean loss by the number of labels or samples, so that batches of any size combine to the right mean."""
+        """Multiplies a mean loss by its denominator, so that batches of any size combine to the right mean."""
         self._refuse_smoothing("a loss of its own")
         if not isinstance(loss, torch.Tensor) or loss.numel() not in (1, batch.count):
             found = f"the shape {list(loss.shape)}" if isinstance(loss, torch.Tensor) else f"the type {type(loss).__name__}"
             raise UsageError(f"the loss has {found}; return a tensor with the mean over the batch, or with one value per sample")
-        denominator, correct = batch.count, None
+        count, correct, weight = batch.count, None, None
         if scores is not None and _are_classes(scores, target):
-            denominator, correct = _count_correct(scores, target)
-            if denominator == 0:
+            count, correct = _count_correct(scores, target)
+            weight = _total_weight(self._own, target)
+            if count == 0 or weight == 0:
                 # The mean over no labels is NaN.
-                return Result(scores.float().sum() * 0, 0, 0, scores, target, True)
+                return Result(scores.float().sum() * 0, count, correct, scores, target, True, 0)
         is_per_sample = loss.numel() > 1 and isinstance(target, torch.Tensor) and target.numel() == loss.numel()
-        loss_sum = loss.float().sum() if is_per_sample else loss.float().mean() * denominator
-        return Result(loss_sum, denominator, correct, scores, target, True)
+        loss_sum = loss.float().sum() if is_per_sample else loss.float().mean() * (weight or count)
+        return Result(loss_sum, count, correct, scores, target, True, weight)
+
+
+def _total_weight(loss: Any, target: torch.Tensor) -> float | None:
+    """Returns what PyTorch's CrossEntropyLoss or NLLLoss divides by, or None for any other loss, even a modified subclass."""
+    if getattr(type(loss), "forward", None) not in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward) or loss.reduction != "mean":
+        return None
+    labels = target[target != loss.ignore_index].long()
+    return len(labels) if loss.weight is None else float(loss.weight[labels].float().sum())
 
 
 def _field(output: Any, name: str) -> torch.Tensor | None:

@@ -92,6 +92,7 @@ class FileOptimizer:
         self._optimizer = optimizer = make(model, lr)
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise UsageError(f"optimizer() returned a value of type {type(optimizer).__name__}; define it as {USAGE}")
+        self.name = type(optimizer).__name__
         self._lr, self._clip_norm = lr, clip_norm
         self._rates = [group["lr"] for group in optimizer.param_groups]
         self._gradients = torch.zeros(parameters.total, device=device)
@@ -118,6 +119,12 @@ class FileOptimizer:
         self._scalars = 1 + sum(len(entry.slot.shape) == 0 for entry in self._entries)
         self.size = self._entries[-1].slot.end if self._entries else 1
         optimizer.state.clear()
+
+    def fixed_rates(self, make: Callable[..., Any], model: nn.Module) -> str | None:
+        """Lists the learning rates if they are neither the job's nor derived from it. A second optimizer with another `lr` shows that."""
+        if self._lr in self._rates or [group["lr"] for group in make(model, self._lr / 2).param_groups] != self._rates:
+            return None
+        return ", ".join(dict.fromkeys("a rate of its own" if rate is None else f"{float(rate):g}" for rate in self._rates))
 
     def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float, scale: float) -> None:
         if self._weights is None or self._weights.data_ptr() != weights.data_ptr():

@@ -49,6 +49,11 @@ class Training:
             )
             if unused := self._optimizer.unused:
                 runner.notes.append(f"the optimizer leaves out {len(unused)} parameters, which are not trained: {examples(unused)}")
+            if settings["mode"] == "check" and (rates := self._optimizer.fixed_rates(make, model)):
+                runner.notes.append(
+                    f"optimizer() ignores its argument lr and uses {rates}, so --lr has no effect and the metrics report "
+                    f"a learning rate ({settings['lr']}) that is not used; pass lr to the optimizer"
+                )
         # Module.to() would give each owner of a shared buffer its own copy.
         self._buffers = Buffers(model, device)
         model.to(device)
@@ -68,13 +73,15 @@ class Training:
         runner = self._runner
         named = runner.model.named_parameters()
         frozen = {name: parameter for name, parameter in named if not parameter.requires_grad}
+        own = self._optimizer if isinstance(self._optimizer, optimizers.FileOptimizer) else None
         description = {
             "parameters": describe_layout(self._parameters.slots),
             "statistics": describe_layout(self._buffers.slots),
             "buckets": self._gradients.buckets,
             "frozen": list(frozen),
             "frozenSum": encode_number(sum(parameter.float().abs().sum().item() for parameter in frozen.values())),
-            "optimizerSize": self._optimizer.size if isinstance(self._optimizer, optimizers.FileOptimizer) else None,
+            "optimizerSize": own and own.size,
+            "optimizerName": own and own.name,
             "resident": self.resident,
             "initial": self._initial.fileno(),
             "notes": runner.notes,
@@ -241,6 +248,7 @@ class Training:
         return {
             "lossSum": encode_number(result.loss_sum.item()),
             "denominator": result.denominator,
+            "labelCount": result.count,
             "correct": result.correct,
             "computeMs": 1000 * (time.perf_counter() - started),
             "copied": self._copied,

@@ -47,7 +47,7 @@ t.test('two trainers match DistributedDataParallel, also after resuming, until a
     if (event.type === 'metrics') losses[event.step - 1] = event.loss
     if (event.type === 'log') log.push(event.message)
   }
-  const model = `${fileURLToPath(fixture('net.py'))}:build`
+  const model = fileURLToPath(fixture('net.py'))
   const settings = { trainers: 2, batch: 8, lr: 0.1, weightDecay: 0.01, stages: 2, logEvery: 1 }
   const run = await train({ node, model, ...settings, steps: 10, out: join(folder, 'run'), onProgress })
   const report = await test(run.job, { node, trainers: 1, batch: 16 })

@@ -14,8 +14,10 @@ export interface Batch extends DataBatch {
 export interface Outcome {
   /** The sum of the per-sample losses. */
   lossSum: number
-  /** The divisor of the mean loss: the number of labels that are not ignored. */
+  /** The divisor of the mean loss: the number of labels that are not ignored, or the sum of their weights. */
   denominator: number
+  /** The divisor of the accuracy, which an evaluation needs if the labels have weights. @default denominator */
+  labelCount?: number
   /** The number of correct predictions. */
   correct: number
   computeMs: number

@@ -123,7 +123,7 @@ const jobRecordSchema = z.object({
   fingerprint: fingerprintSchema,
   /** The files of the checkpoint to start from. At first only the submitter holds them. */
   resume: z.array(blockSchema).max(8).optional(),
-  /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` names the first one. */
+  /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */
   model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional()
 })
 

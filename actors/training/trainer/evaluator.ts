@@ -34,7 +34,7 @@ export async function evaluateModel(
   { batchSize, samples = dataset.test.count, signal }: { batchSize: number; samples?: number; signal?: AbortSignal }
 ): Promise<Evaluation & { lossSum: number }> {
   const count = Math.min(dataset.test.count, samples)
-  const sums = { lossSum: 0, denominator: 0, correct: 0 }
+  const sums = { lossSum: 0, denominator: 0, correct: 0, labelCount: 0 }
   const loading: Promise<DataBatch>[] = []
   let next = 0
   const loadUpTo = (batches: number) => {
@@ -55,9 +55,10 @@ export async function evaluateModel(
     loadUpTo(BATCHES_AHEAD)
     const outcome = await running
     for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]
+    sums.labelCount += outcome.labelCount ?? outcome.denominator
   }
-  const { lossSum, denominator, correct } = sums
-  return { lossSum, loss: lossSum / denominator, ...(engine.classifies ? { accuracy: correct / denominator } : {}) }
+  const { lossSum, denominator, correct, labelCount } = sums
+  return { lossSum, loss: lossSum / denominator, ...(engine.classifies ? { accuracy: correct / labelCount } : {}) }
 }
 
 /**

@@ -264,6 +264,35 @@ class Engine(unittest.TestCase):
         trainer.step(trainer.batch(x, torch.full((6,), -1)))
         self.assertEqual(trainer.gradients.tolist(), [0] * 18 + [6], "a batch without labels has no gradient")
 
+    def test_a_loss_with_class_weights_does_not_depend_on_how_a_batch_is_split(self):
+        x, y = samples(0)[0], torch.tensor([0, 0, 1, 2, 2, 1])
+        losses = [
+            "nn.CrossEntropyLoss(torch.tensor([0.1, 2, 5]), label_smoothing=0.1)",
+            "nn.NLLLoss(torch.tensor([0.0, 2, 5]))",
+            "nn.CrossEntropyLoss(torch.tensor([1.0, 2, 5]), ignore_index=1)",
+            "nn.CrossEntropyLoss(ignore_index=2)",
+        ]
+        for code in losses:
+            with self.subTest(code):
+                trainer = Trainer(f"{LINEAR}loss = {code}")
+                parts = [trainer.batch(*part) for part in zip(x.split(2), y.split(2))]
+                model = trainer.reference()
+                loss = trainer.file.loss(model(x), y)
+                loss.backward()
+                for index, part in enumerate(parts):
+                    trainer.step(part, index=index, pieces=3)
+                close(trainer.gradients[:-4] / trainer.gradients[-3], flat_gradients(model))
+                outcomes = [trainer.call("evaluate", batch=part, parameters=trainer.places["parameters"]) for part in parts]
+                sums = {key: sum(outcome[key] for outcome in outcomes) for key in ("lossSum", "denominator", "correct", "labelCount")}
+                close(sums["lossSum"] / sums["denominator"], loss.item())
+                self.assertEqual((sums["correct"], sums["labelCount"]), ((model(x).argmax(1) == y).sum(), 6))
+
+    def test_an_optimizer_that_ignores_its_learning_rate_is_reported(self):
+        for rate, expected in (("0.03", r"^optimizer\(\) ignores its argument lr and uses 0.03,"), ("lr / 10", "^$"), ("lr", "^$")):
+            trainer = Trainer(f"{LINEAR}def optimizer(model, lr): return torch.optim.AdamW(model.parameters(), {rate})", mode="check")
+            self.assertRegex("".join(trainer.description["notes"]), expected)
+            self.assertEqual(trainer.description["optimizerName"], "AdamW")
+
     def test_dropout_depends_on_the_batch_and_autocast_on_the_precision(self):
         code = "def build(): return nn.Sequential(nn.Linear(4, 64), nn.Dropout(), nn.Linear(64, 3)).eval()"
         trainer, half = Trainer(code), Trainer(code, precision="bf16")
@@ -344,6 +373,7 @@ class Engine(unittest.TestCase):
             (LINEAR, {"ownData": True}, "--data is missing"),
             (LINEAR, {"loss": "mse", "labelSmoothing": 0.1}, "--label-smoothing applies to"),
             (f"{LINEAR}train_dataset = iter([])", {"ownData": True}, "__len__ and __getitem__"),
+            (f"{LINEAR}loss = nn.CrossEntropyLoss(reduction='sum')", {}, "the trainers combine means"),
             (f"{LINEAR}loss = 0.5", {}, "'loss' in .* is of type float"),
             (f"{LINEAR}def loss(output, target): return output", {}, r"the loss has the shape \[6, 3\]"),
             (f"{LINEAR}def optimizer(model): pass", {}, "must take two arguments"),

@@ -3,26 +3,23 @@ import { createHash } from 'node:crypto'
 import { basename, join } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { parseLoss } from '../../../../models/index.ts'
-import { modelFileName } from '../../model/file-name.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import type { EngineContext, EngineDefinition } from '../engine.ts'
 import { type ModuleDescription, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
-import { isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
-import { checkSignature, SIGNATURE_FILE, writeSignature } from './signature.ts'
+import { codeFileName, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
+import { checkSignature, writeSignature } from './signature.ts'
 import { packSource, read } from './source.ts'
 
 /** @param python - the interpreter that the node was started with */
 export function pytorchEngine(python: string): EngineDefinition {
   return {
     name: PYTORCH_ENGINE,
-    async collect({ model, weights, loss }, name) {
+    async collect({ model, weights, loss }) {
       if (loss !== undefined) parseLoss(loss)
-      if ([WEIGHTS_FILE, SIGNATURE_FILE].includes(name))
-        throw new InvalidParametersError(`${model} is not a PyTorch model; give FILE.py:FUNCTION`)
-      const code = { name, content: await packSource(model) }
+      const code = { name: codeFileName(model), content: await packSource(model) }
       return weights === undefined ? [code] : [code, { name: WEIGHTS_FILE, content: await read(weights) }]
     },
     open: context => open(python, context)
@@ -35,7 +32,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const ownData = isOwnData(spec.data)
-  const code = join(folder, modelFileName(spec.model))
+  const code = join(folder, codeFileName(spec.model))
   const { python, description, file } = await launch<ModuleDescription>(
     { python: interpreter, code, provider, threads, deterministic, log, signal },
     {
@@ -60,7 +57,10 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
         'only sgd, adam and adamw without groups run on the device, so each step copies all parameters; define optimizer() to avoid that'
       ])
     }
-    return new PytorchEngine(python, description, { ...context, spec }, [summaryOf(description, file)])
+    const summary = [summaryOf(description, file)]
+    if (description.optimizerName !== null && !strategyNamed(spec.strategy).ownRules)
+      summary.push(`optimizer: ${description.optimizerName}, from optimizer() of ${file}`)
+    return new PytorchEngine(python, description, { ...context, spec }, summary)
   } catch (error) {
     await python.close()
     throw error

@@ -36,6 +36,8 @@ export interface ModuleDescription {
   frozenSum: number | string
   /** The size of the state of the file's optimizer, if the file has one. */
   optimizerSize: number | null
+  /** The class of that optimizer. */
+  optimizerName: string | null
   resident: boolean
   notes: string[]
   data?: OwnDataInfo

@@ -1,5 +1,6 @@
 /** How a job refers to a PyTorch module and to the dataset in its file. Commands import this, so it loads nothing heavy. */
 import { resolve } from 'node:path'
+import { modelFileName } from '../../model/file-name.ts'
 
 export const PYTORCH_ENGINE = 'pytorch'
 
@@ -30,6 +31,14 @@ export function withPytorchDefaults<Flags extends Partial<Record<'model' | 'engi
 export function withPytorchEngine(spec: unknown): unknown {
   const { model, engine = PYTORCH_ENGINE } = (spec ?? {}) as Record<string, unknown>
   return typeof model === 'string' && parseModuleName(model) !== undefined ? { ...(spec as object), engine } : spec
+}
+
+/**
+ * Returns the name under which a job stores its packed code, such as `net.py.json`. It never ends in `.py`, because a resumed run passes
+ * that file as its model, and it would be taken for source code.
+ */
+export function codeFileName(model: string): string {
+  return modelFileName(model.endsWith('.json') ? model : `${model}.json`)
 }
 
 /** The name under which a job stores its initial weights. */

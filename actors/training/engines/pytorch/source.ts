@@ -42,7 +42,11 @@ export interface UnpackedSource {
  */
 export async function packSource(model: string): Promise<Uint8Array> {
   const named = parseModuleName(model)
-  if (named === undefined) return await read(model)
+  if (named === undefined) {
+    const packed = await read(model)
+    parseSource(model, String(packed))
+    return packed
+  }
   const [origin, file] = [dirname(resolve(named.file)), basename(named.file)]
   const files = new Map<string, Buffer>()
   const visited = new Set<string>()

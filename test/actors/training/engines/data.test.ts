@@ -134,6 +134,10 @@ t.test('evaluation loads the next batches while one is computed, and uses each s
   const forward: typeof engine.forward = (...args) => engine.forward(...args).finally(() => log.push('done'))
   await evaluateModel({ engine: { ...engine, forward }, dataset }, arenas.parameters, { batchSize: 2, samples: 7 })
   t.same(log, ['load 0,1', 'load 2,3', 'load 4,5', 'done', 'load 6', 'done', 'done', 'done'])
+
+  const weighted = async () => ({ lossSum: 10, denominator: 5, correct: 1, labelCount: 2, computeMs: 0 })
+  const result = await evaluateModel({ engine: { ...engine, forward: weighted }, dataset }, arenas.parameters, { batchSize: 2 })
+  t.match(result, { loss: 2, accuracy: 0.5 }, 'class weights divide the loss, but not the accuracy')
 })
 
 t.test('skipped samples are reported with a count, without flooding the log', async t => {

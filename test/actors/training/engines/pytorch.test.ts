@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { PassThrough } from 'node:stream'
 import t from 'tap'
 import { PytorchModel } from '../../../../actors/inference/pytorch-model.ts'
-import { withPytorchDefaults } from '../../../../actors/training/engines/pytorch/names.ts'
+import { codeFileName, withPytorchDefaults } from '../../../../actors/training/engines/pytorch/names.ts'
 import { PythonOutput } from '../../../../actors/training/engines/pytorch/output.ts'
 import { checkSignature, writeSignature } from '../../../../actors/training/engines/pytorch/signature.ts'
 import { packSource, unpackSource } from '../../../../actors/training/engines/pytorch/source.ts'
@@ -31,7 +31,8 @@ t.test('a model travels with the modules that it imports and the files that it i
   const names = JSON.parse(Buffer.from(packed).toString()).files.map(([name]: string[]) => name)
   const packages = ['b/c.py', 'pack/__init__.py', 'pack/secret.py', 'pack/deep/more.py']
   t.same(names.sort(), ['net.py', 'a.py', 'größe.py', 'd.py', 'e.py', 'late.py', 'config.json', 'words/a b.txt', ...packages].sort())
-  const stored = join(folder, 'net.py_make')
+  const stored = join(folder, codeFileName('src/net.py'))
+  t.equal(codeFileName(stored), 'net.py.json')
   await writeFile(stored, packed)
   t.same(await packSource(stored), packed, 'a resumed run uses the packed code as it is')
   const [first, second] = await Promise.all([unpackSource(stored), unpackSource(stored)])
@@ -46,6 +47,7 @@ t.test('missing files and paths outside the folder are refused', async t => {
   await t.rejects(packSource(join(folder, 'none.py')), { exitCode: 2, message: /none\.py cannot be read: there is no such file/ })
   await t.rejects(packSource(join(folder, 'a.py')), /gone\.txt cannot be read/)
   await t.rejects(packSource(join(folder, 'b.py')), /outside its folder/)
+  await t.rejects(packSource(join(folder, 'net.onnx')), /net\.onnx is not a PyTorch model/)
   for (const name of ['escaping', 'net.onnx']) await t.rejects(unpackSource(join(folder, name)), /is not a PyTorch model/)
 })
 
