@@ -17,6 +17,8 @@
 
 export { DEFAULT_INPUT, fromBasic } from './basic-dataset.ts'
 export { DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset, parseDescription, preprocessingDigests } from './description.ts'
+export type { ImageSettings } from './encodings/image-settings.ts'
+export type { TableSettings } from './encodings/table.ts'
 export { EpochOrders } from './epoch-orders.ts'
 export { type Loader, type LoaderOptions, openInBackground, openLoader } from './loader/loader.ts'
 export type { BatchRange } from './loader/messages.ts'

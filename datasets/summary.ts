@@ -1,4 +1,5 @@
-import type { Dataset, DatasetInfo, Split, TensorSpec } from './types.ts'
+import type { TableSettings } from './encodings/table.ts'
+import type { Dataset, DatasetInfo, Preprocessing, Split, TensorSpec } from './types.ts'
 
 /** A summary lists at most this many class names. */
 const MAX_CLASS_NAMES = 1000
@@ -21,6 +22,8 @@ export interface DataSummary {
   classNames?: string[]
   /** The columns that the labels are read from, if the data has columns. */
   labelColumns?: string[]
+  /** Set if columns of a table are shifted and scaled before the model receives them. */
+  standardized?: true
 }
 
 export interface ValueRange {
@@ -51,8 +54,16 @@ export function summarize(dataset: DatasetInfo): DataSummary {
     classes,
     targets: dataset.targets === true,
     ...(classNames && { classNames: classNames.slice(0, MAX_CLASS_NAMES) }),
-    ...(preprocessing?.label.fields.length && { labelColumns: preprocessing.label.fields })
+    ...(preprocessing?.label.fields.length && { labelColumns: preprocessing.label.fields }),
+    ...(preprocessing?.inputs.some(isStandardized) && { standardized: true })
   }
+}
+
+function isStandardized({ encoding, settings }: Preprocessing['inputs'][0]): boolean {
+  if (encoding !== 'table') return false
+  return (settings as TableSettings).columns.some(
+    column => column.kind !== 'category' && ([column.mean].flat().some(mean => mean !== 0) || [column.std].flat().some(std => std !== 1))
+  )
 }
 
 /** Computes value ranges and class counts from a split, or from a random sample of a large one. */

@@ -220,6 +220,8 @@ export interface OpenOptions extends DataFolders {
    * @default 'described'
    */
   labels?: 'described' | 'own' | 'none'
+  /** The inputs of a model that is fine-tuned. A table that has the columns of such an input is encoded with that input's settings. */
+  pretrainedInputs?: Preprocessing['inputs'] | undefined
   /** Accepts data without labels, and single image files, also without `describedBy`. */
   labelsOptional?: boolean
   signal?: AbortSignal

@@ -3,6 +3,7 @@ import type { DataSummary, TensorSpec } from '../../datasets/index.ts'
 
 const LISTED_CLASSES = 10
 const MAX_NAME_COLUMNS = 24
+const STANDARDIZED = 'inputs: columns of numbers are standardized; other programs must do the same to use the model (docs/export.md)'
 
 /** Formats a tensor's shape, as in `3×32×32`, with `any` for a size that varies. */
 export function shapeText({ shape }: TensorSpec): string {
@@ -10,7 +11,8 @@ export function shapeText({ shape }: TensorSpec): string {
 }
 
 /** Returns the lines that say what was found in a dataset. */
-export function dataLines({ format, samples, inputs, labels, classes, targets, classNames, labelColumns }: DataSummary): string[] {
+export function dataLines(summary: DataSummary): string[] {
+  const { format, samples, inputs, labels, classes, targets, classNames, labelColumns, standardized } = summary
   const test = samples.test === 0 ? 'no' : count(samples.test)
   const shapes = inputs.map(input => (inputs.length > 1 ? `${input.name} ${shapeText(input)}` : shapeText(input))).join(', ')
   const column = labelColumns === undefined ? '' : ` in ${labelColumns.map(name => `'${name}'`).join(', ')}`
@@ -20,7 +22,11 @@ export function dataLines({ format, samples, inputs, labels, classes, targets, c
   const outputs = targets
     ? `${count(classes)} regression target${classes === 1 ? '' : 's'}${column}`
     : `${count(classes)} classes${column}${each}${listed}`
-  return [`data: ${count(samples.train)} training and ${test} test samples of shape ${shapes} (${format})`, `labels: ${outputs}`].map(plain)
+  return [
+    `data: ${count(samples.train)} training and ${test} test samples of shape ${shapes} (${format})`,
+    ...(standardized ? [STANDARDIZED] : []),
+    `labels: ${outputs}`
+  ].map(plain)
 }
 
 /** Quotes a class name that would be hard to recognize in a list, such as a token that is a space. */

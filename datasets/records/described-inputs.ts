@@ -101,6 +101,32 @@ export async function matchInput(
   return { ...input, fields: names, settings }
 }
 
+/**
+ * Returns the input of a table with the means, deviations and categories of a model that is fine-tuned, whose layers expect them. It
+ * returns undefined if the table has other columns, if its own settings are the same, or if the option `standardize` asks for its own.
+ *
+ * @param planned - the input as it would be for a new model
+ */
+export async function keepPretrainedTable(
+  pretrained: Input | undefined,
+  planned: Input,
+  fields: Field[],
+  records: TrainingRecords,
+  source: string,
+  context: LabelContext
+): Promise<Input | undefined> {
+  if (pretrained?.encoding !== 'table' || planned.encoding !== 'table' || context.options.has('standardize')) return undefined
+  if (JSON.stringify(pretrained.settings) === JSON.stringify(planned.settings)) return undefined
+  const [needed, used] = [pretrained, planned].map(input => (input.settings as TableSettings).columns.map(column => column.name))
+  const matched = needed.flatMap(column => findField(fields, column) ?? [])
+  if (matched.length < needed.length || used.some(column => matched.every(field => field.name !== column))) return undefined
+  context.note(
+    "the columns are encoded with the means, deviations and categories of the model's earlier training; " +
+      '--data-option standardize=1 derives new ones from this data'
+  )
+  return await matchInput({ ...pretrained, name: planned.name }, matched, records, source, context)
+}
+
 /** Returns whether two shapes have the same elements in the same order: they differ only in sizes of 1, or one of them is flat. */
 export function sameLayout(a: number[], b: number[]): boolean {
   const [first, second] = [a, b].map(shape => shape.filter(size => size !== 1)) as [number[], number[]]

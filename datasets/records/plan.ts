@@ -14,7 +14,7 @@ import { joinUri, type UriParts } from '../uri.ts'
 import { LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { isUnlabelled, noteUnseenCategories } from './check-test-split.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
-import { matchFields, matchInput } from './described-inputs.ts'
+import { keepPretrainedTable, matchFields, matchInput } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
 import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
@@ -145,7 +145,11 @@ export async function planDataset(
         continue
       }
       const marked = input.fields.map(field => markPixels(field, model?.channelsFirst === true, context))
-      preprocessing.inputs.push(await planInput({ ...input, fields: marked }, splits[0]!, context))
+      const planNotes: string[] = []
+      const planned = await planInput({ ...input, fields: marked }, splits[0]!, { ...context, note: message => planNotes.push(message) })
+      const kept = await keepPretrainedTable(opening.pretrainedInputs?.[i], planned, marked, splits[0]!, name, context)
+      if (kept === undefined) for (const message of planNotes) notes.add(message)
+      preprocessing.inputs.push(kept ?? planned)
     }
     options.checkAllRead()
     if (describedBy === undefined) await noteUnseenCategories(preprocessing, splits[1]!, context)

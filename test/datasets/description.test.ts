@@ -2,11 +2,15 @@
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { gunzipSync } from 'node:zlib'
+import { create, toBinary } from '@bufbuild/protobuf'
 import sharp from 'sharp'
 import t from 'tap'
 import { checkPreprocessing } from '../../actors/training/job/submission.ts'
+import { preprocessingWarnings, pretrainedInputsOf } from '../../actors/training/model/pretrained-inputs.ts'
+import { dataLines } from '../../cli/terminal/data-summary.ts'
 import {
   type DataBatch,
+  DESCRIPTION_KEY,
   describeDataset,
   type ModelDescription,
   type OpenOptions,
@@ -14,8 +18,10 @@ import {
   openInBackground,
   parseDescription,
   preprocessingDigests,
-  type Split
+  type Split,
+  summarize
 } from '../../datasets/index.ts'
+import { ModelProtoSchema } from '../../models/onnx/pb/onnx_pb.ts'
 import { npy, writeCifarFolder, writeIdxFolder } from './fixtures.ts'
 
 const root = t.testdir()
@@ -182,6 +188,40 @@ t.test('a resumed run refuses data that would scramble its inputs, and warns of 
   t.match(await check('a,b,label\n5,x,no\n9,y,maybe\n'), [/other means/, /other class names/])
   await t.rejects(check('b,a,label\nx,1,no\ny,2,yes\n'), /other columns, categories/)
   await t.rejects(check('a,b,label\n1,x,no\n2,z,yes\n'), /other columns, categories/)
+})
+
+/** Returns the inputs that a job finds in a model that was trained on `uri`. */
+async function pretrainedOn(uri: string) {
+  const metadataProps = [{ key: 'job' }, { key: DESCRIPTION_KEY, value: JSON.stringify(await describe(uri)) }]
+  const model = create(ModelProtoSchema, { irVersion: 8n, graph: { name: 'x'.repeat(300) }, metadataProps })
+  return await pretrainedInputsOf(write('pretrained.onnx', toBinary(ModelProtoSchema, model)), undefined)
+}
+
+t.test("a table for fine-tuning is encoded as the model's was, and has its own classes", async t => {
+  const pretrainedInputs = await pretrainedOn(write('pretraining.csv', 'a,b,c,label\n1,x,0,no\n3,y,4,yes\n'))
+  const open = async (text: string, options = '') => {
+    const dataset = await openDataset(write('tuning.csv', text) + options, { pretrainedInputs })
+    t.teardown(() => dataset.close())
+    return { dataset, rows: rows(await all(dataset.train)), warnings: preprocessingWarnings(pretrainedInputs, dataset) }
+  }
+  const reordered = 'c,b,a,label\n6,y,5,cat\n6,y,7,dog\n6,y,2,eel\n'
+  const kept = await open(reordered)
+  t.same([kept.rows, kept.warnings], [['3,0,1,2 0', '5,0,1,2 1', '0,0,1,2 2'], []])
+  t.match(kept.dataset.notes, [/of the model's earlier training/])
+  t.match(dataLines(summarize(kept.dataset))[1], /standardized/)
+  const raw = await open(reordered, '?standardize=0')
+  t.same([raw.rows[0], summarize(raw.dataset).standardized], ['5 0', undefined])
+  for (const { warnings } of [raw, await open('p,q,label\n1,2,no\n3,5,yes\n')]) t.match(warnings, [/input columns \('a', 'b', 'c'\)/])
+  t.equal(await pretrainedInputsOf(write('damaged.onnx', 'not a model'), undefined), undefined)
+})
+
+t.test('images for fine-tuning that are scaled differently get a warning, whose options remove it', async t => {
+  const uri = 'shapes32?train=2&test=2'
+  const pretrained = await pretrainedOn(`${uri}&normalize=imagenet&bgr=1`)
+  const [warning] = preprocessingWarnings(pretrained, await openDataset(uri))
+  const options = warning!.split(' --data-option ').slice(1)
+  t.same(options, ['bgr=1', 'mean=0.485,0.456,0.406', 'std=0.229,0.224,0.225'])
+  t.same(preprocessingWarnings(pretrained, await openDataset([uri, ...options].join('&'))), [])
 })
 
 t.test('a damaged or newer description is refused', async t => {

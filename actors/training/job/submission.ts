@@ -14,6 +14,7 @@ import { checkOwnDataOptions, ownDataset, UNKNOWN_DATA } from '../engines/pytorc
 import { readOwnDataInfo, SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
 import { describeData, isSnapshot, modelFileName, type PrepareOptions, planTrial, prepareModel, sourceOf } from '../model/index.ts'
 import { READER_MARKER } from '../model/onnx-reader.ts'
+import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
@@ -47,9 +48,10 @@ async function inspectData(
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const ownData = usesOwnData(given)
+  const pretrainedInputs = await pretrainedInputsOf(given.model, given.engine)
   const dataset = ownData
     ? ownDataset(await readOwnDataInfo(join(submission.folder, 'model')))
-    : await openInBackground(given.data, { ...folders, signal: submission.signal, model, locate: startOf })
+    : await openInBackground(given.data, { ...folders, signal: submission.signal, model, pretrainedInputs, locate: startOf })
   try {
     const spec = { ...given }
     const { prefix, location, options } = parseUri(given.data)
@@ -59,6 +61,7 @@ async function inspectData(
     checkBestModel(spec, dataset)
     submission.details.data = summarize(dataset)
     submission.warnings.push(...(dataset.notes ?? []))
+    if (resumed === undefined) submission.warnings.push(...preprocessingWarnings(pretrainedInputs, dataset))
     if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     // An earlier release may have computed another digest for the same data.

@@ -11,6 +11,7 @@ import { OwnDataLoader } from '../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../engines/pytorch/signature.ts'
 import { engineNamed } from '../engines/registry.ts'
 import type { JobRecord } from '../job/records.ts'
+import { pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
 import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
 import { BatchReader } from './batch-reader.ts'
@@ -111,6 +112,7 @@ export class TrainingRun {
       shared,
       signal,
       locate: startOf,
+      pretrainedInputs: await pretrainedInputsOf(join(init.folder, 'model', spec.model), spec.engine),
       jobSeed: spec.seed,
       epochs: spec.epochs
     })
