@@ -1,6 +1,7 @@
 // `npm run test:rdma [-- --require] [--minutes 12]` first runs the channel tests and two trainers over UCX's TCP and shared-memory
 // transports. It then boots a virtual machine with Soft-RoCE, which mounts this tree read-only and runs test/rdma/inside.ts over software
 // verbs. If QEMU is missing and cannot be installed, the script reports that it was skipped; with --require it then exits with code 3.
+// --without-machine runs only the first part, which needs nothing but UCX.
 import { spawnSync } from 'node:child_process'
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
@@ -13,6 +14,7 @@ import { runDespiteUcx } from './ucx.ts'
 const { values } = parseArgs({
   options: {
     require: { type: 'boolean', default: false },
+    'without-machine': { type: 'boolean', default: false },
     minutes: { type: 'string', default: '12' },
     ...PHASE_OPTIONS
   }
@@ -121,7 +123,7 @@ async function testOver(transport: string, settings: NodeJS.ProcessEnv): Promise
 async function testOverSharedMemory(): Promise<void> {
   const logs = join(cache, 'logs')
   rmSync(logs, { recursive: true, force: true })
-  mkdirSync(logs)
+  mkdirSync(logs, { recursive: true })
   await testOver('shared memory', {
     GRADMESH_TEST_UCX_TLS: 'posix,tcp',
     UCX_CM_USE_ALL_DEVICES: 'y',
@@ -133,6 +135,11 @@ async function testOverSharedMemory(): Promise<void> {
   if (stayed.length > 0) fail(`UCX did not use shared memory: see ${join(logs, stayed[0]!)}`)
 }
 
+if (values['without-machine']) {
+  await testOver('TCP', { GRADMESH_TEST_UCX_TLS: 'tcp' })
+  await testOverSharedMemory()
+  process.exit(0)
+}
 if (process.platform !== 'linux' || process.arch !== 'x64') skip('it needs Linux on x86-64')
 if (run('dpkg-deb', ['--version']) instanceof Error || run('apt-get', ['--version']) instanceof Error)
   skip('it needs apt-get (Debian or Ubuntu)')

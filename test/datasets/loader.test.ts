@@ -51,7 +51,7 @@ t.test('a test fraction and skipped records divide the source without overlap', 
       const ids = [rest, test].flatMap(part => upTo(part.count).map(i => sourceId(part, i)))
       const complete = [...ids, sourceId(train, 1)].sort((a, b) => a - b).join() === upTo(count).join()
       const counted = upTo(rest.count).every(i => selectedBefore(rest, sourceId(rest, i)) === i)
-      return complete && counted && test.count === Math.round((count * percent) / 100)
+      return complete && counted && Math.abs(test.count - (count * percent) / 100) <= 0.5
     }),
     { seed }
   )

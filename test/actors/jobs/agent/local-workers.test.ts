@@ -30,6 +30,7 @@ t.test("workers listen on their node's interfaces, and announce its addresses wi
   const spawned: TrainerInit[] = []
   const mesh = {
     peer: 'a',
+    alive: () => ['a'],
     capabilities: () => ({ devices: [{ id: 'cpu:0', kind: 'cpu', name: 'slow', providers: ['cpu'] }] }),
     host: { listening: () => ['/ip4/172.17.0.2/tcp/4001', '/ip4/127.0.0.1/tcp/4001'] }
   }
