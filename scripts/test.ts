@@ -14,7 +14,7 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [PREFIX
   --no-skips  count a skipped test as a failure`
 
 /** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
-const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue)\.test)/
+const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
 
 /**
  * Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. A fault test keeps a job

@@ -2,7 +2,7 @@
 // Real trainers on ONNX Runtime's WebGPU provider with a software driver, compared with trainers on the CPU.
 import t from 'tap'
 import type { JobSpec } from '../../actors/training/index.ts'
-import { checkpointOf, type Run, train } from '../processes/embedded.ts'
+import { checkpointOf, train } from '../processes/embedded.ts'
 import { checkCopies, checkLosses, closeTo, copiesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from './device-runs.ts'
 import { findSoftwareGpu } from './software-gpu.ts'
 
@@ -25,15 +25,7 @@ t.test('trainers keep their state on the GPU', { skip: gpu.skip, timeout: 600_00
     ...{ model, data: 'digits?train=64&test=8', steps: STEPS, batch: BATCH, lr: 0.01, wait: true },
     optimizer: { name: 'adamw', weightDecay: 0.1, epsilon: 1e-4 }
   }
-  /** A change of generation copies the state and repeats local steps, so a run that had one is repeated. */
-  const undisturbed = async (spec: Partial<JobSpec>, attempts = 6): Promise<Run> => {
-    const run = await train(node, { ...base, ...spec })
-    const changes = run.events.filter(e => e.type === 'generation').slice(1)
-    if (changes.length === 0 || attempts === 1) return run
-    t.comment(`repeating a run after a change of generation: ${changes[0]!.reason}`)
-    return await undisturbed(spec, attempts - 1)
-  }
-  const on = (device: 'cpu' | 'gpu', spec: Partial<JobSpec>) => undisturbed({ ...spec, where: { device } })
+  const on = (device: 'cpu' | 'gpu', spec: Partial<JobSpec>) => train(node, { ...base, ...spec, where: { device } })
 
   await t.test('one trainer copies only its batches and some scalars, also with accumulation and clipping', async t => {
     const spec = { batch: BATCH / 2, accumulate: 2, optimizer: { ...base.optimizer!, clipNorm: 0.5 } }
@@ -63,7 +55,7 @@ t.test('trainers keep their state on the GPU', { skip: gpu.skip, timeout: 600_00
     checkCopies(t, staged.events, 2, () => ({ up: BATCH_BYTES + MODEL_BYTES, down: RESULT_BYTES + MODEL_BYTES }))
 
     // One node has only one GPU, so the other rank is on its CPU.
-    const half = await undisturbed({ trainers: 2, strategyOptions: { codec: 'fp16' }, where: { name: 'first' } })
+    const half = await train(node, { ...base, trainers: 2, strategyOptions: { codec: 'fp16' }, where: { name: 'first' } })
     checkLosses(t, half.events, expected, HALF_TOLERANCE)
     const bytes = 2 * SMALL.parameters + 4 * SMALL.statistics
     checkCopies(t, half.events, 1, () => ({ up: BATCH_BYTES + bytes, down: RESULT_BYTES + bytes + 4 * SMALL.tensors }))

@@ -47,7 +47,15 @@ t.test('on LeNet, 2 trainers with batch size 32 and 4 with 16 match one trainer 
 })
 
 t.test('losses of 200 steps agree to 1e-4 on a smooth model', async t => {
-  const spec = { model: 'mlp?hidden=64&activation=tanh', data: 'digits?train=640&test=50', epochs: 20, batch: 64, seed: 5 }
+  const spec = {
+    model: 'mlp?hidden=64&activation=tanh',
+    data: 'digits?train=640&test=50',
+    epochs: 20,
+    batch: 64,
+    seed: 5,
+    checkpointEvery: 200,
+    evaluateEvery: 200
+  }
   const one = await embedded(t, 1)
   const reference = await train(one, spec)
   await one.close()
