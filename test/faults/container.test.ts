@@ -42,7 +42,7 @@ t.test("arenas, devices and placement follow the container's limits", { skip }, 
     import { createArena } from './native/index.ts'
     import { findDevices } from './mesh/capabilities/index.ts'
     import { LeaseTable } from './actors/runtime/placement/lease-table.ts'
-    import { embeddedDevices } from './actors/training/node/embedded-devices.ts'
+    import { embeddedDevices } from './actors/node/embedded-devices.ts'
     const allocate = bytes => { try { return createArena(bytes).bytes >= bytes } catch (error) { return error.name } }
     const find = options => findDevices({ ...options, probe: async () => ['cpu'] })
     const slots = await embeddedDevices({ trainers: 'all', device: 'cpu' }, find)
