@@ -9,8 +9,11 @@ export function startsProcesses(file: string): boolean {
   return uses.test(readFileSync(join(root, file), 'utf8'))
 }
 
-/** Long seeded simulations and whole studies. */
-const SIMULATIONS = /^test\/(simulation\/|experiments\/(simulat|library))|\/strategies\/shards/
+/** Long seeded simulations, whole studies, and tests that train the zoo's models. */
+const LONG_RUNS = [
+  /^test\/(simulation\/|cli\/simulate\/|experiments\/(simulat|library|compare\/(text|real-run)))|\/strategies\/shards/,
+  /^test\/models\/(zoo|stages)/
+]
 
 /** Peers in one process that move bulk data over real sockets, or wait for real timeouts. */
 const NETWORKS = [
@@ -20,5 +23,5 @@ const NETWORKS = [
 
 /** Returns whether a file belongs to `npm run test:unit`, which should stay fast enough to run after every change. */
 export function isUnitTest(file: string): boolean {
-  return !startsProcesses(file) && !SIMULATIONS.test(file) && !NETWORKS.some(pattern => pattern.test(file))
+  return !startsProcesses(file) && ![...LONG_RUNS, ...NETWORKS].some(pattern => pattern.test(file))
 }
