@@ -115,7 +115,7 @@ export class DeviceSync {
     const all: Promise<void> = Promise.all([this.#pending, work]).then(() => {
       if (this.#pending === all) this.#pending = undefined
     })
-    // Whoever next waits for the device receives the error.
+    // The next call that waits for the device rejects with this error.
     all.catch(() => {})
     this.#pending = all
     return all
