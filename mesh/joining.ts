@@ -3,6 +3,7 @@ import { ClockSkewError, otherMesh } from './admission/index.ts'
 import { peerOf } from './connections.ts'
 import type { Credentials } from './credentials.ts'
 import type { Host } from './host.ts'
+import { resolveAddress } from './named-peers.ts'
 
 /** How long a joining node looks for members on the local network if the known addresses do not answer. */
 const DISCOVERY_TIMEOUT_MS = 6000
@@ -33,7 +34,7 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
   try {
     for (let round = 0; round < ROUNDS && refusal() === undefined; round++) {
       if (round > 0) await new Promise(resolve => setTimeout(resolve, ROUND_DELAY_MS))
-      for (const [peer, addresses] of groupByPeer([...peers, ...credentials.addresses])) {
+      for (const [peer, addresses] of await groupByPeer([...peers, ...credentials.addresses], host)) {
         if (await attempt(peer, addresses)) return
       }
       for (const found of discovered.splice(0)) if (await attempt(found.peer, found.addresses)) return
@@ -70,7 +71,7 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
 /** Presents an invite that has expired according to the local clock, which may be wrong. Returns whether a member accepted it. */
 async function tryExpiredInvite(host: Host, known: string[], signal?: AbortSignal): Promise<boolean> {
   const timeout = AbortSignal.timeout(EXPIRED_INVITE_TIMEOUT_MS)
-  const members = [...groupByPeer(known)]
+  const members = await groupByPeer(known, host)
   for (const [peer, addresses] of members) {
     if (timeout.aborted) return false
     // An unreachable member must not use up the time for the others.
@@ -105,8 +106,14 @@ export function announced(host: Host): string[] {
   return host.addresses().sort((a, b) => loopback(a) - loopback(b))
 }
 
-function groupByPeer(addresses: string[]): Map<string | undefined, string[]> {
-  const groups = new Map<string | undefined, string[]>()
-  for (const address of addresses) groups.set(peerOf(address), [...(groups.get(peerOf(address)) ?? []), address])
-  return groups
+/** Resolves DNS names and returns the addresses of each peer. Addresses without a peer id may belong to different nodes, so each is alone. */
+async function groupByPeer(given: string[], host: Host): Promise<[peer: string | undefined, addresses: string[]][]> {
+  // A name that does not resolve is kept, so that dialing it reports the error.
+  const addresses = (await Promise.all(given.map(address => resolveAddress(address).catch(() => [address])))).flat()
+  const own = host.listening()
+  const groups = Map.groupBy(
+    addresses.filter(address => !own.includes(address)),
+    address => peerOf(address) ?? address
+  )
+  return [...groups].map(([key, group]) => [key.startsWith('/') ? undefined : key, group])
 }
