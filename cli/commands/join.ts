@@ -5,6 +5,7 @@ import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/tr
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { HttpServer } from '../../web/index.ts'
+import { applyConfiguration } from '../configuration.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
@@ -50,6 +51,9 @@ export function joinCommand(context: Context): Command {
     'join',
     'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
   )
+    .addOption(
+      flag('--config <file>', 'read flags from this YAML file; --foo-bar can also be set as GRADMESH_FOO_BAR (docs/deployment.md)', text)
+    )
     .addOption(flag('--gpus <n>', 'train on n GPUs (default: all)', integer(0, 1024)))
     .addOption(
       flag('--cpus <n>', 'train on n CPU slots instead of GPUs (default without a GPU: enough slots to use all cores)', integer(0, 1024))
@@ -93,7 +97,11 @@ export function joinCommand(context: Context): Command {
     .addOption(
       flag('--log-level <level>', 'lowest level to log: debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info')
     )
-    .action(flags => join(context, flags))
+    .action(async (_, command: Command) => {
+      await applyConfiguration(command, context, ['gpus', 'cpus'])
+      if (command.getOptionValue('json')) context.output.useJson()
+      await join(context, command.opts())
+    })
 }
 
 async function join(context: Context, flags: JoinFlags): Promise<void> {
@@ -181,7 +189,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     gpus: flags.gpus,
     cpus: flags.cpus,
     threads: flags.threads,
-    invite: flags.invite ?? (context.env['GRADMESH_INVITE'] || undefined),
+    invite: flags.invite,
     keyFile: flags.key === undefined ? undefined : path(flags.key),
     peers: flags.peer,
     listen: flags.listen,

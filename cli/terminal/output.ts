@@ -30,9 +30,9 @@ const QUOTED_LINE = '\n  | '
  * to stderr. On a terminal, a "live line" below the printed text shows progress and is redrawn in place.
  */
 export class Output {
-  readonly json: boolean
+  json: boolean
   /** Whether a live line is shown, which requires a terminal outside CI. */
-  readonly live: boolean
+  live: boolean
   readonly #init: OutputInit
   #liveText = ''
   #drawn = false
@@ -42,6 +42,12 @@ export class Output {
     this.#init = init
     this.json = init.json
     this.live = !init.json && init.stdout.isTTY === true && !isSet(init.env['CI']) && init.env['TERM'] !== 'dumb'
+  }
+
+  /** Switches to JSON, for a command that finds `--json` in its configuration. Call it before anything is printed. */
+  useJson(): void {
+    this.json = true
+    this.live = false
   }
 
   /** The width that text should fit. */

@@ -1,4 +1,4 @@
-import { existsSync, statSync } from 'node:fs'
+import { existsSync, mkdirSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { StartNodeOptions } from '../../actors/training/service-types.ts'
@@ -209,4 +209,89 @@ t.test('if no mesh is specified, a node asks the nodes on this machine for an in
   t.equal(alone.seen.options!.neighbour, undefined)
   alone.world.interrupt()
   await other
+})
+
+/** Runs `mesh join` until its node has started, and returns the node's options. */
+async function optionsOf({ world, seen }: ReturnType<typeof joining>, ...args: string[]): Promise<StartNodeOptions | undefined> {
+  const done = world.mesh('join', ...args)
+  await world.stdout.shows('zMesh')
+  world.interrupt()
+  await done
+  return seen.options
+}
+
+t.test('flags take precedence over the environment, and the environment over the configuration file', async t => {
+  const started = joining(t)
+  const { folder, env } = started.world
+  const lines = ['gpus: 4', 'threads: 3', 'key: mesh.key', 'python: python3', 'mdns: no', 'bulk-ports: 5000-5010', 'fabric: [shm]']
+  lines.push('label: { cuda: 12.10 }', 'data-root: [data, "s3://bucket/a"]', 'listen: /ip4/0.0.0.0/tcp/1', 'json: true')
+  mkdirSync(join(folder, 'etc'))
+  writeFileSync(join(folder, 'etc/node.yaml'), Buffer.from(`\ufeff${lines.join('\r\n')}`, 'utf16le'))
+  Object.assign(env, {
+    GRADMESH_CONFIG: 'etc/node.yaml',
+    GRADMESH_CPUS: '2',
+    GRADMESH_THREADS: '2',
+    GRADMESH_KEY: '',
+    GRADMESH_STATE_DIR: 'state',
+    GRADMESH_LISTEN: '/ip4/0.0.0.0/tcp/2, /ip6/::/tcp/2'
+  })
+  t.hasStrict(await optionsOf(started, '--threads', '1'), {
+    gpus: undefined,
+    cpus: 2,
+    threads: 1,
+    keyFile: join(folder, 'etc/mesh.key'),
+    stateDir: join(folder, 'state'),
+    python: 'python3',
+    mdns: false,
+    bulkPorts: [5000, 5010],
+    fabrics: ['shm', 'stream'],
+    labels: { cuda: '12.10' },
+    dataRoots: [join(folder, 'etc/data'), 's3://bucket/a'],
+    listen: ['/ip4/0.0.0.0/tcp/2', '/ip6/::/tcp/2']
+  })
+  t.equal(JSON.parse(started.world.stdout.lines[0]).type, 'joined')
+})
+
+t.test('a negative switch has two variables, and GRADMESH_PYTHON does not let a node run PyTorch jobs', async t => {
+  for (const [env, expected] of [
+    [
+      { GRADMESH_MDNS: '0', GRADMESH_PYTHON: 'python3' },
+      { mdns: false, python: undefined }
+    ],
+    [
+      { GRADMESH_NO_MDNS: 'true', GRADMESH_JOIN_PYTHON: 'python3' },
+      { mdns: false, python: 'python3' }
+    ],
+    [{ GRADMESH_NO_MDNS: '0' }, { mdns: true }]
+  ]) {
+    const started = joining(t)
+    Object.assign(started.world.env, env)
+    t.hasStrict(await optionsOf(started), expected)
+  }
+})
+
+t.test('an invalid configuration file, key or value is reported in one line with exit code 2', async t => {
+  const cases: [string | Buffer | undefined, RegExp, NodeJS.ProcessEnv?][] = [
+    [undefined, /cannot read the configuration file .*node.yaml: it does not exist/],
+    [Buffer.from('label: a=\xe9', 'latin1'), /it is not UTF-8 text/],
+    ['gpus: [1', /node.yaml:1: the configuration file is not valid YAML/],
+    ['gpus: 1\ngpus: 2', /node.yaml:2: .*must be unique/],
+    ['secret', /node.yaml is not a configuration file: it must have lines such as 'gpus: 4'$/],
+    ['cpus: 1\nstate_dir: a', /node.yaml:2: unknown key 'state_dir'; did you mean 'state-dir'/],
+    ['config: other.yaml', /unknown key 'config'/],
+    ['key:', /node.yaml:1: key has no value/],
+    ['gpus: [1, 2]', /gpus takes a plain value/],
+    ['gpus: many', /node.yaml:1: gpus takes a whole number from 0 to 1024, not 'many'/],
+    ['gpus: 1\ncpus: 1', /cannot be combined/],
+    ['# empty', /GRADMESH_MDNS takes true, false, 1 or 0, not 'maybe'/, { GRADMESH_MDNS: 'maybe' }],
+    ['', /GRADMESH_LABEL takes key=value, not 'b'/, { GRADMESH_LABEL: 'a=1,b' }]
+  ]
+  for (const [contents, message, env] of cases) {
+    const { world, seen } = joining(t)
+    if (contents !== undefined) writeFileSync(join(world.folder, 'node.yaml'), contents)
+    Object.assign(world.env, env)
+    t.equal(await world.mesh('join', '--config', 'node.yaml'), 2)
+    t.match(world.stderr.lines, { length: 1, 0: message })
+    t.equal(seen.options, undefined)
+  }
 })
