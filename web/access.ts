@@ -56,13 +56,17 @@ export function checkHostAndOrigin(app: Hono<Env>, host: string, allowedHosts: s
 /**
  * Makes all routes that are added later require the token. Browsers send a cookie to every port of a host, so the cookie does not contain
  * the token and permits only downloads.
+ *
+ * @param metricsToken - a second token that permits only `GET /metrics`
  */
-export function requireToken(app: Hono<Env>, token: string): void {
+export function requireToken(app: Hono<Env>, token: string, metricsToken?: string): void {
   const derive = (purpose: string) => createHmac('sha256', token).update(purpose).digest('hex')
   const cookie = { name: `gradmesh-${derive('name').slice(0, 8)}`, value: derive('downloads') }
   app.use(async (c, next) => {
     const isDownload = c.req.method === 'GET' && DOWNLOAD.test(c.req.path)
     if (isSecret(c.req.header('authorization'), `Bearer ${token}`)) return await next()
+    const isScrape = c.req.method === 'GET' && c.req.path === '/metrics'
+    if (isScrape && metricsToken !== undefined && isSecret(c.req.header('authorization'), `Bearer ${metricsToken}`)) return await next()
     if (isDownload && isSecret(getCookie(c, cookie.name), cookie.value)) return await next()
     c.header('www-authenticate', 'Bearer')
     return refuse(c, 401, 'the token is missing or wrong; send the token that the server printed as "Authorization: Bearer TOKEN"')

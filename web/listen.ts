@@ -17,18 +17,25 @@ export interface HttpOptions {
   allowedHosts?: string[]
   /** The token that clients must send, with at least 16 characters. @default GRADMESH_HTTP_TOKEN, or else a random one */
   token?: string
+  /** A second token that permits only `GET /metrics`, for a monitoring system. @default GRADMESH_METRICS_TOKEN, or else none */
+  metricsToken?: string
   logger?: Logger
 }
 
 /** Applies the defaults of the options that control access. @throws InvalidParametersError */
-export function accessOf(options: HttpOptions): { host: string; allowedHosts: string[]; token: string } {
+export function accessOf(options: HttpOptions): { host: string; allowedHosts: string[]; token: string; metricsToken?: string } {
   const { host = '127.0.0.1', allowedHosts = [] } = options
   const token = options.token ?? (process.env['GRADMESH_HTTP_TOKEN'] || randomBytes(24).toString('hex'))
-  if (!/^[\x21-\x7e]{16,}$/.test(token))
-    throw new InvalidParametersError('the HTTP token (GRADMESH_HTTP_TOKEN) must have at least 16 ASCII characters and no spaces')
+  const metricsToken = options.metricsToken ?? (process.env['GRADMESH_METRICS_TOKEN'] || undefined)
+  checkToken('the HTTP token (GRADMESH_HTTP_TOKEN)', token)
+  if (metricsToken !== undefined) checkToken('the metrics token (GRADMESH_METRICS_TOKEN)', metricsToken)
   // Node.js would listen on every interface.
   if (host === '') throw new InvalidParametersError('the address to listen on is empty; give one such as 127.0.0.1')
-  return { host, allowedHosts, token }
+  return { host, allowedHosts, token, metricsToken }
+}
+
+function checkToken(what: string, token: string): void {
+  if (!/^[\x21-\x7e]{16,}$/.test(token)) throw new InvalidParametersError(`${what} must have at least 16 ASCII characters and no spaces`)
 }
 
 /** Starts listening and returns the base URL. Without `port`, it takes a free port if `defaultPort` is in use. */

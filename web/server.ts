@@ -9,12 +9,13 @@ import { checkHostAndOrigin, isLoopback, requireToken } from './access.ts'
 import type { ServerInfo } from './api-types.ts'
 import { type ControlServer, serveControl } from './control-socket.ts'
 import { Histories, meshFeed } from './history/histories.ts'
-import { closeServer, createApp, createHttpServer, type Env } from './http.ts'
+import { closeServer, closingError, createApp, createHttpServer, type Env } from './http.ts'
 import { accessOf, type HttpOptions, listen, statusOf } from './listen.ts'
 import { API } from './protocol.ts'
 import { assetRoutes } from './routes/assets.ts'
 import { commandRoutes } from './routes/commands.ts'
 import { folderRoutes } from './routes/folders.ts'
+import { healthRoutes, type Readiness } from './routes/health.ts'
 import { historyRoutes } from './routes/history.ts'
 import { jobRoutes, nodeRoutes } from './routes/node.ts'
 import { RunFolders } from './run-folders.ts'
@@ -26,12 +27,14 @@ export interface HttpServer {
   token: string
   /** The URL to open in a browser. It contains the token. */
   dashboard: string
+  /** Ends the requests in flight and refuses new ones. `/healthz` keeps succeeding, and `/readyz` answers 503 until {@link close}. */
+  drain(): void
   /** Ends the requests in flight, deletes the uploads and stops listening. The node keeps running. */
   close(): Promise<void>
 }
 
 /** Returns the node for the next request, and the folder of its control socket if it has one. @throws UnreachableError */
-export type NodeConnector = () => Promise<{ service: NodeService; folder?: string }>
+export type NodeConnector = () => Promise<{ service: NodeService & { isDraining?(): boolean }; folder?: string }>
 
 /** Adds a server's routes, and returns a function that releases what they hold. */
 type Routes = (app: Hono<Env>) => () => Promise<void>
@@ -47,7 +50,13 @@ export function serveHttp(node: NodeService, options: HttpOptions = {}): Promise
 
 /** Like {@link serveHttp}, for a node that may change between requests. */
 export function serveNode(connect: NodeConnector, options: HttpOptions): Promise<HttpServer> {
-  return serve('node', options, app => {
+  // A probe needs no token, so it is not told why there is no node. Every other request reports the error.
+  const readiness = (): Promise<Readiness> =>
+    connect().then(
+      ({ service }) => (service.isDraining?.() ? 'draining' : 'ok'),
+      () => 'no node'
+    )
+  return serve('node', options, readiness, app => {
     const histories = new Histories(
       meshFeed(async () => (await connect()).service),
       options.logger
@@ -98,7 +107,8 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
 export async function serveRuns(paths: string[], options: HttpOptions = {}): Promise<HttpServer> {
   const runs = await RunFolders.open(paths, options.logger)
   const reader = () => runs
-  return await serve('runs', options, app => {
+  const readiness = async (): Promise<Readiness> => 'ok'
+  return await serve('runs', options, readiness, app => {
     const histories = new Histories(runs.feed, options.logger)
     app.route(API, jobRoutes(reader))
     app.route(API, historyRoutes(reader, histories))
@@ -106,13 +116,27 @@ export async function serveRuns(paths: string[], options: HttpOptions = {}): Pro
   })
 }
 
-async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: Routes): Promise<HttpServer> {
-  const { host, allowedHosts, token } = accessOf(options)
+async function serve(
+  mode: ServerInfo['mode'],
+  options: HttpOptions,
+  readiness: () => Promise<Readiness>,
+  addRoutes: Routes
+): Promise<HttpServer> {
+  const { host, allowedHosts, token, metricsToken } = accessOf(options)
   const closing = new AbortController()
   const app = createApp(closing.signal, statusOf)
+  // The probes come before the check of the host, because a kubelet or a load balancer may send any Host header.
+  app.route(
+    '/',
+    healthRoutes(async () => (closing.signal.aborted ? 'draining' : await readiness()))
+  )
   checkHostAndOrigin(app, host, allowedHosts)
   app.route('/', assetRoutes())
-  requireToken(app, token)
+  requireToken(app, token, metricsToken)
+  app.use(async (_, next) => {
+    if (closing.signal.aborted) throw closingError()
+    await next()
+  })
   app.get(`${API}/server`, c => c.json({ version, mode } satisfies ServerInfo))
   const release = addRoutes(app)
   app.all('*', c => {
@@ -127,6 +151,7 @@ async function serve(mode: ServerInfo['mode'], options: HttpOptions, addRoutes: 
     url,
     token,
     dashboard: `${url}/#token=${encodeURIComponent(token)}`,
+    drain: () => closing.abort(),
     async close() {
       closing.abort()
       await closeServer(server)
