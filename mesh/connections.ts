@@ -1,6 +1,7 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, type Clock, type Logger, type Rng, shuffle } from '../common/index.ts'
 import type { Host } from './host.ts'
+import { isNamedAddress, NamedPeers } from './named-peers.ts'
 import type { KeyValue } from './state/index.ts'
 
 /** In a mesh of up to this many members, every node stays connected to every other. A larger mesh opens connections on demand. */
@@ -53,6 +54,7 @@ interface Attempt {
  */
 export class Connections {
   readonly #init: ConnectionsInit
+  readonly #named: NamedPeers
   readonly #attempts = new Map<string, Attempt>()
   /** The peer that answered at each address that the user gave without a peer id. */
   readonly #answered = new Map<string, string>()
@@ -65,14 +67,17 @@ export class Connections {
 
   constructor(init: ConnectionsInit) {
     this.#init = init
+    this.#named = new NamedPeers(init)
   }
 
   start(): void {
+    this.#named.start()
     this.#lastSearch = this.#init.clock.now()
     this.#check()
   }
 
   stop(): void {
+    this.#named.stop()
     this.#aborting.abort()
     this.#cancelTimer()
     this.#waiting.clear()
@@ -230,7 +235,7 @@ export class Connections {
   #check(): void {
     if (this.#aborting.signal.aborted) return
     const { host, clock, random, peers } = this.#init
-    for (const address of peers) {
+    for (const address of peers.filter(address => !isNamedAddress(address))) {
       const named = peerOf(address)
       const there = named ?? this.#answered.get(address)
       if (there === host.peer || (there !== undefined && host.connection(there) !== undefined)) continue
