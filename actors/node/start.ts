@@ -57,7 +57,7 @@ const MIN_ORPHAN_AGE_MS = 60_000
  * @throws InUseError, AdmissionError or InvalidParametersError, with a one-line message that says how to fix the problem
  */
 export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
-  const place = options.stateDir === undefined ? openFirstFree() : alone(openState(options.stateDir))
+  const place = options.stateDir === undefined ? openFirstFree(stateBase(), options.stateName) : alone(openState(options.stateDir))
   try {
     const { cpus, threads, logger, gpus = cpus === undefined ? undefined : 0 } = options
     const devices = await findDevices({ gpus, cpus, threads, probe: device => workingProviders(device, logger), logger })
@@ -206,6 +206,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
   return Object.assign(new Service({ ...agent.components, actors, node: state.name, delay }), {
     leave: () => end(true),
     close: () => end(false),
+    isDraining: () => ending !== undefined,
     peer: mesh.peer,
     register: (type: ActorType<any>) => runtime.register(type),
     at: <Calls extends CallTable, Events extends EventTable>(type: ActorType<Calls, Events>, key: string, at?: { node?: string }) =>

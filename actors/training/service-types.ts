@@ -260,6 +260,8 @@ export interface NodeService {
 export interface StartNodeOptions extends CallOptions {
   /** The folder for the node's identity, membership and consensus state. @default the first unused one in the XDG state folder */
   stateDir?: string
+  /** Without `stateDir`, the node uses the first unused folder of `NAME`, `NAME-1`, `NAME-2` and so on. @default node */
+  stateName?: string
   /** The number of GPUs to train on. The node does not start if fewer are visible. @default all, or none if `cpus` is set */
   gpus?: number
   /** The number of CPU slots to train on. @default 0 if the node has a GPU, otherwise enough to use all cores */
@@ -316,6 +318,8 @@ export interface StartEmbeddedOptions
 
 /** A node in this process. */
 export interface RunningNode extends NodeService {
+  /** Returns whether the node has begun to close or to leave its mesh. */
+  isDraining(): boolean
   /** The node's peer id. */
   readonly peer: string
   /** Registers an actor type on this node. */

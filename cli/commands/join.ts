@@ -13,6 +13,7 @@ import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { dataRoots, flag, list, subcommand, text } from '../options.ts'
 import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
+import { peerAddress } from '../peer-address.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 
@@ -64,7 +65,13 @@ export function joinCommand(context: Context): Command {
     .addOption(flag('--invite <token>', 'an invite from mesh invite (default: the GRADMESH_INVITE environment variable)', text))
     .addOption(flag('--key <file>', "the mesh's shared key, from mesh key new", text))
     .option('--new-mesh', 'create a new mesh instead of joining that of another node on this machine')
-    .addOption(list('--peer <multiaddr>', 'a member to dial, such as /ip4/192.0.2.1/tcp/4001; may be repeated', multiaddr))
+    .addOption(
+      list(
+        '--peer <address>',
+        'a member to dial, as HOST[:PORT] (default port: 4001) or a multiaddr; a name stands for all its addresses; may be repeated',
+        peerAddress
+      )
+    )
     .addOption(list('--listen <multiaddr>', 'an address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
     .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
     .addOption(flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label))
@@ -144,9 +151,9 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
         await Promise.race([stopped, node.closed])
       } finally {
         closing.abort()
-        await http?.close()
+        http?.drain()
         await control.close()
-        await node.close()
+        await node.close().finally(() => http?.close())
       }
     }
   )

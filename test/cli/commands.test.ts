@@ -87,7 +87,7 @@ t.test('wrong use is one line and exit 2', async t => {
     [['invite', '--ttl', 'soon'], /--ttl takes a time/],
     [['join', '--gpus', '1', '--cpus', '1'], /give one of them/],
     [['join', '--gpus', 'x'], /--gpus takes a whole number/],
-    [['join', '--peer', 'localhost:1'], /--peer takes a multiaddr/],
+    [['join', '--peer', 'localhost:0'], /--peer takes HOST, HOST:PORT or a multiaddr/],
     [['join', '--label', 'x'], /--label takes key=value/],
     [['join', '--bulk-ports', '9-1'], /--bulk-ports takes ports/]
   ]
