@@ -1,0 +1,129 @@
+import type { Link, LinkNode, LinkProblem } from './types.ts'
+
+/** A smaller offset is harmless. Admission refuses a node only at 10 minutes, but logs and time slices are off long before that. */
+const MAX_CLOCK_OFFSET_MS = 2000
+/** A message names at most this many hosts. */
+const MAX_NAMED_HOSTS = 4
+
+/**
+ * Turns measurements into problems that name what to change. A fault of one node is reported once, however many peers see it.
+ *
+ * @param refusals - the reasons for which nodes cannot join at all
+ */
+export function diagnose(nodes: readonly LinkNode[], links: readonly Link[], refusals: readonly string[] = []): LinkProblem[] {
+  const hosts = new Map(nodes.map(node => [node.peer, node.host]))
+  const byEnds = new Map(links.map(link => [`${link.from} ${link.to}`, link]))
+  const view: View = {
+    names(peers) {
+      const others = peers.length > MAX_NAMED_HOSTS ? ` and ${peers.length - MAX_NAMED_HOSTS} more` : ''
+      const named = peers.slice(0, MAX_NAMED_HOSTS).map(peer => hosts.get(peer))
+      return named.join(', ') + others
+    },
+    reverse: link => byEnds.get(`${link.to} ${link.from}`)
+  }
+  const incoming = Map.groupBy(links, link => link.to)
+  return [
+    ...refusals.map((message): LinkProblem => ({ check: 'member', standing: 'broken', message })),
+    ...nodes.flatMap(memberProblems),
+    ...nodes.flatMap(node =>
+      [failures, nodePort, gradientPorts, relays, largePackets].flatMap(check => check(node, incoming.get(node.peer) ?? [], view) ?? [])
+    ),
+    ...clockProblems(nodes, incoming)
+  ]
+}
+
+interface View {
+  names(peers: string[]): string
+  reverse(link: Link): Link | undefined
+}
+
+const sources = (links: Link[]): string[] => links.map(link => link.from)
+const closedPorts = (link: Link): number[] => (link.gradientPorts ?? []).flatMap(({ port, state }) => (state === 'open' ? [] : [port]))
+/** The first port is the one on which the next trainer would accept its peers. */
+const cannotDialTrainers = (link?: Link): boolean => (link?.gradientPorts?.[0]?.state ?? 'open') !== 'open'
+
+function memberProblems({ host, state, error }: LinkNode): LinkProblem[] {
+  if (state === 'ready') return []
+  if (state === 'outdated') {
+    const message = `${host} runs a release that cannot measure links, so only its node port was tested`
+    return [{ check: 'member', standing: 'lacks', message, mend: `upgrade gradmesh on ${host}` }]
+  }
+  const mend = `check that its node runs and that its --listen port is open; if it is gone for good, remove it with mesh revoke`
+  return [{ check: 'member', standing: 'broken', message: `${host} was not tested: ${error}`, mend }]
+}
+
+function failures({ host }: LinkNode, incoming: Link[], { names }: View): LinkProblem | undefined {
+  const failed = incoming.filter(link => link.error !== undefined)
+  if (failed.length === 0) return undefined
+  return { check: 'link', standing: 'broken', message: `the test from ${names(sources(failed))} to ${host} failed: ${failed[0]?.error}` }
+}
+
+function nodePort({ host }: LinkNode, incoming: Link[], { names }: View): LinkProblem | undefined {
+  const closed = incoming.filter(link => (link.nodePort?.state ?? 'open') !== 'open')
+  const port = closed[0]?.nodePort?.port
+  if (port === undefined) return undefined
+  return {
+    check: 'node port',
+    standing: 'lacks',
+    message: `${names(sources(closed))} cannot connect to port ${port} of ${host}, so that node has to dial out or use a relay`,
+    mend: `allow inbound TCP port ${port} on ${host}; behind NAT, forward the port and pass --announce /ip4/PUBLIC-ADDRESS/tcp/${port}`
+  }
+}
+
+function gradientPorts({ host }: LinkNode, incoming: Link[], { names, reverse }: View): LinkProblem | undefined {
+  const closed = incoming.filter(link => closedPorts(link).length > 0)
+  if (closed.length === 0) {
+    if (!incoming.some(link => link.bulkPorts !== undefined && link.gradientPorts === undefined && link.error === undefined))
+      return undefined
+    const message = `the gradient ports of ${host} were not tested, because they are in use`
+    return { check: 'gradient ports', standing: 'lacks', message, mend: 'run the test again when no job runs there' }
+  }
+  const range = closed[0]?.bulkPorts?.join('-')
+  const tested = [...new Set(closed.flatMap(closedPorts))].sort((a, b) => a - b)
+  const ports = range === undefined ? 'the random ports' : `port${tested.length > 1 ? 's' : ''} ${tested.join(', ')}`
+  const cutOff = closed.filter(link => cannotDialTrainers(link) && cannotDialTrainers(reverse(link)))
+  const effect =
+    cutOff.length > 0
+      ? `. The other direction is closed too for ${names(sources(cutOff))}, so gradients have no direct path`
+      : ', so gradients depend on the ports and directions that are open, which may be slower'
+  return {
+    check: 'gradient ports',
+    standing: cutOff.some(link => !link.relayed) ? 'broken' : 'lacks',
+    message: `${names(sources(closed))} cannot connect to ${ports} on which trainers of ${host} listen${effect}`,
+    mend:
+      range === undefined
+        ? `restart the node on ${host} with --bulk-ports FIRST-LAST, two ports per device, and allow inbound TCP on them`
+        : `allow inbound TCP ports ${range} (--bulk-ports) on ${host}; behind NAT, forward them`
+  }
+}
+
+function relays({ host, peer }: LinkNode, incoming: Link[], { names, reverse }: View): LinkProblem | undefined {
+  const relayed = incoming.filter(link => link.relayed && (link.from > peer || !reverse(link)?.relayed))
+  if (relayed.length === 0) return undefined
+  const message = `${host} reaches ${names(sources(relayed))} through a relay, which adds delay and limits the bandwidth`
+  return { check: 'relay', standing: 'lacks', message, mend: 'open the node port and the gradient ports at either end' }
+}
+
+function largePackets({ host }: LinkNode, incoming: Link[], { names }: View): LinkProblem | undefined {
+  const dropping = incoming.filter(link => link.dropsLargePackets)
+  if (dropping.length === 0) return undefined
+  const mtu = Math.min(...dropping.flatMap(link => link.mtu ?? []))
+  return {
+    check: 'mtu',
+    standing: 'broken',
+    message: `packets of ${mtu} bytes from ${names(sources(dropping))} reach ${host}, but larger ones are dropped, so transfers hang`,
+    mend: `run ip link set dev INTERFACE mtu ${mtu} on ${host}, or let ICMP "fragmentation needed" messages through on the path`
+  }
+}
+
+/** Blames the nodes that disagree with most of their peers. With two nodes, that is both. */
+function clockProblems(nodes: readonly LinkNode[], incoming: ReadonlyMap<string, Link[]>): LinkProblem[] {
+  return nodes.flatMap(({ peer, host }): LinkProblem[] => {
+    const compared = (incoming.get(peer) ?? []).filter(link => link.clockOffsetMs !== undefined)
+    const off = compared.filter(({ clockOffsetMs = 0, roundTripMs = 0 }) => Math.abs(clockOffsetMs) > MAX_CLOCK_OFFSET_MS + roundTripMs)
+    if (2 * off.length <= compared.length) return []
+    const offset = off[0]?.clockOffsetMs ?? 0
+    const message = `the clock of ${host} is ${(Math.abs(offset) / 1000).toFixed(1)} s ${offset > 0 ? 'ahead of' : 'behind'} its peers`
+    return [{ check: 'clock', standing: 'lacks', message, mend: `turn on time synchronization on ${host}: timedatectl set-ntp true` }]
+  })
+}
