@@ -37,8 +37,11 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   after?: JobSpec['after']
   epochs?: number
   steps?: number
+  /** The batch size of each trainer. With `balance`, it is the most samples that a trainer computes at once. */
   batch?: number
   globalBatch?: number
+  /** Splits `globalBatch` in proportion to the measured speed of the trainers. */
+  balance?: boolean
   lr?: number
   accumulate?: number
   seed?: number
@@ -78,7 +81,7 @@ export const defaults = {
  * @throws InvalidParametersError if a flag is missing or contradicts another
  */
 export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {
-  if (flags.batch !== undefined && flags.globalBatch !== undefined) {
+  if (flags.batch !== undefined && flags.globalBatch !== undefined && !(flags.balance ?? earlier?.balance)) {
     throw new InvalidParametersError('--batch is per trainer and --global-batch is the total: give one of the two')
   }
   if (flags.solver !== undefined && flags.model !== undefined) {
@@ -129,7 +132,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     schedule: scheduleOf(flags, earlier?.schedule)
   }
   // A setting that is turned off is absent, so that nodes of an earlier release can take part in the job.
-  for (const key of ['replaceHead', 'deterministic', 'syncBatchNorm'] as const) {
+  for (const key of ['replaceHead', 'deterministic', 'syncBatchNorm', 'balance'] as const) {
     if (flags[key] ?? spec[key]) spec[key] = true
     else delete spec[key]
   }
@@ -158,7 +161,9 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   else delete spec.shareData
   // The dependencies of a run have already finished when it is resumed.
   if (flags.after === undefined) delete spec.after
-  if (flags.batch !== undefined) {
+  if (!spec.balance) delete spec.maxBatch
+  else if (flags.batch !== undefined) spec.maxBatch = flags.batch
+  if (flags.batch !== undefined && !spec.balance) {
     spec.batch = flags.batch
     delete spec.globalBatch
   } else if (flags.globalBatch !== undefined || spec.globalBatch !== undefined) {

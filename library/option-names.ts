@@ -23,7 +23,7 @@ export const TRAIN_OPTIONS = [
   ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit'] as const),
   ...(['epochs', 'steps', 'batch', 'globalBatch', 'accumulate', 'seed', 'logEvery', 'checkpointEvery', 'evaluateEvery'] as const),
   ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'labelSmoothing'] as const),
-  ...(['precision', 'deterministic', 'syncBatchNorm', 'threads'] as const),
+  ...(['precision', 'deterministic', 'syncBatchNorm', 'balance', 'threads'] as const),
   ...(['keepBest', 'earlyStop'] as const),
   ...(['optimizer', 'momentum', 'nesterov', 'optimizerForm', 'beta1', 'beta2', 'rho', 'epsilon', 'trust'] as const),
   ...(['lr', 'scaleLr', 'weightDecay', 'l1', 'clipNorm'] as const),

@@ -29,7 +29,16 @@ export interface ServerInfo {
 }
 
 /** The metrics that each trainer reports. `loss` is the training loss, and the times are means per step. */
-export type TrainerMetric = 'loss' | 'lr' | 'samplesPerSecond' | 'staleness' | 'computeMs' | 'exchangeMs' | 'updateMs' | 'dataWaitMs'
+export type TrainerMetric =
+  | 'loss'
+  | 'lr'
+  | 'samplesPerSecond'
+  | 'staleness'
+  | 'computeMs'
+  | 'exchangeMs'
+  | 'updateMs'
+  | 'dataWaitMs'
+  | 'share'
 /** The metrics on the test set. They belong to the job and not to a trainer. */
 export type TestMetric = 'testLoss' | 'accuracy'
 export type Metric = TrainerMetric | TestMetric

@@ -93,6 +93,8 @@ export type JobEvent =
       dataWaitMs?: number
       /** How long the exchange overlapped with the backward pass. It is absent if the exchange starts after the backward pass. */
       aheadMs?: number
+      /** With `balance`: how many of the `globalBatch` samples of a step this trainer trains on. */
+      share?: number
       /** With `precision: 'fp16'`: the factor by which the mean loss is multiplied for the backward pass. */
       lossScale?: number
       /** With `precision: 'fp16'`: the number of steps so far that were skipped because they overflowed. */

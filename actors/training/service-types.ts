@@ -152,6 +152,10 @@ export interface JobSpec extends CommonSpec {
   batch?: number
   /** The samples per step over all trainers. They are redistributed when the number of trainers changes. */
   globalBatch?: number
+  /** Splits the `globalBatch` samples of each step in proportion to the measured speed of the trainers. See docs/balance.md. */
+  balance?: true
+  /** With `balance`: the most samples that a trainer computes at once. @default as many as with an even split */
+  maxBatch?: number
   /**
    * Gradient accumulation: the number of batches per step, which are computed one after another. With `batch`, a trainer's step has this
    * many times `batch` samples. With `globalBatch`, each trainer splits its part into this many batches. @default 1

@@ -146,8 +146,16 @@ export function trainCommand(context: Context): Command {
     )
     .addOption(flag('--epochs <n>', 'number of passes over the data (default: 3)', integer(1, 1_000_000)))
     .addOption(flag('--steps <n>', 'number of steps to train; with --epochs, the first limit reached ends the job', integer(1)))
-    .addOption(flag('--batch <n>', 'batch size per trainer (default: 32)', integer(1, 1_000_000)))
+    .addOption(
+      flag(
+        '--batch <n>',
+        'batch size per trainer (default: 32); with --balance, the most samples that a trainer computes at once',
+        integer(1, 1_000_000)
+      )
+    )
     .addOption(flag('--global-batch <n>', 'total batch size, which stays constant as trainers join and leave', integer(1, 100_000_000)))
+    .option('--balance', 'split --global-batch in proportion to the measured speed of the trainers (docs/balance.md)')
+    .option('--no-balance', 'turn off --balance when resuming a run')
     .addOption(flag('--accumulate <k>', 'accumulate gradients over k batches per step (default: 1)', integer(1, 65_536)))
     .addOption(
       flag('--precision <type>', 'compute in fp32, or in mixed precision with fp16 or bf16 (default: fp32)', oneOf('fp32', 'fp16', 'bf16'))

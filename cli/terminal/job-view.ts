@@ -6,6 +6,9 @@ type Metrics = Extract<JobEvent, { type: 'metrics' }>
 /** The minimum time between progress lines when there is no live line, measured by the events' timestamps. */
 const PROGRESS_INTERVAL_MS = 2000
 
+/** The progress line lists the shares of at most this many trainers. */
+const MAX_LISTED_SHARES = 8
+
 /** The state of a job, built up from its events for display. */
 export interface JobView {
   job: string
@@ -131,11 +134,18 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       ...(left === undefined ? [] : [`${time(long || left < 60_000 ? left : Math.ceil(left / 60_000) * 60_000)} left`]),
       long ? plural(size, 'trainer') : `${size} tr`,
       long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`,
-      ...(long ? lossScaling(metrics) : [])
+      ...(long ? [...shares(metrics), ...lossScaling(metrics)] : [])
     ]
   }
   const line = fields(true).join('  ')
   return line.length <= columns ? line : fields(false).join(' ')
+}
+
+/** Describes how a balanced job splits a step: the samples of each rank, or their range if there are many ranks. */
+function shares(metrics: Metrics[]): string[] {
+  const all = metrics.toSorted((a, b) => a.rank - b.rank).flatMap(m => m.share ?? [])
+  if (all.length < 2) return []
+  return [`shares ${all.length > MAX_LISTED_SHARES ? `${Math.min(...all)} to ${Math.max(...all)}` : all.join('/')}`]
 }
 
 /** Describes the loss scaling of a float16 job. With local steps each trainer has its own, so this shows the one that overflows most. */

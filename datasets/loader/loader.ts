@@ -21,9 +21,10 @@ export interface Loader {
   batch(range: BatchRange): Promise<DataBatch>
   /**
    * Announces the batches that will probably be requested next, the earliest first. It replaces the previous announcement. Announce
-   * {@link Loader.depth} batches if they are known. A wrong guess costs only time.
+   * {@link Loader.depth} batches if they are known. A wrong guess costs only time. `pieces` is the number of micro-batches that a
+   * batch will be computed in, if the job's settings do not fix it.
    */
-  prefetch(ranges: BatchRange[]): void
+  prefetch(ranges: (BatchRange & { pieces?: number })[]): void
   readonly depth: number
   /** Stops the loader and closes its dataset. */
   close(): Promise<void>

@@ -3,7 +3,6 @@ import { renameSync, writeFileSync } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { Test } from 'tap'
 import type { JobEvent, JobSpec, NodeService, NodeStatus } from '../../actors/training/index.ts'
 import { ControlClient } from '../../cli/control/client.ts'
 import { defaults } from './defaults.ts'
@@ -66,7 +65,10 @@ export class Cluster {
   }
 
   /** Each batch takes at least `batchMs`, unless `fullSpeed` is set. Set it if the test only waits for jobs of many steps to finish. */
-  static async create(t: Test, { fullSpeed = false, batchMs = BATCH_TIME_MS } = {}): Promise<Cluster> {
+  static async create(
+    t: { teardown(close: () => Promise<void>): void },
+    { fullSpeed = false, batchMs = BATCH_TIME_MS } = {}
+  ): Promise<Cluster> {
     const cluster = new Cluster(await mkdtemp(join(tmpdir(), 'gradmesh-cluster-')), fullSpeed)
     t.teardown(() => cluster.close())
     cluster.setBatchTime(batchMs)

@@ -22,7 +22,8 @@ const TRAINER_METRICS: TrainerMetric[] = [
   'computeMs',
   'exchangeMs',
   'updateMs',
-  'dataWaitMs'
+  'dataWaitMs',
+  'share'
 ]
 const TEST_METRICS: TestMetric[] = ['testLoss', 'accuracy']
 export const METRICS: Metric[] = [...TRAINER_METRICS, ...TEST_METRICS]

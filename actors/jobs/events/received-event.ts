@@ -38,6 +38,7 @@ const eventSchema = z.discriminatedUnion('type', [
     updateMs: metric.optional(),
     dataWaitMs: metric.optional(),
     aheadMs: metric.optional(),
+    share: count.optional(),
     lossScale: metric.optional(),
     skippedSteps: count.optional(),
     time: z.number()

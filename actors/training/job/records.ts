@@ -55,6 +55,8 @@ export const jobSpecSchema = z.strictObject({
   steps: positive.optional(),
   batch: positive.max(1_000_000).optional(),
   globalBatch: positive.max(100_000_000).optional(),
+  balance: z.literal(true).optional(),
+  maxBatch: positive.max(1_000_000).optional(),
   lr: z.number().positive(),
   accumulate: positive.max(65_536).optional(),
   optimizer: parsed(parseOptimizer),

@@ -19,6 +19,7 @@ import { rateAt } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, strategyNamed } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
+import { checkBalance } from './balance.ts'
 import { NEW_DATA_FEATURE, NEW_ONNX_FEATURE } from './features.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
@@ -183,6 +184,7 @@ const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } 
 export function checkStrategy(spec: JobSpec): void {
   const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
   const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
+  checkBalance(spec)
   if (backups > 0 && globalBatch !== undefined) {
     throw new InvalidParametersError(
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'

@@ -4,7 +4,7 @@ import { pickSamples } from '../engines/accumulate.ts'
 import type { Batch, Engine } from '../engines/engine.ts'
 import type { JobSpec } from '../service-types.ts'
 import { createArenas, initializeParameters } from '../trainer/arenas.ts'
-import { evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
+import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64
@@ -23,6 +23,8 @@ export interface Trial {
   seed: number
   train: TrialSplit
   test: TrialSplit
+  /** Further training batch sizes, which the job uses only because it balances its steps. */
+  balancedSizes?: number[]
 }
 
 /** Plans one batch of each size that the job will use: the full batch, the short last batch and the evaluation batches. */
@@ -35,7 +37,8 @@ export async function planTrial(spec: JobSpec, dataset: Dataset, trainers: numbe
   return {
     seed: spec.seed,
     train: await take(dataset.train, trainingBatchSizes(spec, trainers, dataset.train.count)),
-    test: await take(dataset.test, evaluationBatchSizes(spec, dataset.test.count))
+    test: await take(dataset.test, evaluationBatchSizes(spec, dataset.test.count)),
+    ...(spec.balance && { balancedSizes: balancedBatchSizes(spec, trainers) })
   }
 }
 
@@ -45,7 +48,7 @@ export async function planTrial(spec: JobSpec, dataset: Dataset, trainers: numbe
  * @throws InvalidParametersError when the model cannot process one of them, which would happen on every trainer
  * @throws CrashedError or TooLargeError when this machine cannot run the trial, which says nothing about the trainers' machines
  */
-export async function runTrial({ seed, train, test }: Trial, engine: Engine): Promise<void> {
+export async function runTrial({ seed, train, test, balancedSizes = [] }: Trial, engine: Engine): Promise<void> {
   const arenas = createArenas({
     parameters: engine.layout.total,
     statistics: engine.statistics.total,
@@ -53,7 +56,15 @@ export async function runTrial({ seed, train, test }: Trial, engine: Engine): Pr
   })
   initializeParameters(engine, seed, arenas.parameters)
   await engine.start(arenas)
-  await trySizes(train.batchSizes, count => engine.forwardBackward({ ...pickSamples(train.batch, count), epoch: 0 }))
+  const step = (count: number) => engine.forwardBackward({ ...pickSamples(train.batch, count), epoch: 0 })
+  await trySizes(train.batchSizes, step)
+  await trySizes(balancedSizes, count =>
+    step(count).catch(error => {
+      if (!(error instanceof InvalidParametersError)) throw error
+      const advice = '--balance needs a model that accepts any batch size, so remove the flag or make the batch dimension dynamic'
+      throw new InvalidParametersError(`${advice}; a batch of ${count} fails: ${error.message}`, { cause: error })
+    })
+  )
   await trySizes(test.batchSizes, count => engine.forward(pickSamples(test.batch, count), arenas.parameters))
 }
 

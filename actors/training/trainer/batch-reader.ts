@@ -36,8 +36,8 @@ export class BatchReader {
   }
 
   /** Announces the batches that will probably be read next, the nearest first. A wrong guess costs only time. */
-  prefetch(ranges: BatchRange[]): void {
-    this.#loader.prefetch(ranges.map(({ epoch, start, end }) => ({ epoch, start, end })))
+  prefetch(ranges: Parameters<Loader['prefetch']>[0]): void {
+    this.#loader.prefetch(ranges.map(({ epoch, start, end, pieces }) => ({ epoch, start, end, pieces })))
   }
 
   close(): Promise<void> {

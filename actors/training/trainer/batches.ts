@@ -1,6 +1,7 @@
 import { rangeSizeOf, samplesPerStep } from '../job/records.ts'
 import type { JobSpec } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'
+import { MIN_SHARE } from './loops/split-planner.ts'
 
 /** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
 const MAX_EVALUATION_BATCH = 256
@@ -8,8 +9,21 @@ const MAX_EVALUATION_BATCH = 256
 const TRAINING_BATCHES_PER_EVALUATION_BATCH = 4
 
 /** The number of samples that a trainer evaluates at once. */
-export function evaluationBatchSize({ batch, globalBatch }: Pick<JobSpec, 'batch' | 'globalBatch'>): number {
-  return Math.min(MAX_EVALUATION_BATCH, TRAINING_BATCHES_PER_EVALUATION_BATCH * (globalBatch ?? batch!))
+export function evaluationBatchSize({ batch, globalBatch, maxBatch }: Pick<JobSpec, 'batch' | 'globalBatch' | 'maxBatch'>): number {
+  return Math.min(MAX_EVALUATION_BATCH, TRAINING_BATCHES_PER_EVALUATION_BATCH * (maxBatch ?? globalBatch ?? batch!))
+}
+
+/** The most samples that a trainer of a balanced job computes at once. By default, it needs no more memory than with an even split. */
+export function microBatchLimit(spec: Pick<JobSpec, 'globalBatch' | 'maxBatch' | 'accumulate'>, trainers: number): number {
+  const { globalBatch, maxBatch, accumulate = 1 } = spec
+  if (maxBatch !== undefined && accumulate === 1) return maxBatch
+  return Math.min(maxBatch ?? Number.POSITIVE_INFINITY, Math.ceil(globalBatch! / (trainers * accumulate)))
+}
+
+/** Some of the batch sizes that only an unequal split produces: the largest, its neighbour and the smallest. */
+export function balancedBatchSizes(spec: JobSpec, trainers: number): number[] {
+  const largest = Math.min(microBatchLimit(spec, trainers), spec.globalBatch!)
+  return [...new Set([largest, largest - 1, MIN_SHARE])].filter(size => size >= MIN_SHARE && size <= largest)
 }
 
 /** The distinct sizes of the batches that evaluate a test set of `count` samples. */
@@ -20,7 +34,9 @@ export function evaluationBatchSizes(spec: JobSpec, count: number): number[] {
 /** The distinct sizes of the batches that reach the model when `trainers` trainers train on `count` samples, the full batch first. */
 export function trainingBatchSizes(spec: JobSpec, trainers: number, count: number): number[] {
   const steps = possibleStepSizes(spec, trainers, count)
-  return [...new Set(steps.flatMap(samples => shareSizes(samples, spec.accumulate ?? 1)))]
+  const piecesOf = (samples: number): number =>
+    spec.balance ? Math.ceil(samples / microBatchLimit(spec, trainers)) : (spec.accumulate ?? 1)
+  return [...new Set(steps.flatMap(samples => shareSizes(samples, piecesOf(samples))))]
 }
 
 /** The distinct numbers of samples that one trainer has in a step. */

@@ -33,6 +33,8 @@ export interface AppliedStep {
   updateMs?: number
   /** How long the exchange overlapped with the backward pass. */
   aheadMs?: number
+  /** This trainer's samples in a full step, if the job balances its steps. */
+  share?: number
   bytesSent: number
   staleness?: number
   /** Whether the step ends an epoch, a ledger range or the run. It is logged regardless of `logEvery`, so that short runs log something. */
@@ -116,6 +118,7 @@ export class Reporter {
       ...work,
       ...(this.#run.lastRate === undefined ? {} : { lr: this.#run.lastRate }),
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
+      ...(step.share === undefined ? {} : { share: step.share }),
       ...scaling,
       bytesSent: step.bytesSent,
       ...(copied === undefined ? {} : { bytesToDevice: copied.toDevice, bytesFromDevice: copied.fromDevice }),

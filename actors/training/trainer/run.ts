@@ -199,13 +199,20 @@ export class TrainingRun {
    * @param onReady - called when the gradients from an offset onwards are complete; see {@link Engine.forwardBackward}
    * @param signal - aborted when the gradients are no longer needed
    * @param allreduce - sums values over all ranks, for synchronized batch normalization
+   * @param pieces - the number of micro-batches to compute the batch in
    */
-  compute(batch: Batch, onReady?: (from: number) => void, signal?: AbortSignal, allreduce?: StepOptions['allreduce']): Promise<Outcome> {
+  compute(
+    batch: Batch,
+    onReady?: (from: number) => void,
+    signal?: AbortSignal,
+    allreduce?: StepOptions['allreduce'],
+    pieces = this.job.spec.accumulate ?? 1
+  ): Promise<Outcome> {
     return this.#inTurn(async () => {
       await this.device.idle()
       this.divergence.throwIfDiverged()
       const options = { ...this.device.stepOptions, onReady, allreduce }
-      const pass = (options: StepOptions) => this.#forwardBackward(batch, options, signal)
+      const pass = (options: StepOptions) => this.#forwardBackward(batch, Math.min(pieces, batch.count), options, signal)
       const outcome = await (this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {
@@ -218,9 +225,8 @@ export class TrainingRun {
     })
   }
 
-  async #forwardBackward(batch: Batch, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
+  async #forwardBackward(batch: Batch, pieces: number, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
-    const pieces = Math.min(this.job.spec.accumulate ?? 1, batch.count)
     if (pieces === 1) return await this.engine.forwardBackward(batch, options)
     if (pieces > 1) {
       this.#gradientSums ??= new Float32Array(this.engine.accumulates ? 0 : gradients.length)

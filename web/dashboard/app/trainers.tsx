@@ -82,6 +82,7 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
           },
           ...phases.map(({ metric, label }) => numberColumn<TrainerSummary>(label, row => row[period][metric], milliseconds)),
           numberColumn('Samples/s', row => row[period].samplesPerSecond, count),
+          summary.metrics.includes('share') && numberColumn('Samples/step', row => row[period].share, count),
           summary.metrics.includes('staleness') && numberColumn('Staleness', row => row[period].staleness, number),
           numberColumn('Loss', row => row[period].loss, number),
           numberColumn('Step', row => row.step),

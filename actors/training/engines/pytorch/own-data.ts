@@ -104,9 +104,9 @@ export class OwnDataLoader implements Loader {
   /** @param job.accumulate - the number of micro-batches, which are read one by one */
   constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate?: number | undefined }) {
     this.#orders = new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
-    const requestsOf = (range: BatchRange): SampleRequest[] => {
+    const requestsOf = (range: BatchRange & { pieces?: number }): SampleRequest[] => {
       const ids = Array.from(this.#idsOf(range))
-      const pieces = Math.min(job.accumulate ?? 1, ids.length)
+      const pieces = Math.min(range.pieces ?? job.accumulate ?? 1, ids.length)
       const edge = (piece: number) => Math.floor((ids.length * piece) / pieces)
       return Array.from({ length: pieces }, (_, i) => ({ split: 'train', epoch: range.epoch, ids: ids.slice(edge(i), edge(i + 1)) }))
     }

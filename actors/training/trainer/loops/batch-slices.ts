@@ -2,6 +2,8 @@ import { stepSlice } from '../../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
 import { samplesPerStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
+import { microBatchLimit } from '../batches.ts'
+import { apportion } from './split-planner.ts'
 
 type Positions = [start: number, end: number]
 
@@ -12,21 +14,26 @@ export interface BatchSlice {
   end: number
   /** The number of ranks that take part in the step. With backup workers, only ranks that have samples do. */
   sharers: number
+  /** The number of micro-batches that the slice is computed in. It is present if the job balances its steps. */
+  pieces?: number
 }
 
 export interface BatchSlicesInit {
-  spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>
+  spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate' | 'maxBatch' | 'syncBatchNorm'>
   /** The number of samples in an epoch. */
   count: number
   world: number
   rank: number
   /** How many ranks a step may leave out. Their samples are returned and assigned first in the next step. */
   backups: number
+  /** Gives the ranks' shares of each full step, if the job balances its steps. */
+  balancer?: { sharesAt(step: number): readonly number[] }
 }
 
 /**
  * Assigns each step's samples to the ranks of a generation, so that every sample counts exactly once. All ranks compute the same result,
  * because it depends only on the job's progress and, with backup workers, on whose gradients counted in the generation's last step.
+ * In a balanced job it also depends on the shares that the ranks have agreed on.
  */
 export class BatchSlices {
   readonly #init: BatchSlicesInit
@@ -40,8 +47,9 @@ export class BatchSlices {
 
   /** Returns this rank's slice of the step that follows `progress`. */
   next(progress: Progress): BatchSlice {
-    const { rank, world, backups } = this.#init
+    const { rank, world, backups, balancer } = this.#init
     const { epoch } = progress
+    if (balancer !== undefined) return this.#balanced(progress, balancer.sharesAt(progress.step + 1))
     if (backups === 0 && progress.returned === undefined) return { epoch, ...this.#slice(progress.position), sharers: world }
     const { assigned } = this.#assign(progress)
     const [start, end] = assigned[this.#order.indexOf(rank)] ?? [progress.position, progress.position]
@@ -78,6 +86,25 @@ export class BatchSlices {
     }
     if (returned.length > 0) return { epoch, position, returned }
     return position >= count ? { epoch: epoch + 1, position: 0 } : { epoch, position }
+  }
+
+  #balanced(progress: Progress, full: readonly number[]): BatchSlice {
+    const { spec, world, rank } = this.#init
+    const { epoch, position, returned } = progress
+    let slices: Positions[]
+    if (returned === undefined) {
+      const { total } = this.#slice(position)
+      let end = position
+      // The last step of an epoch may be short.
+      slices = (total === spec.globalBatch ? full : apportion(total, full)).map(share => {
+        end += share
+        return [end - share, end]
+      })
+    } else slices = this.#assign(progress).assigned
+    const [start, end] = slices[rank] ?? [position, position]
+    // Synchronized batch normalization makes the ranks wait for each other in every micro-batch, so they all need the same number.
+    const samples = spec.syncBatchNorm ? Math.max(...slices.map(([from, to]) => to - from)) : end - start
+    return { epoch, start, end, sharers: world, pieces: Math.ceil(samples / microBatchLimit(spec, world)) }
   }
 
   #slice(position: number) {

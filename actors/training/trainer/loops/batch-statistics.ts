@@ -19,6 +19,8 @@ const NO_EFFECT =
  * Nothing here changes the state of the run. When the generation ends, a waiting sum rejects, and the next generation repeats the step.
  */
 export class BatchStatistics {
+  /** The total time that this rank has waited for the vectors of the others. */
+  waitMs = 0
   readonly #init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>
   readonly #generation: Generation
   /** The messages of each other rank that have not been used yet. */
@@ -97,12 +99,14 @@ export class BatchStatistics {
 
   /** Returns a rank's next vector of the current step, which is empty if the rank has finished. */
   async #next(inbox: StatisticsMessage[]): Promise<Float64Array> {
+    const began = performance.now()
     while (inbox.length === 0) {
       this.#generation.signal.throwIfAborted()
       await new Promise<void>(resolve => {
         this.#wake = resolve
       })
     }
+    this.waitMs += performance.now() - began
     const { values } = inbox[0]
     if (values.length > 0) inbox.shift()
     return values

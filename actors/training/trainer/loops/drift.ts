@@ -1,7 +1,5 @@
 import { cpus } from 'node:os'
-import { aborted } from 'node:util'
-import { invariant, UnreachableError } from '../../../../common/index.ts'
-import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
+import { invariant } from '../../../../common/index.ts'
 import type { Host } from '../../../../mesh/index.ts'
 import { bytesOf } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
@@ -9,6 +7,7 @@ import { type AskPeers, offerAnswer } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage, transferName } from '../network/messages.ts'
 import type { TrainingRun } from '../run.ts'
 import type { SessionInit } from './session.ts'
+import { withChannel } from './with-channel.ts'
 
 /** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */
 const INTERVAL_STEPS = 500
@@ -113,7 +112,7 @@ export class DriftCheck {
     invariant(reference !== undefined, 'only a follower checks for drift')
     const { step } = run.progress
     const own = await run.hash()
-    await this.#withChannel(reference, async channel => {
+    await withChannel(this.#init, signal, reference, async channel => {
       channel.message(encodeMessage({ type: 'drift', generation: record.generation, step, hash: own }))
       const hash = Buffer.alloc(HASH_BYTES)
       await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
@@ -158,29 +157,11 @@ export class DriftCheck {
     const { signal } = this.#generation
     if (this.#hash?.step !== step) this.#hash = { step, value: this.#init.run.hash() }
     const hash = await this.#hash.value
-    await this.#withChannel(follower, async channel => {
+    await withChannel(this.#init, signal, follower, async channel => {
       const parts = hash === theirs ? [] : this.#parts(step)
       const sending = parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))
       await Promise.all([channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal }), ...sending])
     })
-  }
-
-  /** Runs transfers with a peer. If they fail, it reports that and rejects once the generation has ended. */
-  async #withChannel(peer: string, transfer: (channel: BulkChannel) => Promise<void>): Promise<void> {
-    const { peers, coordinator } = this.#init
-    const { signal } = this.#generation
-    signal.throwIfAborted()
-    try {
-      const channel = peers.channel(peer)
-      if (channel === undefined) throw new UnreachableError(`the channel to ${peer} has closed`)
-      await transfer(channel)
-    } catch (error) {
-      if (!signal.aborted) {
-        coordinator.reportFault(error as Error, peer)
-        await aborted(signal, this)
-      }
-      throw error
-    }
   }
 
   #parts(step: number) {

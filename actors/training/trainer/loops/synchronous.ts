@@ -8,6 +8,7 @@ import { resizeArenas } from '../arenas.ts'
 import type { BestModel } from '../best-model.ts'
 import type { Generation } from '../generations-core.ts'
 import type { TrainerMessage } from '../network/messages.ts'
+import { Balancer } from './balancer.ts'
 import { BatchSlices } from './batch-slices.ts'
 import { BatchStatistics } from './batch-statistics.ts'
 import { evaluateForBest, finishWithBest } from './best-model-tasks.ts'
@@ -57,6 +58,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #drift: DriftCheck | undefined
   /** It is present if the job synchronizes batch normalization. */
   readonly #statistics: BatchStatistics | undefined
+  /** It is present if the job splits its steps by the speed of the ranks. */
+  readonly #balancer: Balancer | undefined
   #native: NativeBackend | undefined
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
@@ -88,7 +91,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       device: run.device,
       loop: this
     })
-    this.#slices = new BatchSlices({ spec, count, world: members.length, rank: generation.rank, backups: this.#backups })
+    if (spec.balance && spec.globalBatch !== undefined) this.#balancer = new Balancer(init, generation, spec.globalBatch)
+    const ranks = { world: members.length, rank: generation.rank, backups: this.#backups }
+    this.#slices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
     this.#times = new StepTimes(init.clock, this.#rounds)
     this.#counter = new SampleCounter(count)
     this.#committed = new CommittedState(run)
@@ -105,7 +110,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
   get busy(): boolean {
-    return this.#executor.computing || this.#native?.transferring === true
+    return (this.#executor.computing && !this.#balancer?.waiting) || this.#native?.transferring === true
   }
 
   /**
@@ -154,16 +159,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       }
       if (signal.aborted || run.finished) return
       if (this.#drift?.due) await this.#drift.check()
+      if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
 
       // Read this rank's slice of the global batch.
       const { progress } = run
       const step = { generation: record.generation, step: progress.step + 1 }
-      const { sharers, ...slice } = this.#slices.next(progress)
+      const { sharers, pieces, ...slice } = this.#slices.next(progress)
       if (this.#backups > 0 && slice.start === slice.end) {
         executor.event({ type: 'idle', ...step })
         continue
       }
       const last = run.isLast(this.#slices.after(progress).epoch !== progress.epoch)
+      const started = this.#workingTime()
       const batch = await run.batches.read(slice)
       const { count } = batch
       if (signal.aborted) return
@@ -171,11 +178,12 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
       const allreduce = this.#statistics?.allreduce.bind(this.#statistics, step.step)
-      const computing = run.compute(batch, from => executor.event({ type: 'ready', ...step, from }), signal, allreduce)
+      const computing = run.compute(batch, from => executor.event({ type: 'ready', ...step, from }), signal, allreduce, pieces)
       run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
       const { denominator, computeMs } = await computing
       this.#statistics?.finish(step.step, count)
       this.#times.computeFinished()
+      this.#balancer?.computed(step.step, count, this.#workingTime() - started)
       this.#computed = { trained: count, computeMs }
 
       // Exchange, apply and commit. The strategy orders these itself, and calls `apply` and `commit` below. Allreduce sums the gradients
@@ -208,6 +216,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       loss: denominator > 0 ? lossSum / denominator : 0,
       ...((ranks?.includes(rank) ?? true) ? { ...this.#computed, exchangeMs } : { trained: 0, computeMs: 0, exchangeMs: 0 }),
       updateMs,
+      share: this.#balancer?.sharesAt(run.progress.step)[rank],
       staleness: 0,
       aheadMs: this.#backups > 0 ? 0 : aheadMs,
       bytesSent: peers.bytesSent(this.#trainers()),
@@ -367,6 +376,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (epochs.length === 0) return
     this.#endedEpoch = epochs.at(-1)!.epoch
     this.#epochs.announce(epochs, this.#evaluator)
+  }
+
+  /** Reads a clock that stands still while this rank waits for the batch statistics of the others. */
+  #workingTime(): number {
+    return this.#init.clock.now() - (this.#statistics?.waitMs ?? 0)
   }
 
   #trainers(): string[] {

@@ -1,5 +1,5 @@
 // starts processes
-// Synchronized batch normalization and the drift check, with several trainers in this process that are connected over loopback.
+// Synchronized batch normalization, balancing and the drift check, with several trainers in this process that are connected over loopback.
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
@@ -244,4 +244,60 @@ t.test('identical CPU trainers neither ask nor hash, and a device beside a train
     'the only hashes are those of this test'
   )
   t.same(await train(t, await openTrainers(t, linear, ['unlike', 'release'])), [expected, expected])
+})
+
+/** Gives a trainer a clock on which each sample takes `ms()` milliseconds. Returns the sample ids of its engine's batches in each step. */
+function paced({ init, run }: Trainer, ms: () => number): number[][][] {
+  const steps: number[][][] = []
+  const { forwardBackward } = run.engine
+  let now = 0
+  init.clock = Object.assign(Object.create(systemClock), { now: () => now })
+  run.engine.forwardBackward = (batch, options) => {
+    now += batch.count * ms()
+    steps[run.progress.step] = [...(steps[run.progress.step] ?? []), [...batch.ids]]
+    return forwardBackward(batch, options)
+  }
+  return steps
+}
+
+t.test('balanced ranks of changing speed train on the same samples per step as one trainer, and reach its weights', async t => {
+  // An epoch has ten full steps and one with 5 samples. The steps are so long that a period has 6 of them.
+  const spec: Spec = { model: 'mlp?hidden=4', data: 'digits?train=205&test=10', globalBatch: 20, epochs: 3 }
+  const [one] = await openTrainers(t, spec, ['cpu'])
+  const pair = await openTrainers(t, { ...spec, balance: true, maxBatch: 4 }, ['cpu', 'cpu'])
+  const alone = paced(one, () => 0)
+  const [first, second] = [paced(pair[0], () => 100), paced(pair[1], () => (pair[1].run.progress.step < 12 ? 300 : 25))]
+  const [, hashes] = await Promise.all([train(t, [one]), train(t, pair)])
+  t.equal(hashes[0], hashes[1])
+  t.ok(distance(pair[0], one) < 1e-5, `they differ by ${distance(pair[0], one)}`)
+  t.same(
+    first.map((batches, step) => [...batches, ...second[step]].flat()),
+    alone.map(batches => batches.flat())
+  )
+  t.same(
+    [0, 6, 18, 24, 30].map(step => first[step].flat().length),
+    [10, 15, 15, 9, 4]
+  )
+  t.equal(Math.max(...[...first, ...second].flat().map(ids => ids.length)), 4)
+  t.equal(pair[0].log[0], 'samples per step from step 7 on: 15 for rank 0 on n0, 5 for rank 1 on n1')
+})
+
+t.test('a balanced job with synchronized batch normalization survives the loss of the rank that chooses the split', async t => {
+  const spec: Spec = { ...synchronized, data: 'digits?train=168&test=10', globalBatch: 12, lr: 0.002 }
+  const [one] = await openTrainers(t, spec, ['cpu'])
+  const [dying, slow, fast] = await openTrainers(t, { ...spec, balance: true, maxBatch: 12 }, ['cpu', 'cpu', 'cpu'])
+  const [, fastSteps] = [paced(slow, () => 3e7), paced(fast, () => 1e7)]
+  // Rank 0 stops in step 4, in which the ranks report their times, so the other rank never gets the split.
+  const compute = dying.run.compute.bind(dying.run)
+  dying.run.compute = async (...args) => {
+    const outcome = await compute(...args)
+    if (dying.run.progress.step === 3) throw new Error('died')
+    return outcome
+  }
+  await begin([dying, slow])
+  await until(() => dying.failures.length > 0 && slow.run.progress.step === 3)
+  for (const { session } of [dying, slow]) session?.generation.end()
+  await Promise.all([train(t, [one]), train(t, [slow, fast])])
+  t.ok(fastSteps[13].flat().length > 6, 'the new rank has taken over samples')
+  t.ok(distance(slow, one) < 1e-4, `they differ by ${distance(slow, one)}`)
 })

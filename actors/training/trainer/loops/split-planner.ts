@@ -1,0 +1,96 @@
+/** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
+export const MIN_SHARE = 2
+/** A new split must shorten the step by at least this fraction. The threshold rises towards the maximum if changes undo each other. */
+const MIN_THRESHOLD = 0.03
+const MAX_THRESHOLD = 0.24
+/** The threshold is multiplied by this after each period without a change. */
+const THRESHOLD_DECAY = 0.97
+/** A predicted gain must exceed the threshold by this many standard errors of the slowest trainer's time. */
+const STANDARD_ERRORS = 2
+
+/** How long a trainer needed for its share of a step, in milliseconds. The mean is 0 if nothing was measured. */
+export interface Timing {
+  mean: number
+  standardError: number
+}
+
+const sum = (values: readonly number[]): number => values.reduce((a, b) => a + b, 0)
+
+/** Summarizes the times of several steps. The longest is left out, because a single pause says nothing about a trainer's speed. */
+export function timingOf(times: readonly number[]): Timing {
+  const kept = times.length < 3 ? times : times.toSorted((a, b) => a - b).slice(0, -1)
+  if (kept.length === 0) return { mean: 0, standardError: 0 }
+  const mean = sum(kept) / kept.length
+  const variance = sum(kept.map(time => (time - mean) ** 2)) / Math.max(1, kept.length - 1)
+  return { mean, standardError: Math.sqrt(variance / kept.length) }
+}
+
+/**
+ * Splits `total` samples in proportion to positive weights. It rounds so that the largest ratio of share to weight is as small as possible,
+ * because that trainer determines the step time. Every share is at least {@link MIN_SHARE} if there are enough samples.
+ */
+export function apportion(total: number, weights: readonly number[]): number[] {
+  const least = Math.min(MIN_SHARE, Math.floor(total / weights.length))
+  const all = sum(weights)
+  const shares = weights.map(weight => Math.max(least, Math.floor((total * weight) / all)))
+  for (let excess = sum(shares) - total; excess > 0; excess--) {
+    const times = shares.map((share, rank) => (share > least ? share / weights[rank] : 0))
+    shares[times.indexOf(Math.max(...times))]--
+  }
+  for (let missing = total - sum(shares); missing > 0; missing--) {
+    const times = shares.map((share, rank) => (share + 1) / weights[rank])
+    shares[times.indexOf(Math.min(...times))]++
+  }
+  return shares
+}
+
+/**
+ * Chooses how many samples of a step each rank trains on, from the times that the ranks needed for their current shares.
+ *
+ * A rank's speed is its share divided by its time. A step also has a fixed cost, so a split in proportion to these speeds falls short of
+ * equal times, and repeating it converges to them. Three rules keep the split from oscillating:
+ *
+ * - A change must promise a gain above a threshold and above the noise of the measurement.
+ * - Once the split has settled, two periods in a row must ask for a change in the same direction.
+ * - A change that undoes the previous one goes only half of the way, and doubles the threshold for a while.
+ */
+export class SplitPlanner {
+  #shares: readonly number[]
+  #threshold = MIN_THRESHOLD
+  /** Whether the initial split has not been measured yet. */
+  #first = true
+  /** The last change of the shares. */
+  #lastMove: number[] | undefined
+  /** The change that the previous period made or asked for. */
+  #wanted: number[] | undefined
+
+  constructor(shares: readonly number[]) {
+    this.#shares = shares
+  }
+
+  /** Returns the shares for the next period, given each rank's timing in the current one. */
+  next(timings: readonly Timing[]): readonly number[] {
+    const shares = this.#shares
+    const speeds = timings.map(({ mean }, rank) => shares[rank] / mean)
+    if (!speeds.every(speed => speed > 0 && Number.isFinite(speed))) return shares
+    const target = apportion(sum(shares), speeds)
+    const slowest = timings.reduce((a, b) => (b.mean > a.mean ? b : a))
+    const predicted = Math.max(...target.map((share, rank) => share / speeds[rank]))
+    const gain = (slowest.mean - STANDARD_ERRORS * slowest.standardError - predicted) / slowest.mean
+    const move = target.map((share, rank) => share - shares[rank])
+    const alignment = (other: number[] | undefined): number => sum(move.map((change, rank) => change * (other?.[rank] ?? 0)))
+    const confirmed = this.#first || alignment(this.#wanted) > 0
+    this.#first = false
+    this.#wanted = gain > this.#threshold ? move : undefined
+    if (this.#wanted === undefined || !confirmed) {
+      this.#threshold = Math.max(MIN_THRESHOLD, this.#threshold * THRESHOLD_DECAY)
+      return shares
+    }
+    const reverses = alignment(this.#lastMove) < 0
+    if (reverses) this.#threshold = Math.min(MAX_THRESHOLD, 2 * this.#threshold)
+    const halfway = target.map((share, rank) => share + shares[rank])
+    this.#shares = reverses ? apportion(sum(shares), halfway) : target
+    this.#lastMove = move
+    return this.#shares
+  }
+}
