@@ -46,6 +46,7 @@ export { createHost, type Host, type HostHandler, type HostInit, type Remote } f
 export { hostIdentity } from './host-identity.ts'
 export { rewritingLogger } from './host-names.ts'
 export * from './identity/index.ts'
+export * from './links/index.ts'
 export { signAsMember, verifyMember } from './member-signature.ts'
 export * from './membership/index.ts'
 export { startMesh } from './mesh.ts'
