@@ -1,5 +1,6 @@
 import t from 'tap'
 import { after, duration, fabrics, integer, label, multiaddr, number, oneOf, option, portRange, trainers, where } from '../../cli/parse.ts'
+import { peerAddress } from '../../cli/peer-address.ts'
 
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 
@@ -68,4 +69,18 @@ t.test('strategy options are numbers, booleans or strings', async t => {
   t.same(option('--strategy-option', 'average-optimizer=true', { h: 8 }), { h: 8, 'average-optimizer': true })
   t.same(option('--strategy-option', 'codec=top-k:0.01'), { codec: 'top-k:0.01' })
   for (const wrong of ['h', '=8', 'H=8', 'h=']) t.throws(() => option('--strategy-option', wrong), { name: 'InvalidParametersError' })
+})
+
+t.test('a peer is a host with an optional port, or a multiaddr', async t => {
+  const expected = {
+    gpu1: '/dns/gpu1/tcp/4001',
+    'mesh.example.org.:5000': '/dns/mesh.example.org./tcp/5000',
+    '192.0.2.1': '/ip4/192.0.2.1/tcp/4001',
+    '2001:db8::1': '/ip6/2001:db8::1/tcp/4001',
+    '[2001:db8::1]:5000': '/ip6/2001:db8::1/tcp/5000',
+    '/dns4/gpu1/tcp/1': '/dns4/gpu1/tcp/1'
+  }
+  for (const [text, address] of Object.entries(expected)) t.equal(peerAddress('--peer', text), address)
+  for (const text of ['', '4001', '10.0.1', 'gpu1:', 'gpu1:0', 'gpu1:65536', 'a b', '[gpu1]', 'http://gpu1', 'ip4/192.0.2.1/tcp/1'])
+    t.throws(() => peerAddress('--peer', text), { exitCode: 2, message: /--peer takes HOST, HOST:PORT or a multiaddr/ }, text)
 })

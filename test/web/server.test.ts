@@ -235,3 +235,28 @@ t.test('mesh ui continues through another node, and keeps the metrics of the dea
   world.interrupt('SIGTERM')
   t.equal(await exit, 0)
 })
+
+t.test('the probes need no token, accept any host, and show when the node drains', async t => {
+  const { node, server } = await serve(t)
+  const probe = async (path: string): Promise<string> => {
+    const { status, text } = await call(server, path, { headers: { authorization: '', host: '10.244.1.7:8470' } })
+    return `${status} ${text.trim()}`
+  }
+  const probes = () => Promise.all(['/healthz', '/readyz'].map(probe))
+  t.same(await probes(), ['200 ok', '200 ok'])
+  Object.assign(node, { isDraining: () => true })
+  t.same(await probes(), ['200 ok', '503 draining'], 'the node is leaving')
+  Object.assign(node, { isDraining: () => false })
+  server.drain()
+  t.same(await probes(), ['200 ok', '503 draining'], 'the process is stopping')
+  t.match(await call(server, '/v1/jobs'), { status: 503, text: /the node is closing/ })
+})
+
+t.test('the metrics token permits only reading the metrics', async t => {
+  const token = 'a-token-for-prometheus'
+  const { url } = (await serve(t, { metricsToken: token })).server
+  t.equal((await call({ url, token }, '/metrics')).status, 200)
+  t.equal((await call({ url, token }, '/v1/status')).status, 401)
+  t.equal((await call({ url, token: 'another-token-entirely' }, '/metrics')).status, 401)
+  await t.rejects(serve(t, { metricsToken: 'short' }), /GRADMESH_METRICS_TOKEN.*at least 16/)
+})
