@@ -2,7 +2,6 @@
 // packet leaves the test.
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
-import type { Test } from 'tap'
 import type { Machine } from '../processes/cluster.ts'
 
 export interface Host extends Machine {
@@ -33,7 +32,7 @@ export class Network {
   readonly #hosts: Host[] = []
 
   /** Creates an empty network, which is deleted when the test ends. */
-  constructor(t: Test) {
+  constructor(t: { teardown(cleanUp: () => void): void }) {
     run('ip', ['netns', 'add', this.#switch])
     t.teardown(() => {
       for (const namespace of [...this.#hosts.map(host => host.namespace), this.#switch]) run('ip', ['netns', 'delete', namespace])
