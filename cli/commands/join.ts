@@ -44,6 +44,8 @@ interface JoinFlags {
   httpHost?: string
   allowHost?: string[]
   mdns: boolean
+  slurm: boolean
+  slurmJob?: string
   logLevel: Level
 }
 
@@ -101,6 +103,8 @@ export function joinCommand(context: Context): Command {
     .addOption(flag('--http-host <address>', 'the address for --http; the connection is not encrypted (default: 127.0.0.1)', text))
     .addOption(allowHostOption())
     .option('--no-mdns', 'do not look for peers on the local network')
+    .addOption(flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/slurm.md)', slurmJobId))
+    .option('--no-slurm', 'do not take peers, devices and a state folder from the Slurm job in which this command runs')
     .addOption(
       flag('--log-level <level>', 'lowest level to log: debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info')
     )
@@ -111,6 +115,22 @@ export function joinCommand(context: Context): Command {
     })
 }
 
+function slurmJobId(flag: string, text: string): string {
+  if (/^\d{1,10}(_\d{1,10})?$/.test(text)) return text
+  throw new InvalidParametersError(`${flag} takes a job id such as 1234 or 1234_5, not '${text.slice(0, 100)}'`)
+}
+
+/** Returns whether the node runs in a Slurm job or joins one. */
+function usesSlurm({ env }: Context, flags: JoinFlags): boolean {
+  return flags.slurm && (flags.slurmJob !== undefined || Boolean(env['SLURM_JOB_ID']))
+}
+
+async function startNode(context: Context, flags: JoinFlags, options: StartNodeOptions): Promise<LocalNode> {
+  if (!usesSlurm(context, flags)) return await context.startNode(options)
+  const { startInAllocation } = await import('../slurm/allocation.ts')
+  return await startInAllocation(context, options, flags.slurmJob)
+}
+
 async function join(context: Context, flags: JoinFlags): Promise<void> {
   if ((flags.gpus ?? 0) > 0 && (flags.cpus ?? 0) > 0) {
     throw new InvalidParametersError('a node trains on either GPUs or CPUs, so --gpus and --cpus cannot be combined: give one of them')
@@ -118,10 +138,13 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
   if (flags.http === undefined && (flags.httpHost !== undefined || flags.allowHost !== undefined)) {
     throw new InvalidParametersError('--http-host and --allow-host apply only with --http PORT')
   }
+  if (flags.slurmJob !== undefined && (flags.key === undefined || !flags.slurm)) {
+    throw new InvalidParametersError("--slurm-job needs the key file of that job's nodes in --key, and cannot be combined with --no-slurm")
+  }
   let node: LocalNode | undefined
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
   await interruptible(
-    context,
+    usesSlurm(context, flags) ? withSingleSigterm(context) : context,
     (abort, by) => {
       if (node === undefined) return abort()
       // Service managers stop a process with SIGTERM and expect exit code 0 after a clean shutdown.
@@ -131,7 +154,7 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
     },
     async signal => {
       const neighbour = (starting: boolean) => localInvite(context, starting ? NEIGHBOUR_TIMEOUT_MS : 0, signal)
-      node = await context.startNode({ ...options(context, flags), ...(flags.newMesh ? {} : { neighbour }), signal })
+      node = await startNode(context, flags, { ...options(context, flags), ...(flags.newMesh ? {} : { neighbour }), signal })
       // From here on, an interrupt shuts the node down cleanly.
       const control = await serveControl({ folder: node.stateDir, service: node }).catch(async error => {
         await node?.close()
@@ -157,6 +180,19 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
       }
     }
   )
+}
+
+/** Drops every SIGTERM after the first. Slurm sends one at preemption and one after the grace time, which must not cut the handover short. */
+function withSingleSigterm(context: Context): Pick<Context, 'onInterrupt'> {
+  let received = false
+  return {
+    onInterrupt: handler =>
+      context.onInterrupt(signal => {
+        if (signal === 'SIGTERM' && received) return
+        received ||= signal === 'SIGTERM'
+        handler(signal)
+      })
+  }
 }
 
 async function startHttp(context: Context, node: LocalNode, { http, httpHost, allowHost }: JoinFlags): Promise<HttpServer | undefined> {
@@ -233,7 +269,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
     invite: invite ?? null
   })
   if (taken.length > 0) output.line(`this node is called ${basename(stateDir)}, beside ${taken.join(', ')} on this machine`)
-  if (status.waiting) for (const line of waitingLines(status, flags)) output.line(line)
+  if (status.waiting) for (const line of waitingLines(status, flags, usesSlurm(context, flags))) output.line(line)
   else output.line(`node ${plain(status.node)} ${founded ? 'has created' : 'has joined'} mesh ${status.mesh}`)
   output.line(`peer ${status.peer}`)
   for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
@@ -247,9 +283,10 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
 }
 
 /** Explains what a node that has reached no member is waiting for. */
-function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen }: JoinFlags): string[] {
+function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen }: JoinFlags, slurm: boolean): string[] {
   const onLoopback = listen?.every(address => /^\/ip4\/127\.|^\/ip6\/::1\//.test(address)) ?? false
   const methods = [
+    ...(slurm && key !== undefined ? ['dials the hosts of the Slurm job'] : []),
     ...(peer.length > 0 ? [`dials ${peer.map(address => address.split('/p2p/')[0]).join(', ')}`] : []),
     ...(mdns && !onLoopback ? ['searches the local network by mDNS'] : [])
   ]
