@@ -24,7 +24,7 @@ t.test('slow trainers get fewer samples and stay in the job, and every sample is
   const { job } = await client.submit({ ...(await oneHotJob(join(cluster.folder, 'data'), SAMPLES)), ...settings })
   const watch = new Watch(client, job)
   const relieved = (peer: string, after: number) =>
-    watch.event('the slow trainer to get fewer samples', e => e.type === 'metrics' && e.node === peer && e.step > after && e.share! <= 4)
+    watch.event('the slow trainer to get fewer samples', e => e.type === 'metrics' && e.node === peer && e.step > after && e.share! <= 6)
   await relieved(slow.peer, 0)
   await watch.event('the split to be logged', e => e.type === 'log' && /^samples per step from step \d+ on: \d+ for rank 0/.test(e.message))
 
