@@ -123,6 +123,16 @@ t.test('the progress line of a float16 job shows the smallest loss scale and the
   t.match(progressLine(view), /loss scale 512 {2}7 skipped$/)
 })
 
+t.test('the progress line of a balanced job shows the shares by rank, or their range if there are many', async t => {
+  const view = createView({ job: 'job-1', epochs: 1, epochSize: 1000 })
+  const [event] = goodRun().filter(event => event.type === 'metrics')
+  const report = (rank: number) => observe(view, { ...event, trainer: `t${rank}`, rank, share: 30 - rank })
+  for (const rank of [1, 0]) report(rank)
+  t.match(progressLine(view), /shares 30\/29$/)
+  for (let rank = 2; rank < 9; rank++) report(rank)
+  t.match(progressLine(view), /shares 22 to 30$/)
+})
+
 t.test('the progress line says why a job is not progressing', async t => {
   const job = 'job-1'
   const view = createView({ job, epochs: 2, epochSize: 0, state: 'waiting' })
