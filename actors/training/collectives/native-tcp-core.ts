@@ -1,4 +1,4 @@
-import type { TcpSlice } from '../../../native/index.ts'
+import { MAX_ALLREDUCE_RANKS, type TcpSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
 
 /** One rank's work in the native allreduce of the floats [from, end). */
@@ -30,6 +30,36 @@ export function nativeBuckets({ algorithm, rank, world, length }: ScheduleInit, 
     const end = buckets[i - 1] ?? length
     const within = slices.map(slice => ({ ...slice, start: Math.max(from, slice.start), end: Math.min(end, slice.end) }))
     return { from, end, slices: within.filter(slice => slice.start < slice.end) }
+  })
+}
+
+/** The floats in one message of the native allreduce. A stripe of less than this gains nothing. */
+const PIECE_FLOATS = 16 * 1024
+
+/** The addon has one connection per peer and direction, so each stripe of a rank appears to it as a peer with a number of its own. */
+export const peerOfStripe = (rank: number, stripe: number): number => rank + stripe * MAX_ALLREDUCE_RANKS
+export const rankOfPeer = (peer: number): number => peer % MAX_ALLREDUCE_RANKS
+
+/** Returns how many of `stripes` connections a slice of this length can use. */
+export function usefulStripes(floats: number, stripes: number): number {
+  return Math.max(1, Math.min(stripes, Math.floor(floats / PIECE_FLOATS)))
+}
+
+/**
+ * Divides each slice among up to `stripes` connections per peer. The parts are pipelined independently, which multiplies both the TCP
+ * window and the lead of one step over the next. Every float keeps its schedule, so striping does not change the sum.
+ */
+export function stripeSlices(slices: readonly TcpSlice[], stripes: number): TcpSlice[] {
+  return slices.flatMap(({ start, end, actions }) => {
+    const count = usefulStripes(end - start, stripes)
+    return Array.from({ length: count }, (_, stripe) => {
+      const [from, to] = sliceBounds(stripe, count, end - start)
+      return {
+        start: start + from,
+        end: start + to,
+        actions: actions.map(action => ({ ...action, peer: peerOfStripe(action.peer, stripe) }))
+      }
+    })
   })
 }
 

@@ -88,6 +88,8 @@ export interface BulkChannel {
 export interface DataConnection {
   socket: Socket
   key: Uint8Array
+  /** The connections that the path needs in parallel, judging by its round-trip time. Only the side that connects knows it. */
+  stripes?: number
 }
 
 /**

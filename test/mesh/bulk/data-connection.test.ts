@@ -1,4 +1,4 @@
-import { once } from 'node:events'
+import { EventEmitter, once } from 'node:events'
 import { createServer as createTcpServer, type Socket, connect as tcpConnect } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import t from 'tap'
@@ -7,29 +7,32 @@ import { onlyIp } from '../../../mesh/bulk/addresses.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
 import { MAX_PENDING } from '../../../mesh/bulk/limits.ts'
 import {
+  type AcceptedConnection,
   connectIncomingPipe,
   DataConnectionListener,
   OFFER_BYTES,
   outgoingPipe
 } from '../../../mesh/bulk/transports/tcp/data-connection.ts'
 import type { Pipe } from '../../../mesh/bulk/transports/tcp/stream-pipe.ts'
+import { stripesFor, timeConnect } from '../../../mesh/bulk/transports/tcp/striping.ts'
 import { CIPHER_KEY_BYTES, createCipher } from '../../../native/index.ts'
 import { createPair, createTrainer, pattern, until } from './hosts.ts'
 
 /** Creates the sending end and the receiving end. */
-async function lane(t: { teardown(callback: () => unknown): void }): Promise<[Pipe, Pipe]> {
+async function lane(t: { teardown(callback: () => unknown): void }, stripes?: number): Promise<[Pipe, Pipe]> {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
   t.teardown(() => listener.close())
   const taken = Promise.withResolvers<Pipe>()
   const offer = await listener.offer(lane => taken.resolve(outgoingPipe(lane)))
-  return Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer!)])
+  return Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer!, stripes)])
 }
 
 const quiet = { data() {}, writable() {}, end() {} }
 
-t.test('bytes flow in one direction and in order, and their memory can be reused immediately', async t => {
-  const [left, right] = await lane(t)
-  const sent = pattern(30_000_000, 1)
+for (const [stripes, connections] of [[1, 'one connection'], [3, 'three stripes']] as const) {
+t.test(`bytes flow in order over ${connections}, and their memory can be reused immediately`, async t => {
+  const [left, right] = await lane(t, stripes)
+  const sent = pattern((stripes === 1 ? 30 : 10) * 1_000_000, 1)
   const got: Buffer[] = []
   let bytes = 0
   right.start({
@@ -39,7 +42,7 @@ t.test('bytes flow in one direction and in order, and their memory can be reused
       bytes += piece.length
     }
   })
-  const parts = Array.from({ length: 30 }, (_, i) => Uint8Array.from(sent.subarray(i * 1_000_000, (i + 1) * 1_000_000)))
+  const parts = Array.from({ length: sent.length / 1_000_000 }, (_, i) => Uint8Array.from(sent.subarray(i * 1_000_000, (i + 1) * 1_000_000)))
   const more = () => {
     while (left.writable && parts.length > 0) {
       const part = parts.shift()!
@@ -64,8 +67,8 @@ t.test('bytes flow in one direction and in order, and their memory can be reused
   await right.close()
 })
 
-t.test('a broken data connection is reported', async t => {
-  const [left, right] = await lane(t)
+t.test(`the loss of ${connections} is reported`, async t => {
+  const [left, right] = await lane(t, stripes)
   left.start(quiet)
   const ended = new Promise(resolve => {
     right.start({ ...quiet, end: resolve })
@@ -76,6 +79,8 @@ t.test('a broken data connection is reported', async t => {
   await ended
   t.equal(right.writable, false)
 })
+
+}
 
 t.test('data that was altered in transit ends the connection before it counts as received', async t => {
   const listener = new DataConnectionListener({ host: '127.0.0.1' })
@@ -307,4 +312,58 @@ t.test('messages queued before a close arrive even if only the other side has a 
   await left.close()
   t.equal(await closed, undefined)
   t.equal(count, 1000)
+})
+
+t.test('the number of stripes grows with the round trip, and time spent computing does not count', async t => {
+  t.same([0, 2, 12, 20, 50, 300].map(stripesFor), [1, 1, 1, 2, 5, 8])
+  const socket = new EventEmitter()
+  const measured = timeConnect(socket as Socket, 'far', new AbortController().signal)
+  for (const end = performance.now() + 20; performance.now() < end; );
+  socket.emit('connect')
+  t.equal(await measured, 0)
+})
+
+t.test('stripes need the key, share the bytes evenly, and end together', async t => {
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
+  t.teardown(() => listener.close())
+  const taken = Promise.withResolvers<[AcceptedConnection, Pipe]>()
+  const offer = (await listener.offer(connection => taken.resolve([connection, outgoingPipe(connection)])))!
+  const wrongKey = Uint8Array.from(offer)
+  wrongKey[OFFER_BYTES - 1] ^= 1
+  await t.rejects(connectIncomingPipe('127.0.0.1', wrongKey, 4), /does not have its key/)
+  const [[{ striped = [] }, left], right] = await Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer, 4)])
+  let bytes = 0
+  const ended = new Promise(resolve => right.start({ ...quiet, data: piece => (bytes += piece.length), end: resolve }))
+  left.start(quiet)
+  left.write(new Uint8Array(2 ** 20))
+  right.resume()
+  await until(() => bytes === 2 ** 20)
+  t.same(striped.map(socket => Math.floor(socket.bytesWritten / 2 ** 16)), [4, 4, 4, 4])
+  striped[2].resetAndDestroy()
+  t.type(await ended, Error, 'the loss of an idle stripe is an error')
+  await until(() => striped.every(socket => socket.destroyed))
+})
+
+t.test('a listener that refuses stripes, as that of release 0.1.0 does, gets one connection', async t => {
+  const listener = new DataConnectionListener({ host: '127.0.0.1' })
+  t.teardown(() => listener.close())
+  const taken = Promise.withResolvers<[AcceptedConnection, Pipe]>()
+  const offer = Buffer.from((await listener.offer(connection => taken.resolve([connection, outgoingPipe(connection)])))!)
+  const port = offer.readUInt16LE()
+  const between = createTcpServer(receiver => {
+    // The test ends by resetting these sockets.
+    receiver.on('error', () => {})
+    receiver.once('data', handshake => {
+      if (handshake[16] !== 0) return void receiver.destroy()
+      const sender = tcpConnect(port, '127.0.0.1').on('error', () => {})
+      sender.write(handshake)
+      receiver.pipe(sender).pipe(receiver)
+    })
+  }).listen(0, '127.0.0.1')
+  await once(between, 'listening')
+  t.teardown(() => between.close())
+  offer.writeUInt16LE((between.address() as { port: number }).port)
+  const [[{ striped }, left], right] = await Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer, 4)])
+  t.equal(striped, undefined)
+  for (const pipe of [left, right]) pipe.abort(new Error('done'))
 })

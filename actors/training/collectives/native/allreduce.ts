@@ -4,11 +4,11 @@ import type { TcpAllreduce, TcpSlice } from '../../../../native/index.ts'
 import type { AllreduceSpec } from '../../strategies/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
-import { nativeBuckets, partnersOf } from '../native-tcp-core.ts'
+import { nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
 import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
 import { type SharedMemorySum, sharedMemorySums } from '../shared-memory-core.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
-import { joinTcpAllreduce, type TcpAllreduceInit } from './tcp.ts'
+import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts'
 
 /**
  * How long to wait before a broken connection is reported as a fault. A connection also ends when the peer starts the next generation or
@@ -39,7 +39,7 @@ export interface NativeBackendInit extends ShmAllreduceInit, TcpAllreduceInit {
 export class NativeBackend implements CollectiveBackend {
   readonly #init: NativeBackendInit
   #shm: ShmGroup | undefined
-  #tcp: { sum?: TcpAllreduce } | undefined
+  #tcp: TcpGroup | undefined
   #watch: TrafficWatch | undefined
   #cancelFault = () => {}
 
@@ -81,8 +81,9 @@ export class NativeBackend implements CollectiveBackend {
     if (this.#shm !== undefined) logger.info(describeSharedMemory(this.#shm.ranks, world, spec.algorithm))
     if (this.#tcp !== undefined) logger.info('allreduce runs natively over encrypted data connections')
     if (this.#tcp?.sum === undefined) return
+    if (this.#tcp.stripes > 1) logger.info(`allreduce uses ${this.#tcp.stripes} connections per peer, because a link has a long delay`)
     this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
-      const { trainer } = members[peer]!
+      const { trainer } = members[rankOfPeer(peer)]!
       observer.fault(trainer, new StalledError(`${trainer} has acknowledged no gradients for ${STALL_TIMEOUT_MS / 1000} s`))
     })
   }
@@ -139,6 +140,7 @@ export class NativeBackend implements CollectiveBackend {
   #overNetwork(init: CollectiveInit, listener: CollectiveListener): Collective {
     if (this.#tcp === undefined) return channelBackend.create(init, listener)
     const buckets = nativeBuckets({ ...init, world: init.trainers.length, length: init.range.length }, init.buckets)
+    for (const bucket of buckets) bucket.slices = stripeSlices(bucket.slices, this.#tcp.stripes)
     return bucketCollective(buckets, ({ slices }, done) => this.#reduceOverTcp(slices, done), listener)
   }
 
@@ -152,7 +154,7 @@ export class NativeBackend implements CollectiveBackend {
       observer.sentNatively?.(sum.bytesSent - before)
       if (broken === undefined) return done()
       const error = new UnreachableError(`a connection of the native TCP allreduce broke: ${broken.problem}`)
-      this.#cancelFault = clock.setTimer(FAULT_GRACE_MS, () => observer.fault(members[broken.peer]!.trainer, error))
+      this.#cancelFault = clock.setTimer(FAULT_GRACE_MS, () => observer.fault(members[rankOfPeer(broken.peer)]!.trainer, error))
     })
   }
 }

@@ -1,6 +1,7 @@
 import { type Clock, orAborted, UnreachableError } from '../../../../common/index.ts'
-import type { DataConnection, DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
+import { type DataConnection, type DataConnectionFactory, MAX_STRIPES } from '../../../../mesh/bulk/index.ts'
 import { createTcpAllreduce, MAX_ALLREDUCE_RANKS, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
+import { peerOfStripe, usefulStripes } from '../native-tcp-core.ts'
 import { allToAll, type NegotiationInit } from './all-to-all.ts'
 
 /** How long it may take to establish the connections. Behind a firewall that drops packets, the first generation waits this long. */
@@ -12,92 +13,167 @@ export interface TcpAllreduceInit extends NegotiationInit {
   plain?: boolean
 }
 
+/** The connections of a generation's native TCP allreduce. */
+export interface TcpGroup {
+  /** It is absent if this rank has no partners. */
+  sum?: TcpAllreduce
+  /** The number of connections to each partner in each direction. It is the same on all ranks. */
+  stripes: number
+}
+
 /**
  * Sets up the native TCP allreduce at the start of a generation. It opens a data connection to and from each of `partners` and hands them
- * to the addon. The generation uses them only if every rank has all of its connections. Keys are sent only over channels that have no
- * transport other than their encrypted stream.
+ * to the addon. The generation uses them only if every rank has all of its connections. If any of them has a long delay, all ranks then
+ * open more. Keys are sent only over channels that have no transport other than their encrypted stream.
  *
- * @returns undefined if the generation must reduce over its channels. `sum` is absent if this rank has no partners.
+ * @returns undefined if the generation must reduce over its channels
  * @throws the error of a channel that breaks in the meantime
  */
-export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonly number[]): Promise<{ sum?: TcpAllreduce } | undefined> {
+export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonly number[]): Promise<TcpGroup | undefined> {
   const { members, rank, logger } = init
   if (members.length < 2 || members.length > MAX_ALLREDUCE_RANKS) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
-  const agreed = async (what: string, own: boolean) => {
-    const votes = await allToAll(init, what, others, () => Uint8Array.of(own ? 1 : 0))
-    return own && [...votes.values()].every(([vote]) => vote === 1)
+  /** Returns the highest vote of all ranks, or 0 if any of them votes 0. */
+  const vote = async (what: string, own: number): Promise<number> => {
+    const theirs = await allToAll(init, what, others, () => Uint8Array.of(own))
+    const votes = [own, ...[...theirs.values()].map(([vote]) => vote!)]
+    return votes.includes(0) ? 0 : Math.min(MAX_STRIPES, Math.max(...votes))
   }
   const over = new AbortController()
   let sum: TcpAllreduce | undefined
-  let made = false
+  let group: TcpGroup | undefined
   try {
-    const offers = await offer(init, partners, over.signal)
-    if (!(await agreed('able', offers.size === partners.length))) return undefined
-    if (offers.size > 0) sum = createTcpAllreduce(init.array)
-    const problem = sum && (await connectAll(init, offers, sum))
-    if (problem !== undefined) logger.warn(`falling back to the slower allreduce over channels: ${problem.message}`)
-    made = await agreed('lanes', problem === undefined)
-    return made ? { ...(sum && { sum }) } : undefined
+    const offers = await offer(init, partners, [0], over.signal)
+    const allCanStripe = announceStriping(init, others)
+    const able = await vote('able', offers ? 1 : 0)
+    // Release 0.1.0 takes any vote other than 1 for a refusal.
+    const limit = (await allCanStripe()) ? usefulStripes(init.array.length / members.length, MAX_STRIPES) : 1
+    if (!able || !offers) return undefined
+    if (partners.length > 0) sum = createTcpAllreduce(init.array)
+    const first = await connectAll(init, 'offer', offers, sum)
+    if (first.problem) logger.warn(`falling back to the slower allreduce over channels: ${first.problem.message}`)
+    // Later generations skip these channels. A failed outbound connection proves less, because a third rank may have delayed the partner.
+    for (const factory of first.unreachable) factory.giveUp()
+    let stripes = await vote('lanes', first.problem ? 0 : Math.min(limit, first.stripes))
+    if (stripes === 0) return undefined
+    if (stripes > 1) {
+      const indices = Array.from({ length: stripes - 1 }, (_, i) => i + 1)
+      const more = await offer(init, partners, indices, over.signal)
+      const offered = (await vote('stripes/able', more ? 1 : 0)) > 0
+      const { problem } = more && offered ? await connectAll(init, 'stripes/offer', more, sum) : {}
+      if (!more || problem) logger.warn(`allreduce uses one connection per peer: ${problem?.message ?? 'no more could be offered'}`)
+      if (!offered || (await vote('stripes/open', problem ? 0 : 1)) === 0) stripes = 1
+    }
+    group = { ...(sum && { sum }), stripes }
+    return group
   } finally {
     over.abort()
-    if (!made) sum?.close()
+    if (!group) sum?.close()
+  }
+}
+
+/**
+ * Tells the other ranks that this one can stripe, with a transfer that release 0.1.0 neither sends nor accepts. A channel delivers in
+ * order, so this exchange is complete once a later one is, or else it never will be.
+ *
+ * @returns a function to call after that later exchange, which returns whether all ranks can stripe
+ */
+function announceStriping(init: NegotiationInit, others: readonly number[]): () => Promise<boolean> {
+  const late = new AbortController()
+  const exchange = allToAll({ ...init, signal: AbortSignal.any([init.signal, late.signal]) }, 'stripes', others, () => Uint8Array.of(1))
+  // If a channel breaks, the later exchange reports it.
+  const answered = exchange.then(
+    () => true,
+    () => false
+  )
+  return () => {
+    late.abort()
+    return answered
   }
 }
 
 /** A data connection that has been offered to a partner. */
 interface Offer {
+  rank: number
+  stripe: number
   factory: DataConnectionFactory
   bytes: Uint8Array
   taken: Promise<DataConnection>
 }
 
 /**
+ * Offers each partner one data connection for each of `stripes`.
+ *
  * @param over - closes any connection that has not been handed to the addon by then
- * @returns fewer offers than `partners` if this rank cannot have data connections to all of them
+ * @returns undefined if this rank cannot have all of these connections
  */
-async function offer(init: TcpAllreduceInit, partners: readonly number[], over: AbortSignal): Promise<Map<number, Offer>> {
-  const offers = new Map<number, Offer>()
-  for (const rank of tcpAllreduceAvailable ? partners : []) {
-    const factory = init.endpoint.lanes(init.members[rank]!.trainer)
-    const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
-    const bytes = await factory?.offer(connection => {
-      if (over.aborted) connection.socket.destroy()
-      else over.addEventListener('abort', () => connection.socket.destroy())
-      resolve(connection)
-    })
-    if (factory === undefined || bytes === undefined) break
-    offers.set(rank, { factory, bytes, taken })
+async function offer(
+  init: TcpAllreduceInit,
+  partners: readonly number[],
+  stripes: number[],
+  over: AbortSignal
+): Promise<Offer[] | undefined> {
+  const offers: Offer[] = []
+  for (const rank of partners) {
+    const factory = tcpAllreduceAvailable ? init.endpoint.lanes(init.members[rank]!.trainer) : undefined
+    for (const stripe of stripes) {
+      const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
+      const bytes = await factory?.offer(connection => {
+        if (over.aborted) connection.socket.destroy()
+        else over.addEventListener('abort', () => connection.socket.destroy())
+        resolve(connection)
+      })
+      if (factory === undefined || bytes === undefined) return undefined
+      offers.push({ rank, stripe, factory, bytes, taken })
+    }
   }
   return offers
 }
 
-/** @returns the first error, if not all connections were established */
-async function connectAll(init: TcpAllreduceInit, offers: Map<number, Offer>, sum: TcpAllreduce): Promise<Error | undefined> {
-  const theirs = await allToAll(init, 'offer', [...offers.keys()], rank => offers.get(rank)!.bytes)
+interface Connected {
+  /** The first error, if not all connections were established. */
+  problem?: Error
+  /** The factories of the partners that this rank could not connect to. */
+  unreachable: DataConnectionFactory[]
+  /** The number of connections that the longest link needs. */
+  stripes: number
+}
+
+/** Exchanges the offers in the transfer `what`, connects to those of the partners, and attaches all connections to `sum`. */
+async function connectAll(init: TcpAllreduceInit, what: string, offers: Offer[], sum: TcpAllreduce | undefined): Promise<Connected> {
+  const result: Connected = { unreachable: [], stripes: 1 }
+  if (sum === undefined) return result
+  const offersTo = (partner: number) => offers.filter(({ rank }) => rank === partner)
+  const partners = [...new Set(offers.map(({ rank }) => rank))]
+  const theirs = await allToAll(init, what, partners, rank => Buffer.concat(offersTo(rank).map(({ bytes }) => bytes)))
   const late = new AbortController()
   const cancel = init.clock.setTimer(CONNECT_TIMEOUT_MS, () => late.abort())
   const signal = AbortSignal.any([init.signal, late.signal])
-  const attach = async (rank: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
-    const { socket, key } = await orAborted(connection, 'opening a data connection', signal)
-    sum.attach(rank, role, socket, init.plain ? null : key)
+  const attach = async (peer: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
+    const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
+    result.stripes = Math.max(result.stripes, stripes)
+    sum.attach(peer, role, socket, init.plain ? null : key)
   }
-  const problems: Error[] = []
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`
-    problems.push(late.signal.aborted ? new UnreachableError(silent) : error)
+    result.problem ??= late.signal.aborted ? new UnreachableError(silent) : error
   }
   await Promise.all(
-    [...offers].flatMap(([rank, { factory, taken }]) => [
-      attach(rank, 'send', taken).catch(failed),
-      attach(rank, 'receive', factory.connect(theirs.get(rank)!, signal)).catch(error => {
-        // Later generations skip this channel. A failed outbound connection proves less, because a third rank may have delayed the partner.
-        if (!init.signal.aborted) factory.giveUp()
-        failed(error)
+    partners.flatMap(rank =>
+      offersTo(rank).flatMap(({ stripe, factory, bytes, taken }, i) => {
+        const peer = peerOfStripe(rank, stripe)
+        const theirOffer = theirs.get(rank)!.subarray(i * bytes.length, (i + 1) * bytes.length)
+        return [
+          attach(peer, 'send', taken).catch(failed),
+          attach(peer, 'receive', factory.connect(theirOffer, signal)).catch(error => {
+            result.unreachable.push(factory)
+            failed(error)
+          })
+        ]
       })
-    ])
+    )
   )
   cancel()
   init.signal.throwIfAborted()
-  return problems[0]
+  return result
 }

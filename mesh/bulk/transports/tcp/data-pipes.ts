@@ -1,9 +1,11 @@
 import { once } from 'node:events'
-import { connect, type Socket } from 'node:net'
+import { connect, Socket } from 'node:net'
+import type { Duplex } from 'node:stream'
 import { MalformedError } from '../../../../common/index.ts'
 import { type Cipher, MAX_TEXT_BYTES, SEALING_BYTES, sealedBytes } from '../../../../native/index.ts'
 import { CHUNK_BYTES, CLOSE_TIMEOUT_MS, MAX_CHUNK_BYTES, SPARE_CHUNKS } from '../../limits.ts'
 import type { Pipe, PipeEvents } from './stream-pipe.ts'
+import { type Address, StripedReceiver } from './striping.ts'
 
 const EMPTY: Uint8Array = new Uint8Array(0)
 /** The encrypted size of a chunk and the small frames before it. */
@@ -17,16 +19,16 @@ const spare: Uint8Array[] = []
  * One end of a data connection. Data flows from an {@link OutgoingPipe} to an {@link IncomingPipe}. The first and the last message are
  * empty.
  */
-abstract class DataPipe {
+abstract class DataPipe<S extends Duplex> {
   readonly chunkBytes = MAX_CHUNK_BYTES
-  protected readonly socket: Socket
+  protected readonly socket: S
   protected events: PipeEvents | undefined
   protected ended = false
   #reason: Error | undefined
 
-  constructor(socket: Socket) {
+  constructor(socket: S) {
     this.socket = socket
-    socket.setNoDelay(true)
+    if (socket instanceof Socket) socket.setNoDelay(true)
     socket.on('error', error => this.end(error))
     let left = false
     socket.on('end', () => {
@@ -36,7 +38,7 @@ abstract class DataPipe {
     socket.on('close', () => left || this.end(new Error('the connection was reset')))
   }
 
-  /** Called when the peer closes its end. That is an error unless the final empty message onRead first. */
+  /** Called when the peer closes its end. That is an error unless the final empty message arrived first. */
   protected onPeerClose(): void {
     this.end(new Error('the connection was closed unexpectedly'))
   }
@@ -70,12 +72,12 @@ abstract class DataPipe {
 }
 
 /** The sending end of a data connection. */
-export class OutgoingPipe extends DataPipe implements Pipe {
+export class OutgoingPipe extends DataPipe<Duplex> implements Pipe {
   readonly #cipher: Cipher
   /** Whether the receiver has closed its end. */
   #receiverClosed = false
 
-  constructor(socket: Socket, cipher: Cipher) {
+  constructor(socket: Duplex, cipher: Cipher) {
     super(socket)
     this.#cipher = cipher
     this.#send(EMPTY)
@@ -133,7 +135,7 @@ export class OutgoingPipe extends DataPipe implements Pipe {
 }
 
 /** The receiving end of a data connection. It is paused until `resume`. */
-export class IncomingPipe extends DataPipe implements Pipe {
+export class IncomingPipe extends DataPipe<Socket | StripedReceiver> implements Pipe {
   readonly writable = false
   readonly buffered = 0
   readonly #cipher: Cipher
@@ -145,30 +147,31 @@ export class IncomingPipe extends DataPipe implements Pipe {
   #authenticated = false
   #onAuthenticated: (() => void) | undefined
 
-  private constructor(socket: Socket, memory: Uint8Array, cipher: Cipher) {
+  private constructor(socket: Socket | StripedReceiver, memory: Uint8Array, cipher: Cipher) {
     super(socket)
     this.#memory = memory
     this.#cipher = cipher
   }
 
-  /** Connects to the sender and sends `handshake`. Resolves when the sender has proved that it has the key. */
-  static async connect(
-    address: { host: string; port: number },
-    handshake: Uint8Array,
-    cipher: Cipher,
-    signal: AbortSignal
-  ): Promise<IncomingPipe> {
+  /** Opens one connection to the sender for each of `handshakes`. Resolves when the sender has proved that it has the key. */
+  static async connect(address: Address, handshakes: readonly Uint8Array[], cipher: Cipher, signal: AbortSignal): Promise<IncomingPipe> {
     const memory = Buffer.allocUnsafeSlow(MAX_TEXT_BYTES + SEALING_BYTES + READ_BYTES)
     let pipe: IncomingPipe | undefined
     const onread = { buffer: memory.subarray(-READ_BYTES), callback: (length: number) => pipe!.#onRead(length) }
-    const socket = connect({ ...address, onread })
+    const striped = handshakes.length > 1
+    const sockets = handshakes.map(handshake => {
+      const socket = connect({ ...address, ...(striped ? { allowHalfOpen: true } : { onread }) })
+      socket.write(handshake)
+      return socket
+    })
+    const socket = striped ? new StripedReceiver(sockets) : sockets[0]!
     pipe = new IncomingPipe(socket, memory, cipher)
+    if (striped) socket.on('data', (piece: Buffer) => onread.callback(piece.copy(onread.buffer)) || socket.pause())
     const authenticated = new Promise<void>((resolve, reject) => {
       pipe.#onAuthenticated = resolve
       pipe.events = { data() {}, writable() {}, end: error => reject(error ?? new Error('the connection was closed')) }
       signal.addEventListener('abort', () => reject(signal.reason), { once: true })
     })
-    socket.write(handshake)
     try {
       await authenticated
     } catch (error) {
