@@ -1,49 +1,117 @@
-// Two network namespaces for `allreduce.ts --delays`. It needs root and iproute2, and a delay also needs vde-switch and vde-wirefilter,
-// which work on kernels without netem.
-import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
+// The ranks of the allreduce benchmarks. Each is a process that runs the trainers' own code, and takes its orders from the benchmark.
+import { type ChildProcess, spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { existsSync } from 'node:fs'
-import { join } from 'node:path'
-import { setTimeout } from 'node:timers/promises'
+import { monitorEventLoopDelay } from 'node:perf_hooks'
+import { setImmediate } from 'node:timers/promises'
+import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
+import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
+import { joinRank } from '../test/actors/training/collectives/rank.ts'
+import { createTestHost } from '../test/mesh/bulk/hosts.ts'
+import type { LinkedHost } from './wan-run.ts'
 
-export interface LinkedHost {
-  namespace: string
-  address: string
+export interface RankTimes {
+  /** The duration of each round in milliseconds. */
+  times: number[]
+  /** The p99 event-loop delay in milliseconds. */
+  delay: number
 }
 
-const ip = (...args: string[]) => execFileSync('ip', args, { encoding: 'utf8' })
+export interface Ranks {
+  /** Runs `warm` allreduces and then `rounds` more, and returns each rank's times for the latter. */
+  measure(bytes: number, rounds: number, warm: number): Promise<RankTimes[]>
+  stop(): Promise<void>
+}
 
-/** Runs `use` with two hosts whose link delays each packet by `delayMs` in either direction, and then deletes them. */
-export async function withLink<T>(delayMs: number, scratch: string, use: (hosts: LinkedHost[]) => Promise<T>): Promise<T> {
-  const hosts = [1, 2].map(i => ({ namespace: `gm-bench-${process.pid}-${i}`, address: `10.78.0.${i}` }))
-  const [first, second] = hosts.map(host => host.namespace) as [string, string]
-  const helpers: ChildProcess[] = []
-  async function start(ready: () => boolean, ...command: string[]): Promise<void> {
-    // Both programs exit when their standard input closes, so they cannot outlive the benchmark.
-    const helper = spawn('ip', ['netns', 'exec', first, ...command], { stdio: ['pipe', 'ignore', 'inherit'] })
-    helpers.push(helper)
-    while (!ready()) {
-      if (helper.exitCode !== null) throw new Error(`${command[0]} did not start; run apt-get install vde-switch vde-wirefilter`)
-      await setTimeout(20)
-    }
-  }
-  for (const { namespace } of hosts) ip('netns', 'add', namespace)
-  try {
-    if (delayMs === 0) ip('-n', first, 'link', 'add', 'wire0', 'type', 'veth', 'peer', 'name', 'wire1')
-    else {
-      const hub = join(scratch, `hub-${delayMs}`)
-      const exists = (device: string) => ip('-n', first, 'link').includes(device)
-      await start(() => exists('wire0') && existsSync(join(hub, 'ctl')), 'vde_switch', '--hub', '--tap', 'wire0', '--sock', hub)
-      await start(() => exists('wire1'), 'wirefilter', '-v', `${hub}:tap://wire1`, '-d', `${delayMs}`)
-    }
-    ip('-n', first, 'link', 'set', 'wire1', 'netns', second)
-    for (const [i, { namespace, address }] of hosts.entries()) {
-      ip('-n', namespace, 'address', 'add', `${address}/24`, 'dev', `wire${i}`)
-      for (const device of ['lo', `wire${i}`]) ip('-n', namespace, 'link', 'set', device, 'up')
-    }
-    return await use(hosts)
-  } finally {
-    for (const helper of helpers.reverse()) if (helper.kill()) await once(helper, 'exit')
-    for (const { namespace } of hosts) ip('netns', 'delete', namespace)
+type Order =
+  | { peers: { peer: string; endpoints: string[] }[]; over: string }
+  | { bytes: number; rounds: number; warm: number; generation: number }
+
+/** Runs one rank, which takes its orders from the parent process. */
+async function serve(address: string, over: string): Promise<void> {
+  const host = await createTestHost(address)
+  const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
+  const endpoint = createBulkEndpoint(host, {
+    ways: kind === 'stream' ? [] : await availableTransports([over as FabricChoice])
+  })
+  endpoint.allow(() => true)
+  const self = host.peerId.toString()
+  let members: string[] = []
+  process.on('disconnect', () => process.exit(0))
+  process.on('message', async (order: Order) => {
+    if ('peers' in order) {
+      members = order.peers.map(p => p.peer)
+      await Promise.all(order.peers.filter(p => p.peer !== self).map(p => endpoint.connect(p.peer, p.endpoints)))
+      const settled = () =>
+        members.every(m => m === self || (endpoint.channel(m)?.kind === kind && endpoint.channel(m)?.encryption !== 'libp2p'))
+      while (!settled()) await new Promise(resolve => setTimeout(resolve, 5))
+      process.send?.({})
+    } else process.send?.(await rounds(order))
+  })
+  process.send?.({ peer: self, endpoints: endpoint.endpoints() })
+
+  /** Sums an array `warm + rounds` times, and returns the durations of the last `rounds` in milliseconds. */
+  async function rounds(order: Extract<Order, { bytes: number }>): Promise<RankTimes> {
+    const { generation, warm } = order
+    const arenas = createArenas({ parameters: order.bytes / 4 - TAIL, statistics: 0, optimizer: 0 })
+    const ranks = { generation, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self), endpoint }
+    const channelsOnly = over === 'segments'
+    const { backend, run } = await joinRank({ ...ranks, arenas, allowed: over === 'shm', plain: over === 'plain', channelsOnly })
+    if (backend.usesChannels !== channelsOnly) throw new Error(`these ranks cannot run the allreduce '${over}'`)
+    const times: number[] = []
+    const delay = monitorEventLoopDelay({ resolution: 1 })
+    let begun = 0
+    arenas.gradients.fill(1)
+    // A round ends when the next one is requested, so there is one more round than is measured.
+    await run(warm + order.rounds + 1, {
+      async compute(step) {
+        if (step === warm + 1) delay.enable()
+        if (step > warm + 1) times.push(performance.now() - begun)
+        await setImmediate()
+        begun = performance.now()
+      },
+      apply() {}
+    })
+    delay.disable()
+    backend.close()
+    return { times, delay: delay.percentile(99) / 1e6 }
   }
 }
+
+function answerOf<T>(child: ChildProcess): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const exited = (code: number | null) => reject(new Error(`a rank exited with ${code}`))
+    child.once('exit', exited).once('message', answer => {
+      child.off('exit', exited)
+      resolve(answer as T)
+    })
+  })
+}
+
+/**
+ * Starts the ranks and connects them. They use loopback unless `hosts` is given.
+ *
+ * @param over - `shm`, `stream`, `plain` or `segments`
+ */
+export async function startRanks(ranks: number, over: string, hosts: LinkedHost[] = []): Promise<Ranks> {
+  const children = Array.from({ length: ranks }, (_, rank) => {
+    const { enter = [], address = '127.0.0.1' } = hosts[rank] ?? {}
+    const [program, ...args] = [...enter, process.execPath, ...process.execArgv, import.meta.filename, address, over]
+    return spawn(program!, args, { stdio: ['ignore', 'inherit', 'inherit', 'ipc'] })
+  })
+  const askAll = <T>(order: Order): Promise<T[]> => {
+    for (const child of children) child.send(order)
+    return Promise.all(children.map(child => answerOf<T>(child)))
+  }
+  const peers = await Promise.all(children.map(child => answerOf<{ peer: string; endpoints: string[] }>(child)))
+  await askAll({ peers: peers.sort((a, b) => (a.peer < b.peer ? -1 : 1)), over })
+  let generation = 0
+  return {
+    measure: (bytes, rounds, warm) => askAll<RankTimes>({ bytes, rounds, warm, generation: ++generation }),
+    async stop() {
+      for (const child of children) child.disconnect()
+      await Promise.all(children.map(child => once(child, 'exit')))
+    }
+  }
+}
+
+if (process.argv[1] === import.meta.filename) await serve(process.argv[2]!, process.argv[3]!)

@@ -12,20 +12,15 @@
  *
  * `--delays` compares `stream` with `segments` between two network namespaces, for each one-way delay in milliseconds. It needs root.
  */
-import { type ChildProcess, spawn, spawnSync } from 'node:child_process'
+import { spawnSync } from 'node:child_process'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { monitorEventLoopDelay } from 'node:perf_hooks'
-import { setImmediate } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
-import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
-import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
-import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import { findPython } from '../test/interop/programs.ts'
-import { createTestHost } from '../test/mesh/bulk/hosts.ts'
-import { type LinkedHost, withLink } from './allreduce-run.ts'
+import { startRanks } from './allreduce-run.ts'
+import { type LinkedHost, withLink } from './wan-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -35,8 +30,7 @@ const { values } = parseArgs({
     repeats: { type: 'string', default: '9' },
     over: { type: 'string', default: 'shm,stream,plain' },
     peers: { type: 'string', default: 'mpi,gloo' },
-    json: { type: 'boolean', default: false },
-    listen: { type: 'string' }
+    json: { type: 'boolean', default: false }
   }
 })
 values.sizes ??= values.delays === undefined ? '4096,1048576,26214400,104857600' : '4096,1048576,8388608'
@@ -66,10 +60,6 @@ function median(samples: number[]): number {
   return samples.toSorted((a, b) => a - b)[samples.length >> 1]!
 }
 
-type Order =
-  | { peers: { peer: string; endpoints: string[] }[]; over: string }
-  | { bytes: number; rounds: number; warm: number; generation: number }
-
 /** Measures the time to encrypt and decrypt the bytes that a rank sends and receives in an allreduce. */
 function cipher(ranks: number): Row[] {
   const [sender, receiver] = [createCipher(new Uint8Array(CIPHER_KEY_BYTES)), createCipher(new Uint8Array(CIPHER_KEY_BYTES))]
@@ -89,97 +79,24 @@ function cipher(ranks: number): Row[] {
   })
 }
 
-/** Runs one rank, which takes its orders from the parent process. */
-async function serve(): Promise<void> {
-  const host = await createTestHost(values.listen)
-  const over = values.over!
-  const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
-  const endpoint = createBulkEndpoint(host, {
-    ways: kind === 'stream' ? [] : await availableTransports([over as FabricChoice])
-  })
-  endpoint.allow(() => true)
-  const self = host.peerId.toString()
-  let members: string[] = []
-  process.on('disconnect', () => process.exit(0))
-  process.on('message', async (order: Order) => {
-    if ('peers' in order) {
-      members = order.peers.map(p => p.peer)
-      await Promise.all(order.peers.filter(p => p.peer !== self).map(p => endpoint.connect(p.peer, p.endpoints)))
-      const settled = () =>
-        members.every(m => m === self || (endpoint.channel(m)?.kind === kind && endpoint.channel(m)?.encryption !== 'libp2p'))
-      while (!settled()) await new Promise(resolve => setTimeout(resolve, 5))
-      process.send?.({})
-    } else process.send?.(await rounds(order))
-  })
-  process.send?.({ peer: self, endpoints: endpoint.endpoints() })
-
-  /** Sums an array `warm + rounds` times, and returns the durations of the last `rounds` in milliseconds. */
-  async function rounds(order: Extract<Order, { bytes: number }>): Promise<{ times: number[]; delay: number }> {
-    const { generation, warm } = order
-    const arenas = createArenas({ parameters: order.bytes / 4 - TAIL, statistics: 0, optimizer: 0 })
-    const ranks = { generation, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self), endpoint }
-    const channelsOnly = over === 'segments'
-    const { backend, run } = await joinRank({ ...ranks, arenas, allowed: over === 'shm', plain: over === 'plain', channelsOnly })
-    if (backend.usesChannels !== channelsOnly) throw new Error(`these ranks cannot run the allreduce '${over}'`)
-    const times: number[] = []
-    const delay = monitorEventLoopDelay({ resolution: 1 })
-    let begun = 0
-    arenas.gradients.fill(1)
-    // A round ends when the next one is requested, so there is one more round than is measured.
-    await run(warm + order.rounds + 1, {
-      async compute(step) {
-        if (step === warm + 1) delay.enable()
-        if (step > warm + 1) times.push(performance.now() - begun)
-        await setImmediate()
-        begun = performance.now()
-      },
-      apply() {}
-    })
-    delay.disable()
-    backend.close()
-    return { times, delay: delay.percentile(99) / 1e6 }
-  }
-}
-
-function ask(child: ChildProcess, order: Order): Promise<any> {
-  return new Promise((resolve, reject) => {
-    child.once('message', resolve)
-    child.once('exit', code => reject(new Error(`a rank exited with ${code}`)))
-    child.send(order)
-  })
-}
-
-function startRank(over: string, host?: LinkedHost): ChildProcess {
-  const enter = host === undefined ? [] : ['ip', 'netns', 'exec', host.namespace]
-  const node = [process.execPath, ...process.execArgv, import.meta.filename]
-  const [program, ...args] = [...enter, ...node, '--listen', host?.address ?? '127.0.0.1', '--over', over]
-  return spawn(program!, args, { stdio: ['ignore', 'inherit', 'inherit', 'ipc'] })
-}
-
 async function own(ranks: number, over: string, hosts: LinkedHost[] = [], delayMs = 0): Promise<Row[]> {
-  const children = Array.from({ length: ranks }, (_, rank) => startRank(over, hosts[rank]))
-  const peers = await Promise.all(
-    children.map(child => new Promise<{ peer: string; endpoints: string[] }>(resolve => child.once('message', resolve)))
-  )
-  peers.sort((a, b) => (a.peer < b.peer ? -1 : 1))
-  await Promise.all(children.map(child => ask(child, { peers, over })))
+  const group = await startRanks(ranks, over, hosts)
   const rows: Row[] = []
-  for (const [i, bytes] of numbers(values.sizes!).entries()) {
+  for (const bytes of numbers(values.sizes!)) {
     const warm = delayMs > 0 ? WARM_ROUNDS_WITH_DELAY : Math.max(WARM_ROUNDS, Math.ceil(WARM_BYTES / bytes))
-    const order = { bytes, rounds: Number(values.repeats), warm, generation: i + 1 }
-    const results: { times: number[]; delay: number }[] = await Promise.all(children.map(child => ask(child, order)))
+    const results = await group.measure(bytes, Number(values.repeats), warm)
     // On a delayed link the ranks run out of phase, so that one waits for less than the delay and the other for more.
     const timed = delayMs > 0 ? results : results.slice(0, 1)
     const times = results[0]!.times.map((_, round) => timed.reduce((sum, result) => sum + result.times[round]!, 0) / timed.length)
     rows.push(row(over, ranks, bytes, median(times), Math.max(...results.map(result => result.delay))))
   }
-  for (const child of children) child.disconnect()
+  await group.stop()
   return rows
 }
 
 /** Prints the times of the native TCP allreduce and of the allreduce over channels, on a link with the given delay. */
 async function compareOnLink(delayMs: number, scratch: string): Promise<void> {
-  await withLink(delayMs, scratch, async hosts => {
+  await withLink({ hosts: 2, delayMs }, scratch, async hosts => {
     const native = await own(2, 'stream', hosts, delayMs)
     const channels = await own(2, 'segments', hosts, delayMs)
     for (const [i, { bytes, milliseconds: nativeMs }] of native.entries()) {
@@ -282,4 +199,4 @@ async function main(): Promise<void> {
   process.exit()
 }
 
-await (values.listen === undefined ? main() : serve())
+await main()
