@@ -73,7 +73,8 @@ function fromEnvironment(options: Map<string, Option>, { env, cwd }: Pick<World,
 }
 
 async function fromFile(options: Map<string, Option>, path: string): Promise<Setting[]> {
-  const { isAlias, isMap, isScalar, isSeq, LineCounter, parseDocument } = await import('yaml')
+  // The package is CommonJS, so a bundle gives it only a default export.
+  const { isAlias, isMap, isScalar, isSeq, LineCounter, parseDocument } = (await import('yaml')).default
   const lineCounter = new LineCounter()
   // The messages quote no line of the file, because it may hold an invite or be the key file by mistake.
   const document = parseDocument(await readText(path), { lineCounter, prettyErrors: false })
