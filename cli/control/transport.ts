@@ -33,17 +33,27 @@ export class Transport {
 
   async json<T>(call: Call): Promise<T> {
     const response = await this.send(call)
-    return parse(await text(response, this.#socket, call.signal), this.#socket) as T
+    return parse(await this.#body(response, call), this.#socket) as T
   }
 
   /** Sends a request and returns the response. @throws the error that an unsuccessful response carries */
   async send(call: Call): Promise<IncomingMessage> {
     const response = await this.#exchange(call)
     if (response.statusCode === 200) return response
-    const answer = parse(await text(response, this.#socket, call.signal), this.#socket) as { error?: WireError }
+    const answer = parse(await this.#body(response, call), this.#socket) as { error?: WireError }
     if (typeof answer.error?.message !== 'string')
       throw new MalformedError(`${this.#socket} answered ${response.statusCode} without an error`)
     throw fromWireError(answer.error)
+  }
+
+  async #body(response: IncomingMessage, { method, signal }: Call): Promise<string> {
+    try {
+      return await text(response, this.#socket, signal)
+    } catch (error) {
+      // An UnreachableError promises that nothing was executed, so a caller could repeat a change that the node has already made.
+      if (method === 'POST' && error instanceof UnreachableError) throw new OutcomeUnknownError(error.message, { cause: error })
+      throw error
+    }
   }
 
   #exchange({ method, path, body, signal, timeout }: Call): Promise<IncomingMessage> {
