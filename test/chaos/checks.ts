@@ -18,7 +18,7 @@ export interface CounterState {
 }
 
 /** The errors which promise that the call was not executed. */
-const REFUSALS = new Set(['NoQuorumError', 'NotDeliveredError', 'OverloadedError'])
+const REFUSALS = new Set(['NoQuorumError', 'UnreachableError', 'NotDeliveredError', 'OverloadedError'])
 
 export function isRefused({ error }: Write): boolean {
   return error !== undefined && REFUSALS.has(error)
