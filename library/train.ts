@@ -5,6 +5,7 @@ import { GradmeshError, InvalidParametersError, invariant } from '../common/inde
 import { throwIfAborted } from '../datasets/pace.ts'
 import { type LayerBuilder, printYaml } from '../models/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
+import { chooseStrategy, type StrategyChoice, withChoice } from './auto-strategy.ts'
 import { TRAIN_OPTIONS } from './option-names.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
 import { RunFolder } from './run-folder.ts'
@@ -36,6 +37,8 @@ export interface Run {
   accuracy?: number
   /** The loss on the test split, or else the training loss. */
   loss?: number
+  /** What `strategy: 'auto'` chose, and why. */
+  choice?: StrategyChoice
 }
 
 /**
@@ -54,16 +57,18 @@ export async function train(options: TrainOptions): Promise<Run> {
     const { warn } = session
     const readyToResume = (job: string, path: string) => catchUp(options.node, job, path, warn)
     const context = { cwd: process.cwd(), date: () => new Date(), warn, readyToResume }
-    const { spec, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
+    const { spec: asked, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
     invariant(folder !== undefined, 'a run that is followed has a folder')
     try {
-      const service = await session.node(spec.trainers, options.engines, spec.threads)
+      const service = await session.node(asked.trainers, options.engines, asked.threads)
+      const choice = asked.strategy === 'auto' ? await chooseStrategy(service, asked, { signal, warn }) : undefined
+      const spec = withChoice(asked, choice)
       const { job, warnings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
       folder.begin(job, spec, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
       const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
-      if (state === 'done') return { job, out: folder.path, model: folder.model as string, step, accuracy, loss }
+      if (state === 'done') return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(choice && { choice }) }
       const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
       const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`
       throw new GradmeshError(`job ${job} ${ending}${advice}`)

@@ -1,21 +1,24 @@
 import { InvalidParametersError } from '../../common/index.ts'
+import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../../mesh/index.ts'
 import { JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
 import type { RecentDelay } from '../training/recent-delay.ts'
 import type { CallOptions, JobStatus, MemberStatus, NodeService, NodeStatus } from '../training/service-types.ts'
 import { memberNamed } from './member-named.ts'
 
-export type ServiceInit = NodeAgent['components'] & { actors: ActorService; node: string; delay: RecentDelay }
+export type ServiceInit = NodeAgent['components'] & LinkTesterInit & { actors: ActorService; node: string; delay: RecentDelay }
 
 /** Implements the API that a node offers to the `mesh` command and to programs on the same machine. */
 export class Service extends JobService<JobStatus> implements Omit<NodeService, 'leave' | 'close'> {
   readonly actors: ActorService
   readonly #init: ServiceInit
+  readonly #links: LinkTester
 
   constructor(init: ServiceInit) {
     super(init)
     this.#init = init
     this.actors = init.actors
+    this.#links = new LinkTester(init)
   }
 
   async status(): Promise<NodeStatus> {
@@ -36,6 +39,10 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       waiting: mesh.isWaiting(),
       problems: mesh.problems()
     }
+  }
+
+  measureLinks(options?: MeasureLinksOptions): Promise<LinkReport> {
+    return this.#links.measure(options)
   }
 
   withHostNames(message: string): string {

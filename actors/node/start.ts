@@ -203,7 +203,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     })().then(() => (removal === undefined ? closed.resolve() : closed.reject(removal)), closed.reject)
     return ending
   }
-  return Object.assign(new Service({ ...agent.components, actors, node: state.name, delay }), {
+  return Object.assign(new Service({ ...agent.components, actors, node: state.name, delay, bulkPorts }), {
     leave: () => end(true),
     close: () => end(false),
     isDraining: () => ending !== undefined,

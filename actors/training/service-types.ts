@@ -4,6 +4,7 @@
  */
 import type { Logger } from '../../common/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
+import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 import type { JobKind } from '../jobs/kind.ts'
 import type {
   AnyJobStatus,
@@ -33,6 +34,7 @@ import type {
 import type { Schedule } from './optimizers/schedules.ts'
 import type { OptimizerSpec } from './optimizers/settings.ts'
 
+export type { Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
@@ -204,6 +206,8 @@ export interface NodeService {
   /** Deploys code and manages the actors of all nodes. */
   readonly actors: ActorService
   status(options?: CallOptions): Promise<NodeStatus>
+  /** Tests the links between pairs of members, as `mesh doctor --mesh` does. It fills each link for a moment. */
+  measureLinks(options?: MeasureLinksOptions): Promise<LinkReport>
   /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
   withHostNames?(message: string): string
   /**
@@ -215,7 +219,7 @@ export interface NodeService {
   submit(
     spec: JobSpec | OtherJobSpec,
     options?: CallOptions
-  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[] }>
+  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[]; parameters?: number }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
   /** Returns the status of one job. @throws NotFoundError */

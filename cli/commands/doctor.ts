@@ -1,20 +1,50 @@
 import type { Command } from 'commander'
+import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
+import { requireNode } from '../control/discover.ts'
 import type { Finding } from '../doctor/index.ts'
-import { subcommand } from '../options.ts'
+import { linkLines } from '../doctor/links.ts'
+import { interruptible } from '../interrupt.ts'
+import { nodeCommand } from '../options.ts'
 
 const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', '✗'] } as const
 
 export function doctorCommand(context: Context): Command {
-  return subcommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
+  return nodeCommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
     .option('--gpu', 'instead, train two small models on each GPU and compare with the CPU; exits with 1 if there is no GPU or one fails')
-    .action(async ({ gpu }: { gpu?: boolean }) => {
+    .option('--mesh', 'instead, test the link between every two members of the mesh; exits with 1 if one is broken (docs/links.md)')
+    .action(async ({ gpu, mesh, node }: { gpu?: boolean; mesh?: boolean; node?: string }) => {
+      if (gpu && mesh) throw new InvalidParametersError('--gpu and --mesh are separate tests; run one after the other')
+      if (mesh) return await checkMesh(context, node)
+      if (node !== undefined) throw new InvalidParametersError('--node selects the mesh for --mesh; add --mesh, or omit --node')
       const { checkGpuTraining, checks, thisMachine } = await import('../doctor/index.ts')
       const machine = await thisMachine(context.stateBase)
       if (gpu) for await (const finding of checkGpuTraining(machine)) printFinding(context, finding)
       else for (const check of checks) for (const finding of await check(machine)) printFinding(context, finding)
     })
+}
+
+async function checkMesh(context: Context, node: string | undefined): Promise<void> {
+  const { output } = context
+  await interruptible(
+    context,
+    abort => abort(),
+    async signal => {
+      const { client } = await requireNode({ base: context.stateBase, node, mesh: context.mesh, signal })
+      output.line('testing the links between all members')
+      const report = await client.measureLinks({ signal })
+      const { nodes, links, problems } = report
+      for (const member of nodes) output.record({ type: 'member', ...member })
+      for (const link of links) output.record({ type: 'link', ...link })
+      for (const line of linkLines(report, output.columns)) output.line(line)
+      for (const problem of problems) printFinding(context, problem)
+      if (problems.length > 0) return
+      const message =
+        nodes.length === 1 ? 'this node is the only member, so it has no links' : `all ${nodes.length} members reach each other`
+      printFinding(context, { check: 'link', standing: 'ok', message })
+    }
+  )
 }
 
 function printFinding(context: Context, finding: Finding): void {

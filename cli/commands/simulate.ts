@@ -3,20 +3,23 @@ import { extname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
-import type { SimulationSettings } from '../../experiments/simulate/simulate.ts'
+import type { SimulateOptions, SimulationSettings } from '../../experiments/simulate/simulate.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
-import { flag, subcommand, text } from '../options.ts'
+import { flag, nodeCommand, text } from '../options.ts'
 import { integer, number, option } from '../parse.ts'
 
 interface SimulateFlags extends Omit<SimulationSettings, 'networks' | 'strategies'> {
   network: string[]
   strategy: string[]
   plot?: string
+  fromMesh?: boolean
+  data?: string
+  node?: string
 }
 
 export function simulateCommand(context: Context): Command {
-  return subcommand('simulate', 'estimate the throughput, scaling efficiency and network traffic of strategies on a simulated cluster')
+  return nodeCommand('simulate', 'estimate the throughput, scaling efficiency and network traffic of strategies on a simulated cluster')
     .addOption(flag('--model <name>', 'the model: resnet50, vgg16, gpt2, lenet and others (docs/simulate.md)', text))
     .addOption(flag('--parameters <n>', "number of parameters (default: the model's)", integer(1, 2 ** 31)))
     .addOption(flag('--batch <n>', "batch size per trainer (default: the model's)", integer(1, 1_000_000)))
@@ -63,12 +66,26 @@ export function simulateCommand(context: Context): Command {
     .addOption(flag('--arithmetic <gb/s>', 'how fast a trainer sums gradients, in GB/s', number({ above: 0 }), 8))
     .addOption(flag('--seed <n>', 'random seed', integer(0), 1))
     .addOption(flag('--plot <file>', 'write a plot to this .svg or .png file', text))
-    .action(flags => simulateAction(context, flags))
+    .option('--from-mesh', 'measure the links of the running mesh, and tell whether more nodes would help; --trainers then counts nodes')
+    .addOption(
+      flag('--data <uri>', "with --from-mesh, time --model on the mesh's devices with this data, as mesh train would run it", text)
+    )
+    .action((flags, command: Command) => simulateAction(context, flags, name => command.getOptionValueSource(name) === 'cli'))
 }
 
-async function simulateAction(context: Context, flags: SimulateFlags & { json?: boolean }): Promise<void> {
+async function simulateAction(
+  context: Context,
+  flags: SimulateFlags & { json?: boolean },
+  isGiven: (flag: string) => boolean
+): Promise<void> {
   const { output, cwd } = context
-  const { network: networks, strategy, plot: plotFile, json: _, ...settings } = flags
+  const { network: networks, strategy, plot: plotFile, json: _, fromMesh, data, node, ...settings } = flags
+  if (!fromMesh && (data ?? node) !== undefined)
+    throw new InvalidParametersError(
+      `${data === undefined ? '--node' : '--data'} applies only to --from-mesh; add that flag, or omit this one`
+    )
+  const replaced = ['network', 'links'].find(name => fromMesh && isGiven(name))
+  if (replaced !== undefined) throw new InvalidParametersError(`--from-mesh measures the network; omit --${replaced}`)
   const { simulate } = await import('../../experiments/simulate/simulate.ts')
   const { planLines } = await import('../../experiments/simulate/rows.ts')
   const plot = plotFile === undefined ? undefined : resolve(cwd, plotFile)
@@ -79,22 +96,36 @@ async function simulateAction(context: Context, flags: SimulateFlags & { json?: 
     context,
     abort => abort(),
     async signal => {
-      const prediction = await simulate(
-        { ...settings, networks, strategies: strategy.map(parseStrategy) },
-        {
-          cwd,
-          signal,
-          onProgress({ row, done, total }) {
-            output.record({ type: 'row', ...row })
-            output.setLive(`${done} of ${total} done: ${row.strategy}, ${row.network}, ${row.trainers} trainers`)
-          }
+      const strategies = strategy.map(parseStrategy)
+      const options: SimulateOptions = {
+        cwd,
+        signal,
+        onProgress({ row, done, total }) {
+          output.record({ type: 'row', ...row })
+          output.setLive(`${done} of ${total} done: ${row.strategy}, ${row.network}, ${row.trainers} trainers`)
         }
-      )
+      }
+      const given = {
+        trainers: isGiven('trainers') ? settings.trainers : undefined,
+        strategies: isGiven('strategy') ? strategies : undefined
+      }
+      const scaling = fromMesh
+        ? await (await import('../simulate-mesh.ts')).simulateMesh(context, { ...settings, ...given }, { ...options, node, data })
+        : undefined
+      const prediction = scaling ?? (await simulate({ ...settings, networks, strategies }, options))
       const { rows, assumptions } = prediction
       output.endLive()
       output.record({ type: 'assumptions', assumptions })
       for (const line of planLines(rows, output.columns)) output.line(line)
       output.line()
+      if (scaling !== undefined) {
+        output.line('Would more nodes help?')
+        for (const answer of scaling.answers) {
+          output.record({ type: 'answer', ...answer })
+          output.line(`- ${answer.message}`)
+        }
+        output.line()
+      }
       output.line('Assumptions')
       for (const line of assumptions) output.line(`- ${line}`)
       if (plot === undefined) return

@@ -15,6 +15,7 @@ import type { JobSource } from '../../library/follow.ts'
 import { prepareRun, type RunFlags } from '../../library/prepare-run.ts'
 import type { RunFolder } from '../../library/run-folder.ts'
 import { RunRecorder } from '../../library/run-recorder.ts'
+import { withChosenStrategy } from '../auto-strategy.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { serveEmbedded } from '../control/embedded.ts'
@@ -86,7 +87,11 @@ export function trainCommand(context: Context): Command {
     )
     .addOption(list('--freeze <glob>', 'do not train parameters whose names match this pattern, with * and ?; may be repeated', text))
     .addOption(
-      flag('--strategy <name>', 'how trainers synchronize, such as allreduce or gossip (default: allreduce; docs/strategies.md)', text)
+      flag(
+        '--strategy <name>',
+        'how trainers synchronize, such as allreduce or gossip, or auto to choose by measuring (default: allreduce; docs/strategies.md)',
+        text
+      )
     )
     .addOption(flag('--strategy-option <key=value>', 'set an option of the strategy (docs/strategies.md); may be repeated', option))
     .addOption(
@@ -226,7 +231,11 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   if (flags.detach && flags.minAccuracy !== undefined) {
     context.output.warn('--min-accuracy has no effect with --detach, because this command ends before the accuracy is known')
   }
-  const { spec, folder, resumed } = await prepareRun(
+  const {
+    spec: asked,
+    folder,
+    resumed
+  } = await prepareRun(
     {
       cwd: context.cwd,
       date: () => context.date(),
@@ -243,8 +252,9 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
       context,
       abort => onFirst(abort),
       async signal => {
-        const target = await chooseTarget(context, flags, spec, signal)
+        const target = await chooseTarget(context, flags, asked, signal)
         try {
+          const spec = await withChosenStrategy(context, target.service, asked, signal)
           const { job, warnings, data, model = [] } = await target.service.submit(spec, { signal })
           begun = true
           if (data !== undefined) for (const line of dataLines(data)) context.output.line(line)

@@ -6,10 +6,13 @@ import {
   type JobRecovery,
   type JobSpec,
   type JobStatus,
+  type LinkReport,
+  type MeasureLinksOptions,
   type NodeService,
   type NodeStatus,
   restoreNaN
 } from '../../actors/training/service-types.ts'
+import { NotFoundError, VersionError } from '../../common/index.ts'
 import { ActorClient } from './actor-client.ts'
 import { Transport } from './transport.ts'
 
@@ -32,6 +35,16 @@ export class ControlClient implements NodeService {
   async status(options?: CallOptions): Promise<NodeStatus> {
     const status = await this.#node.json<NodeStatus>({ method: 'GET', path: '/status', ...options })
     return { ...status, jobs: status.jobs.map(restoreNaN) }
+  }
+
+  /** @throws VersionError if the node's release cannot measure links */
+  async measureLinks({ signal, ...body }: MeasureLinksOptions = {}): Promise<LinkReport> {
+    try {
+      return await this.#node.json({ method: 'POST', path: '/links', body, signal })
+    } catch (cause) {
+      if (!(cause instanceof NotFoundError)) throw cause
+      throw new VersionError('the node on this machine runs a release that cannot measure links; restart it with this release', { cause })
+    }
   }
 
   submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }> {

@@ -33,6 +33,16 @@ export function time(ms: number): string {
   return `${Math.floor(hours / 24)} d ${hours % 24} h`
 }
 
+/** Formats a short duration with three significant digits, such as `0.215 ms` or `1,250 ms`. */
+export function milliseconds(ms: number): string {
+  return `${ms >= 1000 ? count(ms) : Number(ms.toPrecision(3))} ms`
+}
+
+/** Formats a rate that is given in Mbit/s, such as `94.2 Mbit/s` or `9.4 Gbit/s`. */
+export function bitRate(mbps: number): string {
+  return mbps >= 999.5 ? `${Number((mbps / 1000).toPrecision(3))} Gbit/s` : `${Number(mbps.toPrecision(3))} Mbit/s`
+}
+
 /** Formats a count, such as `12,345`, independently of the locale. */
 export function count(n: number): string {
   return Math.round(n)

@@ -120,7 +120,8 @@ export async function simulate(given: SimulationSettings, options: SimulateOptio
   return { title: `${planned.name}, simulated (${settings.delay})`, rows, assumptions: planAssumptions(init, settings.delay) }
 }
 
-function modelOf({ model, parameters, batch, stepMs }: SimulationSettings, strategies: readonly PlannedStrategy[]): PlannedModel {
+/** @throws InvalidParametersError if the settings do not describe a model that the strategies can be simulated with */
+export function modelOf({ model, parameters, batch, stepMs }: SimulationSettings, strategies: readonly PlannedStrategy[]): PlannedModel {
   if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
     throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
   }

@@ -34,6 +34,7 @@ export function nodeRoutes(): Hono<Env> {
   app.route('/', actorRoutes())
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
+  app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
   app.post('/jobs', async c => sendResult(c, c.var.node.submit(await jsonBody<JobSpec>(c), { signal: c.var.signal })))
   app.post(`${JOB}/stop`, c => sendResult(c, c.var.node.stop(c.req.param('job'), { signal: c.var.signal })))
   app.post(`${JOB}/recover`, async c =>

@@ -125,6 +125,9 @@ export async function prepareJob(
       onSummary(summary) {
         submission.details['model'] = summary
       },
+      onParameters(count) {
+        submission.details['parameters'] = count
+      },
       checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer: submitted.optimizer },
       ...options
     })

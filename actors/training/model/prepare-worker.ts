@@ -30,7 +30,7 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
     })
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
-    await send({ names: files.map(file => file.name), notes: opened.notes ?? [], summary: opened.summary })
+    await send({ names: files.map(file => file.name), notes: opened.notes ?? [], summary: opened.summary, parameters: opened.layout.total })
     return opened
   } catch (error) {
     // The user knows the file by the path that was given.

@@ -22,11 +22,13 @@ export interface PrepareOptions {
   onNote?(note: string): void
   /** Receives the engine's sentences on what is trained, if it has any. */
   onSummary?(summary: string[]): void
+  /** Receives the number of trainable parameters. */
+  onParameters?(count: number): void
   signal?: AbortSignal
 }
 
 /** The request to the process that reads a model. */
-export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 'onSummary'> {
+export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 'onSummary' | 'onParameters'> {
   /** `context.spec.model` is a local path or a zoo name. */
   context: Pick<EngineContext, 'spec' | 'data'>
   /** The folder to write the job's model files to. */
@@ -34,7 +36,10 @@ export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 
 }
 
 /** The process sends the names of the files when they are written, and then either `done` or an error. */
-export type PrepareReply = { names: string[]; notes: string[]; summary?: string[] } | { done: true } | { error: WireError }
+export type PrepareReply =
+  | { names: string[]; notes: string[]; summary?: string[]; parameters: number }
+  | { done: true }
+  | { error: WireError }
 
 /**
  * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
@@ -61,6 +66,7 @@ export async function prepareModel(context: PrepareData['context'], folder: stri
     if ('error' in reply) done.reject(fromWireError(reply.error))
     else if ('names' in reply) {
       names = reply.names
+      options.onParameters?.(reply.parameters)
       for (const note of reply.notes) options.onNote?.(note)
       if (reply.summary?.length) options.onSummary?.(reply.summary)
     } else done.resolve(names!)

@@ -1,0 +1,78 @@
+/** Resolves `strategy: 'auto'` before a job is submitted, so that its record and its run folder name a concrete strategy. */
+import type { JobSpec, NodeService } from '../actors/training/service-types.ts'
+import { InvalidParametersError } from '../common/index.ts'
+import type { Candidate } from '../experiments/simulate/measured.ts'
+import { devicesFor, type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'
+
+/** What `strategy: 'auto'` has chosen. */
+export interface StrategyChoice {
+  strategy: string
+  /** The strategy's options, including those that were given. */
+  options: Record<string, string | number | boolean>
+  /** The measurements and predictions behind the choice, as sentences. */
+  reasons: string[]
+}
+
+export function withChoice(spec: JobSpec, choice?: Pick<StrategyChoice, 'strategy' | 'options'>): JobSpec {
+  if (choice === undefined) return spec
+  const { strategy, options } = choice
+  return { ...spec, strategy, ...(Object.keys(options).length > 0 && { strategyOptions: options }) }
+}
+
+/**
+ * Measures the mesh's links and devices, and chooses a job's strategy, codec and synchronization interval with the simulator.
+ *
+ * @throws InvalidParametersError if no candidate accepts the job's settings, or if no link can be measured
+ */
+export async function chooseStrategy(service: NodeService, spec: JobSpec, options: MeasureOptions): Promise<StrategyChoice> {
+  const { signal } = options
+  const { choose } = await import('../experiments/simulate/measured.ts')
+  const [plainest] = await candidatesFor(spec)
+  const choice = ({ strategy, options }: Candidate, reasons: string[]) => ({ strategy, options, reasons })
+  const onOneNode = choice(plainest, ['all trainers run on one node, so no gradients cross the network'])
+  const { members } = await service.status({ signal })
+  const nodes = [...devicesFor(members, spec.where).keys()]
+  if (nodes.length === 0 && spec.wait) {
+    throw new InvalidParametersError(
+      '--strategy auto measures the devices, but the mesh has none for this job yet; add them, or name a strategy'
+    )
+  }
+  if (nodes.length <= 1 || spec.trainers === 1) return onOneNode
+  // The links come first, because the files of the timing job would compete with the test.
+  const report = await sampleLinks(service, nodes, options)
+  const timing = await timeSteps(service, spec, options)
+  if (timing.trainers.size <= 1) return onOneNode
+  const network = networkOf(report, members, timing.trainers)
+  if (network === undefined) {
+    throw new InvalidParametersError(
+      '--strategy auto could not measure any link between the trainers; run mesh doctor --mesh, or name a strategy'
+    )
+  }
+  const { chosen, reasons } = await choose(network, timing, await candidatesFor(spec, timing.steps), signal)
+  return choice(chosen, [network.summary, timing.summary, ...reasons])
+}
+
+/**
+ * Returns the candidates that accept the job's other settings.
+ *
+ * @throws the refusal of the first candidate if there is none
+ */
+export async function candidatesFor(spec: JobSpec, steps?: number): Promise<[Candidate, ...Candidate[]]> {
+  const { candidates } = await import('../experiments/simulate/measured.ts')
+  const { checkStrategy } = await import('../actors/training/job/submission.ts')
+  const { strategyNamed } = await import('../actors/training/strategies/index.ts')
+  const refusals: Error[] = []
+  const [first, ...others] = candidates(spec.strategyOptions ?? {}, steps).filter(candidate => {
+    try {
+      strategyNamed(candidate.strategy).create(candidate.options)
+      checkStrategy(withChoice(spec, candidate))
+      return true
+    } catch (error) {
+      if (!(error instanceof InvalidParametersError)) throw error
+      refusals.push(error)
+      return false
+    }
+  })
+  if (first === undefined) throw new InvalidParametersError(`--strategy auto chooses allreduce or local-sgd, but ${refusals[0]?.message}`)
+  return [first, ...others]
+}

@@ -1,0 +1,146 @@
+/** Measures what the cost model needs to know about a mesh: its slowest link, and how long a step of a job takes on its devices. */
+import { causeOf, type JobSpec, type LinkReport, type MemberStatus, type NodeService } from '../actors/training/service-types.ts'
+import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
+import { bitRate, count, milliseconds } from '../common/text/index.ts'
+import type { MeasuredJob, MeasuredNetwork } from '../experiments/simulate/measured.ts'
+
+/** Each node is tested against at most this many others, so that the time does not grow with the mesh. */
+const PARTNERS = 5
+const TIMED_STEPS = 8
+/** The first steps allocate memory and select kernels. */
+const WARM_UP_STEPS = 2
+
+export interface MeasureOptions {
+  signal?: AbortSignal
+  warn(message: string): void
+  /** Receives a line before each part of the measurement. */
+  onStatus?(message: string): void
+}
+
+/** What a job's trainers did in a short run. */
+export interface Timing extends MeasuredJob {
+  /** The number of trainers on each node, by peer id. */
+  trainers: Map<string, number>
+  summary: string
+}
+
+/** Returns how many devices each live node has for a job with these labels, by peer id. Nodes without any are left out. */
+export function devicesFor(members: readonly MemberStatus[], where: JobSpec['where'] = {}): Map<string, number> {
+  const counts = members.map(({ peer, state, devices, labels }): [string, number] => {
+    const matches = (kind: string) => Object.entries(where).every(([key, value]) => ({ device: kind, ...labels })[key] === value)
+    return [peer, state === 'alive' ? devices.filter(device => device.providers.length > 0 && matches(device.kind)).length : 0]
+  })
+  return new Map(counts.filter(([, devices]) => devices > 0))
+}
+
+/** Measures the links between nodes, and warns of what is broken or could not be measured. */
+export async function sampleLinks(service: NodeService, nodes: string[], options: MeasureOptions): Promise<LinkReport> {
+  options.onStatus?.(`measuring the links between ${nodes.length} nodes`)
+  const report = await service.measureLinks({ nodes, partners: PARTNERS, signal: options.signal })
+  for (const { check, standing, message, mend } of report.problems) {
+    if (standing === 'broken' || check === 'member') options.warn(mend === undefined ? message : `${message}; ${mend}`)
+  }
+  return report
+}
+
+/**
+ * Finds the slowest link among the nodes that train.
+ *
+ * @param trainers - the number of trainers on each node
+ * @returns undefined if no link of these nodes has a bandwidth
+ */
+export function networkOf(
+  report: LinkReport,
+  members: readonly MemberStatus[],
+  trainers: ReadonlyMap<string, number>
+): (MeasuredNetwork & { summary: string }) | undefined {
+  const measured = report.links.flatMap(({ mbps, roundTripMs = 0, ...link }) =>
+    mbps === undefined ? [] : [{ ...link, mbps, roundTripMs }]
+  )
+  const inside = measured.filter(link => trainers.has(link.from) && trainers.has(link.to))
+  // In a large mesh, the sample may contain no pair of the nodes that train.
+  const links = inside.length > 0 ? inside : measured.filter(link => trainers.has(link.from) || trainers.has(link.to))
+  const [slowest] = links.toSorted((a, b) => a.mbps - b.mbps)
+  if (slowest === undefined) return undefined
+  const roundTripMs = Math.max(...links.map(link => link.roundTripMs))
+  const shape = { nodes: trainers.size, trainersPerNode: Math.max(...trainers.values()), roundTripMs }
+  const rdmaMbps = 1000 * Math.min(...members.filter(member => trainers.has(member.peer)).map(rdmaGbps))
+  const longest = `the longest round trip takes ${milliseconds(roundTripMs)}`
+  // Nodes that are further apart than this are not on one fabric.
+  if (rdmaMbps > slowest.mbps && roundTripMs < 1) {
+    return {
+      ...shape,
+      mbps: rdmaMbps,
+      summary: `all nodes report RDMA at ${bitRate(rdmaMbps)} or more, which was not measured; ${longest}`
+    }
+  }
+  const host = (peer: string) => report.nodes.find(node => node.peer === peer)?.host
+  const which = `the slowest of ${links.length} measured links, from ${host(slowest.from)} to ${host(slowest.to)}`
+  return { ...shape, mbps: slowest.mbps, summary: `${which}, carries ${bitRate(slowest.mbps)}; ${longest}` }
+}
+
+function rdmaGbps({ fabrics }: MemberStatus): number {
+  const rates = fabrics.map(({ kind, rate }) => (kind === 'infiniband' || kind === 'roce' ? Number.parseFloat(String(rate)) || 0 : 0))
+  return Math.max(0, ...rates)
+}
+
+/** Returns a job that takes a few steps of `spec` on the same devices. Its trainers meet only once, and then send almost nothing. */
+function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): JobSpec {
+  const { after, resume, syncBatchNorm, keepBest, earlyStop, checkpointEvery, evaluateEvery, evaluateFirst, ...same } = spec
+  const steps = WARM_UP_STEPS + TIMED_STEPS
+  return {
+    ...same,
+    // An even split may be more than a trainer of a balanced job computes at once.
+    ...(maxBatch !== undefined && { accumulate: Math.ceil((spec.globalBatch as number) / trainers / maxBatch) }),
+    name: 'step-timing',
+    strategy: 'local-sgd',
+    strategyOptions: { h: steps, codec: 'top-k:0.001' },
+    steps,
+    epochs: steps,
+    // Local steps on small batches could diverge at the job's own rate.
+    lr: spec.lr / 1000,
+    logEvery: 1,
+    evaluateSamples: 1
+  }
+}
+
+/**
+ * Times a job's steps by running a short job on the mesh, which works for every engine, dataset and device.
+ *
+ * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
+ */
+export async function timeSteps(service: NodeService, spec: JobSpec, { signal, onStatus }: MeasureOptions): Promise<Timing> {
+  const { trainersOf } = await import('../actors/jobs/records.ts')
+  const devices = [...devicesFor((await service.status({ signal })).members, spec.where).values()].reduce((sum, own) => sum + own, 0)
+  const { job, data, parameters } = await service.submit(timingJob(spec, Math.min(devices, trainersOf(spec).max)), { signal })
+  onStatus?.(`timing ${TIMED_STEPS} steps on the devices in job ${job}`)
+  const times = new Map<string, number[]>()
+  try {
+    for await (const event of service.follow(job, { signal })) {
+      if (event.type === 'state' && event.state === 'waiting' && event.message) onStatus?.(event.message)
+      if (event.type !== 'metrics' || event.step <= WARM_UP_STEPS) continue
+      times.set(event.trainer, [...(times.get(event.trainer) ?? []), event.computeMs + (event.updateMs ?? 0)])
+    }
+    signal?.throwIfAborted()
+  } catch (error) {
+    // The first error says more. A job that cannot be stopped ends by itself after its few steps.
+    await service.stop(job).catch(() => {})
+    throw error
+  }
+  const { state, message = 'no reason was given', members } = await service.job(job, { signal })
+  if (state !== 'done' || times.size === 0) {
+    throw new GradmeshError(`job ${job}, which times the model, ${state === 'failed' ? `failed: ${causeOf(message)}` : `was ${state}`}`)
+  }
+  if (parameters === undefined) throw new InvalidParametersError("the node did not report the model's size; restart it with this release")
+  invariant(data !== undefined, 'the submission of a training job describes its data')
+  const trainers = new Map([...Map.groupBy(members, member => member.peer)].map(([peer, own]) => [peer, own.length]))
+  const medians = [...times.values()].map(own => Math.max(1e-3, own.sort((a, b) => a - b)[own.length >> 1] as number))
+  const [fastest, slowest] = [Math.min(...medians), Math.max(...medians)]
+  // Every step waits for the slowest trainer, unless the batch is split by speed.
+  const stepMs = spec.balance ? medians.length / medians.reduce((speed, ms) => speed + 1 / ms, 0) : slowest
+  const total = spec.globalBatch ?? (spec.batch as number) * (spec.accumulate ?? 1) * medians.length
+  const steps = Math.min(spec.steps ?? Number.POSITIVE_INFINITY, spec.epochs * Math.ceil(data.samples.train / total))
+  const batch = Math.ceil(total / medians.length)
+  const summary = `a step of ${count(batch)} samples takes ${milliseconds(fastest)} to ${milliseconds(slowest)} on the ${medians.length} trainers`
+  return { parameters, batch, stepMs, steps, trainers, summary }
+}
