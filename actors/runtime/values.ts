@@ -1,16 +1,15 @@
 import { decode, encode } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
+import { tagDecoders, tagEncoders } from './value-tags.ts'
 
 /** The largest encoded argument or result of a call, in bytes. */
 export const MAX_VALUE = 3 * 1024 * 1024
 
-/** Types that would not survive a round trip through CBOR: a `Float32Array` would arrive as bytes, and a `Map` as an object. */
-const LOSSY_TYPES = [
-  ...['bigint', 'Map', 'ArrayBuffer', 'DataView', 'Int8Array', 'Uint8ClampedArray', 'Int16Array', 'Uint16Array', 'Int32Array'],
-  ...['Uint32Array', 'Float32Array', 'Float64Array', 'BigInt64Array', 'BigUint64Array']
-]
 const typeEncoders = {
-  ...Object.fromEntries(LOSSY_TYPES.map(type => [type, () => unsupported(type)])),
+  ...tagEncoders,
+  // These would arrive as a `Uint8Array`.
+  ArrayBuffer: () => unsupported('ArrayBuffer'),
+  DataView: () => unsupported('DataView'),
   // Returning null selects the default encoder.
   Object: (value: object) => (isPlain(value) ? null : unsupported(value.constructor?.name ?? 'an object with a class'))
 }
@@ -27,7 +26,8 @@ export function isPlain(value: unknown): value is Record<string, unknown> {
 }
 
 /**
- * Encodes a value as CBOR. It may be a number, string, boolean, byte array, `null` or `undefined`, or an array or plain object of those.
+ * Encodes a value as CBOR. It may be a number, bigint, string, boolean, typed array, `Date`, `null` or `undefined`, or an array, plain
+ * object, `Map` or `Set` of those.
  *
  * @throws InvalidParametersError if it contains anything else, TooLargeError if it exceeds `limit` bytes
  */
@@ -39,7 +39,7 @@ export function encodeValue(value: unknown, what: string, limit = MAX_VALUE): Ui
     const reason =
       error instanceof RangeError ? 'it has a circular reference' : (error as Error).message.replace(/^CBOR encode error: /, '')
     throw new InvalidParametersError(
-      `the ${what} is not serializable (${reason.slice(0, 200)}): use plain objects, arrays, strings, numbers or bytes`
+      `the ${what} is not serializable (${reason.slice(0, 200)}): use plain objects, arrays, typed arrays, Map, Set, Date or primitives`
     )
   }
   if (bytes.length > limit) throw new TooLargeError(`the ${what} may hold ${limit} bytes, not ${bytes.length}`)
@@ -49,7 +49,7 @@ export function encodeValue(value: unknown, what: string, limit = MAX_VALUE): Ui
 /** @throws MalformedError */
 export function decodeValue(bytes: Uint8Array, what: string): unknown {
   try {
-    return decode(bytes)
+    return decode(bytes, { tags: tagDecoders })
   } catch (error) {
     throw new MalformedError(`the ${what} is not CBOR: ${(error as Error).message.slice(0, 200)}`)
   }

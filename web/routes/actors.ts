@@ -1,7 +1,7 @@
 import { Hono } from 'hono'
 import type { Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { stateFromJson, stateToJson } from '../actor-state-json.ts'
+import { stateFromJson, stateToJson, toPlainJson } from '../actor-state-json.ts'
 import { type Env, jsonBody, rawBody, sendLines, sendResult } from '../http.ts'
 import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES } from '../protocol.ts'
 
@@ -46,7 +46,7 @@ export function actorRoutes(): Hono<Env> {
     )
     if (typeof method !== 'string') throw new InvalidParametersError('the request must have the name of a method under the key "method"')
     const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, node, signal: c.var.signal })
-    return sendResult(c, { value: printable(value ?? null) })
+    return sendResult(c, { value: toPlainJson(value ?? null) })
   })
   app.get(`${ACTOR}/log`, c =>
     sendLines(c, c.var.node.actors.logs(c.req.param('address'), { live: c.req.query('live') === 'true', signal: c.var.signal }))
@@ -55,13 +55,4 @@ export function actorRoutes(): Hono<Env> {
   app.get('/policy', c => sendResult(c, c.var.node.actors.policy(undefined, { signal: c.var.signal })))
   app.post('/policy', async c => sendResult(c, c.var.node.actors.policy(await jsonBody<Partial<Policy>>(c), { signal: c.var.signal })))
   return app
-}
-
-/** Makes a value serializable as JSON: bytes become `{ base64 }`, and bigints become strings. */
-function printable(value: unknown): unknown {
-  if (value instanceof Uint8Array) return { base64: Buffer.from(value).toString('base64') }
-  if (typeof value === 'bigint') return String(value)
-  if (Array.isArray(value)) return value.map(printable)
-  if (typeof value !== 'object' || value === null) return value
-  return Object.fromEntries(Object.entries(value).map(([key, item]) => [key, printable(item)]))
 }

@@ -77,8 +77,10 @@ async function load(
   return { state: Object.fromEntries(entries(true)), unknown: Object.fromEntries(entries(false)), unknownPaths }
 }
 
-/** Copies objects and arrays, and shares everything else. */
+/** Copies objects, arrays, maps and sets, and shares everything else. */
 function copy(value: unknown): unknown {
+  if (value instanceof Map) return new Map([...value].map(([key, item]) => [key, copy(item)]))
+  if (value instanceof Set) return new Set([...value].map(copy))
   if (Array.isArray(value)) return value.map(copy)
   return isPlain(value) ? Object.fromEntries(Object.entries(value).map(([field, item]) => [field, copy(item)])) : value
 }
@@ -88,6 +90,11 @@ function withUnknownFields(stored: unknown, parsed: unknown, prefix: string, pat
   if (Array.isArray(stored) && Array.isArray(parsed) && stored.length === parsed.length) {
     return parsed.map((item, i) => withUnknownFields(stored[i], item, `${prefix}${i}.`, paths))
   }
+  if (stored instanceof Map && parsed instanceof Map) {
+    return new Map([...parsed].map(([key, item]) => [key, withUnknownFields(stored.get(key), item, `${prefix}${String(key)}.`, paths)]))
+  }
+  if (stored instanceof Set && parsed instanceof Set)
+    return new Set(withUnknownFields([...stored], [...parsed], prefix, paths) as unknown[])
   if (!isPlain(stored) || !isPlain(parsed)) return parsed
   const fields = new Map(Object.entries(parsed))
   for (const [field, value] of Object.entries(stored)) {

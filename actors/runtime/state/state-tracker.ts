@@ -135,7 +135,7 @@ function checkSize(fields: Map<string, Uint8Array>): void {
 function join(fields: Map<string, Uint8Array>, into?: unknown): unknown {
   const whole = fields.get('v')
   if (whole !== undefined) return decodeValue(whole, 'stored state')
-  const reusable = typeof into === 'object' && into !== null && !Array.isArray(into) && !Object.isSealed(into)
+  const reusable = isPlain(into) && !Object.isSealed(into)
   const state = (reusable ? into : {}) as Record<string, unknown>
   for (const name of Object.keys(state)) delete state[name]
   for (const [name, bytes] of fields) {
