@@ -113,5 +113,15 @@ export {
   type TrainingGraph,
   trainingGraph
 } from './models/index.ts'
-export { type HttpOptions, type HttpServer, serveHttp, serveRuns } from './web/index.ts'
+export {
+  type ActorTokenOptions,
+  type Connection,
+  type ConnectOptions,
+  connect,
+  createActorToken,
+  type HttpOptions,
+  type HttpServer,
+  serveHttp,
+  serveRuns
+} from './web/index.ts'
 export { type ModelServer, type ReplicaOptions, type ServeOptions, serveModel } from './web/serving/index.ts'

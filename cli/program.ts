@@ -9,6 +9,7 @@ import { compareCommand } from './commands/compare.ts'
 import { completionCommand } from './commands/completion.ts'
 import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
+import { devCommand } from './commands/dev.ts'
 import { doctorCommand } from './commands/doctor.ts'
 import { eraseCommand } from './commands/erase.ts'
 import { exportCommand } from './commands/export.ts'
@@ -33,6 +34,7 @@ import { stateCommand } from './commands/state.ts'
 import { statusCommand } from './commands/status.ts'
 import { stopCommand } from './commands/stop.ts'
 import { testCommand } from './commands/test.ts'
+import { tokenCommand } from './commands/token.ts'
 import { topCommand } from './commands/top.ts'
 import { trainCommand } from './commands/train.ts'
 import { uiCommand } from './commands/ui.ts'
@@ -57,7 +59,9 @@ const commands = [
   fetchCommand,
   exportCommand,
   deployCommand,
+  devCommand,
   callCommand,
+  tokenCommand,
   actorsCommand,
   psCommand,
   topCommand,

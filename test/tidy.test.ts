@@ -102,6 +102,8 @@ const deepImports: { from: string; to: string; reason: string }[] = [
   { from: 'web/', to: 'actors/inference/', reason: 'the same' },
   { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
   { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
+  { from: 'web/', to: 'actors/runtime/', reason: 'the same; it needs only addresses, handles and the encoding of values' },
+  { from: 'cli/control/', to: 'actors/runtime/calls/handle.ts', reason: 'the same' },
   { from: 'cli/', to: 'web/', reason: 'the same; they need only the client of the control socket' },
   { from: 'actors/inference/', to: 'actors/', reason: 'workers start without loading the code of a node' },
   { from: 'actors/inference/', to: 'models/onnx/', reason: 'inference reads any ONNX file, not only a trainable one' },

@@ -5,6 +5,7 @@ import { hostname } from 'node:os'
 import type { Hono } from 'hono'
 import { getCookie, setCookie } from 'hono/cookie'
 import { AdmissionError, toWireError } from '../common/index.ts'
+import { grantOf } from './actor-tokens.ts'
 import { CONTENT_SECURITY_POLICY } from './dashboard/assets.ts'
 import { type Env, isSecret, type RequestContext } from './http.ts'
 import { API } from './protocol.ts'
@@ -19,6 +20,8 @@ const SECURITY_HEADERS = {
 }
 
 const DOWNLOAD = /^\/v1\/jobs\/[^/]+\/files\/[^/]+$/
+/** The paths of `routes/calls.ts`. No other route has this many segments below `/actors`. */
+const ACTOR_CALL = /^(\/v1)?\/actors\/[^/]+\/[^/]+\/(events\/)?[^/]+$/
 
 export function isLoopback(host: string): boolean {
   return host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
@@ -68,7 +71,15 @@ export function requireToken(app: Hono<Env>, token: string, metricsToken?: strin
     const isScrape = c.req.method === 'GET' && c.req.path === '/metrics'
     if (isScrape && metricsToken !== undefined && isSecret(c.req.header('authorization'), `Bearer ${metricsToken}`)) return await next()
     if (isDownload && isSecret(getCookie(c, cookie.name), cookie.value)) return await next()
+    const grant = grantOf(token, c.req.header('authorization'))
+    if (grant !== undefined && grant.expires > Date.now()) {
+      if (!ACTOR_CALL.test(c.req.path) && c.req.path !== `${API}/server`)
+        return refuse(c, 403, 'the token permits only POST /actors/NAME/KEY/METHOD and GET /actors/NAME/KEY/events/EVENT')
+      c.set('grant', grant)
+      return await next()
+    }
     c.header('www-authenticate', 'Bearer')
+    if (grant !== undefined) return refuse(c, 401, `the token expired at ${new Date(grant.expires).toISOString()}; create a new one`)
     return refuse(c, 401, 'the token is missing or wrong; send the token that the server printed as "Authorization: Bearer TOKEN"')
   })
   app.post(`${API}/session`, c => {

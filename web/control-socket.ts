@@ -6,6 +6,7 @@ import type { NodeService } from '../actors/training/service-types.ts'
 import { AdmissionError, NotFoundError, VersionError } from '../common/index.ts'
 import { closeServer, createApp, createHttpServer, type Env, errorStatus, isSecret, type RequestContext } from './http.ts'
 import { API, socketPath, tokenPath } from './protocol.ts'
+import { callRoutes } from './routes/calls.ts'
 import { nodeRoutes } from './routes/node.ts'
 
 export interface ControlServer {
@@ -71,5 +72,5 @@ function controlApp(service: NodeService, token: string, closing: AbortSignal): 
     c.set('node', service)
     await next()
   })
-  return app.route(API, nodeRoutes()).all('*', notFound)
+  return app.route(API, nodeRoutes()).route(API, callRoutes()).all('*', notFound)
 }

@@ -16,7 +16,7 @@ import {
   toWireError,
   UnreachableError
 } from '../common/index.ts'
-import { MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
+import { type ActorGrant, JSON_LINES, MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
 
 export interface Env {
   Bindings: HttpBindings
@@ -25,6 +25,8 @@ export interface Env {
     signal: AbortSignal
     /** The node that answers this request. A server of run folders has none. */
     node: NodeService
+    /** The limits of the request's token, unless it is the server's own. */
+    grant?: ActorGrant
   }
 }
 
@@ -142,7 +144,7 @@ export async function sendLines(c: RequestContext, items: AsyncIterable<unknown>
       yield `${JSON.stringify({ type: 'error', error: toWireError(c.var.signal.aborted ? closingError() : error) })}\n`
     }
   }
-  c.env.outgoing.writeHead(200, { 'content-type': 'application/x-ndjson' }).flushHeaders()
+  c.env.outgoing.writeHead(200, { 'content-type': JSON_LINES }).flushHeaders()
   await pipeline(lines(), c.env.outgoing)
   return RESPONSE_ALREADY_SENT
 }

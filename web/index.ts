@@ -7,6 +7,8 @@
  * const server = await serveHttp(node)
  * console.log(server.dashboard)
  */
+export { type ActorTokenOptions, createActorToken } from './actor-tokens.ts'
 export type * from './api-types.ts'
+export { type Connection, type ConnectOptions, connect } from './client/connect.ts'
 export type { HttpOptions } from './listen.ts'
 export { type HttpServer, serveHttp, serveRuns } from './server.ts'

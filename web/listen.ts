@@ -34,7 +34,8 @@ export function accessOf(options: HttpOptions): { host: string; allowedHosts: st
   return { host, allowedHosts, token, metricsToken }
 }
 
-function checkToken(what: string, token: string): void {
+/** @throws InvalidParametersError */
+export function checkToken(what: string, token: string): void {
   if (!/^[\x21-\x7e]{16,}$/.test(token)) throw new InvalidParametersError(`${what} must have at least 16 ASCII characters and no spaces`)
 }
 

@@ -50,3 +50,20 @@ export function socketPath(folder: string): string {
 
 /** The TCP port of `mesh ui`. */
 export const DEFAULT_HTTP_PORT = 8470
+
+export const CBOR = 'application/cbor'
+export const JSON_LINES = 'application/x-ndjson'
+
+/** What a token from `mesh token` permits. */
+export interface ActorGrant {
+  /** Identifies the token. */
+  id: string
+  /** Names and addresses. */
+  actors: string[]
+  /** Milliseconds since 1970. */
+  expires: number
+  /** Requests per second. */
+  rate: number
+  /** The largest request body in bytes. */
+  maxBody: number
+}

@@ -13,6 +13,7 @@ import { closeServer, closingError, createApp, createHttpServer, type Env } from
 import { accessOf, type HttpOptions, listen, statusOf } from './listen.ts'
 import { API } from './protocol.ts'
 import { assetRoutes } from './routes/assets.ts'
+import { callRoutes } from './routes/calls.ts'
 import { commandRoutes } from './routes/commands.ts'
 import { folderRoutes } from './routes/folders.ts'
 import { healthRoutes, type Readiness } from './routes/health.ts'
@@ -79,6 +80,8 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
       await next()
     })
     app.route(API, nodeRoutes())
+    const calls = callRoutes()
+    app.route(API, calls).route('/', calls)
     app.route(
       API,
       historyRoutes(c => c.var.node, histories)

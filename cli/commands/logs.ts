@@ -10,14 +10,14 @@ import { HostLookup } from '../terminal/hosts.ts'
 
 export function logsCommand(context: Context): Command {
   return nodeCommand('logs', "follow a job's progress or an actor's log on any node; Ctrl-C does not stop the job")
-    .argument('<job|actor>', "a job's id, as listed by mesh jobs, or an actor's address, NAME/KEY")
+    .argument('<job|actor>', "a job's id, as listed by mesh jobs, or an actor's address, NAME/KEY, or NAME/ for all its keys")
     .option('--no-follow', 'print the log so far and exit')
     .action(async (job, { node, follow }) => {
       // An actor's address always contains a slash, and a job id never does.
       const isActor = job.includes('/')
       const { client } = await context.node(node, isActor ? {} : { job })
       await untilInterrupted(context, async signal => {
-        if (isActor) return await showActor(context, client, job, follow, signal)
+        if (isActor) return await showActor(context, client, job, { live: follow, signal })
         await showJob({
           source: { service: client },
           job,
@@ -30,13 +30,21 @@ export function logsCommand(context: Context): Command {
     })
 }
 
-async function showActor(context: Context, client: ControlClient, address: string, live: boolean, signal: AbortSignal): Promise<void> {
+/** Prints an actor's log. `since` leaves out older lines. */
+export async function showActor(
+  context: Context,
+  client: ControlClient,
+  address: string,
+  { live, since = 0, signal }: { live: boolean; since?: number; signal: AbortSignal }
+): Promise<void> {
   const hosts = new HostLookup(client)
-  for await (const { node, time, level, text } of client.actors.logs(address, { live, signal })) {
-    context.output.record({ type: 'line', address, node, time, level, text })
+  for await (const { node, time, level, text, actor } of client.actors.logs(address, { live, signal })) {
+    if (time < since) continue
+    context.output.record({ type: 'line', address: actor ?? address, node, time, level, text })
     // Further lines, such as those of a stack trace, are indented so that they cannot be mistaken for entries of their own.
     const [first, ...rest] = text.split('\n').map(plain)
-    context.output.line(`${new Date(time).toISOString()} ${await hosts.name(node)} ${level === 'info' ? '' : `${level}: `}${first}`)
+    const source = `${await hosts.name(node)}${actor === undefined ? '' : ` ${plain(actor)}`}`
+    context.output.line(`${new Date(time).toISOString()} ${source} ${level === 'info' ? '' : `${level}: `}${first}`)
     for (const line of rest) context.output.line(`  ${line}`)
   }
 }

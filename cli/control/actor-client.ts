@@ -1,3 +1,4 @@
+import { createHandle } from '../../actors/runtime/calls/handle.ts'
 import type {
   ActorCallOptions,
   ActorService,
@@ -15,7 +16,8 @@ import type {
   Told
 } from '../../actors/runtime/index.ts'
 import { stateFromJson, stateToJson } from '../../web/actor-state-json.ts'
-import type { Transport } from './transport.ts'
+import { HttpCalls } from '../../web/client/actor-calls.ts'
+import type { Transport } from '../../web/client/transport.ts'
 
 /** Implements the actor service by calling a node's control socket. */
 export class ActorClient implements ActorService {
@@ -68,6 +70,8 @@ export class ActorClient implements ActorService {
     const path = `/actors/${encodeURIComponent(address)}/call`
     return (await this.#node.json<{ value: unknown }>({ method: 'POST', path, body: { method, argument, deadline, node }, signal })).value
   }
+
+  at: ActorService['at'] = (type, key) => createHandle(new HttpCalls(this.#node), type, key)
 
   actors({ signal }: { signal?: AbortSignal } = {}): Promise<ActorStatus[]> {
     return this.#node.json({ method: 'GET', path: '/actors', signal })

@@ -13,8 +13,8 @@ import {
   restoreNaN
 } from '../../actors/training/service-types.ts'
 import { NotFoundError, VersionError } from '../../common/index.ts'
+import { Transport } from '../../web/client/transport.ts'
 import { ActorClient } from './actor-client.ts'
-import { Transport } from './transport.ts'
 
 /** Implements the node service by calling the control socket of a node in another process. */
 export class ControlClient implements NodeService {

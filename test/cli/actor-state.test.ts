@@ -12,7 +12,14 @@ async function setUp(t: Test) {
 t.test('what mesh state get prints, mesh state set reads back unchanged', async t => {
   const { world, actors } = await setUp(t)
   const typed = [new Map([[1n, new Set([new Date(5)])]]), Float32Array.of(0.1, Number.NaN), BigInt64Array.of(-(2n ** 63n)), { $Map: 1 }]
-  const state = { n: Number.NaN, low: -Infinity, raw: new Uint8Array([1, 2]), list: [undefined, null], lookalike: { $bytes: 'text' }, typed }
+  const state = {
+    n: Number.NaN,
+    low: -Infinity,
+    raw: new Uint8Array([1, 2]),
+    list: [undefined, null],
+    lookalike: { $bytes: 'text' },
+    typed
+  }
   actors.state = state
   t.equal(await world.mesh('state', 'get', 'counter/a'), 0)
   t.match(world.stdout.text, '"n":{"$number":"NaN"}')
@@ -31,7 +38,9 @@ t.test('wrong input to mesh state set exits with 2 and changes nothing', async t
     ['{}', '--file', 'x'],
     ['--file', 'absent.json'],
     ['{"raw":{"$bytes":"!"}}'],
-    ...['{"$Int8Array":[128]}', '{"$Float32Array":["1"]}', '{"$Map":[[1]]}', '{"$Date":"2026-01-31T12:00"}', '{"$BigInt":"1.5"}'].map(v => [v]),
+    ...['{"$Int8Array":[128]}', '{"$Float32Array":["1"]}', '{"$Map":[[1]]}', '{"$Date":"2026-01-31T12:00"}', '{"$BigInt":"1.5"}'].map(v => [
+      v
+    ]),
     ['{}', '--state-version', '0']
   ]) {
     t.equal(await world.mesh('state', 'set', 'counter/a', ...args), 2, args.join(' '))

@@ -79,6 +79,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'resumed',
     'log',
     'deployed',
+    'token',
     'process',
     'plot',
     'run',

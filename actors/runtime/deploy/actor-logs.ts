@@ -1,5 +1,6 @@
 import { inspect } from 'node:util'
 import type { Logger } from '../../../common/index.ts'
+import { parseAddress } from '../address.ts'
 import type { LogRequest } from '../sandbox/index.ts'
 
 /** Lines retained per actor. */
@@ -12,6 +13,23 @@ export interface Line {
   time: number
   level: LogRequest['level']
   text: string
+  /** The address or name under which the line is stored. Only the lines of `NAME/` have it. */
+  actor?: string
+}
+
+/** Returns the names to read for the log of `NAME/KEY`, or of `NAME/`, which stands for all keys. @throws InvalidParametersError */
+export function logNamesOf(address: string): { actor: string; names: string[] } {
+  const allKeys = isAllKeys(address)
+  const { actor } = parseAddress(allKeys ? `${address}any` : address)
+  return { actor, names: allKeys ? [address] : [address, actor] }
+}
+
+function isAllKeys(name: string): boolean {
+  return /^[^/]+\/$/.test(name)
+}
+
+function allKeysOf(name: string): string {
+  return `${name.split('/', 1)[0]}/`
 }
 
 /**
@@ -32,6 +50,7 @@ export class ActorLogs {
     if (lines.length > MAX_LINES) lines.shift()
     if (this.#lines.size > MAX_ACTORS) this.#lines.delete(this.#lines.keys().next().value as string)
     for (const follower of this.#followers.get(name) ?? []) follower(line)
+    for (const follower of this.#followers.get(allKeysOf(name)) ?? []) follower({ ...line, actor: name })
   }
 
   /** Wraps `logger` so that its lines are also recorded for the actor `name`. */
@@ -54,7 +73,9 @@ export class ActorLogs {
 
   /** Returns the lines of these addresses and names, oldest first. */
   get(names: string[]): Line[] {
-    return names.flatMap(name => this.#lines.get(name) ?? []).sort((a, b) => a.time - b.time)
+    const ofAllKeys = (name: string): Line[] =>
+      [...this.#lines].flatMap(([actor, lines]) => (allKeysOf(actor) === name ? lines.map(line => ({ ...line, actor })) : []))
+    return names.flatMap(name => (isAllKeys(name) ? ofAllKeys(name) : (this.#lines.get(name) ?? []))).sort((a, b) => a.time - b.time)
   }
 
   /** Calls `follower` with each new line. Returns a function that unsubscribes. */

@@ -1,7 +1,8 @@
+import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import type { Plugin } from 'esbuild'
+import type { BuildOptions, BuildResult, Message, Plugin } from 'esbuild'
 import { AbortedError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
 import { moduleUrl } from '../definition.ts'
 import { MAX_BUNDLE_BYTES } from './manifest.ts'
@@ -30,13 +31,49 @@ const external: Plugin = {
  * @throws InvalidParametersError if the module cannot be read or compiled, TooLargeError if the bundle exceeds the size limit
  */
 export async function bundleModule(path: string, options: { signal?: AbortSignal } = {}): Promise<Uint8Array> {
+  const buildOptions = await optionsFor(path)
+  const { build } = await import('esbuild')
+  if (options.signal?.aborted) throw new AbortedError(`bundling ${path} was aborted`)
+  const result = await build(buildOptions).catch(error => {
+    throw bundlingError(path, (error as { errors?: Message[] }).errors?.[0] ?? { text: (error as Error).message })
+  })
+  return codeOf(path, result)
+}
+
+/**
+ * Bundles a module now and whenever it or one of its imports changes, until `signal` aborts. Calls of `onBundle` do not overlap.
+ *
+ * @param onError - receives the errors of bundling and of `onBundle`
+ * @throws InvalidParametersError if the module cannot be read at the start
+ */
+export async function watchModule(
+  path: string,
+  onBundle: (code: Uint8Array) => Promise<void>,
+  onError: (error: unknown) => void,
+  signal: AbortSignal
+): Promise<void> {
+  const deliver = async (result: BuildResult): Promise<void> => {
+    const [error] = result.errors
+    if (error !== undefined) throw bundlingError(path, error)
+    await onBundle(codeOf(path, result))
+  }
+  const listener: Plugin = { name: 'listener', setup: build => build.onEnd(result => deliver(result).catch(onError)) }
+  const options = await optionsFor(path)
+  const watcher = await (await import('esbuild')).context({ ...options, plugins: [external, listener] })
+  try {
+    await watcher.watch()
+    if (!signal.aborted) await once(signal, 'abort')
+  } finally {
+    await watcher.dispose()
+  }
+}
+
+async function optionsFor(path: string): Promise<BuildOptions> {
   const entry = resolve(path)
   await readFile(entry).catch(error => {
     throw new InvalidParametersError(`${path} cannot be read: ${(error as Error).message}`)
   })
-  const { build } = await import('esbuild')
-  if (options.signal?.aborted) throw new AbortedError(`bundling ${path} was aborted`)
-  const result = await build({
+  return {
     entryPoints: [entry],
     absWorkingDir: dirname(entry),
     bundle: true,
@@ -48,12 +85,15 @@ export async function bundleModule(path: string, options: { signal?: AbortSignal
     banner: { js: BANNER },
     write: false,
     logLevel: 'silent'
-  }).catch(error => {
-    const [first] = (error as { errors?: { text: string; location?: { file: string; line: number } | null }[] }).errors ?? []
-    const where = first?.location ? `${first.location.file}:${first.location.line}: ` : ''
-    throw new InvalidParametersError(`${path} cannot be bundled: ${where}${first?.text ?? (error as Error).message}`)
-  })
-  const code = result.outputFiles[0]!.contents
+  }
+}
+
+function bundlingError(path: string, { text, location }: Pick<Message, 'text'> & Partial<Message>): InvalidParametersError {
+  return new InvalidParametersError(`${path} cannot be bundled: ${location ? `${location.file}:${location.line}: ` : ''}${text}`)
+}
+
+function codeOf(path: string, result: BuildResult): Uint8Array {
+  const code = result.outputFiles![0]!.contents
   if (code.byteLength > MAX_BUNDLE_BYTES)
     throw new TooLargeError(`the bundle of ${path} has ${code.byteLength} bytes; the limit is ${MAX_BUNDLE_BYTES}`)
   return code

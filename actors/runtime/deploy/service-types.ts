@@ -1,5 +1,7 @@
 /** The actor API that a node offers to programs and commands on its machine. */
+
 import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
+import type { CallTable, EventTable, Handle } from '../calls/handle.ts'
 import type { Policy } from './policy.ts'
 
 export interface DeployOptions {
@@ -83,6 +85,8 @@ export interface LogLine {
   time: number
   level: 'debug' | 'info' | 'warn' | 'error'
   text: string
+  /** The actor that wrote the line. It is present in the log of `NAME/`, and is the bare name if the actor is unknown. */
+  actor?: string
 }
 
 export interface ActorCallOptions {
@@ -100,6 +104,11 @@ export interface ActorService {
   rollBack(name: string, options?: RollBackOptions): Promise<Deployed>
   undeploy(name: string, options?: { signal?: AbortSignal }): Promise<Told>
   deployments(options?: { signal?: AbortSignal }): Promise<DeploymentStatus[]>
+  /** Returns a typed handle to a deployed or registered actor. Of the definition, it uses only the name and the types. */
+  at<Calls extends CallTable, Events extends EventTable = any>(
+    type: { readonly name: string; readonly calls?: Calls; readonly events?: Events },
+    key: string
+  ): Handle<Calls, Events>
   /** @param address - `name/key` of a deployed or registered actor */
   call(address: string, method: string, argument: unknown, options?: ActorCallOptions): Promise<unknown>
   /**
@@ -125,7 +134,7 @@ export interface ActorService {
   actors(options?: { signal?: AbortSignal }): Promise<ActorStatus[]>
   /** Lists the processes of deployed actors on every member that responds. */
   processes(options?: { signal?: AbortSignal }): Promise<ProcessStatus[]>
-  /** Yields an actor's log lines from all nodes. With `live`, it continues with new lines. */
+  /** Yields an actor's log lines from all nodes, or with `NAME/` those of every actor of that name. With `live`, it continues with new lines. */
   logs(address: string, options?: { live?: boolean; signal?: AbortSignal }): AsyncIterable<LogLine>
   /** Applies `change`, if given, and returns the policy for deployed actors. */
   policy(change?: Partial<Policy>, options?: { signal?: AbortSignal }): Promise<Policy>

@@ -1,11 +1,11 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { AbortedError, InvalidParametersError, MalformedError, NotFoundError, orAborted } from '../../../common/index.ts'
-import { type Address, formatAddress, parseAddress } from '../address.ts'
+import { type Address, parseAddress } from '../address.ts'
 import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import { Queue } from '../calls/index.ts'
 import type { Runtime } from '../runtime.ts'
-import type { Line } from './actor-logs.ts'
+import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
 import { type Policy, readPolicy, writePolicy } from './policy.ts'
 import type {
@@ -58,7 +58,12 @@ const statusSchema = z.object({
     )
     .max(1000)
 })
-const lineSchema = z.object({ time: z.number(), level: z.enum(['debug', 'info', 'warn', 'error']), text: z.string().max(2000) })
+const lineSchema = z.object({
+  time: z.number(),
+  level: z.enum(['debug', 'info', 'warn', 'error']),
+  text: z.string().max(2000),
+  actor: text.optional()
+})
 const logSchema = z.strictObject({ address: z.string().max(600), live: z.boolean() })
 
 /** Implements {@link ActorService} for the CLI and for `mesh.actors`. */
@@ -104,6 +109,8 @@ export class Actors implements ActorService {
     const options = { ...(deadline === undefined ? {} : { deadline }), ...(signal === undefined ? {} : { signal }) }
     return await this.#runtime.at({ name: actor }, key, { node }).call(method as never, argument as never, options as never)
   }
+
+  at: ActorService['at'] = (type, key) => this.#runtime.at(type, key)
 
   async erase(address: string, { signal }: { signal?: AbortSignal } = {}): Promise<void> {
     await orAborted(this.#runtime.erase(this.#target(address, signal)), `erasing ${address}`, signal)
@@ -154,13 +161,11 @@ export class Actors implements ActorService {
 
   /** Reads from all members, including those that join later, because the actor may move. */
   async *logs(address: string, options: { live?: boolean; signal?: AbortSignal } = {}): AsyncIterable<LogLine> {
-    const target = parseAddress(address)
-    const name = formatAddress(target)
     const { live = false } = options
-    this.#checkExists(target.actor)
+    this.#checkExists(logNamesOf(address).actor)
     const over = new AbortController()
     const signal = options.signal === undefined ? over.signal : AbortSignal.any([over.signal, options.signal])
-    const request = encode({ address: name, live })
+    const request = encode({ address, live })
     const lines = new Queue<LogLine>(MAX_QUEUED_LINES)
     const reading = new Set<string>()
     // The time of each node's last line and the number of lines with that time. A reopened stream repeats old lines, which are skipped.
@@ -258,7 +263,7 @@ export class Actors implements ActorService {
     const { address, live } = parsed.data
     const { logs } = this.#deployments
     const queue = new Queue<Line>(MAX_QUEUED_LINES)
-    const names = [address, parseAddress(address).actor]
+    const { names } = logNamesOf(address)
     const offs = live ? names.map(name => logs.on(name, line => queue.push(line))) : []
     const end = () => void queue.close()
     signal?.addEventListener('abort', end, { once: true })

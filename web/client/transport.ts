@@ -1,0 +1,184 @@
+import { readFileSync } from 'node:fs'
+import { type ClientRequest, type IncomingMessage, request } from 'node:http'
+import { dirname } from 'node:path'
+import { urlToHttpOptions } from 'node:url'
+import {
+  AbortedError,
+  fromWireError,
+  MalformedError,
+  OutcomeUnknownError,
+  TooLargeError,
+  UnreachableError,
+  type WireError
+} from '../../common/index.ts'
+import { API, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../protocol.ts'
+
+export interface Call {
+  method: 'GET' | 'POST'
+  path: string
+  /** A Uint8Array is sent unchanged, and any other value as JSON. */
+  body?: unknown
+  headers?: Record<string, string>
+  /** The limit on one line of the response, in characters. */
+  maxLine?: number
+  signal?: AbortSignal
+  /** Fail if the response has not started within this many milliseconds. */
+  timeout?: number
+}
+
+/** The path of a control socket, whose token is read from the same folder, or the address and token of a TCP server. */
+export type Endpoint = string | { url: URL; token: string }
+
+/** Sends HTTP requests to a node. */
+export class Transport {
+  readonly #endpoint: Endpoint
+  /** Names the node in errors. */
+  readonly #where: string
+
+  constructor(endpoint: Endpoint) {
+    this.#endpoint = endpoint
+    this.#where = typeof endpoint === 'string' ? endpoint : endpoint.url.origin
+  }
+
+  async body(call: Call): Promise<Buffer> {
+    return await this.#bodyOf(await this.send(call), call)
+  }
+
+  async json<T>(call: Call): Promise<T> {
+    return parse(String(await this.body(call)), this.#where) as T
+  }
+
+  /** Sends a request and returns the response. @throws the error that an unsuccessful response carries */
+  async send(call: Call): Promise<IncomingMessage> {
+    const response = await this.#exchange(call)
+    if (response.statusCode === 200) return response
+    const answer = parse(String(await this.#bodyOf(response, call)), this.#where) as { error?: WireError }
+    if (typeof answer.error?.message !== 'string')
+      throw new MalformedError(`${this.#where} answered ${response.statusCode} without an error`)
+    throw fromWireError(answer.error)
+  }
+
+  async #bodyOf(response: IncomingMessage, { method, signal }: Call): Promise<Buffer> {
+    try {
+      return await bodyOf(response, this.#where, signal)
+    } catch (error) {
+      // An UnreachableError promises that nothing was executed, so a caller could repeat a change that the node has already made.
+      if (method === 'POST' && error instanceof UnreachableError) throw new OutcomeUnknownError(error.message, { cause: error })
+      throw error
+    }
+  }
+
+  async #exchange({ method, path, body, headers, signal, timeout }: Call): Promise<IncomingMessage> {
+    const url = typeof this.#endpoint === 'string' ? undefined : this.#endpoint.url
+    const send = url?.protocol === 'https:' ? (await import('node:https')).request : request
+    // Each request has its own connection. On a reused one, a failure would not tell whether the node has seen the request.
+    const target = url === undefined ? { socketPath: this.#where } : { ...urlToHttpOptions(url), auth: undefined }
+    return await new Promise((resolve, reject) => {
+      if (signal?.aborted) {
+        reject(new AbortedError(`${method} ${path} was aborted`))
+        return
+      }
+      let connected = false
+      const outgoing: ClientRequest = send(
+        {
+          agent: false,
+          ...target,
+          method,
+          path: (url?.pathname.replace(/\/$/, '') ?? '') + API + path,
+          signal,
+          headers: {
+            'content-type': body instanceof Uint8Array ? 'application/octet-stream' : 'application/json',
+            authorization: `Bearer ${this.#token()}`,
+            host: url?.host ?? 'node',
+            ...headers
+          }
+        },
+        resolve
+      )
+      outgoing.once('socket', socket => socket.once('connect', () => (connected = true)))
+      if (timeout !== undefined) {
+        outgoing.setTimeout(timeout, () => outgoing.destroy(new Error(`no answer within ${timeout} ms`)))
+        outgoing.once('response', () => outgoing.setTimeout(0))
+      }
+      outgoing.once('error', error => reject(failure(error, this.#where, connected && method === 'POST', signal)))
+      outgoing.end(body === undefined || body instanceof Uint8Array ? body : JSON.stringify(body))
+    })
+  }
+
+  /** Yields the objects of a response that consists of JSON lines. */
+  async *lines<T>(call: Call): AsyncGenerator<T> {
+    yield* this.linesOf<T>(await this.send(call), call)
+  }
+
+  /** Like {@link lines}, for a response from {@link send}. */
+  async *linesOf<T>(response: IncomingMessage, call: Call): AsyncGenerator<T> {
+    for await (const line of lines(response, this.#where, call)) {
+      const item = parse(line, this.#where)
+      const { type, error } = item as { type?: string; error?: WireError }
+      if (type === 'error' && error !== undefined) throw fromWireError(error)
+      yield item as Awaited<T>
+    }
+  }
+
+  async *bytes(call: Call): AsyncGenerator<Uint8Array> {
+    yield* chunks(await this.send(call), this.#where, call.signal)
+  }
+
+  /** Returns an empty string if the token cannot be read, so that the node reports the problem. */
+  #token(): string {
+    if (typeof this.#endpoint !== 'string') return this.#endpoint.token
+    try {
+      return readFileSync(tokenPath(dirname(this.#where)), 'utf8')
+    } catch {
+      return ''
+    }
+  }
+}
+
+/** @param sent - whether the node may have acted on the request */
+function failure(error: Error, where: string, sent: boolean, signal?: AbortSignal): Error {
+  if (signal?.aborted) return new AbortedError('the call was aborted', { cause: error })
+  if (sent) return new OutcomeUnknownError(`the node at ${where} went away before it answered: ${error.message}`, { cause: error })
+  const command = /^https?:/.test(where) ? 'mesh join --http PORT' : 'mesh join'
+  return new UnreachableError(`no node answers at ${where} (${error.message}); start one with ${command}`, { cause: error })
+}
+
+async function* chunks(response: IncomingMessage, where: string, signal?: AbortSignal): AsyncGenerator<Buffer> {
+  try {
+    yield* response as AsyncIterable<Buffer>
+  } catch (error) {
+    if (signal?.aborted) throw new AbortedError('the call was aborted', { cause: error })
+    throw new UnreachableError(`the node at ${where} went away in the middle of its answer`, { cause: error })
+  }
+}
+
+async function bodyOf(response: IncomingMessage, where: string, signal?: AbortSignal): Promise<Buffer> {
+  const parts: Buffer[] = []
+  let size = 0
+  for await (const chunk of chunks(response, where, signal)) {
+    size += chunk.length
+    if (size > MAX_RESPONSE_BYTES) throw new TooLargeError(`the answer of the node at ${where} has more than ${MAX_RESPONSE_BYTES} bytes`)
+    parts.push(chunk)
+  }
+  return Buffer.concat(parts)
+}
+
+async function* lines(response: IncomingMessage, where: string, { signal, maxLine = MAX_EVENT_LENGTH }: Call): AsyncGenerator<string> {
+  const decoder = new TextDecoder()
+  let rest = ''
+  for await (const chunk of chunks(response, where, signal)) {
+    const parts = decoder.decode(chunk, { stream: true }).split('\n')
+    parts[0] = rest + parts[0]
+    rest = parts.pop() as string
+    if (rest.length > maxLine) throw new TooLargeError(`an event from the node at ${where} has more than ${maxLine} characters`)
+    for (const line of parts) if (line !== '') yield line
+  }
+}
+
+function parse(text: string, where: string): unknown {
+  try {
+    return JSON.parse(text)
+  } catch (error) {
+    throw new MalformedError(`the answer of the node at ${where} is not JSON; use the same version of mesh on both`, { cause: error })
+  }
+}
