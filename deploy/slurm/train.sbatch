@@ -82,3 +82,6 @@ while running "$train"; do
 done
 trap '' TERM
 wait "$train"
+status=$?
+if [[ -n $stopping ]] && ((status != 0)); then echo "to continue under Slurm, submit the same command with RUN_DIR=$run"; fi
+exit "$status"

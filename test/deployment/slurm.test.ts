@@ -31,10 +31,10 @@ async function trainsWith(slurm: SlurmCluster, job: string, count: number): Prom
 
 t.test('srun mesh join forms one mesh with the allocated devices, and its nodes exit with 0 on SIGTERM', options(), async t => {
   const slurm = await SlurmCluster.start(t)
-  await slurm.sh('mesh key new')
+  await slurm.sh('mesh key new && echo "key: mesh.key" > node.yaml')
   // Another program holds the job's first port on the first host.
   const squatter = `node -e "net.createServer(socket => socket.destroy()).listen(${portsOf(1)[0]}, () => fs.writeFileSync('held', ''))"`
-  const script = `${squatter} & until [ -e held ]; do sleep 0.1; done; srun mesh join --key mesh.key --json; code=$?; kill $!; exit $code`
+  const script = `${squatter} & until [ -e held ]; do sleep 0.1; done; srun mesh join --key mesh.key --no-mdns --json; code=$?; kill $!; exit $code`
   const job = await slurm.submit(`sbatch --nodelist=n08,n09 --ntasks=3 --wrap '${script.replaceAll("'", `'\\''`)}'`)
   await slurm.shows(job, /("type":"joined"[\s\S]*){3}/)
   const folders = jsonLines(slurm.log(job)).flatMap(line => (line.type === 'joined' ? [line.node] : []))
@@ -44,9 +44,17 @@ t.test('srun mesh join forms one mesh with the allocated devices, and its nodes 
     return members.filter((member: any) => member.devices.length > 0).length === 3 ? members : undefined
   })
   for (const { devices, labels } of members) {
-    t.hasStrict({ devices, labels }, { devices: { length: 1, 0: { kind: 'cpu', threads: undefined } }, labels: { 'slurm-job': '1' } })
+    t.same(
+      devices.map(({ kind, threads = 1 }: any) => [kind, threads]),
+      [['cpu', 1]],
+      'a task uses only its one CPU'
+    )
+    t.equal(labels['slurm-job'], job)
   }
-  await slurm.sh(`scancel --signal=TERM ${job}`)
+  const other = await slurm.submit(`sbatch --nodelist=n10 --wrap 'srun mesh join --config node.yaml --no-mdns --slurm-job ${job}'`)
+  await slurm.shows(other, /node slurm-2-n10 has joined mesh/)
+  await slurm.sh(`scancel --signal=TERM ${job} ${other}`)
+  t.equal(await slurm.outcome(other), 'COMPLETED 0')
   t.equal(await slurm.outcome(job), 'COMPLETED 0')
 
   // The GPUs are not real, so no node is started. This checks how the variables that Slurm sets for them are read.
@@ -66,14 +74,16 @@ t.test('train.sbatch trains a model with the help of a second allocation, and ex
   const slurm = await SlurmCluster.start(t)
   const job = await slurm.submit(`sbatch --nodes=2 ${TRAIN}`)
   await trainsWith(slurm, job, 2)
+  // The job must not finish before the second allocation has joined.
+  slurm.setBatchTime(300)
   const second = await slurm.submit(`sbatch --nodelist=n10 deploy/slurm/join.sbatch ${job}`)
   await trainsWith(slurm, job, 3)
+  t.match(await slurm.sh(`srun --jobid=${job} --overlap --nodes=1 --ntasks=1 mesh status --node slurm-${job}-batch`), `slurm-job=${second}`)
   slurm.setBatchTime(0)
   t.equal(await slurm.outcome(job), 'COMPLETED 0', { log: slurm.log(job) })
   t.ok(existsSync(join(slurm.home, `runs/slurm-${job}/model.onnx`)))
   t.equal(await slurm.outcome(second), 'COMPLETED 0', { log: slurm.log(second) })
   t.same(readdirSync(join(slurm.home, '.local/state/gradmesh')), [], 'no key or state folder is left')
-  if (process.env['SHOW']) console.log(slurm.log(job), slurm.log(second))
 
   const late = await slurm.submit(`sbatch deploy/slurm/join.sbatch ${job}`)
   const invalid = await slurm.submit('sbatch deploy/slurm/train.sbatch --model lenet --data digits --epochs none')
@@ -103,5 +113,4 @@ t.test('a job that is preempted or near its time limit saves its last step, and 
   t.equal(await slurm.outcome(job), 'FAILED 1')
   const checkpoints = readdirSync(join(slurm.home, `runs/slurm-${job}/checkpoints`))
   t.ok(Math.max(...checkpoints.map(Number)) >= later, `one of the checkpoints ${checkpoints} includes step ${later}`)
-  if (process.env['SHOW']) console.log(slurm.log(job))
 })
