@@ -8,6 +8,7 @@
  * const run = await train({ model: 'lenet', data: 'digits' })
  */
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
+export type { StrategyChoice } from './auto-strategy.ts'
 export { type ExportRunOptions, exportRun } from './export.ts'
 export { type Features, features, type InferenceOptions, type ModelSource, type Predictions, predict, test } from './inference.ts'
 export type { SessionOptions } from './session.ts'
