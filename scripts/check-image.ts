@@ -1,0 +1,147 @@
+// `npm run test:image [-- --base IMAGE] [--folder DIR] [--prepare-only | --prepared]`: builds the CPU variant of deploy/Containerfile with
+// Buildah, and trains on two containers of it. It must run as root. Without --base, it needs no image registry: debootstrap makes a Debian
+// system, and this machine's Node.js and npm are copied to where the official Node.js image has them.
+import assert from 'node:assert/strict'
+import { type ChildProcess, execFile, execFileSync, spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { copyFileSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, realpathSync, rmSync, symlinkSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { dirname, join, resolve } from 'node:path'
+import { createInterface } from 'node:readline'
+import { parseArgs, promisify } from 'node:util'
+import { PHASE_OPTIONS, root } from './steps.ts'
+
+const IMAGE = 'localhost/gradmesh'
+const BUILD_TIMEOUT_MS = 30 * 60_000
+const RUN_TIMEOUT_MS = 5 * 60_000
+/** Guessing scores 0.1. */
+const MIN_ACCURACY = 0.5
+/** These work without cgroups and without a container runtime, and therefore inside other containers too. */
+const ISOLATION = ['--isolation=chroot', '--network=host']
+
+const { values } = parseArgs({ options: { base: { type: 'string' }, folder: { type: 'string' }, ...PHASE_OPTIONS } })
+if (process.getuid?.() !== 0) {
+  console.error('the image check needs root, buildah and debootstrap; run it with sudo')
+  process.exit(2)
+}
+// `--folder` keeps the base system and the image for the next run, and the caller removes it.
+const scratch = values.folder === undefined ? mkdtempSync(join(tmpdir(), 'gm-image-')) : resolve(values.folder)
+const storage = [`--root=${join(scratch, 'storage')}`, `--runroot=${join(scratch, 'run')}`, '--storage-driver=vfs']
+mkdirSync(scratch, { recursive: true })
+try {
+  if (!values.prepared) await build(values.base ?? (await makeBase()))
+  if (!values['prepare-only']) await check()
+} finally {
+  if (values.folder === undefined) rmSync(scratch, { recursive: true, force: true })
+}
+
+function report(text: string): void {
+  console.log(`${text} (${Math.round(process.uptime())} s)`)
+}
+
+/** Returns what Buildah printed. If it fails, the error holds its output. */
+async function buildah(...args: string[]): Promise<string> {
+  return (await promisify(execFile)('buildah', [...storage, ...args], { timeout: RUN_TIMEOUT_MS })).stdout.trim()
+}
+
+function runVisibly(command: string, ...args: string[]): void {
+  execFileSync(command, args, { stdio: 'inherit', timeout: BUILD_TIMEOUT_MS })
+}
+
+/** Makes a substitute for the official Node.js image, and returns its name. */
+async function makeBase(): Promise<string> {
+  const system = join(scratch, 'base')
+  const node = join(system, 'usr/local/bin/node')
+  if (!existsSync(join(system, 'etc/debian_version')) || existsSync(join(system, 'debootstrap'))) {
+    runVisibly('debootstrap', '--variant=minbase', '--include=libatomic1', 'bookworm', system)
+  }
+  if (!existsSync(node)) {
+    const npm = realpathSync(execFileSync('sh', ['-c', 'command -v npm'], { encoding: 'utf8' }).trim())
+    cpSync(dirname(dirname(npm)), join(system, 'usr/local/lib/node_modules/npm'), { recursive: true, verbatimSymlinks: true })
+    symlinkSync('../lib/node_modules/npm/bin/npm-cli.js', join(system, 'usr/local/bin/npm'))
+    copyFileSync(process.execPath, node)
+  }
+  const container = await buildah('from', 'scratch')
+  await buildah('add', container, system, '/')
+  await buildah('config', '--env=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin', container)
+  // If npm needs a private certificate authority on this machine, it needs it in the image too.
+  const authorities = process.env['NODE_EXTRA_CA_CERTS']
+  if (authorities) {
+    await buildah('copy', '--chmod=644', container, realpathSync(authorities), '/etc/extra-ca.pem')
+    await buildah('config', '--env=NODE_EXTRA_CA_CERTS=/etc/extra-ca.pem', container)
+  }
+  await buildah('commit', '--rm', container, 'localhost/node')
+  report('made the base image')
+  return 'localhost/node'
+}
+
+async function build(base: string): Promise<void> {
+  // The image reuses this checkout's object files if its compiler is the same. It gets a copy, because it writes as root.
+  const [objects, cache] = [join(root, 'build', 'native', 'objects'), join(scratch, 'objects')]
+  mkdirSync(cache, { recursive: true })
+  if (existsSync(objects)) cpSync(realpathSync(objects), cache, { recursive: true })
+  const options = [`--build-arg=NODE_IMAGE=${base}`, `--volume=${cache}:/var/cache/gradmesh`, `--tag=${IMAGE}`]
+  runVisibly('buildah', ...storage, 'build', ...ISOLATION, ...options, `--file=${join(root, 'deploy', 'Containerfile')}`, root)
+  report('built the image')
+}
+
+async function check(): Promise<void> {
+  const { config } = JSON.parse(await buildah('inspect', '--type=image', IMAGE)).OCIv1
+  assert.deepEqual([config.Entrypoint, config.Cmd, config.User], [['mesh'], ['join'], '10001:10001'])
+
+  const containers = [await buildah('from', '--pull-never', IMAGE), await buildah('from', '--pull-never', IMAGE)] as const
+  const [first, second] = containers
+  const keys = mkdtempSync(join(scratch, 'keys-'))
+  const inside = (container: string, ...command: string[]) => ['run', ...ISOLATION, `--volume=${keys}:/run/keys`, container, ...command]
+  const run = (...command: string[]) => buildah(...inside(first, ...command))
+  const nodes: ChildProcess[] = []
+  /** Starts a node, and returns its first record and the id of its process, which chroot isolation leaves visible. */
+  const startNode = async (container: string, ...flags: string[]) => {
+    const command = ['mesh', 'join', '--key=/run/keys/mesh.key', '--cpus=1', '--no-mdns', '--listen=/ip4/127.0.0.1/tcp/0', '--json']
+    const args = inside(container, 'sh', '-c', 'echo $$ && exec "$@"', 'sh', ...command, ...flags)
+    const child = spawn('buildah', [...storage, ...args], { stdio: ['ignore', 'pipe', 'inherit'], timeout: RUN_TIMEOUT_MS })
+    nodes.push(child)
+    const exit = once(child, 'exit')
+    const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]()
+    const pid = Number((await lines.next()).value)
+    const { value, done } = await lines.next()
+    assert.ok(!done, 'the node ended before it was ready')
+    return { pid, exit, joined: JSON.parse(value) as { addresses: string[]; stateDir: string; peer: string } }
+  }
+  try {
+    execFileSync('chown', ['10001', keys])
+    assert.equal(await run('id', '-u'), '10001')
+    assert.equal(await run('find', '/opt/gradmesh', '-writable'), '', "the image's user can change the program")
+    await assert.rejects(run('sh', '-c', 'command -v g++'), 'the image contains the compiler')
+    assert.match(await run('mesh', 'doctor'), /addon: kernels/)
+    const program = "import('/opt/gradmesh/dist/actors/runtime/program/program.mjs').then(module => console.log(module.programFolder()))"
+    await run('test', '-d', await run('node', '--eval', program))
+    await run(
+      'node',
+      '--eval',
+      "for (const name of ['sharp', '@julusian/jpeg-turbo', 'tokenizers']) require('/opt/gradmesh/node_modules/' + name)"
+    )
+    report('the image has an unprivileged user, the addon, the startup bundles and the optional packages')
+
+    await run('mesh', 'key', 'new', '/run/keys/mesh.key')
+    const one = await startNode(first)
+    const two = await startNode(second, `--peer=${one.joined.addresses[0]}`)
+    assert.equal(one.joined.stateDir, '/var/lib/gradmesh/node')
+    assert.match(readFileSync(`/proc/${one.pid}/status`, 'utf8'), /^Uid:\t10001\t/m)
+    const job = ['--model=lenet', '--data=digits?train=1000&test=200', '--trainers=2', '--wait', '--epochs=2', '--batch=16', '--lr=0.02']
+    const result = JSON.parse((await run('mesh', 'train', ...job, '--out=runs/first', '--json')).split('\n').at(-1) as string)
+    assert.ok(result.accuracy >= MIN_ACCURACY, `the accuracy is below ${MIN_ACCURACY}: ${JSON.stringify(result)}`)
+    await run('test', '-s', '/var/lib/gradmesh/runs/first/model.onnx')
+    report(`two containers trained a model to an accuracy of ${result.accuracy}`)
+
+    for (const { pid, exit } of [two, one]) {
+      process.kill(pid, 'SIGTERM')
+      assert.deepEqual(await exit, [0, null])
+    }
+    report('SIGTERM stopped both nodes with exit code 0')
+  } finally {
+    for (const node of nodes) node.kill()
+    await buildah('rm', ...containers)
+    rmSync(keys, { recursive: true, force: true })
+  }
+}
