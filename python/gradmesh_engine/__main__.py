@@ -23,7 +23,11 @@ def end_with_parent() -> None:
 
 
 def main() -> None:
+    # Slurm and systemd signal every process of a node. This one must keep running until the node has saved the job and ends it.
+    signal.signal(signal.SIGTERM, lambda *_: None)
     end_with_parent()
+    # The processes that the model forks, such as those of a multiprocessing pool, are stopped with SIGTERM. The watchdog is not.
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     # The names of this package's modules must not hide those of the model's modules.
     folder = os.path.dirname(os.path.realpath(__file__))
     path = [entry for entry in sys.path if entry != folder]
