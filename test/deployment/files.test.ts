@@ -116,7 +116,7 @@ await t.test("the settings of Compose's services and the unit's command line sta
 
   const files: { path: string; content: string }[] = parse(read('cloud-init.yaml')).write_files
   writeFileSync(join(folder, 'node.yaml'), files.find(file => file.path === '/etc/gradmesh/node.yaml')?.content as string)
-  const command = (/^ExecStart=(.*)$/m.exec(read('gradmesh.service'))?.[1] as string).split(' ')
+  const command = /^ExecStart=(.*)$/m.exec(read('gradmesh.service'))?.[1].split(' ') ?? []
   const service = start(
     'service',
     [...command.map(word => word.replace(/^(\/etc\/gradmesh|\$\{CREDENTIALS_DIRECTORY\})/, folder)), peer],
