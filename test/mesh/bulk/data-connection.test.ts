@@ -29,57 +29,61 @@ async function lane(t: { teardown(callback: () => unknown): void }, stripes?: nu
 
 const quiet = { data() {}, writable() {}, end() {} }
 
-for (const [stripes, connections] of [[1, 'one connection'], [3, 'three stripes']] as const) {
-t.test(`bytes flow in order over ${connections}, and their memory can be reused immediately`, async t => {
-  const [left, right] = await lane(t, stripes)
-  const sent = pattern((stripes === 1 ? 30 : 10) * 1_000_000, 1)
-  const got: Buffer[] = []
-  let bytes = 0
-  right.start({
-    ...quiet,
-    data(piece) {
-      got.push(Buffer.from(piece))
-      bytes += piece.length
+for (const [stripes, connections] of [
+  [1, 'one connection'],
+  [3, 'three stripes']
+] as const) {
+  t.test(`bytes flow in order over ${connections}, and their memory can be reused immediately`, async t => {
+    const [left, right] = await lane(t, stripes)
+    const sent = pattern((stripes === 1 ? 30 : 10) * 1_000_000, 1)
+    const got: Buffer[] = []
+    let bytes = 0
+    right.start({
+      ...quiet,
+      data(piece) {
+        got.push(Buffer.from(piece))
+        bytes += piece.length
+      }
+    })
+    const parts = Array.from({ length: sent.length / 1_000_000 }, (_, i) =>
+      Uint8Array.from(sent.subarray(i * 1_000_000, (i + 1) * 1_000_000))
+    )
+    const more = () => {
+      while (left.writable && parts.length > 0) {
+        const part = parts.shift()!
+        left.write(part.subarray(0, 1000), part.subarray(1000))
+        part.fill(0)
+      }
     }
+    left.start({ ...quiet, writable: more })
+    more()
+    t.ok(parts.length > 0, 'a full socket is not written to')
+    // The socket is paused until it has a reader.
+    await new Promise(resolve => setImmediate(resolve))
+    t.equal(bytes, 0)
+    right.resume()
+    await until(() => bytes === sent.length)
+    t.equal(Buffer.compare(Buffer.concat(got), sent), 0)
+    const ended = new Promise(resolve => {
+      right.start({ ...quiet, end: resolve })
+    })
+    await left.close()
+    t.equal(await ended, undefined)
+    await right.close()
   })
-  const parts = Array.from({ length: sent.length / 1_000_000 }, (_, i) => Uint8Array.from(sent.subarray(i * 1_000_000, (i + 1) * 1_000_000)))
-  const more = () => {
-    while (left.writable && parts.length > 0) {
-      const part = parts.shift()!
-      left.write(part.subarray(0, 1000), part.subarray(1000))
-      part.fill(0)
-    }
-  }
-  left.start({ ...quiet, writable: more })
-  more()
-  t.ok(parts.length > 0, 'a full socket is not written to')
-  // The socket is paused until it has a reader.
-  await new Promise(resolve => setImmediate(resolve))
-  t.equal(bytes, 0)
-  right.resume()
-  await until(() => bytes === sent.length)
-  t.equal(Buffer.compare(Buffer.concat(got), sent), 0)
-  const ended = new Promise(resolve => {
-    right.start({ ...quiet, end: resolve })
-  })
-  await left.close()
-  t.equal(await ended, undefined)
-  await right.close()
-})
 
-t.test(`the loss of ${connections} is reported`, async t => {
-  const [left, right] = await lane(t, stripes)
-  left.start(quiet)
-  const ended = new Promise(resolve => {
-    right.start({ ...quiet, end: resolve })
+  t.test(`the loss of ${connections} is reported`, async t => {
+    const [left, right] = await lane(t, stripes)
+    left.start(quiet)
+    const ended = new Promise(resolve => {
+      right.start({ ...quiet, end: resolve })
+    })
+    right.resume()
+    left.abort(new Error('enough'))
+    // The kernel may report either a reset or an end of stream.
+    await ended
+    t.equal(right.writable, false)
   })
-  right.resume()
-  left.abort(new Error('enough'))
-  // The kernel may report either a reset or an end of stream.
-  await ended
-  t.equal(right.writable, false)
-})
-
 }
 
 t.test('data that was altered in transit ends the connection before it counts as received', async t => {
@@ -338,7 +342,10 @@ t.test('stripes need the key, share the bytes evenly, and end together', async t
   left.write(new Uint8Array(2 ** 20))
   right.resume()
   await until(() => bytes === 2 ** 20)
-  t.same(striped.map(socket => Math.floor(socket.bytesWritten / 2 ** 16)), [4, 4, 4, 4])
+  t.same(
+    striped.map(socket => Math.floor(socket.bytesWritten / 2 ** 16)),
+    [4, 4, 4, 4]
+  )
   striped[2].resetAndDestroy()
   t.type(await ended, Error, 'the loss of an idle stripe is an error')
   await until(() => striped.every(socket => socket.destroyed))
