@@ -26,6 +26,11 @@ constexpr uint64_t UNCACHED = 1024 * 1024;
  * others sleep.
  */
 constexpr std::chrono::microseconds POLL_TIMEOUT{2000};
+/**
+ * The same where ranks outnumber the cores. The scheduler takes a polling rank for a busy one and leaves it on its core, whereas it can move
+ * a rank that wakes up to the core whose cache holds the data.
+ */
+constexpr std::chrono::microseconds CROWDED_POLL_TIMEOUT{40};
 /** After this time, a polling rank yields its core, because the rank that it waits for may be scheduled on the same core. */
 constexpr std::chrono::microseconds SPIN{5};
 /** The maximum time that the calling thread works on an allreduce. */
@@ -265,7 +270,7 @@ ShmAllreduce::Progress ShmAllreduce::advanceUntil(Clock::time_point limit) {
     if (progress == Progress::whole || progress == Progress::gone) return progress;
     const auto now = Clock::now();
     if (progress == Progress::made) moved_ = now;
-    else if (now - moved_ > POLL_TIMEOUT) return Progress::waits;
+    else if (now - moved_ > (crowded_ ? CROWDED_POLL_TIMEOUT : POLL_TIMEOUT)) return Progress::waits;
     else if (crowded_ || now - moved_ > SPIN) sched_yield();
     else for (int i = 0; i < 8; i++) relax();
     if (now > limit) return Progress::made;
