@@ -69,6 +69,7 @@ t.test('the commands of the page work', { skip: kubernetesUnavailable() }, async
 
   await t.test('a job follows kubectl scale, and its results can be copied', async t => {
     await scale(2)
+    cluster.setBatchTime(500)
     await next('mesh train')
     await trainers(2)
     await next('--replicas 3')
@@ -85,7 +86,7 @@ t.test('the commands of the page work', { skip: kubernetesUnavailable() }, async
     cluster.publish('gradmesh')
     await trainers(1)
 
-    await cluster.shell('kubectl exec gradmesh-0 -- mesh stop demo')
+    cluster.setBatchTime(0)
     await next('mesh logs')
     await next('mesh fetch')
     await next('kubectl cp')

@@ -70,6 +70,7 @@ export class Kubernetes {
     write('sa.key', generateKeyPairSync('rsa', { modulusLength: 2048 }).privateKey.export({ type: 'pkcs1', format: 'pem' }).toString())
     write('tokens.csv', 'test,admin,1,system:masters\n')
     write('hosts', '')
+    this.setBatchTime(0)
     write(
       'resolv.conf',
       `nameserver ${this.#control.address}\nsearch ${NAMESPACE}.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n`
@@ -149,6 +150,11 @@ export class Kubernetes {
     return output
   }
 
+  /** Sets the least time that a batch takes, so that a job keeps running while the mesh is scaled. */
+  setBatchTime(ms: number): void {
+    writeFileSync(join(this.folder, 'batch-time'), String(ms), { mode: 0o644 })
+  }
+
   pod(name: string): Pod {
     const pod = this.pods.get(name)
     invariant(pod !== undefined, `the pod ${name} runs`)
@@ -199,6 +205,7 @@ export class Kubernetes {
     }
     // The mounts are private to the pod's mount namespace. They are prepared under /run, because a volume hides /tmp.
     const prepare = [MOUNT_IMAGE, 'mount --bind resolv.conf /etc/resolv.conf']
+    prepare.push('touch /run/batch-time', 'mount --bind batch-time /run/batch-time')
     const mounts = ['mount -t tmpfs tmpfs /var/lib']
     for (const { name, mountPath } of container.volumeMounts) {
       const volume = spec.volumes.find(volume => volume.name === name)
@@ -212,10 +219,11 @@ export class Kubernetes {
       mounts.push(`mount --mkdir --bind /run/volumes/${name} ${mountPath}`)
     }
     const script = [...prepare, ...mounts, `cd ${container.workingDir}`, 'exec "$@"'].join(' && ')
-    // All pods share this machine, so each trains with one thread. A delay in each batch keeps the job running while the mesh is scaled.
+    // All pods share this machine, so each trains with one thread.
     const added = {
       KUBERNETES_SERVICE_HOST: '10.0.0.1',
       GRADMESH_CPUS: '1',
+      GRADMESH_TEST_BATCH_TIME_FILE: '/run/batch-time',
       NODE_OPTIONS: '--import=/run/image/test/processes/slow-device.mjs'
     }
     const variables = Object.entries({ PATH: '/usr/bin:/bin', ...added, ...env }).map(([name, value]) => `${name}=${value}`)
